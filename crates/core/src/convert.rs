@@ -79,6 +79,12 @@ pub trait Converter: Send + Sync {
     /// coarser unit of the two backends, and revisions only if both sides have them.
     fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool>;
 
+    /// Returns whether the sink's row expires too early, even if by so little that both count as the [same](Self::same).
+    /// A resync writes it again, because the next reading of an inexact expiry may fall outside that tolerance.
+    fn expires_early(&self, _source: Row<'_>, _sink: Row<'_>) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Returns whether a row has expired at `now` and so counts as absent. A source row (`from_sink` is false) also
     /// counts as absent if the sink cannot hold it.
     fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool>;

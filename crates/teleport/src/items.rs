@@ -101,6 +101,17 @@ impl Converter for Items {
         ))
     }
 
+    fn expires_early(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+        // Only an exact source shows that, and only an inexact sink hides it.
+        if self.source.slack() > 0 || self.sink.slack() == 0 {
+            return Ok(false);
+        }
+        let Some(found) = self.sink.item(sink)?.expires else {
+            return Ok(false);
+        };
+        Ok(found < FAR_FUTURE && Some(found) < self.source.item(source)?.expires)
+    }
+
     fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool> {
         if from_sink {
             return self.sink.expired(row, now);

@@ -590,6 +590,30 @@ fn killing_members_of_the_destination_loses_nothing() {
     members.iter().for_each(Etcd::stop);
 }
 
+/// `verify` tolerates about this much, so it would call the key equal at one reading of its lease, and not at the next.
+#[test]
+#[ignore = "make test-long"]
+fn a_resync_renews_a_key_that_would_expire_a_few_seconds_early() {
+    let folder = tempfile::tempdir().unwrap();
+    let sqlite = SqliteDb::create(folder.path().join("src"), &items(5));
+    let sink = EtcdDb {
+        server: etcd::sink(),
+        prefix: etcd::prefix("renewed"),
+    };
+    let site = site(&sink, &sqlite.yaml(), "");
+    let lease_end = (now_us() / 5_000_000 + 120) * 5_000_000;
+
+    let leases = [lease_end, lease_end + 5_900_000].map(|expires| {
+        sqlite.put(&item("/renewed", "v", Some(expires)));
+        site.done("clone", &[]);
+        let mut rows = sink.server.dump(&sink.prefix).into_iter();
+        rows.find(|row| row.key.ends_with(b"/renewed"))
+            .unwrap()
+            .lease
+    });
+    assert_ne!(leases[0], leases[1]);
+}
+
 fn hex(text: &str) -> String {
     text.bytes().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use driftless_core::convert::Converter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Micros};
+use driftless_core::model::{Batch, Micros, Row};
 use foldhash::fast::FixedState;
 
 /// How the two sides differ in one key.
@@ -28,6 +28,32 @@ pub(crate) fn against_sink(
     converter: &dyn Converter,
     now: Micros,
 ) -> Result<Vec<(usize, Difference)>> {
+    differences(page, asked, sink, converter, now, |row, there| {
+        converter.same(row, there)
+    })
+}
+
+/// The same for a resync, which also renews the rows that [expire early](Converter::expires_early).
+pub(crate) fn to_resync(
+    page: &Batch,
+    asked: &[usize],
+    sink: &Batch,
+    converter: &dyn Converter,
+    now: Micros,
+) -> Result<Vec<(usize, Difference)>> {
+    differences(page, asked, sink, converter, now, |row, there| {
+        Ok(converter.same(row, there)? && !converter.expires_early(row, there)?)
+    })
+}
+
+fn differences(
+    page: &Batch,
+    asked: &[usize],
+    sink: &Batch,
+    converter: &dyn Converter,
+    now: Micros,
+    is_same: impl Fn(Row<'_>, Row<'_>) -> Result<bool>,
+) -> Result<Vec<(usize, Difference)>> {
     let held = by_key(sink);
     let mut differences = Vec::new();
     for (index, row) in asked.iter().map(|&index| (index, page.row(index))) {
@@ -37,7 +63,7 @@ pub(crate) fn against_sink(
         match there {
             None if !expired => differences.push((index, Difference::Missing)),
             Some(_) if expired => differences.push((index, Difference::Extra)),
-            Some(there) if !converter.same(row, there)? => {
+            Some(there) if !is_same(row, there)? => {
                 differences.push((index, Difference::Different))
             }
             None | Some(_) => {}

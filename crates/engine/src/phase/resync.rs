@@ -260,7 +260,7 @@ impl<'a> Comparer<'a> {
         let mut protected = HashSet::new();
         while let Some((asked, held)) = others.next().await? {
             let differences =
-                compare::against_sink(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
+                compare::to_resync(&page, &asked, &held, converter, self.pipeline.clock.wall())?;
             if let Some(keep) = &self.pipeline.replaced {
                 let there = compare::by_key(&held);
                 let replaced = differences
