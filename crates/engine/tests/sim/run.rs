@@ -935,6 +935,12 @@ impl Run {
         if !process.status.update(follows) {
             return false;
         }
+        // Such a process must end by itself, and its successor must make the sink equal.
+        if let Some((safeguards, epoch)) = self.safeguards.as_ref().zip(epoch)
+            && safeguards.has_refused(epoch)
+        {
+            return false;
+        }
         self.oracle.forgive();
         if !self.oracle.meddled.is_empty() {
             if self.repair.is_none() {

@@ -149,6 +149,11 @@ impl Safeguards {
         self.state().refused.len() as u64
     }
 
+    /// Whether the guard has refused the session with this `epoch`.
+    pub fn has_refused(&self, epoch: u64) -> bool {
+        self.state().refused.contains_key(&epoch)
+    }
+
     /// How many requests have begun to hang.
     pub fn stalled(&self) -> usize {
         self.state().stalled
