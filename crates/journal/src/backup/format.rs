@@ -115,7 +115,7 @@ impl LastChange {
     /// LIMIT: open partitions in a position, and ended ones. A manifest has no room for all shards of a large table.
     const PARTITIONS: usize = 8;
 
-    /// Returns that of a series whose snapshot begins when its journal has `reached` this far, and the source is at `head`.
+    /// Returns that of a series whose snapshot ends when its journal has `reached` this far, and the source is at `head`.
     /// `previous` is that of the series before.
     pub(super) fn of_snapshot(
         previous: Option<&Self>,
@@ -246,7 +246,7 @@ pub(super) struct Resume {
     pub(super) recipients: String,
     /// The start of the snapshot that the journal is taking.
     pub(super) start: Option<Start>,
-    /// The newest change of the series, also before its snapshot has ended, and whatever the brake makes of it.
+    /// The newest change of the series, whatever the brake makes of it.
     pub(super) last_change: Option<LastChange>,
     pub(super) is_in_transaction: bool,
     pub(super) is_at_gap: bool,

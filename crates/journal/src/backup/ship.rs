@@ -436,13 +436,7 @@ impl ShipSession {
                             note_last_change(last_change, &batch, items);
                         }
                     }
-                    Fetched::Note(Note::Began { at, head, .. }) => {
-                        if entry.snapshot.is_none() && items.is_some() {
-                            let previous = entry.last_change.as_ref();
-                            resume.last_change = commit_time(at).map(|time| {
-                                LastChange::of_snapshot(previous, time, reader.reached(), &head)
-                            });
-                        }
+                    Fetched::Note(Note::Began { .. }) => {
                         resume.start = Some(Start {
                             number,
                             index: entry.index,
@@ -453,7 +447,9 @@ impl ShipSession {
                     Fetched::Note(Note::RolledUp { .. }) if !needs_snapshot(entry) => {
                         resume.start = None
                     }
-                    Fetched::Note(Note::Ended { whole, .. }) => {
+                    Fetched::Note(Note::Ended {
+                        whole, at, head, ..
+                    }) => {
                         snapshot = reader
                             .state
                             .whole()
@@ -461,6 +457,13 @@ impl ShipSession {
                             .copied()
                             .zip(resume.start.take())
                             .filter(|_| whole);
+                        // Not at its beginning: a new reader of a shard has yet to pass the older records then.
+                        if snapshot.is_some() && entry.snapshot.is_none() && items.is_some() {
+                            let previous = entry.last_change.as_ref();
+                            resume.last_change = commit_time(at).map(|time| {
+                                LastChange::of_snapshot(previous, time, reader.reached(), &head)
+                            });
+                        }
                     }
                     Fetched::Note(Note::Gap { .. }) => resume.is_at_gap = true,
                     Fetched::Note(_) | Fetched::Page(_) => {}
