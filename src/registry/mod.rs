@@ -15,7 +15,7 @@ use driftless_core::convert::{Codec, Converter, Events, Largest};
 use driftless_core::damage::{DamagePolicy, RawPolicy};
 use driftless_core::endpoint::{Registration, Settings};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
+use driftless_core::model::{Checkpoint, Layout};
 use driftless_teleport::damage::ClusterPolicy;
 use driftless_teleport::items::Items;
 
@@ -78,6 +78,18 @@ pub(crate) const HAS_ALL_BACKENDS: bool = cfg!(all(
     feature = "files",
     feature = "kafka"
 ));
+
+/// Like [`Checkpoint::is_ahead_of`], for two readers that have not begun at the same snapshot position.
+pub(crate) fn is_ahead_of_other_reader(one: &Checkpoint, other: &Checkpoint) -> bool {
+    #[cfg(feature = "dynamodb")]
+    if one
+        .iter()
+        .any(|(shard, at)| driftless_dynamodb::is_ahead_without_record(shard, at, other.get(shard)))
+    {
+        return true;
+    }
+    one.is_ahead_of(other)
+}
 
 /// Returns the converter from the backend `from` to the backend `to`. `largest` is the size of the largest item
 /// that the sink takes.

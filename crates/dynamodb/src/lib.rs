@@ -69,6 +69,7 @@ pub use options::{Changes, Options, Role};
 pub use sink::DynamoSink;
 pub use source::DynamoSource;
 pub use store::DynamoStore;
+pub use stream::offset::is_ahead_without_record;
 
 /// The name of this backend.
 pub const BACKEND: Backend = Backend("dynamodb");

@@ -17,6 +17,7 @@ use crate::pipeline::probe;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::{self, Log};
 use crate::pitr::resolver::point_at;
+use crate::registry::is_ahead_of_other_reader;
 
 /// Whether the replica has got what this machine's journal can give it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -190,11 +191,11 @@ async fn continues(log: &Log, frontier: &Checkpoint) -> bool {
 
 /// Whether a replica lacks `change`. `heartbeat` is the time of its newest one of an auth server.
 fn is_missing(change: &LastChange, reached: &Checkpoint, heartbeat: Option<Micros>) -> bool {
+    if is_ahead_of_other_reader(&change.position, reached) {
+        return true;
+    }
     if reached.covers_open_partitions(&change.position) {
         return false;
-    }
-    if change.position.is_ahead_of(reached) {
-        return true;
     }
 
     // The replica has not begun that partition, or has finished it long ago. But the server that made the change had

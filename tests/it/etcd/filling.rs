@@ -603,7 +603,7 @@ fn a_resync_renews_a_key_that_would_expire_a_few_seconds_early() {
     let site = site(&sink, &sqlite.yaml(), "");
     let lease_end = (now_us() / 5_000_000 + 120) * 5_000_000;
 
-    let leases = [lease_end, lease_end + 5_900_000].map(|expires| {
+    let leases = [lease_end, lease_end + 4_900_000].map(|expires| {
         sqlite.put(&item("/renewed", "v", Some(expires)));
         site.done("clone", &[]);
         let mut rows = sink.server.dump(&sink.prefix).into_iter();

@@ -30,6 +30,18 @@ const LATEST: i64 = 999_999_999_999;
 /// The prefix of the names of this backend's partitions.
 const KIND: &str = "dynamodb/";
 
+/// Whether a reader that has seen no record of a shard is at a later time than an `other` one. Such a position sorts
+/// before every record, also before those that its snapshot has. False for a partition of another backend.
+pub fn is_ahead_without_record(partition: &PartitionId, one: &Position, other: &Position) -> bool {
+    if !partition.as_str().starts_with(KIND) {
+        return false;
+    }
+    match (Offset::read(one), Offset::read(other)) {
+        (Ok(Some(one)), Ok(Some(other))) => one.is_begin() && one.seen > other.seen,
+        _ => false,
+    }
+}
+
 /// A position in a shard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Offset {

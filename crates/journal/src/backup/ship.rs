@@ -457,7 +457,6 @@ impl ShipSession {
                             .copied()
                             .zip(resume.start.take())
                             .filter(|_| whole);
-                        // Not at its beginning: a new reader of a shard has yet to pass the older records then.
                         if snapshot.is_some() && entry.snapshot.is_none() && items.is_some() {
                             let previous = entry.last_change.as_ref();
                             resume.last_change = commit_time(at).map(|time| {
