@@ -605,7 +605,12 @@ fn a_resync_renews_a_key_that_would_expire_a_few_seconds_early() {
 
     let leases = [lease_end, lease_end + 4_900_000].map(|expires| {
         sqlite.put(&item("/renewed", "v", Some(expires)));
-        site.done("clone", &[]);
+        // Without its event, only a resync finds the renewal.
+        sqlite.run("delete from events;");
+        let running = site.start("run", &[]);
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
         let mut rows = sink.server.dump(&sink.prefix).into_iter();
         rows.find(|row| row.key.ends_with(b"/renewed"))
             .unwrap()
