@@ -366,7 +366,10 @@ impl Site {
         });
         assert!(
             is_wanted,
-            "{what}: not within {patience:?}; {status}\n{}",
+            "{what}: not within {patience:?}; {}, lag {}, {}\n{status}\n{}",
+            status["state"],
+            status["lag_seconds"],
+            status["reason"],
             self.log()
         );
         status
@@ -381,18 +384,41 @@ impl Site {
     /// Waits until the destination is consistent and has everything that the source had at the time of the call.
     pub fn until_caught_up(&self, patience: Duration) -> Value {
         let fresh = self.fresh_head();
+        let mut awaited = None;
         self.until("the replica has caught up", patience, |status| {
-            has_passed(status, fresh)
+            has_passed(status, fresh) || has_finished_pass(status, fresh, &mut awaited)
         })
     }
 }
 
 /// Whether a pipeline's status says that its copy is consistent, and has passed the head with the number `head`.
 pub fn has_passed(status: &Value, head: u64) -> bool {
+    is_following(status, head) && status["lag_seconds"] == 0.0
+}
+
+fn is_following(status: &Value, head: u64) -> bool {
     status["consistent"] == true
         && status["state"] == "following"
-        && status["lag_seconds"] == 0.0
         && status["heads"].as_u64() >= Some(head)
+}
+
+/// The same for a polled source. Each head asks for another pass, so if one takes longer than a tick, the lag is never
+/// zero. This keeps one head in `awaited`, and compares the frontier with that.
+fn has_finished_pass(status: &Value, head: u64, awaited: &mut Option<String>) -> bool {
+    if status["feed"]["way"] != "compare" || !is_following(status, head) {
+        return false;
+    }
+    let frontier = status["frontier"].as_str().unwrap_or_default();
+    let Some((series, _)) = frontier.split_once('@') else {
+        return false;
+    };
+
+    let newest = status["head"].as_str().map(str::to_owned);
+    *awaited = awaited
+        .take()
+        .or(newest)
+        .filter(|head| head.starts_with(series));
+    awaited.as_deref().is_some_and(|head| frontier >= head)
 }
 
 impl Finished {

@@ -142,6 +142,21 @@ fn changes_compare_never_touches_the_stream() {
 }
 
 #[test]
+fn a_replica_catches_up_with_passes_that_outlast_a_tick() {
+    let Cluster { source, sink, site } = &Cluster::new("slow", 2, ", changes: compare");
+    site.timing("tick=20ms");
+    let _running = site.start("run", &[]);
+
+    for value in ["1", "2", "3"] {
+        source.put("/users/ann", value.as_bytes(), None);
+        site.until_caught_up(PATIENCE);
+
+        let found = sink.query("select cast(value as text) from kv where key = '/users/ann'");
+        assert_eq!(found, value);
+    }
+}
+
+#[test]
 fn a_source_that_is_lost_during_the_resync_leaves_a_state_to_promote() {
     ["good", "evil"].into_iter().for_each(promote_during_resync);
 }
