@@ -2,8 +2,7 @@
 //! for the standbys.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use driftless_core::endpoint::FreshLogin;
 use driftless_core::error::{Fault, Result};
@@ -26,8 +25,8 @@ const ROUNDS_BEFORE_DROP: u32 = 3;
 pub(crate) struct ServerWatch {
     /// When the side was opened. Its stream may log in before the first fresh login succeeds.
     opened: Instant,
-    /// When the first one's server was started. Unlike its system identifier, no copy of it shares that.
-    started: OnceLock<SystemTime>,
+    /// Whether a session was used since then, with whose server a fresh login can be compared.
+    knows_server: AtomicBool,
     /// For how many logins each server's slot has been at this position.
     abandoned: Mutex<BTreeMap<(String, Lsn), u32>>,
 }
@@ -36,7 +35,7 @@ impl ServerWatch {
     pub(crate) fn new() -> Self {
         Self {
             opened: Instant::now(),
-            started: OnceLock::new(),
+            knows_server: AtomicBool::new(false),
             abandoned: Mutex::default(),
         }
     }
@@ -47,49 +46,44 @@ impl ServerWatch {
         endpoint: &Endpoint,
         source: Option<&Options>,
     ) -> Result<FreshLogin> {
-        let Some(&started) = self.started.get() else {
-            // What counts is the server of the connections that are open already.
-            let client = endpoint.borrow().await?;
-            let started = start_time(&client).await?;
-            client.give_back();
-            self.started.get_or_init(|| started);
-            return Ok(FreshLogin {
-                has_moved: endpoint.has_moved(self.opened),
-                problem: None,
-            });
+        let has_moved = || endpoint.has_moved(self.opened);
+        let report = |problem| FreshLogin {
+            has_moved: has_moved(),
+            problem,
         };
+
+        // ORDERING: the flag publishes nothing; the pool has its own lock.
+        if !self.knows_server.load(Ordering::Relaxed) {
+            endpoint.borrow().await?.give_back();
+            // ORDERING: as above.
+            self.knows_server.store(true, Ordering::Relaxed);
+            return Ok(report(None));
+        }
 
         let client = match endpoint.session(&Session::ADMIN).await {
             Ok(client) => client,
             // A pooler that has moved without the change feed is refused.
             Err(error) if error.fault() == Fault::Refused && endpoint.has_own_change_feed() => {
-                return match endpoint.start_time().await {
-                    Ok(now) if now != started => Ok(FreshLogin {
-                        has_moved: true,
-                        problem: None,
-                    }),
+                return match endpoint.identify_server().await {
+                    Ok(()) if has_moved() => Ok(report(None)),
                     _ => Err(error),
                 };
             }
             Err(error) => return Err(error),
         };
-        let mut login = FreshLogin {
-            has_moved: start_time(&client).await? != started,
-            problem: None,
+        let Some(options) = source.filter(|_| !has_moved()) else {
+            return Ok(report(None));
         };
 
-        if let Some(options) = source.filter(|_| !login.has_moved) {
-            if endpoint.has_own_change_feed() {
-                endpoint.for_change_feed().session(&Session::ADMIN).await?;
-            }
-            let kept = self
-                .drop_abandoned(endpoint.for_change_feed(), &client, options)
-                .await;
-            let finding = awaited_standbys(&client, options).await?.or(kept);
-            login.problem = finding.map(|finding| format!("{}; {}", finding.what, finding.advice));
+        let feed = endpoint.for_change_feed();
+        if endpoint.has_own_change_feed() {
+            feed.session(&Session::ADMIN).await?;
         }
-        login.has_moved |= endpoint.has_moved(self.opened);
-        Ok(login)
+        let kept = self.drop_abandoned(feed, &client, options).await;
+        let finding = awaited_standbys(&client, options).await?.or(kept);
+        Ok(report(finding.map(|finding| {
+            format!("{}; {}", finding.what, finding.advice)
+        })))
     }
 
     /// Drops our slot on demoted servers. Returns one that is left to the operator.

@@ -24,7 +24,7 @@ use crate::conn::auth::Credentials;
 use crate::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
 use crate::conn::dial::{self, Encryption, Failure};
 use crate::conn::login::{DriverLogin, Login, Role, WireLogin, announced_pid};
-use crate::conn::pool::{Borrowed, Pool};
+use crate::conn::pool::{Borrowed, Pool, PreparedSession};
 use crate::conn::pooler::{self, Pooler};
 use crate::conn::query::Query as _;
 use crate::conn::replication::{QueryError, ReplicationConn};
@@ -52,14 +52,6 @@ struct Inner {
     feed: Option<Endpoint>,
     /// For [`AuthMode::AwsRds`].
     aws: Arc<OnceCell<driftless_aws::Session>>,
-}
-
-/// A new session that has its settings.
-struct PreparedSession {
-    client: Client,
-    /// The id of its server process.
-    pid: i32,
-    pooler: Pooler,
 }
 
 const PREPARE: &str = "prepare a session with PostgreSQL";
@@ -198,10 +190,12 @@ impl Endpoint {
         Ok(self.log_in(&Session::ADMIN).await?.pooler)
     }
 
-    /// Logs in, and returns when the server was started. Works through any pooler, and leaves nothing there.
-    pub(crate) async fn start_time(&self) -> Result<SystemTime> {
+    /// Logs in only for [`Self::has_moved`]. Works through any pooler, and leaves nothing there.
+    pub(crate) async fn identify_server(&self) -> Result<()> {
         let (client, _) = self.connect(&DriverLogin).await?;
-        self.in_login_time(start_time(&client)).await
+        let started = self.in_login_time(start_time(&client)).await?;
+        self.0.pool.note_server(&self.0.login, started);
+        Ok(())
     }
 
     /// Whether either connection string has led this pipeline to several servers `since` that time.
@@ -230,6 +224,13 @@ impl Endpoint {
     }
 
     async fn log_in(&self, session: &Session) -> Result<PreparedSession> {
+        let prepared = self.prepare_session(session).await?;
+        self.0.pool.note_server(&self.0.login, prepared.started);
+        Ok(prepared)
+    }
+
+    /// Each step has its own limit of time, because a further login between them may have to try several servers.
+    async fn prepare_session(&self, session: &Session) -> Result<PreparedSession> {
         let (client, mut settings) = self.connect(&DriverLogin).await?;
         settings.extend(session.assignments());
         let failed = |error| translate(&error, PREPARE);
@@ -240,11 +241,10 @@ impl Endpoint {
         let sql = assign_in_process(&settings, pid);
         let assigning = async { client.first_row(&sql, &[]).await.map_err(failed) };
         if let Some(row) = self.in_login_time(Box::pin(assigning)).await? {
-            let started = row.try_get("started").map_err(failed)?;
-            self.0.pool.note_server(&self.0.login, started);
             return Ok(PreparedSession {
                 client,
                 pid,
+                started: row.try_get("started").map_err(failed)?,
                 pooler: Pooler::Absent,
             });
         }
@@ -271,15 +271,19 @@ impl Endpoint {
             };
             error.during(format!("use PostgreSQL at {}", self.0.info.targets[0]))
         })?;
-        client
-            .batch_execute(&assign(&settings))
-            .await
-            .map_err(failed)?;
-        let (pid, started) = tokio::try_join!(pooler::server_pid(&client), start_time(&client))?;
-        self.0.pool.note_server(&self.0.login, started);
+
+        let assigning = async {
+            client
+                .batch_execute(&assign(&settings))
+                .await
+                .map_err(failed)?;
+            tokio::try_join!(pooler::server_pid(&client), start_time(&client))
+        };
+        let (pid, started) = self.in_login_time(Box::pin(assigning)).await?;
         Ok(PreparedSession {
             client,
             pid,
+            started,
             pooler: Pooler::SessionMode,
         })
     }
@@ -325,8 +329,8 @@ impl Endpoint {
     }
 
     async fn log_in_for_pool(&self, settings: Session) -> Result<Borrowed> {
-        let PreparedSession { client, pid, .. } = self.log_in(&settings).await?;
-        Ok(self.0.pool.adopt(&self.0.login, settings, (client, pid)))
+        let prepared = self.log_in(&settings).await?;
+        Ok(self.0.pool.adopt(&self.0.login, settings, prepared))
     }
 
     /// Closes the idle sessions. Call it if a session was lost: the others may only seem to be open.

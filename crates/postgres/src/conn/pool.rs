@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::conn::Session;
+use crate::conn::pooler::Pooler;
 
 /// LIMIT: how long after its login a session may be reused. After that, driftless notices that a host name leads to
 /// another server.
@@ -28,10 +29,21 @@ pub struct Pool {
 
 /// Where a connection string has last led.
 struct ReachedServer {
-    /// When that server was started.
+    /// When that server was started. Unlike its system identifier, no copy of it shares that.
     started: SystemTime,
-    last_login: Instant,
-    last_login_elsewhere: Option<Instant>,
+    /// When a session with it was last handed out.
+    last_use: Instant,
+    last_use_elsewhere: Option<Instant>,
+}
+
+/// A new session that has its settings.
+pub(super) struct PreparedSession {
+    pub(super) client: Client,
+    /// The id of its server process.
+    pub(super) pid: i32,
+    /// When its server was started.
+    pub(super) started: SystemTime,
+    pub(super) pooler: Pooler,
 }
 
 /// A session in use. Dropping it closes the session, because a query or a transaction may still be open.
@@ -42,18 +54,26 @@ pub struct Borrowed {
     pub(super) settings: Session,
     /// What it has logged in to, and as whom.
     login: Arc<str>,
+    /// When its server was started.
+    started: SystemTime,
     expires: Instant,
     pool: Weak<Mutex<Vec<Self>>>,
 }
 
 impl Pool {
-    /// Takes the open session of this `login` that was used last.
+    /// Takes the open session of this `login` that was used last, if the login still leads to its server.
     pub(super) fn take(&self, login: &str) -> Option<Borrowed> {
+        let mut servers = self.servers.lock();
+        let server = servers.get_mut(login)?;
+
         let mut idle = self.idle.lock();
         idle.retain(Borrowed::is_usable);
-        idle.iter()
-            .rposition(|session| *session.login == *login)
-            .map(|index| idle.remove(index))
+        let index = idle
+            .iter()
+            .rposition(|session| *session.login == *login && session.started == server.started)?;
+
+        server.last_use = Instant::now();
+        Some(idle.remove(index))
     }
 
     /// Lets a new session return to this pool for [`LIFE`].
@@ -61,12 +81,13 @@ impl Pool {
         &self,
         login: &Arc<str>,
         settings: Session,
-        (client, pid): (Client, i32),
+        prepared: PreparedSession,
     ) -> Borrowed {
         let (pool, expires) = (Arc::downgrade(&self.idle), Instant::now() + LIFE);
         let session = Borrowed {
-            client,
-            pid,
+            client: prepared.client,
+            pid: prepared.pid,
+            started: prepared.started,
             settings,
             login: Arc::clone(login),
             expires,
@@ -83,15 +104,15 @@ impl Pool {
     /// Notes that a `login` has reached the server that was `started` then.
     pub(super) fn note_server(&self, login: &Arc<str>, started: SystemTime) {
         let mut servers = self.servers.lock();
-        let last_login_elsewhere = match servers.get(login) {
-            Some(known) if known.started == started => known.last_login_elsewhere,
-            other => other.map(|other| other.last_login),
+        let last_use_elsewhere = match servers.get(login) {
+            Some(known) if known.started == started => known.last_use_elsewhere,
+            other => other.map(|other| other.last_use),
         };
 
         let reached = ReachedServer {
             started,
-            last_login: Instant::now(),
-            last_login_elsewhere,
+            last_use: Instant::now(),
+            last_use_elsewhere,
         };
         servers.insert(Arc::clone(login), reached);
     }
@@ -101,7 +122,7 @@ impl Pool {
         let servers = self.servers.lock();
         servers
             .get(login)
-            .is_some_and(|server| server.last_login_elsewhere >= Some(since))
+            .is_some_and(|server| server.last_use_elsewhere >= Some(since))
     }
 
     /// Closes all idle sessions. Returns whether there were any.
