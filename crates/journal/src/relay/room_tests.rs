@@ -9,7 +9,7 @@ use driftless_core::model::Position;
 use driftless_core::store::Store;
 
 use super::snapshot_tests::{fixed, notes, whole};
-use super::tests::{Numbers, at, pool, settings, stream, take, until};
+use super::tests::{Numbers, at, pool, settings, stream, take_batch, until};
 use super::*;
 use crate::faulty::Faulty;
 use crate::{Cursor, Eviction};
@@ -62,11 +62,12 @@ fn relay(
 }
 
 /// Reads and releases changes, as a destination that keeps up does.
-async fn follow(tail: &mut dyn Tail, from: u64, upto: u64) {
-    for number in from..upto {
-        take(tail, number, number + 1).await;
-        tail.release(&at(number + 1)).await.unwrap();
+async fn follow(tail: &mut dyn Tail, mut from: u64, upto: u64) {
+    while from < upto {
+        from = take_batch(tail, from).await;
+        tail.release(&at(from)).await.unwrap();
     }
+    assert_eq!(from, upto);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

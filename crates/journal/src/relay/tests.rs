@@ -215,24 +215,30 @@ pub(super) fn pool() -> Pool {
 /// Takes batches until `tail` has returned the change `upto`. Checks that each change is the next one after `from`.
 pub(super) async fn take(tail: &mut dyn Tail, mut from: u64, upto: u64) {
     while from < upto {
-        let batch = tokio::time::timeout(LONG, tail.next())
-            .await
-            .expect("the tail returns the next batch")
-            .unwrap();
-        for row in batch.rows() {
-            from += 1;
-            assert_eq!(
-                std::str::from_utf8(row.body).unwrap(),
-                format!("value-{from}")
-            );
-            assert_eq!(
-                std::str::from_utf8(row.key).unwrap(),
-                format!("{}", from % 7)
-            );
-        }
-        assert_eq!(*batch.upto(), position(from));
+        from = take_batch(tail, from).await;
     }
     assert_eq!(from, upto);
+}
+
+/// The same for one batch, which has several changes if it was read from the disk. Returns its last change.
+pub(super) async fn take_batch(tail: &mut dyn Tail, mut from: u64) -> u64 {
+    let batch = tokio::time::timeout(LONG, tail.next())
+        .await
+        .expect("the tail returns the next batch")
+        .unwrap();
+    for row in batch.rows() {
+        from += 1;
+        assert_eq!(
+            std::str::from_utf8(row.body).unwrap(),
+            format!("value-{from}")
+        );
+        assert_eq!(
+            std::str::from_utf8(row.key).unwrap(),
+            format!("{}", from % 7)
+        );
+    }
+    assert_eq!(*batch.upto(), position(from));
+    from
 }
 
 pub(super) async fn until(what: &str, mut is: impl FnMut() -> bool) {
