@@ -54,7 +54,11 @@ impl ServerWatch {
 
         // ORDERING: the flag publishes nothing; the pool has its own lock.
         if !self.knows_server.load(Ordering::Relaxed) {
-            endpoint.borrow().await?.give_back();
+            // An idle session may only seem to be open.
+            let session = endpoint.borrow().await?;
+            start_time(&session).await?;
+            session.give_back();
+
             // ORDERING: as above.
             self.knows_server.store(true, Ordering::Relaxed);
             return Ok(report(None));
