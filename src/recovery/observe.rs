@@ -337,7 +337,7 @@ impl ClusterView {
     /// Returns the backup's newest entry, if that is of the current timeline.
     pub(crate) fn current_backup(&self) -> Option<&Entry> {
         let newest = self.backup.as_deref()?;
-        (newest.origin.timeline.as_ref()?.timeline == *self.topology.timeline()).then_some(newest)
+        (newest.timeline() == self.topology.timeline().id()).then_some(newest)
     }
 
     /// Returns the damage that the brake of the backup has found in a primary without a replica.

@@ -5,7 +5,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{Checkpoint, Micros, PipelineRecord, commit_time};
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_journal::Reader;
-use driftless_journal::backup::LastChange;
+use driftless_journal::backup::{Entry, LastChange};
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::Advice;
 use driftless_teleport::guard::HEARTBEAT_TTL;
@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::pipeline::probe;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::{self, Log};
+use crate::pipeline::view::was_consistent;
 use crate::pitr::resolver::point_at;
 use crate::registry::is_ahead_of_other_reader;
 
@@ -91,13 +92,14 @@ impl Replica {
         }
         let route = Route::open(config, &self.slices[0])?;
         let Some(record) = probe::inspect(&route).await? else {
-            return Ok(None);
+            return self.older_than_backup(&route, None).await;
         };
 
         let frontier = record.frontier();
         let mut reached = furthest(&record);
         let seen = route.local.complete().and_then(commit_time);
         let mut lost = None;
+        let mut will_advance = false;
         // A journal that cannot be read proves nothing. Its end is quicker to find than a time.
         if let Ok(log) = Log::of(config, &route.pipeline)
             && let Ok(Some(end)) = shared::captured(config, &route.pipeline)
@@ -105,20 +107,58 @@ impl Replica {
         {
             if catch_up == CatchUp::Pending && continues(&log, &frontier).await {
                 reached.merge(&end);
+                will_advance = was_consistent(&frontier);
             } else if let Some(seen) = seen {
                 lost = self.lost_changes(&log, &frontier, seen).await;
             }
         }
 
         // The journal needs no identity, but another machine may have gone on since.
-        let newest = self
-            .cluster
-            .current_backup()
-            .and_then(|entry| entry.last_change.as_ref());
-        if lost.is_some() && newest.map(|change| change.time) <= seen {
+        if lost.is_some() && self.cluster.current_backup().and_then(last_news) <= seen {
             return Ok(lost);
         }
-        Ok(self.behind_backup(&route, &reached).await?.or(lost))
+
+        let mut why = self.behind_backup(&route, &reached).await?;
+        if why.is_none() && !will_advance {
+            why = self.older_than_backup(&route, Some(&record)).await?;
+        }
+        Ok(why.or(lost))
+    }
+
+    /// Compares times where there are no positions: a backup on demand has none, nor has a copy that never followed
+    /// the stream. Returns the objection, unless something shows that the replica is as new as the backup.
+    async fn older_than_backup(
+        &self,
+        route: &Route,
+        record: Option<&PipelineRecord>,
+    ) -> Result<Option<String>> {
+        let Some(entry) = self.cluster.current_backup() else {
+            return Ok(None);
+        };
+        let Some((news, at)) = last_news(entry).zip(good_until(entry)) else {
+            return Ok(None);
+        };
+
+        let has_position = record.is_some_and(|record| was_consistent(&record.frontier()));
+        let placed = entry.last_change.as_ref().map(|change| change.time);
+        if has_position && placed == Some(news) {
+            return Ok(None);
+        }
+
+        let seen = route.local.complete().filter(|_| has_position);
+        let needed = Some(news.min(at).as_microsecond());
+        if seen >= needed || last_heartbeat(route).await? >= needed {
+            return Ok(None);
+        }
+
+        let remedy = match record {
+            Some(_) => Advice::PromoteBeforeDamage(Some(at)),
+            None => Advice::Restore(route.pipeline.destination(), None),
+        };
+        Ok(Some(format!(
+            "the replica may be older than the backup of {at:.0}; `{remedy} --identity FILE{}` gives it that state",
+            self.cluster.sites.selector
+        )))
     }
 
     /// Returns the objection to a replica that this machine has `seen` beyond its `frontier`.
@@ -147,21 +187,16 @@ impl Replica {
         let Some(change) = &entry.last_change else {
             return Ok(None);
         };
-        let good_until = match &entry.brake.hold {
-            Some(hold) => hold.before.or(Some(change.time)),
-            None => entry.complete.max(Some(change.time)),
-        };
         // Otherwise that change was the beginning of the damage.
-        let Some(at) = good_until.filter(|at| *at >= change.time) else {
+        let Some(at) = good_until(entry).filter(|at| *at >= change.time) else {
             return Ok(None);
         };
 
-        let is_covered = reached.covers_open_partitions(&change.position);
-        let heartbeat = match route.heartbeats().filter(|_| !is_covered) {
-            Some(guard) => guard.last_heartbeat().await?,
-            None => None,
+        let is_missing = match is_missing_by_position(change, reached) {
+            Some(is_missing) => is_missing,
+            None => is_missing_by_heartbeat(change, last_heartbeat(route).await?),
         };
-        Ok(is_missing(change, reached, heartbeat).then(|| {
+        Ok(is_missing.then(|| {
             format!(
                 "the replica lacks changes that the backup has, the last of {:.0}; `{} --identity FILE{}` brings them",
                 change.time,
@@ -189,17 +224,44 @@ async fn continues(log: &Log, frontier: &Checkpoint) -> bool {
     blocking("read the journal", seek).await.is_ok()
 }
 
-/// Whether a replica lacks `change`. `heartbeat` is the time of its newest one of an auth server.
-fn is_missing(change: &LastChange, reached: &Checkpoint, heartbeat: Option<Micros>) -> bool {
-    if is_ahead_of_other_reader(&change.position, reached) {
-        return true;
+/// Returns the time of the backup's newest state without damage.
+fn good_until(entry: &Entry) -> Option<Timestamp> {
+    let changed = entry.last_change.as_ref().map(|change| change.time);
+    match &entry.brake.hold {
+        Some(hold) => hold.before.or(changed),
+        None => entry.complete.max(changed),
     }
-    if reached.covers_open_partitions(&change.position) {
-        return false;
-    }
+}
 
-    // The replica has not begun that partition, or has finished it long ago. But the server that made the change had
-    // a valid heartbeat then.
+/// Returns when the backup last got anything that the brake has passed: a change, or the snapshot of a new series.
+fn last_news(entry: &Entry) -> Option<Timestamp> {
+    let changed = entry.last_change.as_ref().map(|change| change.time);
+    match entry.brake.hold {
+        Some(_) => changed.or(good_until(entry)),
+        None => changed.max(entry.earliest),
+    }
+}
+
+/// Returns the time of the newest heartbeat of an auth server in the replica.
+async fn last_heartbeat(route: &Route) -> Result<Option<Micros>> {
+    match route.heartbeats() {
+        Some(guard) => guard.last_heartbeat().await,
+        None => Ok(None),
+    }
+}
+
+/// Whether a replica lacks `change`. `None` if it has not begun that partition, or has finished it long ago.
+fn is_missing_by_position(change: &LastChange, reached: &Checkpoint) -> Option<bool> {
+    if is_ahead_of_other_reader(&change.position, reached) {
+        return Some(true);
+    }
+    reached
+        .covers_open_partitions(&change.position)
+        .then_some(false)
+}
+
+/// The same by the replica's [`last_heartbeat`]: the server that made the change had a valid one then.
+fn is_missing_by_heartbeat(change: &LastChange, heartbeat: Option<Micros>) -> bool {
     heartbeat.is_some_and(|at| at + HEARTBEAT_TTL < change.time.as_microsecond())
 }
 
@@ -223,10 +285,14 @@ mod tests {
         let valid = Some(time - HEARTBEAT_TTL);
         let expired = Some(time - HEARTBEAT_TTL - 1);
 
-        assert!(is_missing(&change, &at("shard-2", "4"), valid));
-        assert!(!is_missing(&change, &at("shard-2", "5"), expired));
-        assert!(is_missing(&change, &at("shard-1", "9"), expired));
-        assert!(!is_missing(&change, &at("shard-3", "1"), valid));
-        assert!(!is_missing(&change, &at("shard-3", "1"), None));
+        let by_position = |shard, position| is_missing_by_position(&change, &at(shard, position));
+        assert_eq!(by_position("shard-2", "4"), Some(true));
+        assert_eq!(by_position("shard-2", "5"), Some(false));
+        assert_eq!(by_position("shard-1", "9"), None);
+        assert_eq!(by_position("shard-3", "1"), None);
+
+        assert!(is_missing_by_heartbeat(&change, expired));
+        assert!(!is_missing_by_heartbeat(&change, valid));
+        assert!(!is_missing_by_heartbeat(&change, None));
     }
 }

@@ -111,6 +111,67 @@ fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
     }
 }
 
+/// Checks that `promote` objects to the replica, and that its advice brings what the lost source had.
+fn assert_recovers_from_the_backup(case: &Case, replica: &Side) {
+    let site = &case.site;
+    let why = "may be older than the backup";
+    case.source.way().set(Weather::Cut);
+
+    let dry_run = site.run("promote", &["--source-lost", "--dry-run"]);
+    assert_says(&dry_run, 2, &[why]);
+    let refused = site.run("promote", &["--source-lost"]);
+    assert_says(&refused, 2, &[why]);
+
+    assert_says(&follow_advice(site, &refused, &[]), 0, &[]);
+    assert_says(&site.run("gate", &[]), 0, &[]);
+    case.source.assert_in(replica);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn changes_that_only_a_backup_on_demand_has_are_not_lost_in_a_failover() {
+    for pod in ["same", "new"] {
+        let case = Case::new(&format!("demand_{pod}_pod"), "etcd", None, REPLICA);
+        let site = &case.site;
+        site.timing("takeover=1s,owner_watch=200ms");
+        let running = case.start();
+        site.until_caught_up(PATIENCE);
+        assert!(running.stop(PATIENCE).success());
+
+        case.source.unset(&user(0));
+        case.back_up();
+        if pod == "new" {
+            sh(site, "rm -r state");
+        }
+
+        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        assert_recovers_from_the_backup(&case, &replica);
+    }
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_copy_that_never_followed_the_stream_is_held_against_the_backup() {
+    for made_by in ["clone", "others"] {
+        let case = Case::new(&format!("copy_by_{made_by}"), "etcd", None, "");
+        let site = &case.site;
+        let items = (made_by == "others").then(cluster_items);
+        let replica = Side::sqlite(&site.folder().join("replica"), items.as_deref());
+        let with_replica = format!("{}dst: {}", case.yaml, replica.yaml());
+        if made_by == "clone" {
+            site.configure(&with_replica);
+            site.done("clone", &[]);
+        }
+
+        site.configure(&case.yaml);
+        case.source.unset(&user(0));
+        assert!(case.start().stop(PATIENCE).success());
+
+        site.configure(&with_replica);
+        assert_recovers_from_the_backup(&case, &replica);
+    }
+}
+
 #[test]
 #[ignore = "make test-long"]
 fn promote_names_the_ways_on_if_the_promoted_side_is_lost_before_a_failback() {

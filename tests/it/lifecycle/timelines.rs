@@ -130,7 +130,8 @@ fn a_machine_that_is_cut_off_cannot_outdate_the_new_primary() {
     let Installation { pod, a, b, .. } = &all;
     pod.done("clone", &[]);
     pod.done("backup", &[]);
-    all.new_pod().done("promote", &["--source-lost"]);
+    // The backup is newer than the copy.
+    all.new_pod().done("promote", &["--source-lost", "--force"]);
 
     std::fs::remove_dir_all(&b.folder).unwrap();
     put(a, "/abandoned");
