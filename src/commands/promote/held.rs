@@ -159,11 +159,19 @@ impl Replica {
         if self.applied < Some(earlier.at) && !self.options.accept_held {
             let policy =
                 damage_policy(&*earlier.scratch.pipeline.src, &self.slices[0].brake_kinds)?;
+            // Another machine may have run the pipeline when an operator accepted a disaster.
+            let download = earlier.log.download.as_ref();
+            let accepted = download.and_then(|download| download.last.brake.accepted);
+            let consent = judge::ReplicaConsent {
+                given: self.consent.clone(),
+                applied: self.applied,
+            };
+
             let found = judge::first_hold(
                 earlier.log.clone(),
                 BrakeRules { policy, threshold },
-                self.applied,
-                judge::ReplicaConsent::default(),
+                self.applied.max(accepted),
+                consent,
             )
             .await;
             // Every frame up to that time was just restored, so damage lies after it.
