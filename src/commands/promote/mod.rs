@@ -336,8 +336,6 @@ impl Replica {
         let probed = probed?;
 
         receipt.recovery_point = at;
-        receipt.at =
-            at.filter(|_| self.options.at.is_some() || !slices[0].src.traits().lacks_commit_times);
         receipt.source_used = probed.state == Source::Healthy && !source_lost;
         receipt.source = probed.state;
         receipt.source_detail = probed.detail;
@@ -405,7 +403,13 @@ impl Replica {
             _ => applied,
         };
         let mut until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
-        if at.is_some() && self.hold.as_ref().is_some_and(|hold| hold.before == at) {
+        let is_before_damage =
+            at.is_some() && self.hold.as_ref().is_some_and(|hold| hold.before == at);
+        // Without commit times, a hold says when the damage was read, and the source had it by then.
+        let is_read_time = slices[0].src.traits().lacks_commit_times
+            && (is_before_damage || self.options.at.is_none());
+        self.receipt.at = at.filter(|_| !is_read_time);
+        if is_before_damage {
             let log = self.earlier.as_ref().map(|earlier| &earlier.log);
             until = earliest_commit(config, &slices[0].to_any(), log, until);
         }

@@ -46,7 +46,8 @@ pub struct Receipt {
     /// Whether the replica does without the held changes.
     #[serde(default)]
     pub held_left_out: bool,
-    /// The time whose state the replica gets: that of `--at`, or the moment before the damage if the source tells it.
+    /// The time whose state the replica gets: that of `--at`, or the moment before the damage. A source without commit
+    /// times does not tell that moment, and `last_change` then says how early it can be.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<Timestamp>,
     /// The same by the times in the history, which every source has.

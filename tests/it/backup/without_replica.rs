@@ -111,6 +111,65 @@ fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
     }
 }
 
+#[test]
+#[ignore = "make test-long"]
+fn a_new_pod_knows_which_purge_in_the_backup_was_accepted() {
+    let case = Case::new("accepted_elsewhere", "sqlite", None, "");
+    let site = &case.site;
+    let replica = side(site, "etcd", "accepted_elsewhere", None);
+    site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
+    site.timing("takeover=1s,owner_watch=200ms");
+    case.source.set(&user(12), r#"{"kind":"user"}"#);
+    let running = case.start();
+    site.until_caught_up(PATIENCE);
+
+    purge_users(&case);
+    site.until("it holds", PATIENCE, |status| status["state"] == "held");
+    until_shipped(site);
+    site.done("resume", &[]);
+    site.until_caught_up(PATIENCE);
+    until("the backup has the consent", || {
+        case.restored(&[]).keys(&user(0)).is_empty()
+    });
+
+    replica.way().set(Weather::Cut);
+    case.source.set("/apps/later", "{}");
+    until_shipped(site);
+    running.kill();
+    replica.way().set(Weather::Fair);
+    sh(site, "rm -r state");
+
+    let refused = site.run("promote", &["--source-lost"]);
+    assert_says(&follow_advice(site, &refused, &[]), 0, &["PROMOTED"]);
+    case.source.assert_in(&replica);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_receipt_does_not_claim_the_state_of_the_time_at_which_the_damage_was_read() {
+    let case = Case::new("read_time", "etcd", None, REPLICA);
+    let site = &case.site;
+    let _running = case.start();
+    site.until_caught_up(PATIENCE);
+    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let good = replica.dump(now_us());
+
+    case.source.unset(&user(0));
+    let damaged = Timestamp::now();
+    purge_users(&case);
+    site.until("it holds", PATIENCE, |status| status["state"] == "held");
+
+    let refused = site.run("promote", &["--at", &until_shipped(site), "--json"]);
+    let remedy = remedy_of(&refused, 0);
+    let options: Vec<_> = remedy.split(' ').skip(2).collect();
+    let receipt = site.done("promote", &options);
+
+    assert!(receipt["at"].is_null(), "{receipt}");
+    let complete: Timestamp = receipt["last_change"].as_str().unwrap().parse().unwrap();
+    assert!(complete < damaged, "{receipt}");
+    assert_same(&good, &replica.dump(now_us()));
+}
+
 /// Checks that `promote` objects to the replica, and that its advice brings what the lost source had.
 fn assert_recovers_from_the_backup(case: &Case, replica: &Side) {
     let site = &case.site;
