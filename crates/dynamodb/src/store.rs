@@ -37,7 +37,7 @@ pub struct DynamoStore {
     reader: TableReader,
     /// The description of a table in Teleport's layout, which is always the same.
     teleport: Arc<Table>,
-    /// The cached description of a raw table. A change of capacity alone does not replace the description, because auto
+    /// The table as it was last described. A change of capacity alone does not replace the description, because auto
     /// scaling changes the capacity all the time.
     described: Mutex<Option<Arc<Table>>>,
 }
@@ -65,6 +65,7 @@ impl DynamoStore {
         match self.layout() {
             Layout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
+                *self.described.lock() = Some(Arc::clone(&self.teleport));
                 Ok(Some(Arc::clone(&self.teleport)))
             }
             Layout::Raw => {
@@ -308,7 +309,13 @@ impl Store for DynamoStore {
                 Layout::Cluster => bounds(name).is_some(),
                 Layout::Raw => segment_of(name).is_some(),
             };
-            let table = self.table().await?.filter(|_| known).ok_or_else(mismatch)?;
+            // Teleport's layout never changes, and its readers ask for a dozen ranges in a row.
+            let described = self.described.lock().clone();
+            let table = match (self.layout(), described) {
+                (Layout::Cluster, Some(table)) => Some(table),
+                _ => self.table().await?,
+            };
+            let table = table.filter(|_| known).ok_or_else(mismatch)?;
             Ok(Range {
                 name: name.to_owned(),
                 table,

@@ -180,18 +180,24 @@ fn promote_during_resync(wanted: &str) {
         site.wait("a pass brings the change", PATIENCE, || ann() == value);
     };
     let progress = site.folder().join("state/dynamodb-to-sqlite/progress.json");
-    let begun = Timestamp::now().as_microsecond();
-    let mut recorded = Vec::new();
-    site.wait("the progress is recorded", PATIENCE, || {
-        recorded = std::fs::read(&progress).unwrap_or_default();
-        let known: Value = serde_json::from_slice(&recorded).unwrap_or_default();
-        known["complete"].as_i64() > Some(begun)
-            && known["observed"][0][1]["complete"].as_i64() > Some(begun)
-    });
+    let next_progress = || {
+        let begun = Timestamp::now().as_microsecond();
+        let mut recorded = Vec::new();
+        site.wait("the progress is recorded", PATIENCE, || {
+            recorded = std::fs::read(&progress).unwrap_or_default();
+            let known: Value = serde_json::from_slice(&recorded).unwrap_or_default();
+            known["complete"].as_i64() > Some(begun)
+                && known["observed"][0][1]["complete"].as_i64() > Some(begun)
+        });
+        recorded
+    };
+    let recorded = next_progress();
 
     write("good");
     let good = Timestamp::now();
     write("evil");
+    // On a slow disk, the replica has a change before the journal does.
+    next_progress();
     running.kill();
     std::fs::write(&progress, recorded).unwrap();
 
