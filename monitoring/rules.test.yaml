@@ -27,7 +27,7 @@ tests:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1d]))
         eval_time: 240m
 
-  - name: ReplicaBehind fires when the destination or the source is away, and not during an initial snapshot
+  - name: DriftlessReplicaBehind fires when the destination or the source is away, and not during an initial snapshot
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -47,10 +47,10 @@ tests:
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 99m
         exp_samples:
-          - { labels: '{alertname="ReplicaBehind", pipeline="away"}', value: 1 }
-          - { labels: '{alertname="ReplicaBehind", pipeline="silent"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaBehind", pipeline="away"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaBehind", pipeline="silent"}', value: 1 }
 
-  - name: ChangesHeld fires at once, and alone
+  - name: DriftlessChangesHeld fires at once, and alone
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -62,13 +62,13 @@ tests:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 10m
         exp_samples:
-          - { labels: '{alertname="ChangesHeld"}', value: 1 }
+          - { labels: '{alertname="DriftlessChangesHeld"}', value: 1 }
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="ChangesHeld"}', value: 1 }
+          - { labels: '{alertname="DriftlessChangesHeld"}', value: 1 }
 
-  - name: ReplicaIncomplete fires for a pipeline that stopped, has no answer from its source, or copies nothing any more
+  - name: DriftlessReplicaIncomplete fires for a pipeline that stopped, has no answer from its source, or copies nothing any more
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -89,16 +89,16 @@ tests:
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples:
-          - { labels: '{alertname="ReplicaIncomplete", pipeline="stopped"}', value: 1 }
-          - { labels: '{alertname="ReplicaIncomplete", pipeline="unknown"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaIncomplete", pipeline="stopped"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaIncomplete", pipeline="unknown"}', value: 1 }
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="ReplicaIncomplete", pipeline="stopped"}', value: 1 }
-          - { labels: '{alertname="ReplicaIncomplete", pipeline="unknown"}', value: 1 }
-          - { labels: '{alertname="ReplicaIncomplete", pipeline="stuck"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaIncomplete", pipeline="stopped"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaIncomplete", pipeline="unknown"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaIncomplete", pipeline="stuck"}', value: 1 }
 
-  - name: ReplicaNotReady fires for a replica that is a little late, and for one that lacks tables or leases
+  - name: DriftlessReplicaNotReady fires for a replica that is a little late, and for one that lacks tables or leases
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -115,11 +115,11 @@ tests:
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
         exp_samples:
-          - { labels: '{alertname="ReplicaNotReady", pipeline="late"}', value: 1 }
-          - { labels: '{alertname="ReplicaNotReady", pipeline="tables"}', value: 1 }
-          - { labels: '{alertname="ReplicaNotReady", pipeline="leases"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaNotReady", pipeline="late"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaNotReady", pipeline="tables"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaNotReady", pipeline="leases"}', value: 1 }
 
-  - name: ReplicaNotFollowed fires for a process that ended or keeps crashing
+  - name: DriftlessReplicaNotFollowed fires for a process that ended or keeps crashing
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="dead"}', values: '1x9 0x89' }
@@ -132,8 +132,8 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 16m
         exp_samples:
-          - { labels: '{alertname="ReplicaNotFollowed", instance="dead"}', value: 1 }
-          - { labels: '{alertname="ReplicaNotFollowed", instance="crashing"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaNotFollowed", instance="dead"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaNotFollowed", instance="crashing"}', value: 1 }
 
   - name: DriftlessDown fires alone if a passive process has taken over, or if the passive process itself ended
     interval: 1m
@@ -168,7 +168,7 @@ tests:
         eval_time: 10m
         exp_samples: [{ labels: '{alertname="DriftlessNotScraped"}', value: 1 }]
 
-  - name: GapAhead fires if the slot or the journal soon loses what the replica lacks, and not for a full journal
+  - name: DriftlessGapAhead fires if the slot or the journal soon loses what the replica lacks, and not for a full journal
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -196,14 +196,14 @@ tests:
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 12m
-      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing",alertname!="ReplicaBehind"})
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing",alertname!="DriftlessReplicaBehind"})
         eval_time: 35m
         exp_samples:
-          - { labels: '{alertname="GapAhead", pipeline="slot"}', value: 1 }
-          - { labels: '{alertname="GapAhead", pipeline="writes"}', value: 1 }
-          - { labels: '{alertname="GapAhead", pipeline="j"}', value: 1 }
+          - { labels: '{alertname="DriftlessGapAhead", pipeline="slot"}', value: 1 }
+          - { labels: '{alertname="DriftlessGapAhead", pipeline="writes"}', value: 1 }
+          - { labels: '{alertname="DriftlessGapAhead", pipeline="j"}', value: 1 }
 
-  - name: SourceKeepsWal fires above 10 GiB, and not for a short peak
+  - name: DriftlessSourceKeepsWal fires above 10 GiB, and not for a short peak
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -215,9 +215,9 @@ tests:
         eval_time: 14m
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
-        exp_samples: [{ labels: '{alertname="SourceKeepsWal", pipeline="much"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="DriftlessSourceKeepsWal", pipeline="much"}', value: 1 }]
 
-  - name: ReplicaHadGap fires, also for a gap before the first scrape, and not for a restart
+  - name: DriftlessReplicaHadGap fires, also for a gap before the first scrape, and not for a restart
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -230,10 +230,10 @@ tests:
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 55m
         exp_samples:
-          - { labels: '{alertname="ReplicaHadGap", pipeline="gap"}', value: 1 }
-          - { labels: '{alertname="ReplicaHadGap", pipeline="at-start"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaHadGap", pipeline="gap"}', value: 1 }
+          - { labels: '{alertname="DriftlessReplicaHadGap", pipeline="at-start"}', value: 1 }
 
-  - name: ItemsTooLarge fires for the first such item and for later ones, and not for what a filter leaves out
+  - name: DriftlessItemsTooLarge fires for the first such item and for later ones, and not for what a filter leaves out
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x899' }
@@ -246,15 +246,15 @@ tests:
         eval_time: 49m
       - expr: count by (alertname, why) (ALERTS{alertstate="firing"})
         eval_time: 60m
-        exp_samples: [{ labels: '{alertname="ItemsTooLarge", why="too_large"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="DriftlessItemsTooLarge", why="too_large"}', value: 1 }]
       - expr: ALERTS{alertstate="firing"}
         eval_time: 790m
       - expr: count by (alertname, why) (ALERTS{alertstate="firing"})
         eval_time: 810m
-        exp_samples: [{ labels: '{alertname="ItemsTooLarge", why="too_large"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="DriftlessItemsTooLarge", why="too_large"}', value: 1 }]
 
   # The test begins at the Unix time 0.
-  - name: SnapshotOld fires after two days without a new snapshot, and not if the journal makes none
+  - name: DriftlessSnapshotOld fires after two days without a new snapshot, and not if the journal makes none
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -266,9 +266,9 @@ tests:
         eval_time: 59m
       - expr: count by (alertname, journal) (ALERTS{alertstate="firing"})
         eval_time: 70m
-        exp_samples: [{ labels: '{alertname="SnapshotOld", journal="old"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="DriftlessSnapshotOld", journal="old"}', value: 1 }]
 
-  - name: PipelineRestartsOften fires if two processes compete, and not while a side is away
+  - name: DriftlessPipelineRestartsOften fires if two processes compete, and not while a side is away
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x99' }
@@ -283,16 +283,16 @@ tests:
         eval_time: 29m
       - expr: count by (alertname, pipeline) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 60m
-        exp_samples: [{ labels: '{alertname="PipelineRestartsOften", pipeline="contested"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="DriftlessPipelineRestartsOften", pipeline="contested"}', value: 1 }]
 
-  - name: BackupOld looks at the newest backup of all machines
+  - name: DriftlessBackupOld looks at the newest backup of all machines
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x70' }
-      - { series: 'driftless_backup_age_seconds{job="driftless",instance="a",pipeline="old"}', values: '0+60x70' }
-      - { series: 'driftless_backup_age_seconds{job="driftless",instance="a",pipeline="never"}', values: 'NaN+0x70' }
-      - { series: 'driftless_backup_age_seconds{job="driftless",instance="a",pipeline="new"}', values: '9x70' }
-      - { series: 'driftless_backup_age_seconds{job="driftless",instance="b",pipeline="new"}', values: 'NaN+0x70' }
+      - { series: 'driftless_backup_timestamp_seconds{job="driftless",instance="a",pipeline="old"}', values: '1x70' }
+      - { series: 'driftless_backup_timestamp_seconds{job="driftless",instance="a",pipeline="never"}', values: '0x70' }
+      - { series: 'driftless_backup_timestamp_seconds{job="driftless",instance="a",pipeline="new"}', values: '1+60x70' }
+      - { series: 'driftless_backup_timestamp_seconds{job="driftless",instance="b",pipeline="new"}', values: '0x70' }
       - { series: 'driftless_backup_failing{job="driftless",instance="a",pipeline="new"}', values: '1x70' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -300,33 +300,33 @@ tests:
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 65m
         exp_samples:
-          - { labels: '{alertname="BackupOld", pipeline="old"}', value: 1 }
-          - { labels: '{alertname="BackupOld", pipeline="never"}', value: 1 }
-          - { labels: '{alertname="BackupFailing", pipeline="new"}', value: 1 }
+          - { labels: '{alertname="DriftlessBackupOld", pipeline="old"}', value: 1 }
+          - { labels: '{alertname="DriftlessBackupOld", pipeline="never"}', value: 1 }
+          - { labels: '{alertname="DriftlessBackupFailing", pipeline="new"}', value: 1 }
 
-  - name: DrillOld and DrillNeverPassed look at the newest drill of all machines
+  - name: DriftlessDrillOld and DriftlessDrillNeverPassed look at the newest drill of all machines
     interval: 4m
     input_series:
-      - { series: 'up{job="driftless",instance="a"}', values: '1x400' }
-      - { series: 'driftless_drill_age_seconds{job="driftless",instance="a",pipeline="old"}', values: '172800+240x400' }
-      - { series: 'driftless_drill_age_seconds{job="driftless",instance="b",pipeline="old"}', values: 'NaN+0x400' }
-      - { series: 'driftless_drill_age_seconds{job="driftless",instance="a",pipeline="new"}', values: '0+240x400' }
-      - { series: 'driftless_drill_age_seconds{job="driftless",instance="b",pipeline="new"}', values: 'NaN+0x400' }
-      - { series: 'driftless_drill_age_seconds{job="driftless",instance="c",pipeline="new"}', values: '900000+240x400' }
-      - { series: 'driftless_drill_age_seconds{job="driftless",instance="a",pipeline="never"}', values: 'NaN+0x400' }
+      - { series: 'up{job="driftless",instance="a"}', values: '1x1200' }
+      - { series: 'driftless_drill_timestamp_seconds{job="driftless",instance="a",pipeline="old"}', values: '1x1200' }
+      - { series: 'driftless_drill_timestamp_seconds{job="driftless",instance="b",pipeline="old"}', values: '0x1200' }
+      - { series: 'driftless_drill_timestamp_seconds{job="driftless",instance="a",pipeline="new"}', values: '1+240x1200' }
+      - { series: 'driftless_drill_timestamp_seconds{job="driftless",instance="b",pipeline="new"}', values: '0x1200' }
+      - { series: 'driftless_drill_timestamp_seconds{job="driftless",instance="c",pipeline="new"}', values: '1x1200' }
+      - { series: 'driftless_drill_timestamp_seconds{job="driftless",instance="a",pipeline="never"}', values: '0x1200' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
-        eval_time: 59m
-      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 25h
-        exp_samples: [{ labels: '{alertname="DrillOld", pipeline="old"}', value: 1 }]
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
-        eval_time: 1570m
+        eval_time: 48h
+        exp_samples: [{ labels: '{alertname="DriftlessDrillNeverPassed", pipeline="never"}', value: 1 }]
+      - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
+        eval_time: 50h
         exp_samples:
-          - { labels: '{alertname="DrillOld", pipeline="old"}', value: 1 }
-          - { labels: '{alertname="DrillNeverPassed", pipeline="never"}', value: 1 }
+          - { labels: '{alertname="DriftlessDrillOld", pipeline="old"}', value: 1 }
+          - { labels: '{alertname="DriftlessDrillNeverPassed", pipeline="never"}', value: 1 }
 
-  - name: AuditLogTampered fires at once
+  - name: DriftlessAuditLogTampered fires at once
     interval: 1m
     input_series:
       - { series: 'up{job="driftless",instance="a"}', values: '1x5' }
@@ -335,4 +335,4 @@ tests:
     promql_expr_test:
       - expr: count by (alertname, pipeline) (ALERTS{alertstate="firing"})
         eval_time: 2m
-        exp_samples: [{ labels: '{alertname="AuditLogTampered", pipeline="harmed"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="DriftlessAuditLogTampered", pipeline="harmed"}', value: 1 }]

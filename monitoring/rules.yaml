@@ -1,5 +1,6 @@
 # Alert rules for driftless. Name this file under `rule_files` in prometheus.yml, and scrape driftless with
 # `job_name: driftless`, at least once a minute. Severity `page` wakes a person; `ticket` can wait until morning.
+# Each `runbook_url` leads into the documents of the Debian package. If you serve them (`make book`), replace its beginning.
 #
 # Three terms appear in several rules:
 #   [2m] and longer ranges              keep an alert going when a scrape fails
@@ -11,7 +12,7 @@ groups:
     rules:
       # A replica that is not ready for long is in one of the first four alerts. To allow more or less than 60 seconds,
       # change all of them.
-      - alert: ReplicaBehind
+      - alert: DriftlessReplicaBehind
         expr: >
           last_over_time(driftless_lag_seconds[2m]) > 60
           unless increase(driftless_walk_rows[5m]) > 0
@@ -23,11 +24,11 @@ groups:
           description: >-
             If the source failed now, you would lose the changes of this time. Run `driftless status`, which says what
             the replica waits for; if the source's region is gone, fail over.
-          document: docs/how-to/troubleshooting.md, docs/how-to/failover.md
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/troubleshooting.md
 
       # A pipeline that has never reached both sides has no `driftless_consistent`. An unknown lag is NaN, which is not
       # above 60.
-      - alert: ReplicaIncomplete
+      - alert: DriftlessReplicaIncomplete
         expr: >
           max_over_time(driftless_ready[2m]) == 0
           unless driftless_consistent == 1
@@ -41,17 +42,17 @@ groups:
           description: >-
             The pipeline has stopped, or cannot reach the source or the destination. Run `driftless status` on
             {{ $labels.instance }}, which names the reason.
-          document: docs/how-to/troubleshooting.md
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/troubleshooting.md
 
-      - alert: AuditLogTampered
+      - alert: DriftlessAuditLogTampered
         expr: driftless_audit_tampered == 1
         labels: { severity: page }
         annotations:
           summary: Audit events of {{ $labels.pipeline }} were changed or deleted before their retention ended
           description: The replica has kept its events. Find out who did it, then run `driftless resume`.
-          document: docs/how-to/audit.md
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/audit.md
 
-      - alert: ChangesHeld
+      - alert: DriftlessChangesHeld
         expr: max_over_time(driftless_state{state="held"}[2m]) == 1
         labels: { severity: page }
         annotations:
@@ -59,9 +60,9 @@ groups:
           description: >-
             `driftless status` says what the source has lost, and when. Either fail over to the state before that with
             `driftless promote --at TIME`, or accept the changes with `driftless resume`.
-          document: docs/how-to/brake.md
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/brake.md
 
-      - alert: ReplicaNotReady
+      - alert: DriftlessReplicaNotReady
         expr: >
           max_over_time(driftless_ready[5m]) == 0 and driftless_consistent == 1 and driftless_lag_seconds <= 60
           or driftless_unreplicated_tables > 0
@@ -73,11 +74,11 @@ groups:
           description: >-
             The replica is a little late, or something at the source keeps it from being exact. Run `driftless status` and
             `driftless check`, which say what to change.
-          document: docs/reference/monitoring.md#health-checks
+          runbook_url: file:///usr/share/doc/driftless/docs/reference/monitoring.md#health-checks
 
       # Looks for pipelines whose process does not answer. Leaves out those of a passive process, and those that a passive process has
       # taken over.
-      - alert: ReplicaNotFollowed
+      - alert: DriftlessReplicaNotFollowed
         expr: >
           last_over_time(driftless_ready[1d])
           and on (job, instance) avg_over_time(up{job="driftless"}[5m]) < 0.5
@@ -92,7 +93,7 @@ groups:
           description: >-
             driftless on {{ $labels.instance }} does not answer, and no passive process has taken over. Start it;
             if it ends again, the last line of its log says why.
-          document: docs/how-to/troubleshooting.md#exit-codes
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/troubleshooting.md#exit-codes
 
       - alert: DriftlessNotScraped
         expr: absent(up{job="driftless"})
@@ -103,7 +104,7 @@ groups:
           description: >-
             Prometheus has no target in the job `driftless`, so it cannot tell whether a replica is healthy. Check that
             driftless runs, and that `scrape_configs` in prometheus.yml has this job.
-          document: docs/reference/monitoring.md#alerts
+          runbook_url: file:///usr/share/doc/driftless/docs/reference/monitoring.md#alerts
 
       - alert: DriftlessDown
         expr: avg_over_time(up{job="driftless"}[5m]) < 0.5
@@ -114,10 +115,10 @@ groups:
           description: >-
             Even if another process keeps the replica up to date, no passive process is left for the next failure. Start driftless
             again.
-          document: docs/how-to/troubleshooting.md#exit-codes
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/troubleshooting.md#exit-codes
 
       # Replace the 50 GiB by `max_bytes` of your journal. A full journal is normal while the replica is up to date.
-      - alert: GapAhead
+      - alert: DriftlessGapAhead
         expr: >
           max without (status) (driftless_source_wal_status{status=~"unreserved|lost"}) == 1
           or predict_linear(driftless_source_safe_bytes[30m], 3600) < 0
@@ -131,10 +132,10 @@ groups:
           description: >-
             The source or the journal will soon remove changes that the replica lacks. Bring the destination back, or raise
             `max_slot_wal_keep_size` of the source or `max_bytes` of the journal.
-          document: docs/how-to/postgresql.md#the-sources-disk-fills-with-wal, docs/explanation/journal.md#when-the-disk-is-full
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/postgresql.md#the-sources-disk-fills-with-wal
 
       # Replace the 10 GiB by half of your `max_retained`.
-      - alert: SourceKeepsWal
+      - alert: DriftlessSourceKeepsWal
         expr: driftless_source_retained_bytes > 10 * 2 ^ 30
         for: 15m
         labels: { severity: ticket }
@@ -143,11 +144,11 @@ groups:
           description: >-
             At `max_retained` driftless drops the slot, and the replica has a gap. If the log of driftless names an old
             transaction at the source, end it; otherwise find out why the destination is slow.
-          document: docs/how-to/postgresql.md#the-sources-disk-fills-with-wal
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/postgresql.md#the-sources-disk-fills-with-wal
 
       # A gap often opens when a process starts, before the first scrape. The counter then begins at 1, which is no
       # increase, but the last line finds it. Twelve hours keep the alert until morning.
-      - alert: ReplicaHadGap
+      - alert: DriftlessReplicaHadGap
         expr: >
           increase(driftless_gaps_total[12h]) > 0
           or (driftless_gaps_total > 0 unless driftless_gaps_total offset 10m)
@@ -157,10 +158,10 @@ groups:
           description: >-
             The source no longer had changes that the replica needed. driftless corrects the replica by itself; find the
             reason in its log, so that this does not happen again.
-          document: docs/how-to/troubleshooting.md#a-gap-was-opened
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/troubleshooting.md#a-gap-was-opened
 
       # The counter does not exist before the first such item.
-      - alert: ItemsTooLarge
+      - alert: DriftlessItemsTooLarge
         expr: >
           increase(driftless_left_out_total{why="too_large"}[12h]) > 0
           or (driftless_left_out_total{why="too_large"} > 0 unless driftless_left_out_total offset 12h)
@@ -169,10 +170,10 @@ groups:
           summary: Replica {{ $labels.pipeline }} lacks items that are too large for the destination
           description: >-
             If you fail over, these items are missing. Run `driftless check`, which names them.
-          document: docs/explanation/guarantees.md#what-a-destination-cannot-hold
+          runbook_url: file:///usr/share/doc/driftless/docs/explanation/guarantees.md#what-a-destination-cannot-hold
 
       # Replace the two days by twice your `snapshot_every`. Without snapshots the time is NaN.
-      - alert: SnapshotOld
+      - alert: DriftlessSnapshotOld
         expr: time() - driftless_journal_snapshot_timestamp_seconds > 2 * 86400
         for: 1h
         labels: { severity: ticket }
@@ -181,11 +182,11 @@ groups:
           description: >-
             Without a new snapshot the journal cannot remove old changes, and grows. The log of driftless says why the
             last snapshots failed.
-          document: docs/explanation/journal.md#snapshots
+          runbook_url: file:///usr/share/doc/driftless/docs/explanation/journal.md#snapshots
 
       # Each start of a pipeline raises the epoch. It also rises while a side does not answer, but then the replica is not
       # ready.
-      - alert: PipelineRestartsOften
+      - alert: DriftlessPipelineRestartsOften
         expr: changes(driftless_epoch[10m]) > 3 and max_over_time(driftless_ready[10m]) == 1
         for: 30m
         labels: { severity: ticket }
@@ -194,49 +195,45 @@ groups:
           description: >-
             Two processes take the pipeline from each other, or one process fails again and again. The log of driftless
             on {{ $labels.instance }} says which.
-          document: docs/how-to/troubleshooting.md#another-process-has-taken-over
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/troubleshooting.md#another-process-has-taken-over
 
-      # A passive process reports NaN, and so does one that has never reached the bucket.
-      - alert: BackupOld
-        expr: >
-          count by (job, pipeline) (driftless_backup_age_seconds)
-          unless on (job, pipeline) driftless_backup_age_seconds < 300
+      # A passive process reports 0, and so does one that has never reached the bucket.
+      - alert: DriftlessBackupOld
+        expr: time() - max by (job, pipeline) (driftless_backup_timestamp_seconds) >= 300
         for: 10m
         labels: { severity: ticket }
         annotations:
           summary: The backup of {{ $labels.pipeline }} does not get the latest changes
           description: The bucket or the source does not answer. Run `driftless status`, which names the problem.
-          document: docs/how-to/backups.md#what-you-may-rely-on
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/backups.md#what-you-may-rely-on
 
-      - alert: BackupFailing
-        expr: driftless_backup_failing == 1 and driftless_backup_age_seconds < 300
+      - alert: DriftlessBackupFailing
+        expr: driftless_backup_failing == 1 and time() - driftless_backup_timestamp_seconds < 300
         for: 1h
         labels: { severity: ticket }
         annotations:
           summary: The backup of {{ $labels.pipeline }} is incomplete
           description: A file of `backup.files` cannot be read, or a restore would stop early. Run `driftless status`.
-          document: docs/how-to/backups.md#set-it-up
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/backups.md#set-it-up
 
-      # For a daily drill. Only the machine that runs it knows its age; the others report NaN, which `>= 0` leaves out.
-      - alert: DrillOld
-        expr: min by (job, pipeline) (driftless_drill_age_seconds >= 0) > 2 * 86400
+      # For a daily drill. Only the machine that runs it knows its time; the others report 0.
+      - alert: DriftlessDrillOld
+        expr: time() - max by (job, pipeline) (driftless_drill_timestamp_seconds > 0) > 2 * 86400
         for: 1h
         labels: { severity: ticket }
         annotations:
           summary: The last drill of {{ $labels.pipeline }} that passed is {{ $value | humanizeDuration }} old
           description: >-
             The drill fails, or no longer runs, so a failover may fail too. Run `driftless drill`, which names the problem.
-          document: docs/how-to/survive-a-region.md#rehearse-it
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/survive-a-region.md#rehearse-it
 
       # Remove this rule if you run no drills, for example because the cluster's keys are in a KMS or an HSM.
-      - alert: DrillNeverPassed
-        expr: >
-          count by (job, pipeline) (driftless_drill_age_seconds)
-          unless on (job, pipeline) driftless_drill_age_seconds >= 0
+      - alert: DriftlessDrillNeverPassed
+        expr: max by (job, pipeline) (driftless_drill_timestamp_seconds) == 0
         for: 26h
         labels: { severity: ticket }
         annotations:
           summary: No drill of {{ $labels.pipeline }} has passed yet
           description: >-
             Nothing shows that an auth server can run on this replica. Run `driftless drill`, and schedule it daily.
-          document: docs/how-to/survive-a-region.md#rehearse-it
+          runbook_url: file:///usr/share/doc/driftless/docs/how-to/survive-a-region.md#rehearse-it

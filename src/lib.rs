@@ -18,6 +18,7 @@ pub mod cli;
 mod commands;
 pub mod config;
 mod daemon;
+mod notify;
 mod objects;
 mod owner;
 mod pipeline;
@@ -26,6 +27,7 @@ mod recovery;
 mod registry;
 mod replicator;
 mod state_dir;
+mod verdict;
 
 pub use driftless_core::endpoint::Side;
 pub use driftless_core::error::{Error, Fault, Remedy, Result};
@@ -55,6 +57,9 @@ pub use self::pipeline::source_health::Source;
 pub use self::pipeline::view::{State, View};
 pub use self::registry::Registry;
 pub use self::replicator::Replicator;
+pub use self::verdict::{
+    Concern, ConcernKind, CopyKind, ProtectionLevel, ProtectionVerdict, RecoverableCopy,
+};
 
 #[cfg(feature = "dynamodb")]
 pub use driftless_dynamodb as dynamodb;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Consent, Slice};
+use driftless_engine::reason::Reason;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::Standing;
 use driftless_lifecycle::Command;
@@ -20,17 +21,18 @@ use crate::commands::job::{Job, VerifyOptions};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
 use crate::commands::resume::{Held, Resumption};
-use crate::commands::{check, forget};
+use crate::commands::{check, forget, status};
 use crate::config::Config;
 use crate::daemon::controller::Controller;
 use crate::daemon::pipelines::Pipelines;
-use crate::daemon::protect;
+use crate::daemon::{monitor, protect};
 use crate::pipeline::outcome::{CheckResult, Copied, Verified};
-use crate::pipeline::view::View;
+use crate::pipeline::view::{State, View, Views};
 use crate::pipeline::{control, shared};
 use crate::recovery::direction::{self, Directions};
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
+use crate::verdict::ProtectionVerdict;
 
 /// Checks, copies, runs, verifies and promotes the pipelines of a [`Config`]. Cheap to clone.
 ///
@@ -135,6 +137,7 @@ impl Replicator {
         for slices in pipelines {
             all.extend(check::merged(join_all(slices.iter().map(Job::check)).await));
         }
+        all.extend(check::unreadable_notify(&self.written));
         all
     }
 
@@ -161,11 +164,31 @@ impl Replicator {
     }
 
     pub(crate) fn controller(&self) -> Result<Controller> {
+        self.written.notify.require_readable()?;
         Controller::open(&self.written)
     }
 
-    /// Runs `controller`. It overwrites no primary, so a copy does that first, if the operator allows it.
+    /// Runs `controller`, and its monitor beside it.
     pub(crate) async fn control(
+        &self,
+        controller: Controller,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let monitor = controller.monitor();
+        let ended = monitor
+            .during(Box::pin(self.overwrite_and_run(controller, stop)))
+            .await;
+
+        if let Err(error) = &ended
+            && !stop.is_cancelled()
+        {
+            monitor.announce_end(error).await;
+        }
+        ended
+    }
+
+    /// A controller overwrites no primary, so a copy does that first, if the operator allows it.
+    async fn overwrite_and_run(
         &self,
         controller: Controller,
         stop: &CancellationToken,
@@ -192,6 +215,41 @@ impl Replicator {
     /// Returns the status of each of [`Replicator::jobs`], whichever process runs it.
     pub async fn status(&self) -> Vec<Result<View>> {
         join_all(self.jobs().iter().map(Job::status)).await
+    }
+
+    /// Says whether the cluster is protected, as far as this machine can tell.
+    pub async fn verdict(&self) -> ProtectionVerdict {
+        Box::pin(self.report()).await.0.verdict
+    }
+
+    /// Returns the verdict, and the status of every pipeline. If a status cannot be read, it shows the error. The first
+    /// such error is also returned.
+    pub(crate) async fn report(&self) -> (Views, Result<()>) {
+        // A failback may turn the pipelines between two looks.
+        let oriented = self.oriented().await;
+        let oriented = oriented.as_ref().unwrap_or(self);
+        let (results, in_processes) =
+            tokio::join!(oriented.status(), monitor::ask_processes(&self.written));
+
+        let row = |(name, result): (&str, &Result<View>)| match result {
+            Ok(view) => view.clone(),
+            Err(error) => View::new(name, State::Unknown, [Reason::Failed(error.to_string())]),
+        };
+        let names = oriented.config.names();
+        let rows: Vec<_> = names.into_iter().zip(&results).map(row).collect();
+
+        let views = Views {
+            verdict: status::verdict(&self.written, &rows, &in_processes),
+            pipelines: View::totals(&rows),
+        };
+        let known = results.into_iter().try_for_each(|result| result.map(drop));
+        (views, known)
+    }
+
+    /// Sends a test to each address of `notify`, and returns what has become of it. The heartbeat is sent only if the
+    /// cluster is protected.
+    pub async fn test_notify(&self) -> Vec<CheckResult> {
+        Box::pin(check::test_notify(self)).await
     }
 
     /// Compares each replica with its source.

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Census, Checkpoint, Hold, Micros, document};
+use driftless_core::model::{Census, Checkpoint, Dataset, Hold, Micros, document};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
 use driftless_engine::status::ObjectStatus;
@@ -29,6 +29,8 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::verdict::{CopyKind, ProtectionLevel};
 
 /// The file of the [`CachedState`].
 pub(crate) const STATE: &str = "state.json";
@@ -51,6 +53,8 @@ pub(crate) struct CachedState {
     pub replicated: String,
     /// The `type` of `src`, in whose encoding the journal is.
     pub src_backend: String,
+    /// The layout of `src`, once `run` has connected to both sides. A pipeline without a file goes on with it.
+    pub copied_dataset: Option<Dataset>,
     /// The error that ended the pipeline's last process.
     ended: String,
     /// How two sides differed at the last `verify`. Another file may compare others under this name.
@@ -63,6 +67,10 @@ pub(crate) struct CachedState {
     pub verified: Option<Micros>,
     /// When a drill last passed.
     pub drilled: Option<Micros>,
+    /// The last drill of each copy, if it has failed.
+    pub failed_drills: Vec<FailedDrill>,
+    /// For a process's first pipeline: what its webhook was last told, unless another process has spoken since.
+    pub notified: Option<ProtectionLevel>,
     /// The authorities that the pipeline first saw. Their pins are public.
     pub first_authorities: Option<Contents>,
     /// The same as the replica has them now, if `run` watches it.
@@ -79,6 +87,13 @@ pub(crate) struct CachedState {
     pub has_clock_stepped: bool,
     /// What the last listing of objects has found.
     pub listed: ObjectStatus,
+}
+
+/// A drill after which no auth server has served.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct FailedDrill {
+    pub copy: CopyKind,
+    pub at: Timestamp,
 }
 
 /// The topology as this machine has last seen it.
@@ -176,6 +191,15 @@ impl StateDir {
     /// Returns the directory of a pipeline. Does not create it.
     pub(crate) fn new(state_dir: &Path, pipeline: &str) -> Self {
         Self(state_dir.join(pipeline))
+    }
+
+    /// Returns the directories of all pipelines that have one, also those of other configurations.
+    pub(crate) fn all(state_dir: &Path) -> Vec<Self> {
+        let entries = std::fs::read_dir(state_dir).into_iter().flatten().flatten();
+        entries
+            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+            .map(|entry| Self(entry.path()))
+            .collect()
     }
 
     /// Fails if the directory, or an entry in it, is a symbolic link. driftless creates none there.

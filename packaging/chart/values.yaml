@@ -73,9 +73,9 @@ prometheusRule:
   namespace: ""
   # Labels by which your Prometheus selects its rules.
   labels: {}
-  # Alerts to leave out, such as [DrillNeverPassed].
+  # Alerts to leave out, such as [DriftlessDrillNeverPassed].
   disabled: []
-  # Fields to change, such as { ReplicaBehind: { labels: { severity: critical } } }.
+  # Fields to change, such as { DriftlessReplicaBehind: { labels: { severity: critical } } }.
   overrides: {}
 
 dashboard:
@@ -89,7 +89,7 @@ networkPolicy:
   enabled: false
   # Who may read the metrics and the status page. By default the pods of this namespace; nobody if empty.
   from: [{ podSelector: {} }]
-  # Egress rules for both backends and their credentials; the chart adds DNS. Egress is not limited if empty.
+  # Egress rules for both backends, their credentials and `notify`; the chart adds DNS. Egress is not limited if empty.
   egress: []
 
 drill:

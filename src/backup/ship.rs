@@ -7,7 +7,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::commit_time;
 use driftless_core::source::Fut;
-use driftless_core::telemetry::names;
+use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing::Timing;
 use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
 use driftless_journal::Reader;
@@ -428,8 +428,8 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
                     .try_into()
                     .unwrap_or(Duration::ZERO)
             });
-            gauge!(names::BACKUP_AGE, "pipeline" => status.name.clone())
-                .set(age.map_or(f64::NAN, |age| age.as_secs_f64()));
+            gauge!(names::LAST_BACKUP, "pipeline" => status.name.clone())
+                .set(timestamp_seconds(complete.map(Timestamp::as_microsecond)));
             gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone())
                 .set(u8::from(error.is_some()));
             if !has_replica && !matches!(status.phase, Phase::Passive | Phase::Promoted) {

@@ -12,6 +12,7 @@ use driftless_core::error::{Error, Fault, Remedy};
 use driftless_core::yaml::write::printable;
 
 use crate::cli::args::version;
+use crate::cli::message;
 
 /// The exit codes of the program. Never change them, because scripts depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,17 +73,8 @@ fn write_line(sentence: &str, remedies: &[Remedy], exit: Exit, json: bool) {
     // If stderr is closed, only the exit code can still report the error.
     drop(writeln!(std::io::stderr(), "{}", printable(&line)));
 
-    if !json && !remedies.is_empty() {
-        let width = remedies
-            .iter()
-            .map(|remedy| remedy.purpose.len())
-            .max()
-            .unwrap_or_default();
-        let lines: String = remedies
-            .iter()
-            .map(|Remedy { purpose, command }| format!("\n  {purpose:width$}    {command}"))
-            .collect();
-        drop(writeln!(std::io::stderr(), "{lines}"));
+    if !json {
+        drop(write!(std::io::stderr(), "{}", message::remedies(remedies)));
     }
 }
 

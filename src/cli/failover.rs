@@ -113,7 +113,7 @@ pub(super) async fn promote(
     if !steps.is_empty() {
         printer.event("steps", &json!({ "steps": steps }), &receipt::steps(&steps))?;
     }
-    let hook = promoted.run_hook().await;
+    let (hook, ()) = tokio::join!(Box::pin(promoted.run_hook()), Box::pin(promoted.notify()));
     if let Some(patience) = options.wait {
         if let Err(error) = &hook {
             tracing::error!("{error}");

@@ -21,6 +21,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_journal::relay::blocking;
+use jiff::Timestamp;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -30,10 +31,11 @@ use tokio_util::sync::CancellationToken;
 use super::telemetry;
 use crate::cli::page::history::History;
 use crate::cli::page::{PipelineInfo, page};
+use crate::daemon::monitor::ProtectionMonitor;
 use crate::daemon::pipelines::{Roster, RosterEntry};
 use crate::pipeline::overview::{Overview, RecentChanges};
 use crate::pipeline::serve::serve;
-use crate::pipeline::view::{State, View, Views, unready};
+use crate::pipeline::view::{State, Views, unready};
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,6 +48,7 @@ const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src data:; scr
 pub(crate) struct Dashboard {
     /// The pipelines of the current term.
     roster: watch::Receiver<Roster>,
+    monitor: Arc<ProtectionMonitor>,
     /// The recorded metrics.
     pub metrics: PrometheusHandle,
     /// What each pipeline did in the last hours.
@@ -57,7 +60,11 @@ pub(crate) struct Dashboard {
 
 impl Dashboard {
     /// Creates the dashboard, with an empty history for each pipeline.
-    pub(crate) fn new(roster: watch::Receiver<Roster>, metrics: PrometheusHandle) -> Self {
+    pub(crate) fn new(
+        roster: watch::Receiver<Roster>,
+        monitor: Arc<ProtectionMonitor>,
+        metrics: PrometheusHandle,
+    ) -> Self {
         let config = Arc::clone(&roster.borrow().config);
         let overviews = Mutex::new(
             config
@@ -67,6 +74,7 @@ impl Dashboard {
         );
         Self {
             roster,
+            monitor,
             metrics,
             histories: Mutex::default(),
             overviews,
@@ -114,7 +122,11 @@ impl Dashboard {
                 }
             },
         );
-        page(&shown.collect::<Vec<_>>(), wall_clock())
+        page(
+            &self.monitor.verdict(),
+            &shown.collect::<Vec<_>>(),
+            Timestamp::now(),
+        )
     }
 
     /// Records each pipeline's status in its history, once a second. Never returns.
@@ -186,6 +198,7 @@ impl Dashboard {
                 is_ready,
             );
         }
+        telemetry::process(self.monitor.verdict().level);
         self.metrics.render()
     }
 }
@@ -286,12 +299,10 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
         )
     };
     let status = |data: Data| async move {
+        let pipelines = data.monitor.views();
         Json(Views {
-            pipelines: data
-                .pipelines()
-                .iter()
-                .map(|entry| View::from(&entry.status.get()))
-                .collect(),
+            verdict: data.monitor.judge(pipelines.clone(), Timestamp::now()),
+            pipelines,
         })
     };
     let uncached = |mut response: Response| async {
@@ -371,7 +382,10 @@ mod tests {
             config: Arc::new(crate::Config::new([])),
             entries,
         };
-        Arc::new(Dashboard::new(watch::channel(roster).1, metrics))
+        let config = Arc::clone(&roster.config);
+        let roster = watch::channel(roster).1;
+        let monitor = ProtectionMonitor::new(&config, roster.clone());
+        Arc::new(Dashboard::new(roster, monitor, metrics))
     }
 
     fn get(address: SocketAddr, request: &str) -> String {
@@ -429,11 +443,10 @@ mod tests {
             "{page}"
         );
         let json = answers[2].split("\r\n\r\n").nth(1).unwrap();
-        let views: Views = serde_json::from_str(json).unwrap();
-        assert_eq!(
-            (views.pipelines[0].state, views.pipelines[0].epoch),
-            (State::Following, 3)
-        );
+        let views: serde_json::Value = serde_json::from_str(json).unwrap();
+        assert_eq!(views["pipelines"][0]["state"], "following");
+        assert_eq!(views["pipelines"][0]["epoch"], 3);
+        assert_eq!(views["verdict"]["level"], "protected");
         let metrics = &answers[3];
         assert!(
             metrics.contains("driftless_state{pipeline=\"cluster-state\",state=\"following\"} 1"),

@@ -14,6 +14,7 @@ mod http;
 mod init;
 mod journal;
 mod manual;
+mod message;
 mod page;
 mod past;
 mod print;
@@ -21,6 +22,8 @@ mod progress;
 mod receipt;
 mod restore;
 mod signals;
+mod systemd;
+mod tail;
 mod telemetry;
 mod test_cluster;
 mod undo;
@@ -34,12 +37,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use archive::Archive;
-use args::{ArchiveArgs, Cli, Command, Follow, LogFormat, Output, Overwrite, Target};
+use args::{
+    ArchiveArgs, Check, Cli, Command, Follow, LogFormat, Output, Overwrite, Sides, Status, Target,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Level;
 use driftless_core::telemetry::waits;
 use driftless_engine::admit::Permissions;
-use driftless_engine::reason::Reason;
 use print::Printer;
 use rustix::process::geteuid;
 use watch::Screen;
@@ -47,10 +51,9 @@ use watch::Screen;
 use self::telemetry::Format;
 use crate::cli::args::Reverse;
 use crate::config::{self, Config};
-use crate::pipeline::view::Views;
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
-use crate::{CheckResult, Replicator, State, View};
+use crate::{CheckResult, ProtectionLevel, Replicator};
 
 pub use exit::Exit;
 
@@ -117,7 +120,7 @@ fn keep_memory_private() {
 }
 
 /// Starts the runtime and its threads, and runs a command.
-fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
+fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("driftless")
@@ -138,7 +141,7 @@ fn block_on(command: impl Future<Output = Result<Exit>>) -> Result<Exit> {
 fn run(command: &Command, printer: Printer) -> Result<Exit> {
     let to_write = |options: &Follow| {
         load_to_write(
-            &options.target,
+            &options.sides,
             options.overwrite,
             options.replace_copy,
             options.takeover,
@@ -146,22 +149,20 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
     };
     match command {
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
-        Command::Status(status) => block_on(watch(
-            &as_the_service(&status.target)?,
-            status.watch,
-            printer,
-        )),
+        Command::Status(options) => {
+            block_on(status(&as_the_service(&options.sides)?, options, printer))
+        }
         Command::Check(options) => block_on(check(
-            &Replicator::new(load(&options.target)?)?,
-            options.target.config.path(),
-            options.print_iam,
+            &Replicator::new(load_sides(&options.sides)?)?,
+            options,
             printer,
         )),
         Command::Promote(options) => {
             let keys = archive::identity(options.identity.as_deref())?;
+            let sides = &options.sides;
             let mut config = match options.source_lost || options.at.is_some() {
-                true => load_without_source(&options.target)?,
-                false => load(&options.target)?,
+                true if sides.src.is_none() => load_without_source(&sides.target)?,
+                _ => load_sides(sides)?,
             };
             config.standby.operator_role = options
                 .operator_role
@@ -175,11 +176,11 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             )))
         }
         Command::Resume(options) => block_on(failover::resume(
-            &replacing(&options.target, options.replace_copy)?,
+            &replacing(&options.sides, options.replace_copy)?,
             printer,
         )),
         Command::Failback(options) => block_on(failover::failback(
-            &replacing(&options.target, options.replace_copy)?,
+            &replacing(&options.sides, options.replace_copy)?,
             options.print_iam,
             printer,
         )),
@@ -199,9 +200,10 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             printer,
         )),
         Command::Reverse(options) => reverse(options, printer),
-        Command::Forget(target) => {
-            block_on(failover::forget(&Replicator::new(load(target)?)?, printer))
-        }
+        Command::Forget(sides) => block_on(failover::forget(
+            &Replicator::new(load_sides(sides)?)?,
+            printer,
+        )),
         Command::DropSlot(target) => block_on(drop_slot(
             &require_rows(direction::as_cached(&load(target)?)?)?,
             target,
@@ -228,13 +230,14 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         ))),
         Command::Verify(options) => {
             let config = load_to_write(
-                &options.target,
+                &options.sides,
                 options.overwrite,
                 options.replace_copy,
                 options.takeover,
             )?;
             block_on(work::compare(&Replicator::new(config)?, options, printer))
         }
+        Command::Tail(options) => block_on(tail::run(options, printer)),
         Command::History(options) => undo::history(options, printer),
         Command::Show(options) => undo::show(options, printer),
         Command::Journal(what) => journal::run(what, printer),
@@ -279,19 +282,19 @@ async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result
 }
 
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
-async fn check(
-    replicator: &Replicator,
-    file: &Path,
-    print_iam: bool,
-    printer: Printer,
-) -> Result<Exit> {
-    if print_iam {
+async fn check(replicator: &Replicator, options: &Check, printer: Printer) -> Result<Exit> {
+    if options.print_iam {
         crate::commands::iam::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
         return Ok(Exit::Done);
     }
     let mut findings = replicator.oriented().await?.check().await;
+    if options.test_notify {
+        findings.extend(replicator.test_notify().await);
+    }
+
+    let file = options.sides.target.config.path();
     let unreadable = user::unreadable_files(file, &replicator.config().referenced_files);
     findings.extend(unreadable.into_iter().map(|finding| CheckResult {
         name: replicator.config().names().join(", "),
@@ -308,39 +311,16 @@ async fn check(
     Ok(if wrong { Exit::Failed } else { Exit::Done })
 }
 
-/// Returns the status of every pipeline. If a status cannot be read, its row shows the error. The first such error is
-/// also returned.
-async fn status(replicator: &Replicator) -> (Views, Result<()>) {
-    // A failback may turn the pipelines between two looks.
-    let oriented = replicator.oriented().await;
-    let replicator = oriented.as_ref().unwrap_or(replicator);
-    let results = replicator.status().await;
-    let row = |(name, result): (&str, &Result<View>)| match result {
-        Ok(view) => view.clone(),
-        Err(error) => View::new(name, State::Unknown, [Reason::Failed(error.to_string())]),
-    };
-    let pipelines = View::totals(
-        &replicator
-            .config()
-            .names()
-            .into_iter()
-            .zip(&results)
-            .map(row)
-            .collect::<Vec<_>>(),
-    );
-    (
-        Views { pipelines },
-        results.into_iter().try_for_each(|result| result.map(drop)),
-    )
-}
-
-/// Shows the status of every pipeline: once, or every second until stopped if `again` is true.
-async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result<Exit> {
-    if !again {
-        let (views, known) = status(replicator).await;
+/// Shows the verdict and the status of every pipeline: once, or every second until stopped.
+async fn status(replicator: &Replicator, options: &Status, printer: Printer) -> Result<Exit> {
+    if !options.watch {
+        let (views, known) = Box::pin(replicator.report()).await;
         printer.status(&views)?;
-        return known.map(|()| Exit::Done);
+
+        let is_wanting = options.check && views.verdict.level != ProtectionLevel::Protected;
+        return known.map(|()| if is_wanting { Exit::Failed } else { Exit::Done });
     }
+
     let stop = signals::listen_quietly()?;
     let mut screen = Screen::default();
     loop {
@@ -348,7 +328,7 @@ async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result
         let (views, _) = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(Exit::Done),
-            looked = status(replicator) => looked,
+            looked = Box::pin(replicator.report()) => looked,
         };
         if !printer.draw(&views, &mut screen)? {
             return Ok(Exit::Done);
@@ -362,7 +342,7 @@ async fn watch(replicator: &Replicator, again: bool, printer: Printer) -> Result
 
 /// Reads the configuration like [`load`], and adds what the command line allows.
 fn load_to_write(
-    target: &Target,
+    sides: &Sides,
     overwrite: Overwrite,
     replace_copy: bool,
     takeover: bool,
@@ -378,19 +358,19 @@ fn load_to_write(
     };
     Ok(Config {
         permissions,
-        ..load(target)?
+        ..load_sides(sides)?
     })
 }
 
 /// Opens the pipelines for a command whose only permission is `--replace-copy`.
-fn replacing(target: &Target, replace_copy: bool) -> Result<Replicator> {
+fn replacing(sides: &Sides, replace_copy: bool) -> Result<Replicator> {
     let permissions = Permissions {
         replace_copy,
         ..Permissions::default()
     };
     Replicator::new(Config {
         permissions,
-        ..require_rows(load(target)?)?
+        ..require_rows(load_sides(sides)?)?
     })
 }
 
@@ -414,12 +394,22 @@ fn require_rows(config: Config) -> Result<Config> {
 }
 
 /// Opens the pipelines for a command that tells an operator why the service does not run.
-fn as_the_service(target: &Target) -> Result<Replicator> {
-    let config = load(target)?;
-    for finding in user::unreadable_files(target.config.path(), &config.referenced_files) {
+fn as_the_service(sides: &Sides) -> Result<Replicator> {
+    let config = load_sides(sides)?;
+    for finding in user::unreadable_files(sides.target.config.path(), &config.referenced_files) {
         tracing::warn!("{}: {}", finding.what, finding.advice);
     }
     Replicator::new(config)
+}
+
+/// Like [`load`], unless two URIs stand in for the file.
+fn load_sides(Sides { target, src, dst }: &Sides) -> Result<Config> {
+    let (Some(src), Some(dst)) = (src, dst) else {
+        return load(target);
+    };
+    // Its threads have ended before `enter` changes the user.
+    let config = block_on(Box::pin(config::uris::between(src, dst)))?;
+    enter(config, target)
 }
 
 /// Calls [`read`] and [`enter`].

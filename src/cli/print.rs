@@ -16,6 +16,7 @@ use driftless_engine::status::ObjectStatus;
 use serde::Serialize;
 use serde_json::json;
 
+use crate::cli::message::{self, Colour};
 use crate::pipeline::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
 use crate::pipeline::view::{LEFT_OUT, State, View, Views};
 
@@ -50,12 +51,13 @@ impl Printer {
         )
     }
 
-    /// Prints the status of every pipeline. Returns false if stdout is closed.
+    /// Prints the verdict, and the status of every pipeline. Returns false if stdout is closed.
     pub(crate) fn status(self, views: &Views) -> Result<bool> {
         write(&if self.json {
             json_line(views)
         } else {
-            table(&views.pipelines)
+            let verdict = message::verdict(&views.verdict, jiff::Timestamp::now());
+            format!("{verdict}\n{}", table(&views.pipelines))
         })
     }
 
@@ -81,12 +83,10 @@ impl Printer {
     /// Prints all findings of `check`, the worst ones first.
     pub(crate) fn findings(self, mut findings: Vec<CheckResult>) -> Result<()> {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-        let is_coloured =
-            width().is_some() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
         findings.iter().try_for_each(|finding| match self.json {
             true => self.event("finding", finding, ""),
             false if finding.severity == Level::Note && !self.verbose => Ok(()),
-            false => self.text(&finding_text(finding, is_coloured)),
+            false => self.text(&finding_text(finding)),
         })?;
         let count = |severity| {
             findings
@@ -244,7 +244,7 @@ fn counted<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
         .collect()
 }
 
-fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
+fn finding_text(finding: &CheckResult) -> String {
     let CheckResult {
         name,
         side,
@@ -252,16 +252,11 @@ fn finding_text(finding: &CheckResult, is_coloured: bool) -> String {
         what,
         advice,
     } = finding;
-    let (severity, colour) = match severity {
-        Level::Note => ("note", 32),
-        Level::Info => ("info", 32),
-        Level::Warning => ("warning", 33),
-        Level::Error => ("ERROR", 31),
-    };
-    let severity = if is_coloured {
-        format!("\x1b[{colour}m{severity}\x1b[0m")
-    } else {
-        severity.to_owned()
+    let severity = match severity {
+        Level::Note => Colour::Green.paint("note"),
+        Level::Info => Colour::Green.paint("info"),
+        Level::Warning => Colour::Yellow.paint("warning"),
+        Level::Error => Colour::Red.paint("ERROR"),
     };
     let place = if side.is_empty() {
         name.clone()
@@ -352,11 +347,11 @@ pub(super) fn table(views: &[View]) -> String {
 }
 
 /// The width of `status`, also in a pipe.
-const COLUMNS: usize = 80;
+pub(super) const COLUMNS: usize = 80;
 
 /// Returns `text` in lines of at most [`COLUMNS`], all but the first indented. A command in backticks stays in one line
 /// if it fits, so that it can be pasted.
-fn wrapped(text: &str) -> String {
+pub(super) fn wrapped(text: &str) -> String {
     let (mut rest, mut out) = (printable(text), String::new());
     while let Some((limit, _)) = rest.char_indices().nth(COLUMNS) {
         let mut spaces = rest
@@ -367,15 +362,10 @@ fn wrapped(text: &str) -> String {
             .clone()
             .find(|at| rest[*at..].matches('`').count().is_multiple_of(2));
         let (first, more) = rest.split_at(outside.or(spaces.next()).unwrap_or(limit));
-        out.extend([
-            first, "
-",
-        ]);
+        out.extend([first, "\n"]);
         rest = format!("  {}", more.trim_start());
     }
-    out + &rest
-        + "
-"
+    out + &rest + "\n"
 }
 
 fn backup_sentence(view: &View) -> Option<String> {

@@ -14,6 +14,8 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::verdict::ProtectionLevel;
+
 /// Format of the log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -143,6 +145,17 @@ pub(crate) fn pipeline(pipeline: &str, state: &str, lag_changes: Option<u64>, re
     gauge!(names::READY, "pipeline" => pipeline.to_owned()).set(one(ready));
 }
 
+/// Updates the metrics about the whole process. Called when `/metrics` is read.
+pub(crate) fn process(verdict: ProtectionLevel) {
+    for level in ProtectionLevel::ALL {
+        gauge!(names::VERDICT, "level" => level.name()).set(u8::from(level == verdict));
+    }
+    gauge!(names::BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1);
+
+    #[cfg(target_os = "linux")]
+    metrics_process::Collector::default().collect();
+}
+
 /// Runs the recorder's periodic cleanup, which bounds its memory even if no program reads `/metrics`. Never returns.
 pub(crate) async fn upkeep(handle: PrometheusHandle) {
     loop {
@@ -201,9 +214,9 @@ fn describe() {
         "1 from an attempt to change or remove audit events until `resume`"
     );
     describe_gauge!(
-        names::VERIFY_AGE,
+        names::LAST_VERIFY,
         Unit::Seconds,
-        "Time since the replica was last found equal; NaN if never"
+        "Unix time at which the replica was last found equal; 0 if never"
     );
     describe_gauge!(
         names::EPOCH,
@@ -289,18 +302,30 @@ fn describe() {
         "Objects overwritten at the source, possibly by a forgery"
     );
     describe_gauge!(
-        names::BACKUP_AGE,
+        names::LAST_BACKUP,
         Unit::Seconds,
-        "Time since the backup last had every change; NaN if unknown"
+        "Unix time up to which the backup has every change; 0 if unknown"
     );
     describe_gauge!(
         names::BACKUP_FAILING,
         "1 if shipping the backup fails, or leaves a file out"
     );
     describe_gauge!(
-        names::DRILL_AGE,
+        names::LAST_DRILL,
         Unit::Seconds,
-        "Time since the last drill that passed; NaN if none has"
+        "Unix time of the last drill that passed; 0 if none has"
     );
     describe_gauge!(names::READY, "1 if /readyz answers 200 for the pipeline");
+    describe_gauge!(
+        names::VERDICT,
+        "1 for the verdict of this process, 0 for the others"
+    );
+    describe_counter!(
+        names::NOTIFY_FAILURES,
+        Unit::Count,
+        "Failed attempts to reach an address of `notify`"
+    );
+    describe_gauge!(names::BUILD_INFO, "Always 1; the label has the version");
+    #[cfg(target_os = "linux")]
+    metrics_process::Collector::default().describe();
 }

@@ -1,4 +1,4 @@
-//! `status --watch` on a terminal: a clock, and one line for each pipeline, drawn again every second.
+//! `status --watch` on a terminal: a clock, the verdict, and one line for each pipeline, drawn again every second.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,7 +8,9 @@ use driftless_core::model::time;
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
+use jiff::Timestamp;
 
+use crate::cli::message;
 use crate::cli::print::{Printer, cut, lag, number, width, write};
 use crate::cli::progress::left;
 use crate::pipeline::view::{State, View, Views};
@@ -48,6 +50,9 @@ impl Screen {
         now: Instant,
     ) -> String {
         let mut out = format!("{CLEAR}{clock}  Ctrl-C closes this view; replication continues\n");
+        out += &message::verdict(&views.verdict, Timestamp::now());
+        out += "\n";
+
         let mut head = HEAD;
         // Leave room for the reasons.
         let names = views.pipelines.iter().map(|view| view.name.chars().count());
@@ -126,7 +131,14 @@ fn colour(view: &View) -> u8 {
         {
             31
         }
-        State::Promoted => 32,
+        _ if view
+            .backup
+            .as_ref()
+            .is_some_and(|backup| backup.error.is_some()) =>
+        {
+            31
+        }
+        State::Promoted => 33,
         State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => 32,
         State::Passive => 0,
         State::Starting | State::Snapshot | State::CatchingUp | State::Gap | State::Following => 33,
@@ -174,6 +186,7 @@ mod tests {
             ..View::default()
         };
         let views = |changes, ranges_done| Views {
+            verdict: crate::verdict::judge(&[], Timestamp::now()),
             pipelines: vec![
                 view("cluster", State::Following, changes, 4, None),
                 view(
@@ -201,7 +214,7 @@ mod tests {
                 "12:00:02",
                 begun + Duration::from_secs(2),
             );
-            let lines: Vec<String> = shown.lines().map(plain).collect();
+            let lines: Vec<String> = shown.lines().skip(2).map(plain).collect();
             assert!(
                 lines.len() == 5 && lines.iter().all(|line| line.chars().count() <= width),
                 "{lines:?}"

@@ -12,7 +12,7 @@ use crate::cli::args::{Follow, Verify};
 use crate::cli::exit::Exit;
 use crate::cli::http::{Dashboard, Server};
 use crate::cli::print::Printer;
-use crate::cli::{progress, signals};
+use crate::cli::{progress, signals, systemd};
 use crate::{Replicator, VerifyOptions};
 
 pub(super) async fn run(
@@ -32,7 +32,11 @@ pub(super) async fn run(
         .collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
-    let dashboard = Arc::new(Dashboard::new(controller.roster(), metrics));
+    let dashboard = Arc::new(Dashboard::new(
+        controller.roster(),
+        controller.monitor(),
+        metrics,
+    ));
     // Keep the status server until this function ends: after a stop signal, the last writes may take long.
     let over = CancellationToken::new();
     let _serving = over.clone().drop_guard();
@@ -43,7 +47,8 @@ pub(super) async fn run(
         };
         tokio::spawn(server.serve(dashboard, over));
     }
-    if options.target.pipelines.is_empty() {
+    tokio::spawn(systemd::report(controller.monitor()));
+    if options.sides.target.pipelines.is_empty() && options.sides.src.is_none() {
         crate::pitr::journal::warn_of_unread(config).await;
     }
     let running = Box::pin(replicator.control(controller, &stopped));

@@ -10,10 +10,10 @@ use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
-use crate::backup;
 use crate::commands::cost::{cost, monthly};
 use crate::commands::standby;
 use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
+use crate::notify::{Notice, Notifier};
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
 use crate::pipeline::outcome::CheckResult;
@@ -21,6 +21,8 @@ use crate::pipeline::probe::{inspect, is_copied_once};
 use crate::pipeline::route::Route;
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::{hold, pair, shared, work};
+use crate::verdict::ProtectionLevel;
+use crate::{Replicator, backup};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
@@ -78,6 +80,60 @@ pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec
         Err(error) => findings.error("src", &error),
     }
     findings.with_history(config, pipeline).await
+}
+
+/// Returns the error about an address of `notify` that could not be read.
+pub(crate) fn unreadable_notify(config: &Config) -> Option<CheckResult> {
+    let error = config.notify.require_readable().err()?;
+    Some(about_notify(Level::Error, error.to_string()))
+}
+
+/// See [`Replicator::test_notify`].
+pub(crate) async fn test_notify(replicator: &Replicator) -> Vec<CheckResult> {
+    let config = replicator.config();
+    let notifier = Notifier::new(config);
+    let outcome = |what: &str, sent: Result<()>| match sent {
+        Ok(()) => about_notify(Level::Info, what.to_owned()),
+        Err(error) => about_notify(Level::Error, error.to_string()),
+    };
+
+    let mut all = Vec::new();
+    if config.notify.url.is_some() {
+        let sent = notifier.post(&Notice::test(config)).await;
+        all.push(outcome("`url` has taken a test message", sent));
+    }
+
+    if config.notify.heartbeat_url.is_some() {
+        let level = replicator.verdict().await.level;
+        all.push(if level == ProtectionLevel::Protected {
+            outcome(
+                "`heartbeat_url` has taken a heartbeat",
+                notifier.heartbeat().await,
+            )
+        } else {
+            let what = format!(
+                "`heartbeat_url` was not tried, because the verdict is {}",
+                level.name()
+            );
+            about_notify(Level::Warning, what)
+        });
+    }
+
+    if all.is_empty() && config.notify.unreadable.is_none() {
+        let what = "there is nothing to test; set `url` or `heartbeat_url`";
+        all.push(about_notify(Level::Error, what.to_owned()));
+    }
+    all
+}
+
+fn about_notify(severity: Level, what: String) -> CheckResult {
+    CheckResult {
+        name: "notify".to_owned(),
+        side: String::new(),
+        severity,
+        what,
+        advice: String::new(),
+    }
 }
 
 /// Merges the findings of all slices of one pipeline. Shows a repeated finding once, under the pipeline's name.

@@ -21,3 +21,4 @@ pub(crate) mod reverse;
 pub(crate) mod review;
 mod standby;
 pub(crate) mod status;
+pub(crate) mod tail;

@@ -6,7 +6,7 @@
 //! still shown.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Hold, PipelineRecord};
+use driftless_core::model::{Checkpoint, Hold, PipelineRecord, Slice, commit_time};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan::Plan;
 use driftless_engine::preflight;
@@ -25,6 +25,7 @@ use crate::pipeline::view::{State, View, positions, was_consistent};
 use crate::pipeline::{hold, tamper_alarm, work};
 use crate::recovery::guard::WritePermit;
 use crate::recovery::observe::CommandFacts;
+use crate::verdict::{self, ProtectionVerdict, Safeguards};
 
 pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
     let route = Route::open(config, pipeline)?;
@@ -61,6 +62,7 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
             Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
             Process::Absent => (State::Stopped, Vec::new()),
         };
+    let asked = jiff::Timestamp::now();
     let (seen, mut head, standstill, hold) = tokio::join!(
         Seen::read(&route),
         head(&route),
@@ -111,6 +113,10 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         trusted,
     );
     view.backup = backup;
+    view.complete = match view.consistent && route.source.topic.is_none() {
+        true => Some(asked),
+        false => route.local.complete().and_then(commit_time),
+    };
     view.reasons.extend(
         rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))),
     );
@@ -167,6 +173,35 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
             .map(|error| Reason::SourceFailed(error.to_string())),
     );
     Ok(view)
+}
+
+/// Returns the verdict on the `rows` that [`of_pipeline`] and its kin have found.
+///
+/// What the processes of this machine report comes first, so that the verdict is the one that they show. They also know
+/// the backup of a pipeline that has stopped.
+pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) -> ProtectionVerdict {
+    let evidence = |row: &View| {
+        let reported = in_processes
+            .iter()
+            .filter(|one| one.name == row.name || one.name == Slice::pipeline(&row.name))
+            .min_by_key(|one| one.state == State::Passive);
+
+        let view = match (row.state, reported) {
+            // Of a hold, the row knows more.
+            (State::Held, _) | (_, None) => row,
+            // A process that replicates would have answered, unless it has other sides than this configuration.
+            (State::Unknown, Some(reported))
+                if reported.consistent && reported.state != State::Stopped =>
+            {
+                row
+            }
+            (_, Some(reported)) => reported,
+        };
+        (view.clone(), Safeguards::read(written, &view.name))
+    };
+
+    let pipelines: Vec<_> = rows.iter().map(evidence).collect();
+    verdict::judge(&pipelines, jiff::Timestamp::now())
 }
 
 fn show_hold(view: &mut View, hold: Hold) {

@@ -8,6 +8,7 @@
 mod backup;
 mod endpoints;
 mod memory;
+mod notify;
 mod objects;
 mod pipeline;
 mod rules;
@@ -19,6 +20,7 @@ mod side;
 mod standby;
 mod timing;
 pub(crate) mod unreadable;
+pub(crate) mod uris;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -44,6 +46,7 @@ pub use driftless_engine::brake::Threshold;
 pub use driftless_journal::backup::Keyring;
 pub use driftless_teleport::filter::classes::Class;
 pub use driftless_teleport::filter::rules::Rules;
+pub use notify::NotifyConfig;
 pub use objects::ObjectPipeline;
 pub use pipeline::{AnyPipeline, Enabled, Journal, Lanes, Pipeline, Snapshot};
 pub use side::Destination;
@@ -73,6 +76,8 @@ pub struct Config {
     pub(crate) referenced_files: Vec<PathBuf>,
     /// What happens after a promotion.
     pub standby: StandbyConfig,
+    /// Who is told of the verdict.
+    pub notify: NotifyConfig,
     /// What the operator allows for all pipelines. A file cannot set this.
     pub permissions: Permissions,
     /// The periods, and the limits for an answer. The settings of each side hold a copy.
@@ -95,6 +100,7 @@ impl Config {
             notes: Vec::new(),
             referenced_files: Vec::new(),
             standby: StandbyConfig::default(),
+            notify: NotifyConfig::default(),
             permissions: Permissions::default(),
             timing: Timing::default(),
             unselected: Vec::new(),
@@ -530,10 +536,13 @@ pub(crate) fn aimed(pipeline: AnyPipeline, dst: Arc<dyn Settings>) -> Result<Pip
     Ok(aimed)
 }
 
-fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<Config> {
+fn read(collector: Collector, context: &Context<'_>, text: &str) -> Result<Config> {
+    read_tree(collector, context, &tree::parse(context.file, text)?)
+}
+
+fn read_tree(mut collector: Collector, context: &Context<'_>, tree: &tree::Node) -> Result<Config> {
     let Context { file, timing, .. } = *context;
-    let tree = tree::parse(file, text)?;
-    let top = Section::new(context, "", &tree)?;
+    let top = Section::new(context, "", tree)?;
 
     collector.read(&top)?;
     match top.own("pipelines") {
@@ -541,6 +550,7 @@ fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<C
         Some(list) => read_pipeline_list(&top, list, &mut collector)?,
     }
     let standby = standby::read(&top)?;
+    let notify = notify::read(&top)?;
     top.finish()?;
     let (usual, mut object_pipelines) =
         (Config::new(collector.pipelines), collector.object_pipelines);
@@ -563,6 +573,7 @@ fn read(mut collector: Collector, context: &Context<'_>, text: &str) -> Result<C
         listen: collector.listen.unwrap_or(usual.listen),
         notes: context.notes.take(),
         standby,
+        notify,
         timing,
         ..usual
     };

@@ -22,7 +22,8 @@ fn samples() -> Vec<Value> {
         "username": "a", "password": "planted-b", "token_url": "https://a"});
     vec![
         json!({"name": "a", "src": file, "dst": {"type": "etcd", "peers": "a", "prefix": "/a"}, "backup": backup,
-            "journal": {}, "brake": {}, "manage": {}, "standby": {}, "rename": {"from": "/a/", "to": "/b/"},
+            "journal": {}, "brake": {}, "manage": {}, "standby": {}, "notify": {},
+            "rename": {"from": "/a/", "to": "/b/"},
             "replace": [{"prefix": "/c/", "value": "a"}, {"prefix": "/d/", "field": "a", "value": []}]}),
         json!({"src": {"type": "postgresql", "conn_string": "host=a", "layout": "audit"},
             "dst": {"type": "dynamodb", "table": "events", "layout": "audit", "auto_scaling": true}}),
@@ -141,7 +142,7 @@ impl Requests {
         let mut top = self.section("");
         let inherited = self.0[""]
             .keys()
-            .filter(|key| !["pipelines", "standby", "on_promote"].contains(key));
+            .filter(|key| !["pipelines", "standby", "on_promote", "notify"].contains(key));
         let mut definitions: Value = inherited
             .clone()
             .map(|key| (*key, top["properties"][key].take()))

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Pipeline};
+use crate::daemon::monitor::ProtectionMonitor;
 use crate::daemon::pipelines::{Pipelines, Roster, RosterEntry};
 use crate::daemon::{command_lock, protect};
 use crate::pipeline::work::Stops;
@@ -78,6 +79,7 @@ pub(crate) struct Controller {
     /// They outlive the terms, so that the terminal can show them.
     statuses: BTreeMap<String, StatusHandle>,
     roster: watch::Sender<Roster>,
+    monitor: Arc<ProtectionMonitor>,
     /// How many terms in a row have had a pipeline that failed.
     failed_terms: u32,
     /// By cluster: a failback whose copy needs the operator's options, and why.
@@ -95,13 +97,16 @@ impl Controller {
         let statuses = roster
             .entries
             .iter()
-            .map(|entry| (entry.status.get().name, entry.status.clone()));
+            .map(|entry| (entry.status.get().name, entry.status.clone()))
+            .collect();
+        let roster = watch::Sender::new(roster);
 
         Ok(Self {
             written: written.clone(),
             clusters: ClusterSites::all(written)?,
-            statuses: statuses.collect(),
-            roster: watch::Sender::new(roster),
+            statuses,
+            monitor: ProtectionMonitor::new(written, roster.subscribe()),
+            roster,
             failed_terms: 0,
             refused_copies: BTreeMap::new(),
         })
@@ -110,6 +115,11 @@ impl Controller {
     /// Returns the pipelines of the current term, whenever it is asked.
     pub(crate) fn roster(&self) -> watch::Receiver<Roster> {
         self.roster.subscribe()
+    }
+
+    /// Returns what judges these pipelines.
+    pub(crate) fn monitor(&self) -> Arc<ProtectionMonitor> {
+        Arc::clone(&self.monitor)
     }
 
     /// Runs terms until `stop` is cancelled.

@@ -5,6 +5,7 @@ pub(crate) mod command_lock;
 pub(crate) mod controller;
 mod fresh_login;
 mod group;
+pub(crate) mod monitor;
 mod opposite;
 pub(crate) mod pipelines;
 pub(crate) mod protect;

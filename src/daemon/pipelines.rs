@@ -589,7 +589,10 @@ async fn run_pipeline(
             route.local.save_sides(&route.sides());
             if !route.pipeline.is_reversed() {
                 let backend = route.pipeline.src.backend().to_string();
-                route.local.note(|state| state.src_backend = backend);
+                route.local.note(|state| {
+                    state.src_backend = backend;
+                    state.copied_dataset = Some(route.pipeline.src.dataset());
+                });
             }
             let is_led = follow_leader(leader.as_ref(), &status).await;
             // An outage at this moment is one for the pipeline to sit out.

@@ -106,6 +106,8 @@ pub(super) async fn protect(
             status_of(name).update(|status| {
                 status.phase = Phase::Promoted;
                 status.reason = error.clone().map(Reason::Failed);
+                // Without an error, another process has the lease, and this one no longer knows the backup.
+                status.backup.take_if(|_| error.is_none());
             });
         }
         last_error = error;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::Result;
 use driftless_core::model::time;
-use driftless_core::telemetry::names;
+use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
 use driftless_lifecycle::TimelineId;
@@ -42,8 +42,8 @@ pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
 
     let (mut known, mut pause) = (None, route.timing.periods.guard);
     loop {
-        gauge!(names::VERIFY_AGE, "pipeline" => route.pipeline.name.clone())
-            .set(age().map_or(f64::NAN, |age| age.as_secs_f64()));
+        gauge!(names::LAST_VERIFY, "pipeline" => route.pipeline.name.clone())
+            .set(timestamp_seconds(route.local.state().verified));
         tokio::time::sleep(route.timing.periods.guard).await;
         if !status.update(|status| status.consistent && status.difference.is_none()) {
             continue;

@@ -4,6 +4,8 @@
 //! The command `status` queries the running process
 //! through the socket, and `verify --repair` asks that process to write the repairs. A process listens only after it
 //! has locked the directory, so it can safely replace a leftover socket.
+//!
+//! That socket ends with its pipeline. `process.sock`, in the folder of the first pipeline, lives as long as the process.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -26,6 +28,7 @@ use crate::pipeline::view::View;
 use crate::state_dir::{StateDir, unusable};
 
 const SOCKET: &str = "control.sock";
+const PROCESS_SOCKET: &str = "process.sock";
 /// LIMIT: largest answer in bytes. A status has at most a few hundred partitions.
 const MAX_ANSWER: usize = 1 << 20;
 /// LIMIT: longest path of a socket in Linux, without the terminating zero.
@@ -42,6 +45,8 @@ pub(crate) enum Request {
     Head,
     /// Return whether the stream shows that nothing writes to the source. The answer may take some seconds.
     Quiet,
+    /// Return a [`View`] of each pipeline of the process.
+    Pipelines,
 }
 
 /// The answer to a request that can fail.
@@ -56,6 +61,14 @@ impl Request {
 
             Self::Head => "/head",
             Self::Quiet => "/quiet",
+            Self::Pipelines => "/pipelines",
+        }
+    }
+
+    fn socket(self) -> &'static str {
+        match self {
+            Self::Pipelines => PROCESS_SOCKET,
+            _ => SOCKET,
         }
     }
 }
@@ -94,7 +107,19 @@ impl Server {
     /// # Errors
     /// Config, if the socket cannot be created.
     pub(crate) fn bind(local: &StateDir) -> Result<Self> {
-        let path = local.file(SOCKET);
+        Self::bind_to(local, SOCKET)
+    }
+
+    /// Listens on the socket of the process, unless another one does, or `local` does not exist yet.
+    pub(crate) async fn bind_for_process(local: &StateDir) -> Option<Self> {
+        if connect(local, PROCESS_SOCKET).await.is_some() {
+            return None;
+        }
+        Self::bind_to(local, PROCESS_SOCKET).ok()
+    }
+
+    fn bind_to(local: &StateDir, socket: &str) -> Result<Self> {
+        let path = local.file(socket);
         let failed = |error| unusable("listen on", &path, error);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -102,7 +127,7 @@ impl Server {
             }
             _ => {}
         }
-        let reached = SocketPath::new(local).map_err(failed)?;
+        let reached = SocketPath::new(local, socket).map_err(failed)?;
         let listener = UnixListener::bind(&reached.path).map_err(failed)?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(failed)?;
         Ok(Self { listener, path })
@@ -145,10 +170,12 @@ pub(crate) async fn ask(
 
 /// Returns whether a process of this machine runs the pipeline. Asks it nothing.
 pub(crate) async fn is_listening(local: &StateDir) -> bool {
-    let Ok(reached) = SocketPath::new(local) else {
-        return false;
-    };
-    UnixStream::connect(&reached.path).await.is_ok()
+    connect(local, SOCKET).await.is_some()
+}
+
+async fn connect(local: &StateDir, socket: &str) -> Option<UnixStream> {
+    let reached = SocketPath::new(local, socket).ok()?;
+    UnixStream::connect(&reached.path).await.ok()
 }
 
 /// What is known of the process that runs a pipeline on this machine.
@@ -177,10 +204,7 @@ pub(crate) async fn status(local: &StateDir, timeout: Duration) -> Result<Proces
 }
 
 async fn exchange(local: &StateDir, request: Request) -> Result<Option<Value>> {
-    let Ok(reached) = SocketPath::new(local) else {
-        return Ok(None);
-    };
-    let Ok(stream) = UnixStream::connect(&reached.path).await else {
+    let Some(stream) = connect(local, request.socket()).await else {
         return Ok(None);
     };
     let closed = || {
@@ -190,10 +214,10 @@ async fn exchange(local: &StateDir, request: Request) -> Result<Option<Value>> {
     let (mut client, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|_| closed())?;
-    let method = if matches!(request, Request::Status | Request::Head | Request::Quiet) {
-        Method::GET
-    } else {
+    let method = if request == Request::Repair {
         Method::POST
+    } else {
+        Method::GET
     };
     let sent = hyper::Request::builder()
         .method(method)
@@ -243,15 +267,15 @@ struct SocketPath {
 }
 
 impl SocketPath {
-    fn new(local: &StateDir) -> std::io::Result<Self> {
-        let path = local.file(SOCKET);
+    fn new(local: &StateDir, socket: &str) -> std::io::Result<Self> {
+        let path = local.file(socket);
         if path.as_os_str().len() <= MAX_PATH {
             return Ok(Self { path, _dir: None });
         }
         let dir = std::fs::File::open(local.dir())?;
         let path = Path::new("/proc/self/fd")
             .join(dir.as_raw_fd().to_string())
-            .join(SOCKET);
+            .join(socket);
         Ok(Self {
             path,
             _dir: Some(dir),

@@ -10,9 +10,9 @@ use driftless_teleport::cluster::Contents;
 use driftless_teleport::filter::classes::{self, Class};
 use driftless_teleport::filter::rules::NEVER;
 
-use crate::config::{AnyPipeline, Config};
+use crate::config::{AnyPipeline, Config, Destination, Pipeline};
 use crate::pipeline::shared::Log;
-use crate::state_dir::StateDir;
+use crate::state_dir::{CachedState, StateDir};
 
 /// LIMIT: how far back the recent changes begin, and how many entries they have.
 const PERIOD: Micros = 3_600_000_000;
@@ -45,12 +45,11 @@ impl Overview {
     /// Reads all but the changes.
     pub(crate) fn read(config: &Config, pipeline: AnyPipeline) -> Self {
         let state = StateDir::new(&config.state_dir, &pipeline.name).state();
-        let watched = pipeline.verify_every.and(state.authorities);
         Self {
-            pipeline,
             verified: state.verified,
             drilled: state.drilled,
-            cluster: watched.or(state.first_authorities),
+            cluster: cluster(&pipeline, &state).cloned(),
+            pipeline,
             changes: None,
         }
     }
@@ -59,6 +58,15 @@ impl Overview {
     pub(crate) fn unfit(&self) -> Option<String> {
         self.cluster.as_ref()?.refusals().pop()
     }
+}
+
+/// Returns [`Overview::cluster`].
+pub(crate) fn cluster<'s>(
+    pipeline: &Pipeline<impl Destination>,
+    state: &'s CachedState,
+) -> Option<&'s Contents> {
+    let watched = pipeline.verify_every.and(state.authorities.as_ref());
+    watched.or(state.first_authorities.as_ref())
 }
 
 /// Follows the journal of a cluster.

@@ -8,8 +8,7 @@ use std::time::Instant;
 use driftless_core::convert::Bodies;
 use driftless_core::model::Slice;
 use driftless_core::store::Store;
-use driftless_core::telemetry::names;
-use driftless_core::timing::wall_clock;
+use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_engine::status::{Phase, StatusHandle};
 use driftless_teleport::cluster::{self, Contents};
 use metrics::gauge;
@@ -31,6 +30,7 @@ pub(crate) fn forget(local: &StateDir) {
         state.first_authorities = None;
         state.authorities = None;
         state.drilled = None;
+        state.failed_drills.clear();
         state.verified = None;
     });
 }
@@ -64,9 +64,8 @@ pub(crate) fn watch(
         };
         let mut next = Instant::now();
         loop {
-            let drilled = local.state().drilled;
-            gauge!(names::DRILL_AGE, "pipeline" => name.clone())
-                .set(drilled.map_or(f64::NAN, |at| wall_clock().saturating_sub(at) as f64 / 1e6));
+            gauge!(names::LAST_DRILL, "pipeline" => name.clone())
+                .set(timestamp_seconds(local.state().drilled));
             if Instant::now() >= next
                 && status.update(|status| status.consistent || status.phase == Phase::Passive)
             {

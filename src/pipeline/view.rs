@@ -4,15 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
-use driftless_core::model::{Checkpoint, Position, Slice};
+use driftless_core::model::{Checkpoint, Position, Slice, commit_time};
 use driftless_core::source::{Feed, Way};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{BackupStatus, LoginStatus, ObjectStatus, Phase, Status};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::pipeline::reasons::Reasons;
+use crate::verdict::ProtectionVerdict;
 
 /// Follows the number in [`View::left_out`].
 pub(crate) const LEFT_OUT: &str = "changes were left out since the start, because the destination cannot hold them; the log of `run` says why";
@@ -101,6 +103,9 @@ pub struct View {
     /// Whether the destination was consistent at its last write. If so, it holds the state that the source had at
     /// `frontier`, whatever happened to the source since, except for tables that `reasons` names.
     pub was_consistent: bool,
+    /// The time up to which the destination has every change; null if unknown.
+    #[serde(default)]
+    pub complete: Option<Timestamp>,
     /// Age in seconds of the oldest change that the destination lacks; null if unknown.
     pub lag_seconds: Option<f64>,
     /// Number of changes that were read but are not in the destination yet; null if unknown.
@@ -222,6 +227,7 @@ impl View {
                 .reduce(|all, next| format!("{all}, {next}")),
             consistent: parts.iter().all(|one| one.consistent),
             was_consistent: parts.iter().all(|one| one.was_consistent),
+            complete: parts.iter().map(|one| one.complete).min().flatten(),
             lag_seconds: parts
                 .iter()
                 .filter_map(|one| one.lag_seconds)
@@ -265,6 +271,7 @@ impl From<&Status> for View {
             },
             consistent: status.is_known_consistent(),
             was_consistent: has_been_consistent(status),
+            complete: status.complete_in_all().and_then(commit_time),
             lag_seconds: status.lag.map(|lag| lag.as_secs_f64()),
             lag_changes: status.lag_changes,
             feed: status.feed,
@@ -310,8 +317,9 @@ pub(crate) fn was_consistent(frontier: &Checkpoint) -> bool {
 }
 
 /// The status of all pipelines of a process.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Views {
+    pub verdict: ProtectionVerdict,
     /// One entry for each pipeline, in the order of the configuration.
     pub pipelines: Vec<View>,
 }

@@ -82,7 +82,7 @@ class Page(unittest.TestCase):
     def test_follows_the_story_of_the_demo(self):
         self.enter()
         self.enter()
-        self.shows("recover demo.example.com now\\? Yes", "Brake on", r"verify \S+ s ago", r"backup \S+ s ago")
+        self.shows("demo.example.com is Protected", "now\\? Yes", "Brake on", r"verify \S+ s ago", r"backup \S+ s ago")
         self.shows("drill none yet", "host: keys in the replica sha256:", "roles: 1 deleted", "budget 5")
         points = "document.querySelector('path + path').getAttribute('d').split('L').length"
         WebDriverWait(self.browser, 120).until(lambda _: self.value(points) > int(os.environ.get("SAMPLES", 5)))
@@ -91,13 +91,15 @@ class Page(unittest.TestCase):
 
         self.enter()
         self.shows("Brake holding", "driftless promote --source-lost", "driftless resume", "authorities: 2 deleted")
-        self.assertTrue(self.is_red("h1", "color"))
+        self.shows("is Degraded", "Replication is paused", r"\(RPO\) [0-9]")
         self.photograph("brake-holding")
 
         self.enter()
         self.shows("has no replica", "driftless failback")
+        self.photograph("promoted")
         self.enter(until="Ctrl-C")
-        self.shows("now\\? Yes", "demo following")
+        self.shows("now\\? Yes", "demo following", "is Protected")
+        self.photograph("failed-back")
         self.assertFalse(self.is_red("body", "backgroundColor"))
 
     def replicate_a_copy(self, more=""):
@@ -119,8 +121,7 @@ class Page(unittest.TestCase):
         self.shows("now\\? Yes")
 
         (self.folder / "src").rename(self.folder / "away")
-        self.shows("now\\? Yes", "source_silent", "run driftless promote")
-        self.assertTrue(self.is_red("h1", "color"))
+        self.shows("now\\? Yes", "source_silent", "is Degraded", "lost for good driftless promote")
         self.photograph("source-lost")
 
         running.kill()
@@ -137,7 +138,8 @@ class Page(unittest.TestCase):
         self.shows("state snapshot", "[1-9][0-9 ]* rows read")
         # The lock keeps the snapshot from ending.
         lock = sqlite3.connect(self.folder / "src/sqlite.db", timeout=60).execute("begin exclusive")
-        self.shows("now\\? Not yet", "Everything")
+        self.shows("is Unprotected", "now\\? Not now", "snapshot is not finished")
+        self.assertTrue(self.is_red("h1", "color"))
         self.photograph("snapshot")
         lock.connection.close()
 

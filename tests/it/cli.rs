@@ -304,7 +304,7 @@ fn status_and_check_create_nothing() {
     assert_ne!(status["head"], "");
     let table = site.run("status", &[]).stdout;
     assert!(
-        table.starts_with("PIPELINE ") && table.contains("nothing was copied yet"),
+        table.contains("\nPIPELINE ") && table.contains("nothing was copied yet"),
         "{table}"
     );
     assert_eq!(site.done("check", &[])["errors"], 0);
@@ -715,8 +715,8 @@ fn a_second_configuration_with_the_same_name_is_refused() {
             dst.display()
         ));
     };
-    // Occupies the default port, unless another program already does. So the program has to choose another port.
-    let _taken = std::net::TcpListener::bind("127.0.0.1:9464");
+    // The program has to choose another port.
+    driftless_testkit::port::occupy_default();
     route("first", "# no listen:\n");
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);

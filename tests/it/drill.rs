@@ -11,13 +11,13 @@ use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{etcd, pg};
 use serde_json::{Value, json};
 
-fn teleport() -> PathBuf {
+pub fn teleport() -> PathBuf {
     let stand_in = || Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/stand-in/teleport");
     std::env::var_os("TELEPORT").map_or_else(stand_in, PathBuf::from)
 }
 
 /// Lets an auth server make a new cluster in `folder`, and gives that cluster a user. Returns the cluster's backend.
-fn new_cluster(folder: &Path) -> SqliteDb {
+pub fn new_cluster(folder: &Path) -> SqliteDb {
     let backend = SqliteDb::at(folder.join("backend"));
     let config = folder.join("teleport.yaml");
     let (data, path) = (folder.join("data"), folder.join("backend"));
@@ -234,17 +234,17 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
     std::os::unix::fs::symlink(teleport().with_file_name("tctl"), tctl).unwrap();
     assert!(problem(&once).contains("at its second start"));
 
-    let ages = || {
+    let times = || {
         site.pages()
             .lines()
             .filter_map(|line| {
-                line.strip_prefix("driftless_drill_age_seconds{pipeline=\"drilled\"} ")?
+                line.strip_prefix("driftless_drill_timestamp_seconds{pipeline=\"drilled\"} ")?
                     .parse()
                     .ok()
             })
             .collect::<Vec<f64>>()
     };
-    assert!(ages().iter().all(|age| age.is_nan()));
+    assert!(times().iter().all(|time| *time == 0.0));
     let host = "/authorities/host/example.com";
     let (known, other) = (
         sink.query(&format!("select hex(value) from kv where key = '{host}'")),
@@ -256,8 +256,8 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
         "update kv set value = x'{known}' where key = '{host}'"
     ));
     drill(&site, 0, &teleport());
-    site.wait("the metric has the age", PATIENCE, || {
-        ages().iter().any(|age| *age >= 0.0)
+    site.wait("the metric has the time", PATIENCE, || {
+        times().iter().any(|time| *time > 0.0)
     });
 }
 

@@ -63,6 +63,8 @@ mod strangers;
 mod test_cluster;
 mod untrusted;
 mod users;
+mod verdict;
+mod without_file;
 
 /// The program's allocator, because some proofs measure the library inside this process.
 #[global_allocator]

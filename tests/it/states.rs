@@ -53,7 +53,7 @@ fn a_lost_source_has_one_name_and_a_promoted_replica_is_not_called_inconsistent(
     assert!(
         table
             .lines()
-            .nth(1)
+            .find(|line| line.starts_with("a "))
             .unwrap()
             .split_whitespace()
             .eq(["a", "promoted", "-", "-", "-"]),

@@ -48,7 +48,7 @@ class Release(Kubernetes):
         self.assert_monitoring()
 
         self.helm("upgrade", "all", chart, "--reuse-values", "--set=paused=true,config.journal.max_bytes=3GB")
-        self.assertIn("> 3 * 1000 ^ 3", self.alerts()["GapAhead"]["expr"])
+        self.assertIn("> 3 * 1000 ^ 3", self.alerts()["DriftlessGapAhead"]["expr"])
 
         # The server does refuse a pod that asks for more.
         self.call("helm", "upgrade", "all", chart, "--reuse-values", "--set=securityContext.allowPrivilegeEscalation=true")
@@ -93,7 +93,7 @@ class Release(Kubernetes):
         self.assertEqual(json.loads(dashboard), json.loads((ROOT / "monitoring/dashboard.json").read_text()))
         alerts = self.alerts()
         names = re.findall(r"- alert: (\w+)", (ROOT / "monitoring/rules.yaml").read_text())
-        self.assertCountEqual([*alerts, "SourceKeepsWal"], names)
-        self.assertEqual(alerts["ReplicaBehind"]["labels"], {"severity": "critical"})
-        self.assertIn("{{ $labels.pipeline }}", alerts["ReplicaBehind"]["annotations"]["summary"])
-        self.assertIn("> 16384 * 1024 ^ 2", alerts["GapAhead"]["expr"])
+        self.assertCountEqual([*alerts, "DriftlessSourceKeepsWal"], names)
+        self.assertEqual(alerts["DriftlessReplicaBehind"]["labels"], {"severity": "critical"})
+        self.assertIn("{{ $labels.pipeline }}", alerts["DriftlessReplicaBehind"]["annotations"]["summary"])
+        self.assertIn("> 16384 * 1024 ^ 2", alerts["DriftlessGapAhead"]["expr"])

@@ -50,7 +50,14 @@ fn is_pure(path: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|path| path.split_once("/src/"))
     else {
-        return ["src/objects/schedule.rs", "src/commands/promote/steps.rs"].contains(&path);
+        return [
+            "src/objects/schedule.rs",
+            "src/commands/promote/steps.rs",
+            "src/notify/debounce.rs",
+            "src/verdict/mod.rs",
+            "src/verdict/rules.rs",
+        ]
+        .contains(&path);
     };
     match package {
         "core" => file.starts_with("model/") || file.starts_with("convert") || file == "ledger.rs",
@@ -145,6 +152,7 @@ const SPAWNERS: &[(&str, &str)] = &[
     ),
     ("src/cli/", "the runtime, the status server, signals"),
     ("src/daemon/pipelines.rs", "one task per pipeline"),
+    ("src/daemon/monitor.rs", "no pipeline waits for a webhook"),
     (
         "src/backup/",
         "no pipeline waits for a bucket, and reading files blocks",

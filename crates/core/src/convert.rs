@@ -5,6 +5,7 @@
 //! is a partial update: it omits some unchanged parts of the body.
 
 pub mod columns;
+pub mod envelope;
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Micros};
 use crate::pool::Pool;
 
@@ -61,6 +61,13 @@ pub trait Source: Send + Sync {
     /// names begin with `!`, with one exception: a stream that blames [single tables](crate::error::Error::in_tables)
     /// must never fail because of [`Checkpoint::stale_tables`]. It may leave them out.
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>>;
+
+    /// Opens the stream of changes from now on, for a person to watch. It changes nothing at the source, leaves nothing
+    /// there even if this process is killed, and takes nothing that the source's own application needs. The source must
+    /// outlive it.
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        Box::pin(async { Err(Error::config("cannot watch this kind of source")) })
+    }
 
     /// Says that a snapshot position or a tail will probably be asked for within seconds, so that the source can log in
     /// meanwhile. Must not wait, and must change nothing at the source.
@@ -164,6 +171,33 @@ impl std::fmt::Display for Feed {
             .iter()
             .try_for_each(|dollars| write!(f, ", about ${:.0} a month", dollars.max(1.0)))?;
         f.write_str(")")
+    }
+}
+
+/// The changes of a source since [`Source::spectate`]. They have no position, so after an error nothing can resume them.
+pub trait Spectator: Send {
+    /// Waits for the next batch, which may be empty. Not cancel-safe.
+    fn next(&mut self) -> Fut<'_, Batch>;
+}
+
+/// The [`Spectator`] of a source whose snapshot position and tail leave no trace.
+pub struct TailSpectator(Box<dyn Tail>);
+
+impl TailSpectator {
+    /// LIMIT: bytes of changes that wait to be shown.
+    const MEMORY: usize = 16 << 20;
+
+    /// Follows `source` from a new snapshot position.
+    pub async fn open(source: &dyn Source) -> Result<Box<dyn Spectator>> {
+        let from = source.snapshot_position().await?;
+        let tail = source.tail(&from, &Pool::for_memory(Self::MEMORY)).await?;
+        Ok(Box::new(Self(tail)))
+    }
+}
+
+impl Spectator for TailSpectator {
+    fn next(&mut self) -> Fut<'_, Batch> {
+        self.0.next()
     }
 }
 

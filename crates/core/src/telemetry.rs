@@ -7,6 +7,8 @@ pub mod waits;
 
 use metrics::counter;
 
+use crate::model::Micros;
+
 /// Names of the metrics. Never change them, because dashboards depend on them. The label `pipeline` names the pipeline.
 pub mod names {
     /// Changes made durable in the destination.
@@ -68,14 +70,25 @@ pub mod names {
     pub const READY: &str = "driftless_ready";
     /// Gauge: 1 from an attempt to change or remove audit events until `resume`.
     pub const AUDIT_TAMPERED: &str = "driftless_audit_tampered";
-    /// Seconds since a comparison last found the replica equal to its source.
-    pub const VERIFY_AGE: &str = "driftless_verify_age_seconds";
-    /// Gauge: the age of the last moment up to which the backup has every change.
-    pub const BACKUP_AGE: &str = "driftless_backup_age_seconds";
+    /// When a comparison last found the replica equal to its source, in seconds since 1970; 0 if never.
+    pub const LAST_VERIFY: &str = "driftless_verify_timestamp_seconds";
+    /// Up to when the backup has every change, in seconds since 1970; 0 if unknown.
+    pub const LAST_BACKUP: &str = "driftless_backup_timestamp_seconds";
     /// Gauge: 1 if the last attempt to ship the backup has failed, or has left a file out.
     pub const BACKUP_FAILING: &str = "driftless_backup_failing";
-    /// Seconds since the last drill that passed.
-    pub const DRILL_AGE: &str = "driftless_drill_age_seconds";
+    /// When a drill last passed, in seconds since 1970; 0 if never.
+    pub const LAST_DRILL: &str = "driftless_drill_timestamp_seconds";
+    /// 1 for the verdict of the process, 0 for the others; label `level`.
+    pub const VERDICT: &str = "driftless_verdict";
+    /// Failed attempts to reach an address of `notify`; label `target`.
+    pub const NOTIFY_FAILURES: &str = "driftless_notify_failures_total";
+    /// Always 1; label `version`.
+    pub const BUILD_INFO: &str = "driftless_build_info";
+}
+
+/// Returns the value of a metric that ends in `_timestamp_seconds`, which is 0 for no time.
+pub fn timestamp_seconds(at: Option<Micros>) -> f64 {
+    at.unwrap_or(0) as f64 / 1e6
 }
 
 /// Counts changes or rows that a filter left out of the copy.

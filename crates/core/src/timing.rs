@@ -81,6 +81,8 @@ pub struct Periods {
     pub listing: Duration,
     /// How often `run` logs in anew on each side: 30 s. Only that shows a moved name or a changed password.
     pub fresh_login: Duration,
+    /// How long a trouble must last before `notify` tells of it: 15 s. It is over once it has been gone twice as long.
+    pub notify: Duration,
 }
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
@@ -160,6 +162,7 @@ impl Default for Periods {
             backup: seconds(10),
             listing: seconds(20),
             fresh_login: seconds(30),
+            notify: seconds(15),
         }
     }
 }
@@ -200,6 +203,11 @@ impl Periods {
     pub fn keepalive(&self) -> Duration {
         self.idle_commit * 5 / 4
     }
+
+    /// The time between two heartbeats of `notify`: 30 s.
+    pub fn heartbeat(&self) -> Duration {
+        self.notify * 2
+    }
 }
 
 impl Limits {
@@ -222,7 +230,7 @@ impl Limits {
 
 impl Timing {
     /// Returns every period and limit with its name in [`VARIABLE`].
-    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 40] {
+    pub fn fields(&mut self) -> [(&'static str, &mut Duration); 41] {
         let Self { periods, limits } = self;
         [
             ("idle_commit", &mut periods.idle_commit),
@@ -249,6 +257,7 @@ impl Timing {
             ("backup", &mut periods.backup),
             ("listing", &mut periods.listing),
             ("fresh_login", &mut periods.fresh_login),
+            ("notify", &mut periods.notify),
             ("takeover", &mut limits.takeover),
             ("owner_watch", &mut limits.owner_watch),
             ("status", &mut limits.status),

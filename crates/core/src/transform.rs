@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::{Batch, Checkpoint, Edit, Micros, Position, Slice, Table};
 use crate::pool::Pool;
-use crate::source::{Feed, Fut, Source, Tail};
+use crate::source::{Feed, Fut, Source, Spectator, Tail};
 use crate::store::{Range, Stamp, Store};
 
 /// LIMIT: if a transform leaves out every row of a page, the scan reads at least this many bytes for the next page.
@@ -138,6 +138,10 @@ impl Source for Transformed<Arc<dyn Source>> {
 
     fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
         self.inner.keep(from)
+    }
+
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        Box::pin(async { Err(Error::config("cannot watch a source through a filter")) })
     }
 
     fn connect_ahead(&self) {

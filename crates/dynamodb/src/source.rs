@@ -3,14 +3,14 @@
 //! The way is chosen with each snapshot position. A tail ends with a lost position when the other way is due, so a
 //! change of the way is a gap, and the resync closes it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros};
+use driftless_core::model::{Checkpoint, Layout, Micros};
 use driftless_core::passes::{self, Look, Pace, Passes, Polled};
 use driftless_core::pool::Pool;
-use driftless_core::source::{Feed, Fut, Source, Tail};
+use driftless_core::source::{Feed, Fut, Source, Spectator, Tail, TailSpectator};
 use tokio::time::Instant;
 
 use crate::connect::Access;
@@ -23,15 +23,23 @@ pub struct DynamoSource {
     streams: Streams,
     shared: Arc<StreamState>,
     passes: Passes,
+    changes: Changes,
+    /// The source that a spectator of a cluster follows.
+    spectated: OnceLock<Box<Self>>,
 }
 
 impl DynamoSource {
     /// Creates the source. Connects to nothing yet.
     pub fn new(access: &Access) -> Self {
+        Self::with_changes(access, access.options().changes)
+    }
+
+    fn with_changes(access: &Access, changes: Changes) -> Self {
         let shared = Arc::new(StreamState::new(access));
         let table = Arc::new(PolledTable {
             access: access.clone(),
             shared: Arc::clone(&shared),
+            changes,
         });
         let passes = Passes::new(
             access.options().place(),
@@ -42,11 +50,13 @@ impl DynamoSource {
             streams: Streams::new(access),
             shared,
             passes,
+            changes,
+            spectated: OnceLock::new(),
         }
     }
 
     fn compares(&self) -> bool {
-        self.streams.access().options().changes == Changes::Compare || self.passes.feed().is_some()
+        self.changes == Changes::Compare || self.passes.feed().is_some()
     }
 
     async fn begin(&self, again: bool) -> Result<Checkpoint> {
@@ -99,6 +109,18 @@ impl Source for DynamoSource {
         })
     }
 
+    /// A shard has room for two readers, and a cluster's are its auth servers and `run`. So its table is compared.
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        let access = self.streams.access();
+        let source: &Self = match access.options().layout {
+            Layout::Raw => self,
+            Layout::Cluster => self
+                .spectated
+                .get_or_init(|| Box::new(Self::with_changes(access, Changes::Compare))),
+        };
+        Box::pin(TailSpectator::open(source))
+    }
+
     fn problem(&self) -> Option<String> {
         self.shared.problem()
     }
@@ -108,6 +130,10 @@ impl Source for DynamoSource {
     }
 
     fn feed(&self) -> Option<Feed> {
+        if let Some(spectated) = self.spectated.get() {
+            return spectated.feed();
+        }
+
         let limit = self.streams.access().options().timing.limits.silence;
         let is_answering = self
             .shared
@@ -127,6 +153,7 @@ impl Source for DynamoSource {
 struct PolledTable {
     access: Access,
     shared: Arc<StreamState>,
+    changes: Changes,
 }
 
 impl Polled for PolledTable {
@@ -155,7 +182,7 @@ impl Polled for PolledTable {
     fn before_pass(&self) -> Fut<'_, ()> {
         Box::pin(async {
             let options = self.access.options();
-            if options.changes == Changes::Compare {
+            if self.changes == Changes::Compare {
                 return Ok(());
             }
             self.shared.find_servers().await?;

@@ -144,6 +144,7 @@ async fn check_key_count(reader: &KeyReader) -> Result<Option<Finding>> {
         .count(reader.keys.first(b""), reader.keys.end(b""))
         .await?;
     if options.role == Role::Source && count == 0 {
+        reader.refuse_foreign_keys().await?;
         return Ok(Some(Finding::error(
             format!("there is no key under {:?}", options.prefix),
             "set `prefix` to the prefix that your application writes to; for Teleport, that is `storage.prefix`",

@@ -128,6 +128,22 @@ fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
     None
 }
 
+/// The advice for a server that has ended the handshake of TLS without a word.
+pub(crate) const NO_TLS: &str =
+    "if this etcd has no TLS, write http:// before each peer, or ?insecure=true after its URI";
+
+/// Whether a server has accepted the connection, and has then closed it or sent something else than TLS.
+pub(crate) fn is_cut_off(error: &(dyn StdError + 'static)) -> bool {
+    use std::io::ErrorKind::{ConnectionReset, InvalidData, UnexpectedEof};
+
+    let mut causes = std::iter::successors(Some(error), |&error| error.source());
+    tls(error).is_none()
+        && causes.any(|cause| {
+            let kind = cause.downcast_ref().map(std::io::Error::kind);
+            matches!(kind, Some(ConnectionReset | InvalidData | UnexpectedEof))
+        })
+}
+
 /// Converts an error of etcd's client library to an [`Error`]. `attempt`: what driftless tried to do.
 pub(crate) fn fault(attempt: &str, error: &ClientError) -> Error {
     let cause = cause(error);

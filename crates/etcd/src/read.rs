@@ -97,6 +97,37 @@ impl KeyReader {
         f(&mut self.guess.lock())
     }
 
+    /// Fails if the layout is Teleport's, and there are keys under the prefix, but none that Teleport could read.
+    pub(crate) async fn refuse_foreign_keys(&self) -> Result<()> {
+        if self.keys.layout() != Layout::Cluster {
+            return Ok(());
+        }
+
+        let end = self.keys.end(b"");
+        let mut from = Some(self.keys.first(b""));
+        while let Some(first) = from {
+            let (rows, next) = self.page(&first, &end, 64 << 10).await?;
+            if rows
+                .iter()
+                .any(|row| self.keys.value(&row.value, &mut Vec::new()))
+            {
+                return Ok(());
+            }
+            from = next;
+        }
+
+        let prefix = &self.cluster.options().prefix;
+        let all = Keys::new(Layout::Raw, prefix.as_bytes());
+        match self.count(all.first(b""), all.end(b"")).await {
+            Ok((count @ 1.., _)) => Err(Error::refused(format!(
+                "found {count} {} under {prefix:?}, none of them Teleport's; set `layout: raw` in `src` and `dst`",
+                if count == 1 { "key" } else { "keys" }
+            ))),
+            // The user may lack the right to read beyond Teleport's keys.
+            _ => Ok(()),
+        }
+    }
+
     /// Asks for the cluster's identity and its newest revision.
     pub(crate) async fn newest(&self) -> Result<(u64, i64)> {
         const ATTEMPT: &str = "read the newest revision";

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use driftless_core::model::Checkpoint;
 use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{Fut, Source, Spectator, Tail, TailSpectator};
 
 use crate::connect::Cluster;
 use crate::position;
@@ -45,6 +45,10 @@ impl Source for EtcdSource {
                 .unwrap_or(newest);
             Ok([(position::partition(cluster), head)].into_iter().collect())
         })
+    }
+
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        Box::pin(TailSpectator::open(self))
     }
 
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {

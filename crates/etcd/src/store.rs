@@ -114,7 +114,11 @@ impl Store for EtcdStore {
                 return Ok(());
             }
             let (from, end) = (self.reader.keys.first(b""), self.reader.keys.end(b""));
-            match self.reader.count(from, end).await? {
+            let (counted, ()) = tokio::try_join!(
+                self.reader.count(from, end),
+                self.reader.refuse_foreign_keys()
+            )?;
+            match counted {
                 // Only a warning: another program owns these keys, and may write the first one later.
                 (0, _) if options.layout == Layout::Raw => {
                     let (stream, prefix) = (&options.pipeline, &options.prefix);

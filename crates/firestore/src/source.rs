@@ -13,7 +13,7 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
 use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{Fut, Source, Spectator, Tail, TailSpectator};
 use driftless_core::tail::TaskTail;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -96,6 +96,10 @@ impl Source for FirestoreSource {
                 .map(|partition| checkpoint(partition, now))
                 .unwrap_or_default())
         })
+    }
+
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        Box::pin(TailSpectator::open(self))
     }
 
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {

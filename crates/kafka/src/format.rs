@@ -13,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bincode::{BorrowDecode, Encode};
 use driftless_core::convert::columns::{Columns, Description, Type};
+use driftless_core::convert::envelope::{EnvelopeWriter, Span};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Micros, Op, Row, shown};
 use memchr::memmem;
@@ -187,23 +188,16 @@ fn damaged() -> Error {
     Error::corrupt("the record is damaged; capture into a new topic")
 }
 
-/// The start and the end of some bytes in a record's value.
-type Span = (usize, usize);
-
 /// Writes the keys and values of one table.
 pub(crate) struct Encoder {
     format: Format,
     columns: Arc<dyn Columns>,
     is_item: bool,
-    /// For each column: its name as a JSON key, such as `"id":`, and its type.
-    fields: Vec<(String, Type)>,
-    key: Vec<usize>,
+    envelope: EnvelopeWriter,
     /// The text before the key's first column, and the text after its last.
     around_key: [String; 2],
     /// The text before the envelope, and the text after it.
     around_value: [String; 2],
-    /// The fields of the envelope's `source` object that are the same in all records.
-    source: String,
 }
 
 impl Encoder {
@@ -230,27 +224,19 @@ impl Encoder {
         let (key_schema, value_schema) = schemas(table, identifier.as_deref(), topic);
         let around = |schema: Value| match format {
             Format::JsonWithSchema => [
-                format!("{{\"schema\":{schema},\"payload\":{{"),
-                "}}".to_owned(),
+                format!("{{\"schema\":{schema},\"payload\":"),
+                "}".to_owned(),
             ],
-            Format::Json | Format::Binary => ["{".to_owned(), "}".to_owned()],
+            Format::Json | Format::Binary => [String::new(), String::new()],
         };
         let [before_key, end_key] = around(key_schema);
-        let source = json!({ "version": env!("CARGO_PKG_VERSION"), "connector": connector, "name": topic, "db": topic,
-            "schema": table.schema, "table": name });
         Self {
             format,
             columns,
             is_item,
-            fields: table
-                .columns
-                .iter()
-                .map(|(name, kind)| (format!("{}:", json!(name)), *kind))
-                .collect(),
-            key: table.key.clone(),
-            around_key: [before_key, after_key + &end_key],
+            envelope: EnvelopeWriter::new(table, connector, topic),
+            around_key: [before_key + "{", after_key + "}" + &end_key],
             around_value: around(value_schema),
-            source: source.to_string().trim_end_matches('}').to_owned(),
         }
     }
 
@@ -280,11 +266,11 @@ impl Encoder {
         let mut values = if row.op == Op::Put {
             self.columns.values(row)?
         } else {
-            vec![Value::Null; self.fields.len()]
+            vec![Value::Null; self.envelope.fields().len()]
         };
         self.write_key(&keys, key)
             .map_err(|_| Error::bug("cannot write the key of a record"))?;
-        for (index, key) in self.key.iter().zip(keys) {
+        for (index, key) in self.envelope.key().iter().zip(keys) {
             values[*index] = key;
         }
         let (start, end) = self
@@ -306,7 +292,7 @@ impl Encoder {
     /// Returns [`Effect::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
     fn split<'r>(&self, body: &'r [u8], values: &[Value], envelope: &[u8]) -> Option<Effect<'r>> {
         let (column, text) = (body.len() >= LARGE).then(|| longest(values))??;
-        let is_base64 = self.fields[column].1 == Type::Bytes;
+        let is_base64 = self.envelope.fields()[column].1 == Type::Bytes;
         let (middle, json) = (bytes(text, is_base64)?, serde_json::to_vec(text).ok()?);
         let (at, start) = (memmem::find(body, &middle)?, memmem::find(envelope, &json)?);
         let (before, after) = (&body[..at], &body[at + middle.len()..]);
@@ -333,7 +319,7 @@ impl Encoder {
         {
             Some((column, text)) => format!(
                 "{name} (column {} {} bytes)",
-                self.fields[column].0,
+                self.envelope.fields()[column].0,
                 text.len()
             ),
             None => name,
@@ -342,11 +328,12 @@ impl Encoder {
 
     fn write_key(&self, keys: &[Value], out: &mut Vec<u8>) -> std::io::Result<()> {
         out.write_all(self.around_key[0].as_bytes())?;
-        self.write_fields(self.key.iter().copied().zip(keys), out)?;
+        self.envelope
+            .write_fields(self.envelope.key().iter().copied().zip(keys), out)?;
         out.write_all(self.around_key[1].as_bytes())
     }
 
-    /// Appends Debezium's envelope for `row` to `out`. Returns the span that [`Self::write_fields`] returns.
+    /// See [`EnvelopeWriter::write`].
     fn write_value(
         &self,
         row: Row<'_>,
@@ -354,65 +341,10 @@ impl Encoder {
         now: Micros,
         out: &mut Vec<u8>,
     ) -> std::io::Result<Span> {
-        // Only rows that were read from a store have no commit time.
-        let (op, begin, end) = match row.op {
-            Op::Put if row.at == 0 => ("r", "null,\"after\":{", "}"),
-            Op::Put if row.fresh => ("c", "null,\"after\":{", "}"),
-            Op::Put => ("u", "null,\"after\":{", "}"),
-            _ => ("d", "{", "},\"after\":null"),
-        };
-        append(out, [&self.around_value[0], "\"before\":", begin]);
-        let span = self.write_fields(values.iter().enumerate(), out)?;
-        let (at, snapshot) = (
-            if row.at == 0 { now } else { row.at },
-            if op == "r" { "true" } else { "false" },
-        );
-        append(out, [end, ",\"source\":", &self.source, ",\"ts_ms\":"]);
-        serde_json::to_writer(&mut *out, &(at / 1_000))?;
-        append(
-            out,
-            [
-                ",\"snapshot\":\"",
-                snapshot,
-                "\"},\"op\":\"",
-                op,
-                "\",\"ts_ms\":",
-            ],
-        );
-        serde_json::to_writer(&mut *out, &(now / 1_000))?;
-        append(out, [&self.around_value[1]]);
+        out.write_all(self.around_value[0].as_bytes())?;
+        let span = self.envelope.write(row, values, now, out)?;
+        out.write_all(self.around_value[1].as_bytes())?;
         Ok(span)
-    }
-
-    /// Appends the columns to `out` as JSON fields. Returns the span in `out` of the last binary column's base64 text,
-    /// not counting key columns.
-    fn write_fields<'v>(
-        &self,
-        fields: impl Iterator<Item = (usize, &'v Value)>,
-        out: &mut Vec<u8>,
-    ) -> std::io::Result<Span> {
-        let mut span = (0, 0);
-        for (index, (column, value)) in fields.enumerate() {
-            let (name, kind) = &self.fields[column];
-            out.extend((index > 0).then_some(b','));
-            out.write_all(name.as_bytes())?;
-            match value {
-                // Base64 needs no escapes. Key columns are excluded, because their text may not be base64.
-                Value::String(base64) if *kind == Type::Bytes && !self.key.contains(&column) => {
-                    span = (out.len() + 1, out.len() + 1 + base64.len());
-                    append(out, ["\"", base64, "\""]);
-                }
-                value => serde_json::to_writer(&mut *out, value)?,
-            }
-        }
-        Ok(span)
-    }
-}
-
-/// Appends texts to `out`. `write!` would take several times as long.
-fn append<const N: usize>(out: &mut Vec<u8>, texts: [&str; N]) {
-    for text in texts {
-        out.extend_from_slice(text.as_bytes());
     }
 }
 

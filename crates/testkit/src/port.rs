@@ -70,3 +70,10 @@ pub fn relay(target: u16, each: impl Fn(&[u8]) + Clone + Send + 'static) -> u16 
     });
     port
 }
+
+/// Occupies the program's default port until the tests end, unless another program already does. So no program of one
+/// test has it, and gives it up in the middle of another.
+pub fn occupy_default() {
+    static TAKEN: std::sync::OnceLock<Option<TcpListener>> = std::sync::OnceLock::new();
+    TAKEN.get_or_init(|| TcpListener::bind("127.0.0.1:9464").ok());
+}

@@ -139,7 +139,8 @@ impl Site {
         )
     }
 
-    fn command_alone(&self, verb: &str, options: &[&str]) -> Command {
+    /// The same without the configuration.
+    pub fn command_alone(&self, verb: &str, options: &[&str]) -> Command {
         let program = self.program.clone().unwrap_or_else(crate::paths::program);
         let mut words = self.within.iter().cloned().chain([program]);
         let mut command = Command::new(words.next().unwrap());
@@ -266,7 +267,8 @@ impl Site {
         running
     }
 
-    fn spawn(&self, mut command: Command) -> Running {
+    /// Starts any [`Site::command`], and returns while it runs.
+    pub fn spawn(&self, mut command: Command) -> Running {
         let listens = self.listens().filter(|_| self.watched);
         if let Some(address) = listens {
             command.env(LISTEN, address.to_string());

@@ -51,6 +51,7 @@ pub fn timing() -> Timing {
         backup: millis(500),
         listing: millis(2_000),
         fresh_login: millis(6_000),
+        notify: millis(1_000),
     };
     let limits = Limits {
         // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself

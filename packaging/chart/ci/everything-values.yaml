@@ -23,8 +23,8 @@ serviceMonitor:
 prometheusRule:
   enabled: true
   labels: { release: prometheus }
-  disabled: [SourceKeepsWal]
-  overrides: { ReplicaBehind: { labels: { severity: critical } } }
+  disabled: [DriftlessSourceKeepsWal]
+  overrides: { DriftlessReplicaBehind: { labels: { severity: critical } } }
 dashboard: { enabled: true, annotations: { grafana_folder: Teleport } }
 networkPolicy:
   enabled: true

@@ -1,13 +1,13 @@
 {{- if .Values.prometheusRule.enabled }}
 {{- $text := .Files.Get "monitoring/rules.yaml" | required "monitoring/rules.yaml is missing: copy the chart with `cp -rL`" }}
-{{- /* GapAhead assumes a journal of 50 GiB. With a smaller one it would never fire. */}}
+{{- /* DriftlessGapAhead assumes a journal of 50 GiB. With a smaller one it would never fire. */}}
 {{- $limit := dig "journal" "max_bytes" (include "driftless.journalLimit" .) .Values.config | toString }}
 {{- range $power, $unit := list "K" "M" "G" "T" }}
 {{- $limit = $limit | replace (print $unit "iB") (printf " * 1024 ^ %d" (add1 $power)) }}
 {{- $limit = $limit | replace (print $unit "B") (printf " * 1000 ^ %d" (add1 $power)) }}
 {{- end }}
 {{- if not (regexMatch "^[0-9][0-9.e+ *^]*$" $limit) }}
-{{- fail "the alert GapAhead needs config.journal.max_bytes as a size such as 16GiB" }}
+{{- fail "the alert DriftlessGapAhead needs config.journal.max_bytes as a size such as 16GiB" }}
 {{- end }}
 {{- $spec := replace "50 * 2 ^ 30" $limit $text | fromYaml }}
 {{- $unknown := concat .Values.prometheusRule.disabled (keys .Values.prometheusRule.overrides) }}

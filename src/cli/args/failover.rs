@@ -8,14 +8,14 @@ use driftless_core::endpoint::Side;
 use driftless_core::yaml::units;
 use jiff::Timestamp;
 
-use super::Target;
+use super::{Sides, Target};
 
 /// Options of `promote`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Promote {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Change nothing: say what would happen, and exit as the promotion would without a terminal
     #[arg(long)]
     pub dry_run: bool,
@@ -79,9 +79,9 @@ fn moment(text: &str) -> Result<Timestamp, String> {
 /// Options of `resume`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Resume {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Accept even changes that leave no cluster, or another one
     #[arg(long)]
     pub replace_copy: bool,
@@ -90,9 +90,9 @@ pub(crate) struct Resume {
 /// Options of `failback`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Failback {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Overwrite the old backend even if it holds another cluster, or much that the live one has lost; create it if it is gone
     #[arg(long)]
     pub replace_copy: bool,

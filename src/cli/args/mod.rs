@@ -30,7 +30,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "promote", "resume", "restore", "show", "failback", "reverse", "gate",
         ],
     ),
-    ("Inspect", &["status", "verify", "history", "journal"]),
+    (
+        "Inspect",
+        &["status", "verify", "tail", "history", "journal"],
+    ),
     ("For other programs", &["schema", "completions", "man"]),
 ];
 
@@ -185,6 +188,32 @@ pub(crate) struct Target {
     pub pipelines: Vec<String>,
 }
 
+/// A configuration file, or the two sides of one pipeline.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Sides {
+    /// Which configuration, if there are no URIs.
+    #[command(flatten)]
+    pub target: Target,
+    /// The source, in place of a file: postgresql://…, etcd://HOST/PREFIX, dynamodb://TABLE?region=…, firestore://… or
+    /// sqlite:///DIR
+    #[arg(requires = "dst")]
+    pub src: Option<String>,
+    /// The destination, likewise
+    pub dst: Option<String>,
+}
+
+/// Options of `tail`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Tail {
+    /// postgresql://…, etcd://HOST/PREFIX, dynamodb://TABLE?region=…, firestore://… or sqlite:///DIR
+    pub src: String,
+    /// Only these items: a kind (role), a resource (role/dev), a table (public.orders), or a prefix of keys
+    pub what: Option<String>,
+    /// Also print the values and names that may be Teleport's secrets
+    #[arg(long)]
+    pub with_secrets: bool,
+}
+
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -225,6 +254,11 @@ not contact the source. If a restore is interrupted, run it again, and it contin
 own records from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items\":…,\"changes\":…,\"last\":…,…}.")]
     Restore(Restore),
+    /// Print the changes of a backend as they happen
+    #[command(after_help = "\
+Needs no configuration, changes nothing, and leaves nothing behind. Shows Teleport's heartbeats only if WHAT asks for \
+them. With --json each line is a change event in Debezium's layout, as driftless writes it to Kafka.")]
+    Tail(Tail),
     /// List what was created, updated and deleted, and when
     History(History),
     /// Print a resource as it was at a past time, for `tctl create -f`
@@ -236,7 +270,7 @@ With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items
                             the source, `verify` compares both sides as they are. Exit code 4 if they differ."
     )]
     Verify(Verify),
-    /// Show the state and the lag of each pipeline
+    /// Say whether the cluster is protected, and what each pipeline does
     Status(Status),
     /// Fail over: make the replica the live backend
     #[command(after_help = "\
@@ -279,7 +313,7 @@ Use it after `promote`. Swaps `src` and `dst`; then change `dst`. To return to t
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
 it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items that driftless has replaced.\n\n\
 Stop the pipeline first. The copied data stays. A shared slot and journal are removed with their last pipeline.")]
-    Forget(Target),
+    Forget(Sides),
     /// Find what would go wrong, and print how to fix it
     #[command(
         after_help = "Changes nothing. Exit code 1 if it finds an error. -v also lists what is in order."
@@ -374,9 +408,9 @@ pub(crate) struct Overwrite {
 /// Options of `clone` and `run`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Follow {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Take the pipeline over from its current owner at once, instead of standing by
     #[arg(long)]
     pub takeover: bool,
@@ -477,9 +511,9 @@ pub(crate) struct Restore {
 /// Options of `verify`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Verify {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Make the destination equal to the source where they differ
     #[arg(long)]
     pub repair: bool,
@@ -504,23 +538,29 @@ pub(crate) struct Verify {
 /// Options of `status`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Status {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Refresh every second until stopped
     #[arg(short, long)]
     pub watch: bool,
+    /// Exit with 0 only if the cluster is protected
+    #[arg(long, conflicts_with = "watch")]
+    pub check: bool,
 }
 
 /// Options of `check`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Check {
-    /// Which configuration.
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
+    pub sides: Sides,
     /// Print the minimal IAM policy of driftless, and that of the auth servers; connects to nothing
     #[arg(long)]
     pub print_iam: bool,
+    /// Also send a test to the addresses of `notify`
+    #[arg(long, conflicts_with = "print_iam")]
+    pub test_notify: bool,
 }
 
 /// The commands of `journal`.

@@ -11,15 +11,17 @@ use std::time::Duration;
 use driftless_core::model::{Micros, Slice, time};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status};
+use jiff::Timestamp;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
 use self::chart::chart;
-use self::history::{History, risk};
+use self::history::History;
 use crate::cli::print::number;
 use crate::owner::host;
 use crate::pipeline::overview::Overview;
 use crate::pipeline::reasons::Reasons;
-use crate::pipeline::view::{State, has_been_consistent, is_source_silent, reasons, unready};
+use crate::pipeline::view::{State, reasons, unready};
+use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
 
 /// The HTML template. It escapes every value.
 const PAGE: &str = include_str!("page.html");
@@ -38,22 +40,16 @@ pub(crate) struct PipelineInfo<'p> {
     pub history: &'p History,
 }
 
-/// The summary at the top of the page.
-#[derive(serde::Serialize)]
-struct Headline {
-    /// The colour: `ok`, `warn` or `bad`.
-    class: &'static str,
-    /// Whether the operator could recover now.
-    answer: &'static str,
-    /// How much data would be lost if the source failed now.
-    number: String,
-    /// An explanation of `number`, and what the operator should do.
-    sentence: String,
-}
-
 /// Returns the page.
-pub(crate) fn page(pipelines: &[PipelineInfo<'_>], now: Micros) -> String {
-    let (headline, version) = (headline(pipelines, now), env!("CARGO_PKG_VERSION"));
+pub(crate) fn page(
+    verdict: &ProtectionVerdict,
+    pipelines: &[PipelineInfo<'_>],
+    now: Timestamp,
+) -> String {
+    let headline = headline(verdict, now);
+    let version = env!("CARGO_PKG_VERSION");
+    let now = now.as_microsecond();
+
     let clusters = pipelines
         .iter()
         .filter_map(|shown| Some(&*shown.overview?.cluster.as_ref()?.cluster));
@@ -94,171 +90,31 @@ fn code(text: &str) -> Value {
     )
 }
 
-/// Answers for the pipeline that is worst off.
-fn headline(pipelines: &[PipelineInfo<'_>], now: Micros) -> Headline {
-    let made = |class, answer, number: &str, sentence| Headline {
-        class,
-        answer,
-        number: number.to_owned(),
-        sentence,
+/// Returns the top of the page: the verdict, what a recovery would give, and what helps.
+fn headline(verdict: &ProtectionVerdict, now: Timestamp) -> Value {
+    let class = match verdict.level {
+        ProtectionLevel::Protected => "ok",
+        ProtectionLevel::Unknown => "dim",
+        ProtectionLevel::Degraded => "warn",
+        ProtectionLevel::Unprotected => "bad",
     };
-    let active = || pipelines.iter().filter(|shown| is_active(&shown.status));
-    let find = |is: &dyn Fn(&Status) -> bool| {
-        active()
-            .map(|shown| &shown.status)
-            .find(|status| is(status))
+    let (answer_class, answer) = match verdict.recovery.map(|copy| copy.from) {
+        Some(CopyKind::Replica) => ("ok", "Yes"),
+        Some(CopyKind::Backup) => ("ok", "From the backup"),
+        Some(CopyKind::Topic) => ("dim", "Ask the appliers"),
+        None if verdict.level == ProtectionLevel::Unprotected => ("bad", "Not now"),
+        None => ("dim", "Unknown"),
     };
-    let overviews = || active().filter_map(|shown| shown.overview);
-    if let Some(PipelineInfo { status, .. }) = pipelines
-        .iter()
-        .find(|shown| shown.status.phase == Phase::Stopped)
-    {
-        return made(
-            "bad",
-            "Unknown",
-            "Unknown",
-            format!("{} has stopped. Look at the reason below.", status.name),
-        );
-    }
-    if let Some(status) = find(&|status| status.phase == Phase::Promoted) {
-        let backup = status
-            .backup
-            .as_ref()
-            .filter(|backup| backup.error.is_none());
-        let what = format!(
-            "The primary of {} has no replica. Run `driftless failback` when the other side answers.",
-            status.name
-        );
-        return match backup.and_then(|backup| backup.complete) {
-            Some(at) => made(
-                "warn",
-                "From the backup",
-                &span((now - at.as_microsecond()).max(0) as f64 / 1e6),
-                what,
-            ),
-            None => made("bad", "No replica", "Unknown", what),
-        };
-    }
-    if active().next().is_none() {
-        let what = "No pipeline runs in this process. If this process stands by, open the page of the active one.";
-        return made("warn", "Unknown", "Unknown", what.to_owned());
-    }
-    if let Some(Status { name, .. }) = find(&|status| status.phase == Phase::Held) {
-        let what = format!(
-            "The brake keeps a disaster from the replica of {name}. Your two choices are below."
-        );
-        return made("bad", "Your choice", "Held", what);
-    }
-    if let Some(Status { name, .. }) =
-        find(&|status| status.phase == Phase::Gap || status.difference.is_some())
-    {
-        let what = format!(
-            "The replica of {name} differs from its source. Do not fail over to it before its resync."
-        );
-        return made("bad", "Not now", "Unknown", what);
-    }
-    if let Some(status @ Status { name, .. }) = find(&|status| risk(status, now).is_none()) {
-        let class = if is_source_silent(status) {
-            "bad"
-        } else {
-            "warn"
-        };
-        return if status.epoch == 0 || has_been_consistent(status) {
-            made(
-                class,
-                "Unknown",
-                "Unknown",
-                format!("driftless does not know yet how old the replica of {name} is."),
-            )
-        } else {
-            made(
-                "bad",
-                "Not yet",
-                "Everything",
-                format!("The replica of {name} is not complete yet."),
-            )
-        };
-    }
-    let lost = span(
-        active()
-            .filter_map(|shown| risk(&shown.status, now))
-            .fold(0.0, f64::max),
-    );
-    if let Some((name, why)) = overviews().find_map(|one| Some((&one.pipeline.name, one.unfit()?)))
-    {
-        return made("bad", "No", &lost, format!("Pipeline {name}: {why}."));
-    }
-    if active().any(|shown| !shown.status.stall.is_zero()) {
-        return made(
-            "bad",
-            "Not now",
-            &lost,
-            "The replica takes no changes. Look at the reason below.".to_owned(),
-        );
-    }
-    let (class, answer, command) = recovery(&active().collect::<Vec<_>>());
-    if let Some(Status {
-        name,
-        complete: Some(until),
-        ..
-    }) = find(&is_source_silent)
-    {
-        let what = format!(
-            "The source of {name} does not answer. Everything up to {} is safe. If the source is lost for good, run \
-             {command}.",
-            time(*until)
-        );
-        return made("bad", answer, &lost, what);
-    }
-    let is_odd = |PipelineInfo { status, budget, .. }: &PipelineInfo<'_>| {
-        status
-            .backup
-            .as_ref()
-            .is_some_and(|backup| backup.error.is_some())
-            || unready(status, *budget).is_some()
-            || !reasons(status).is_empty()
-    };
-    let what =
-        format!("If the source were lost now, you would lose the changes of the last {lost}.");
-    match active().any(is_odd) {
-        true => made("warn", answer, &lost, what + " Look at the reason below."),
-        false => made(class, answer, &lost, what),
-    }
-}
 
-/// Returns the colour and the answer for pipelines that are up to date, and the command that recovers.
-fn recovery(active: &[&PipelineInfo<'_>]) -> (&'static str, &'static str, &'static str) {
-    let overviews = || active.iter().filter_map(|shown| shown.overview);
-    let replicas = overviews()
-        .filter(|one| one.pipeline.rules.profile.is_none())
-        .filter_map(|one| one.pipeline.dst.as_ref());
-    let backups = active
-        .iter()
-        .filter_map(|shown| shown.status.backup.as_ref());
-    let is_unread = overviews().any(|one| one.pipeline.is_standby() && one.cluster.is_none());
-    match (
-        replicas.map(|dst| dst.is_topic()).min(),
-        backups.map(|backup| backup.error.is_none()).min(),
-    ) {
-        _ if is_unread => ("warn", "Unknown", "`driftless promote`"),
-        (Some(true), _) => (
-            "ok",
-            "Ask the appliers",
-            "`driftless promote` with the configuration of the appliers",
-        ),
-        (None, Some(is_sound)) => (
-            "ok",
-            if is_sound {
-                "From the backup"
-            } else {
-                "Unknown"
-            },
-            "`driftless restore`",
-        ),
-        (None, None) if overviews().next().is_some() => {
-            ("warn", "Not from a test cluster", "`driftless restore`")
-        }
-        _ => ("ok", "Yes", "`driftless promote`"),
+    context! {
+        class,
+        level => verdict.level.to_string(),
+        answer,
+        answer_class,
+        outlook => verdict.outlook(now),
+        risk => verdict.seconds_at_risk(now).map_or_else(|| "Unknown".to_owned(), span),
+        reasons => verdict.reasons,
+        remedies => verdict.remedies(),
     }
 }
 
@@ -323,120 +179,98 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     context! { name => status.name, safeguards, class, state, source, sink, copy, why, charts, events }
 }
 
-/// Formats seconds as `s`, `min` or `h`, with a non-breaking space before the unit.
+/// Formats seconds with a non-breaking space before the unit.
 fn span(seconds: f64) -> String {
-    let said = match seconds {
-        seconds if seconds < 10.0 => format!("{seconds:.1} s"),
-        seconds if seconds < 120.0 => format!("{seconds:.0} s"),
-        seconds if seconds < 7200.0 => format!("{:.0} min", seconds / 60.0),
-        seconds => format!("{:.0} h", seconds / 3600.0),
-    };
-    said.replace(' ', "\u{a0}")
+    verdict::span(seconds).replace(' ', "\u{a0}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pipeline::view::View;
+    use crate::verdict::Safeguards;
 
-    const NOW: Micros = 1_000_000_000;
+    const NOW: Timestamp = Timestamp::constant(1_000, 0);
+
+    fn page_of(status: Status) -> String {
+        let budget = Duration::from_secs(600);
+        let safeguards = Safeguards {
+            lag_budget: budget,
+            ..Safeguards::default()
+        };
+        let verdict = verdict::judge(&[(View::from(&status), safeguards)], NOW);
+
+        let pipeline = PipelineInfo {
+            status,
+            sides: &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()],
+            budget,
+            overview: None,
+            history: &History::default(),
+        };
+        page(&verdict, &[pipeline], NOW)
+    }
 
     #[test]
     fn headline_says_what_would_be_lost_and_what_to_do() {
-        let (history, sides) = (
-            &History::default(),
-            &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()],
-        );
-        let (complete, lag, long) = (
-            Some(NOW - 1_200_000),
-            Some(Duration::ZERO),
-            Duration::from_secs(600),
-        );
-        let fine = Status {
-            phase: Phase::Following,
-            consistent: true,
-            complete,
-            lag,
-            epoch: 1,
-            ..Status::default()
-        };
-        let copying = Status {
-            phase: Phase::Snapshot,
-            consistent: false,
-            ..fine.clone()
-        };
-        for (status, answer, number, next) in [
-            (fine.clone(), "Yes", "1.2\u{a0}s", "answer ok"),
+        const RISK: &str = "1.2\u{a0}s";
+        const LONG: Duration = Duration::from_secs(600);
+
+        type Change = fn(&mut Status);
+        let cases: [(Change, [&str; 4]); 7] = [
+            (|_| {}, ["Protected", "Yes", RISK, "every change up to"]),
             (
-                Status {
-                    problem: Some("`<i>`".into()),
-                    ..fine.clone()
-                },
-                "Yes",
-                "1.2\u{a0}s",
-                "Look at the reason below.",
+                |status| status.problem = Some("`<i>`".into()),
+                ["Degraded", "Yes", RISK, "<code>driftless check</code>"],
             ),
             (
-                Status {
-                    silence: long,
-                    ..fine.clone()
-                },
-                "Yes",
-                "1.2\u{a0}s",
-                "<code>driftless promote</code>",
+                |status| status.silence = LONG,
+                [
+                    "Degraded",
+                    "Yes",
+                    RISK,
+                    "<code>driftless promote --source-lost</code>",
+                ],
             ),
             (
-                Status {
-                    stall: long,
-                    ..fine.clone()
-                },
-                "Not now",
-                "1.2\u{a0}s",
-                "takes no changes",
-            ),
-            (copying, "Not yet", "Everything", "not complete yet"),
-            (
-                Status {
-                    phase: Phase::Gap,
-                    ..fine.clone()
-                },
-                "Not now",
-                "Unknown",
-                "Do not fail over to it",
+                |status| status.stall = LONG,
+                ["Unprotected", "Not now", "Unknown", "takes no changes"],
             ),
             (
-                Status {
-                    complete: None,
-                    ..fine.clone()
-                },
-                "Unknown",
-                "Unknown",
-                "how old the replica",
+                |status| (status.phase, status.consistent) = (Phase::Snapshot, false),
+                ["Unprotected", "Not now", "Unknown", "is not finished"],
             ),
             (
-                Status {
-                    phase: Phase::Passive,
-                    epoch: 0,
-                    ..fine
-                },
-                "Unknown",
-                "Unknown",
-                "stands by",
+                |status| status.phase = Phase::Gap,
+                [
+                    "Unprotected",
+                    "Not now",
+                    "Unknown",
+                    "differs from the source",
+                ],
             ),
-        ] {
-            let page = page(
-                &[PipelineInfo {
-                    status,
-                    sides,
-                    budget: long,
-                    overview: None,
-                    history,
-                }],
-                NOW,
-            );
+            (
+                |status| (status.phase, status.consistent) = (Phase::Passive, false),
+                ["Unknown", "Unknown", "Unknown", "Ask the process"],
+            ),
+        ];
+
+        for (change, [level, answer, risk, more]) in cases {
+            let mut status = Status {
+                phase: Phase::Following,
+                consistent: true,
+                complete: Some(NOW.as_microsecond() - 1_200_000),
+                lag: Some(Duration::ZERO),
+                epoch: 1,
+                ..Status::default()
+            };
+            change(&mut status);
+
+            let page = page_of(status);
             let texts = [
+                &format!(">{level}</h1>"),
                 &format!(">{answer}</p>"),
-                &format!(">{number}</h1>"),
-                next,
+                &format!(">{risk}</p>"),
+                more,
                 "&lt;i&gt;",
             ];
             assert!(

@@ -48,7 +48,8 @@ use crate::pipeline::pins;
 use crate::pipeline::scratch::Scratch;
 use crate::pitr::resolver::BackupHistory;
 use crate::pitr::restore::{WriteOptions, restore};
-use crate::state_dir::{self, StateDir};
+use crate::state_dir::{self, FailedDrill, StateDir};
+use crate::verdict::CopyKind;
 
 /// LIMIT: how long an auth server may take to start. It usually takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(3 * 60);
@@ -238,6 +239,7 @@ pub(crate) async fn drill(
         pins::save(&state, &rehearsal.contents);
         state.note(|state| state.drilled = Some(wall_clock()));
     }
+    note_outcome(&state, CopyKind::Replica, &rehearsal);
     rehearsal.seconds = begun.elapsed().as_secs_f64();
     Ok(rehearsal)
 }
@@ -276,8 +278,8 @@ pub(crate) async fn of_backup(
 
     let busy =
         || refused("another `drill` of this pipeline is running; wait until it ends".to_owned());
-    let scratch =
-        Scratch::new(&StateDir::new(&config.state_dir, &name), "drill")?.ok_or_else(busy)?;
+    let state = StateDir::new(&config.state_dir, &name);
+    let scratch = Scratch::new(&state, "drill")?.ok_or_else(busy)?;
     let store = ScratchStore::new(scratch.backend()?);
     let filling = scratch.filling("drill", source, &store);
     let at = point.at.into();
@@ -334,8 +336,23 @@ pub(crate) async fn of_backup(
     scratch.remove()?;
 
     rehearsal.passed = rehearsal.problems.is_empty();
+    note_outcome(&state, CopyKind::Backup, &rehearsal);
     rehearsal.seconds = begun.elapsed().as_secs_f64();
     Ok(rehearsal)
+}
+
+/// Keeps a failure for the verdict, until a drill of the same `copy` passes.
+fn note_outcome(local: &StateDir, copy: CopyKind, rehearsal: &Rehearsal) {
+    // A problem may quote the auth server's log, which must not reach a chat or the page.
+    let failure = (!rehearsal.passed).then(|| FailedDrill {
+        copy,
+        at: jiff::Timestamp::now(),
+    });
+
+    local.note(|state| {
+        state.failed_drills.retain(|earlier| earlier.copy != copy);
+        state.failed_drills.extend(failure);
+    });
 }
 
 fn stopped() -> Error {

@@ -15,13 +15,13 @@ use serde_json::Value;
 use crate::registry;
 
 /// Reads the rows of one source.
-pub(super) enum Items {
+pub(crate) enum Items {
     Cluster(Arc<dyn Codec>),
     Raw(Arc<dyn Columns>),
 }
 
 /// Which items the user asks for. It may hold a secret, such as the name of a token.
-pub(super) enum Selector {
+pub(crate) enum Selector {
     /// This name, and the names below it: `role/dev`, `role`, `public.accounts`.
     Name(String),
     Key(String),
@@ -30,7 +30,7 @@ pub(super) enum Selector {
 
 impl Selector {
     /// Whether a heartbeat can be among its items.
-    pub(super) fn may_select_heartbeats(&self) -> bool {
+    pub(crate) fn may_select_heartbeats(&self) -> bool {
         match self {
             Self::Name(text) | Self::Key(text) | Self::Prefix(text) if text.contains('#') => true,
             Self::Name(name) => name
@@ -44,7 +44,7 @@ impl Selector {
 }
 
 impl Items {
-    pub(super) fn of(source: &dyn Settings) -> Result<Self> {
+    pub(crate) fn of(source: &dyn Settings) -> Result<Self> {
         if source.layout() == Layout::Cluster {
             return registry::codec(source).map(Self::Cluster);
         }
@@ -58,7 +58,7 @@ impl Items {
     }
 
     /// Reads a selector. `of_key` says what a text that begins with `/` selects.
-    pub(super) fn selector(&self, text: &str, of_key: fn(String) -> Selector) -> Result<Selector> {
+    pub(crate) fn selector(&self, text: &str, of_key: fn(String) -> Selector) -> Result<Selector> {
         if text.starts_with('/') {
             return Ok(of_key(text.to_owned()));
         }
@@ -81,7 +81,7 @@ impl Items {
     }
 
     /// Returns whether the change `row` concerns an item of `selector`.
-    pub(super) fn selects(&self, selector: &Selector, row: Row<'_>) -> Result<bool> {
+    pub(crate) fn selects(&self, selector: &Selector, row: Row<'_>) -> Result<bool> {
         let is_within = |name: &str, outer: &str| {
             name.strip_prefix(outer)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -110,7 +110,7 @@ impl Items {
     }
 
     /// Returns the name of a row's item. For a raw row, that is its table and the columns of its key, joined by `/`.
-    pub(super) fn name(&self, row: Row<'_>, with_secrets: bool) -> Result<String> {
+    pub(crate) fn name(&self, row: Row<'_>, with_secrets: bool) -> Result<String> {
         let table = Some(&row.table.name).filter(|name| !name.is_empty());
         Ok(match self {
             _ if row.op == Op::Clear => table.map_or("everything", String::as_str).to_owned(),
@@ -133,14 +133,14 @@ impl Items {
     }
 
     /// Returns the class of a cluster's item.
-    pub(super) fn class(&self, row: Row<'_>) -> Option<Class> {
+    pub(crate) fn class(&self, row: Row<'_>) -> Option<Class> {
         classes::of(row.key)
             .filter(|_| matches!(self, Self::Cluster(_)))
             .map(|known| known.class)
     }
 
     /// Returns whether `row` writes a node or a server that does not expire.
-    pub(super) fn is_static_presence(&self, row: Row<'_>) -> bool {
+    pub(crate) fn is_static_presence(&self, row: Row<'_>) -> bool {
         let Self::Cluster(codec) = self else {
             return false;
         };
@@ -150,12 +150,12 @@ impl Items {
     }
 
     /// Returns whether the value of `row` is known to hold no secret.
-    pub(super) fn is_public(&self, row: Row<'_>) -> bool {
+    pub(crate) fn is_public(&self, row: Row<'_>) -> bool {
         matches!(self, Self::Cluster(_)) && resource::is_public(row.key)
     }
 
     /// Returns the value of the put `row`. For a raw row, that is a JSON object of its columns.
-    pub(super) fn value(&self, row: Row<'_>) -> Result<Vec<u8>> {
+    pub(crate) fn value(&self, row: Row<'_>) -> Result<Vec<u8>> {
         let columns = match self {
             Self::Cluster(codec) => return Ok(codec.item(row)?.value),
             Self::Raw(columns) => columns,
@@ -178,7 +178,7 @@ impl Items {
     }
 
     /// See [`Codec::fill`].
-    pub(super) fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+    pub(crate) fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
         match self {
             Self::Cluster(codec) => codec.fill(older, patch, out),
             Self::Raw(columns) => columns.fill(older, patch, out),

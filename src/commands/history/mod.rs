@@ -4,7 +4,7 @@
 //! their period: first to find the items in question, and then to follow only those. They take no lock, contact no
 //! backend, apply no filter, and block on the disk. What they return holds no secret unless the user has asked for it.
 
-mod items;
+pub(crate) mod items;
 pub(crate) mod show;
 mod versions;
 

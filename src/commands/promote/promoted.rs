@@ -22,6 +22,7 @@ use super::steps::{self, Step};
 use crate::commands::promote::{Receipt, Replica};
 use crate::commands::standby::{SHELL, server_findings};
 use crate::config::Config;
+use crate::notify::{Notice, Notifier};
 use crate::pipeline::probe::in_time;
 use crate::pipeline::route::Route;
 
@@ -85,6 +86,21 @@ impl Promoted {
             });
         }
         Ok(all)
+    }
+
+    /// Tells the webhook of `notify`, unless an earlier promotion has. A failure is only logged.
+    pub async fn notify(&self) {
+        let first = self.clusters().first().copied().or(self.replicas.first());
+        let Some(Replica { receipt, .. }) = first.filter(|one| one.receipt.promoted_at.is_none())
+        else {
+            return;
+        };
+
+        if let Err(error) = self.config.notify.require_readable() {
+            tracing::warn!(%error, "nobody may be told of this promotion");
+        }
+        let notice = Notice::of_promotion(&self.config, receipt);
+        Notifier::new(&self.config).deliver_briefly(&notice).await;
     }
 
     /// Runs the command `on_promote`, if there is one. Its output goes to standard error.

@@ -95,8 +95,9 @@ pub fn text(bytes: &[u8]) -> Value {
 /// decodes a body into an item.
 pub struct ItemColumns(pub fn(&[u8]) -> Result<Item>);
 
-impl Columns for ItemColumns {
-    fn describe(&self, _: &Arc<Table>) -> Result<Description> {
+impl ItemColumns {
+    /// Returns the four columns.
+    pub fn description() -> Description {
         let columns = [
             ("key", Type::Text),
             ("value", Type::Bytes),
@@ -104,11 +105,30 @@ impl Columns for ItemColumns {
             ("revision", Type::Text),
         ];
         let columns = columns.map(|(name, kind)| (name.to_owned(), kind)).into();
-        Ok(Description {
+        Description {
             columns,
             key: vec![0],
             ..Description::default()
-        })
+        }
+    }
+
+    /// Returns their values for the item under `key`.
+    pub fn of_item(key: &[u8], item: &Item) -> Vec<Value> {
+        let expires = item
+            .expires
+            .and_then(|at| jiff::Timestamp::from_nanosecond(at).ok());
+        vec![
+            text(key),
+            bytes(&item.value),
+            expires.map(|at| at.to_string()).into(),
+            text(&item.revision),
+        ]
+    }
+}
+
+impl Columns for ItemColumns {
+    fn describe(&self, _: &Arc<Table>) -> Result<Description> {
+        Ok(Self::description())
     }
 
     fn key(&self, _: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
@@ -116,16 +136,7 @@ impl Columns for ItemColumns {
     }
 
     fn values(&self, row: Row<'_>) -> Result<Vec<Value>> {
-        let item = self.0(row.body)?;
-        let expires = item
-            .expires
-            .and_then(|at| jiff::Timestamp::from_nanosecond(at).ok());
-        Ok(vec![
-            text(row.key),
-            bytes(&item.value),
-            expires.map(|at| at.to_string()).into(),
-            text(&item.revision),
-        ])
+        Ok(Self::of_item(row.key, &self.0(row.body)?))
     }
 
     fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {

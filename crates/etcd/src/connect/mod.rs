@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use crate::connect::lease::LeaseCache;
-use crate::fault::{Cause, cause, fault, timed_out};
+use crate::fault::{Cause, NO_TLS, cause, fault, is_cut_off, timed_out};
 use crate::layout::Keys;
 use crate::options::Options;
 use crate::tls;
@@ -418,7 +418,16 @@ impl Cluster {
         let attempt = format!("connect to etcd at {peer}");
         let channel = match timeout(self.options().dial_timeout, endpoint.connect()).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(fault(&attempt, &ClientError::TransportError(error))),
+            Ok(Err(error)) => {
+                let may_lack_tls =
+                    endpoint.uri().scheme_str() == Some("https") && is_cut_off(&error);
+                let failure = fault(&attempt, &ClientError::TransportError(error));
+                return Err(if may_lack_tls {
+                    failure.with(NO_TLS)
+                } else {
+                    failure
+                });
+            }
             Err(_) => return Err(timed_out(&attempt, self.options().dial_timeout)),
         };
         let handshake = async {

@@ -19,6 +19,7 @@ mod receiver;
 mod relations;
 mod sequences;
 mod source;
+mod spectator;
 mod spool;
 mod table_changes;
 mod tail;

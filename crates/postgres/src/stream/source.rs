@@ -10,12 +10,13 @@ use std::time::Duration;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Layout, PartitionId};
 use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{Fut, Source, Spectator, Tail};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
 use super::definitions::Catalog;
 use super::receiver::{self, Plan};
+use super::spectator::PostgresSpectator;
 use super::table_changes::{self, Tables};
 use super::tail::PostgresTail;
 use super::watch::Watch;
@@ -332,6 +333,13 @@ impl Source for PostgresSource {
 
     fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
         Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn Tail>) })
+    }
+
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        Box::pin(async {
+            let opening = PostgresSpectator::open(&self.options, &self.endpoint, &self.feed);
+            Ok(Box::new(Box::pin(opening).await?) as Box<dyn Spectator>)
+        })
     }
 
     fn connect_ahead(&self) {

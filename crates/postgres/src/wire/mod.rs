@@ -8,5 +8,6 @@ pub(crate) mod frames;
 pub mod lsn;
 pub(crate) mod pgoutput;
 mod read;
+pub(crate) mod test_decoding;
 
 pub use lsn::Lsn;

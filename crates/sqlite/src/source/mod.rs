@@ -16,7 +16,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
 use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{Fut, Source, Spectator, Tail, TailSpectator};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::now;
@@ -250,6 +250,10 @@ impl Source for SqliteSource {
     fn head(&self) -> Fut<'_, Checkpoint> {
         let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
         Box::pin(blocking(move || head(&reader, &shared)))
+    }
+
+    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+        Box::pin(TailSpectator::open(self))
     }
 
     fn snapshot_position(&self) -> Fut<'_, Checkpoint> {

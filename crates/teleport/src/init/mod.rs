@@ -17,6 +17,7 @@ pub(crate) mod store;
 mod tests;
 mod text;
 pub(crate) mod uri;
+mod uri_side;
 
 use std::path::{Path, PathBuf};
 
@@ -29,6 +30,7 @@ pub use self::backup::BackupRequest;
 pub use self::restored::{RestoredStores, SavedConfig, below};
 pub use self::store::{ACTIVE_ACTIVE, NEW_TABLE};
 pub use self::text::{default_log_of, side_of};
+pub use self::uri_side::UriSide;
 
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

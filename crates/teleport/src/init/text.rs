@@ -216,6 +216,11 @@ fn backup(BackupRequest { uri, recipient, .. }: &BackupRequest<'_>, files: &[Pat
 /// # Errors
 /// Config, if the URI names no backend.
 pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
+    Ok(destination(&store_of(uri, dataset)?, dataset))
+}
+
+/// Returns the backend that `uri` names, if that can hold `dataset`.
+pub(super) fn store_of(uri: &str, dataset: Dataset) -> Result<Store> {
     let store = Store::parse(
         if dataset == Dataset::Audit {
             Part::Audit
@@ -235,29 +240,34 @@ pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
             "it must be {other}, postgresql://…, dynamodb://TABLE?region=… or firestore://COLLECTION?projectID=…"
         )));
     }
-    Ok(destination(&store, dataset))
+    Ok(store)
 }
 
-/// The same for the audit log that an auth server keeps in its `data_dir`.
+/// As [`side_of`], for the audit log that an auth server keeps in its `data_dir`.
 pub fn default_log_of(data_dir: &Path) -> Node {
     let keys = Keys::default().set_text("data_dir", data_dir.display().to_string());
     destination(&Store::Files(keys), Dataset::Audit)
 }
 
 fn destination(store: &Store, dataset: Dataset) -> Node {
+    let dst = side_keys(store, dataset).into_value();
+    Node {
+        line: 0,
+        value: Keys::default().set("dst", dst).into_value(),
+    }
+}
+
+/// Returns the keys of a side that holds `dataset` in `store`.
+pub(super) fn side_keys(store: &Store, dataset: Dataset) -> Keys {
     let layout = match dataset {
         Dataset::Cluster => "teleport",
         Dataset::Audit => "audit",
         Dataset::Raw => "raw",
     };
-    let dst = Keys::default().set_text("layout", layout);
-    let dst = keys(store, NEW_TABLE)
+    let side = Keys::default().set_text("layout", layout);
+    keys(store, NEW_TABLE)
         .iter()
-        .fold(dst, |dst, (key, value)| dst.set(key, literal(value)));
-    Node {
-        line: 0,
-        value: Keys::default().set("dst", dst.into_value()).into_value(),
-    }
+        .fold(side, |side, (key, value)| side.set(key, literal(value)))
 }
 
 /// Returns the section that names the standby's `file`.

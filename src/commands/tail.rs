@@ -1,0 +1,165 @@
+//! `tail`: the changes of a source as they happen. Changes nothing there, and keeps nothing here.
+
+use std::sync::Arc;
+
+use driftless_core::convert::columns::{Description, ItemColumns};
+use driftless_core::convert::envelope::EnvelopeWriter;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{Batch, Dataset, Micros, Op, Row};
+use driftless_core::source::{Feed, Source, Spectator};
+use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::resource;
+use serde_json::Value;
+
+use crate::commands::history::items::{Items, Selector};
+use crate::config::{self, AnyPipeline};
+
+/// An open stream of changes, and how to show them.
+pub(crate) struct ChangeFeed {
+    /// The source's name in messages.
+    pub place: String,
+    source: Arc<dyn Source>,
+    spectator: Box<dyn Spectator>,
+    pipeline: AnyPipeline,
+    /// What the keys of an etcd source lack.
+    prefix: Vec<u8>,
+    items: Items,
+    selector: Option<Selector>,
+    with_secrets: bool,
+}
+
+/// One change, for a person.
+pub(crate) struct ShownChange {
+    pub name: String,
+    /// `None` if it is not a put, or if it may be a secret.
+    pub value: Option<Vec<u8>>,
+}
+
+impl ChangeFeed {
+    /// Begins to watch `src`. `what` selects items, as it does for `history`.
+    ///
+    /// # Errors
+    /// Config, for a wrong URI or selector. Those of the source.
+    pub(crate) async fn open(src: &str, what: Option<&str>, with_secrets: bool) -> Result<Self> {
+        let pipeline = config::uris::reader_of(src).await?;
+        let items = Items::of(&*pipeline.src)?;
+        let selector = what
+            .map(|what| items.selector(what, Selector::Prefix))
+            .transpose()?;
+
+        let storage = pipeline.src.storage();
+        let prefix = storage.iter().find(|(key, _)| *key == "prefix");
+        let prefix = prefix
+            .and_then(|(_, prefix)| prefix.as_str())
+            .unwrap_or_default();
+
+        let source = config::empty()?.open_source(&pipeline)?;
+        Ok(Self {
+            spectator: source.source.spectate().await?,
+            source: source.source,
+            place: source.place,
+            prefix: prefix.into(),
+            pipeline,
+            items,
+            selector,
+            with_secrets,
+        })
+    }
+
+    pub(crate) fn dataset(&self) -> Dataset {
+        self.pipeline.src.dataset()
+    }
+
+    /// Says how a source that is polled gets its changes.
+    pub(crate) fn polling(&self) -> Option<Feed> {
+        self.source.feed()
+    }
+
+    /// Waits for the next changes. There may be none among them that [`ChangeFeed::selects`].
+    pub(crate) async fn next(&mut self) -> Result<Batch> {
+        self.spectator.next().await
+    }
+
+    /// Whether the user wants to see `row`. Heartbeats show only if they are asked for.
+    pub(crate) fn selects(&self, row: Row<'_>) -> Result<bool> {
+        match &self.selector {
+            _ if row.table.is_pseudo() => Ok(false),
+            Some(selector) => self.items.selects(selector, row),
+            None => Ok(self.items.class(row) != Some(Class::Presence)
+                || self.items.is_static_presence(row)),
+        }
+    }
+
+    pub(crate) fn show(&self, row: Row<'_>) -> Result<ShownChange> {
+        let is_hidden = self.is_hidden(row)?;
+        let has_value = row.op == Op::Put && !is_hidden;
+        Ok(ShownChange {
+            name: self.items.name(row, !is_hidden)?,
+            value: has_value.then(|| self.items.value(row)).transpose()?,
+        })
+    }
+
+    /// Returns `row` as the JSON that a topic gets. Of a secret it has only the key, or a hash of that.
+    pub(crate) fn envelope(&self, row: Row<'_>, now: Micros) -> Result<Vec<u8>> {
+        let table = self.describe(row)?;
+        let is_hidden = self.is_hidden(row)?;
+        let has_value = row.op == Op::Put && !is_hidden;
+
+        let mut values = match &self.items {
+            Items::Cluster(codec) if has_value => ItemColumns::of_item(row.key, &codec.item(row)?),
+            Items::Raw(columns) if has_value => columns.values(row)?,
+            _ => vec![Value::Null; table.columns.len()],
+        };
+        for (index, key) in table.key.iter().zip(self.key(row, is_hidden)?) {
+            values[*index] = key;
+        }
+
+        let mut json = Vec::new();
+        EnvelopeWriter::new(&table, self.pipeline.src.backend().0, "tail")
+            .write(row, &values, now, &mut json)
+            .map_err(|_| Error::bug("cannot write a change as JSON"))?;
+        Ok(json)
+    }
+
+    fn describe(&self, row: Row<'_>) -> Result<Description> {
+        match &self.items {
+            Items::Cluster(_) => Ok(ItemColumns::description()),
+            Items::Raw(columns) => columns.describe(row.table),
+        }
+    }
+
+    fn key(&self, row: Row<'_>, is_hidden: bool) -> Result<Vec<Value>> {
+        let name = self.items.name(row, !is_hidden)?;
+        match &self.items {
+            _ if row.op == Op::Clear => Ok(Vec::new()),
+            _ if name != self.items.name(row, true)? => Ok(vec![name.into()]),
+            Items::Cluster(_) => Ok(vec![driftless_core::convert::columns::text(row.key)]),
+            Items::Raw(columns) => columns.key(row.table, row.key),
+        }
+    }
+
+    fn is_hidden(&self, row: Row<'_>) -> Result<bool> {
+        Ok(match &self.items {
+            _ if self.with_secrets => false,
+            Items::Cluster(_) => !self.items.is_public(row),
+            Items::Raw(_) => {
+                may_be_teleports(&self.describe(row)?, &[&self.prefix, row.key].concat())
+            }
+        })
+    }
+}
+
+/// Whether a raw row may be a secret of a cluster that lives among other data.
+fn may_be_teleports(table: &Description, key: &[u8]) -> bool {
+    let has = |column: &str| table.columns.iter().any(|(name, _)| name == column);
+    let is_secret_path = |at: usize| {
+        let path = &key[at..];
+        path.starts_with(b"/")
+            && classes::of(path).is_some_and(|known| known.class != Class::Presence)
+            && !resource::is_public(path)
+    };
+
+    (table.name == "kv" && has("revision"))
+        || (has("HashKey") && has("FullPath"))
+        || (table.schema.is_empty() && (0..key.len()).any(is_secret_path))
+}

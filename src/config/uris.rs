@@ -1,0 +1,131 @@
+//! Makes the configuration of a command that has two URIs in place of a file.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use driftless_core::endpoint::{Settings, Side};
+use driftless_core::error::{Error, Fault, Result};
+use driftless_core::model::Dataset;
+use driftless_core::yaml::tree::{Key, Node, Value};
+use driftless_core::yaml::{Environment as _, Process, Section};
+use driftless_teleport::cluster;
+use driftless_teleport::init::UriSide;
+
+use super::{AnyPipeline, Collector, Config, Pipeline, empty, generated, read_tree, side};
+use crate::registry::{self, Registry};
+use crate::state_dir::StateDir;
+
+/// Names the URIs in an error about their keys.
+const ORIGIN: &str = "a configuration for these URIs";
+
+/// Returns the configuration of one pipeline from `src` to `dst`, with the defaults of a file.
+///
+/// # Errors
+/// Config, for a wrong URI. Those of the source, if it has to be asked for its layout.
+pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
+    let src = UriSide::parse(src).map_err(|error| error.during("read SRC"))?;
+    let dst = UriSide::parse(dst).map_err(|error| error.during("read DST"))?;
+    let name = UriSide::pipeline_name(&src, &dst);
+    let state_dir = state_dir()?;
+
+    // A source that is lost or wiped would no longer be recognised.
+    let remembered = StateDir::new(&state_dir, &name).state().copied_dataset;
+    let dataset = match src.dataset()?.or(dst.dataset()?).or(remembered) {
+        Some(dataset) => dataset,
+        None => Box::pin(recognise(&src)).await?,
+    };
+
+    let text = |text: String| node(Value::Text(text));
+    let tree = map([
+        ("name", text(name)),
+        ("src", src.keys(Side::Source, dataset)?),
+        ("dst", dst.keys(Side::Sink, dataset)?),
+    ]);
+    let config = read_tree(
+        Collector::default(),
+        &generated(ORIGIN, empty()?.timing),
+        &tree,
+    )?;
+    Ok(Config {
+        state_dir,
+        ..config
+    })
+}
+
+/// Returns a pipeline that only reads `src`.
+///
+/// # Errors
+/// As [`between`].
+pub(crate) async fn reader_of(src: &str) -> Result<AnyPipeline> {
+    let src = UriSide::parse(src).map_err(|error| error.during("read SRC"))?;
+    let dataset = match src.dataset()? {
+        Some(dataset) => dataset,
+        None => Box::pin(recognise(&src)).await?,
+    };
+    reader(&src, dataset)
+}
+
+/// Asks a source whether it is a Teleport cluster's state. Changes nothing.
+async fn recognise(src: &UriSide) -> Result<Dataset> {
+    let pipeline = reader(src, Dataset::Cluster)?;
+    let backend = pipeline.src.registration();
+    if backend.raw.is_none() {
+        return Ok(Dataset::Cluster);
+    }
+
+    let store = empty()?.open_source(&pipeline)?.store;
+    let is_cluster = match store.tables().await {
+        // Any other reason for a refusal shows again at the next request.
+        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => false,
+        Err(error) => return Err(error),
+        // etcd has no tables, whose shape would tell.
+        Ok(_) if backend.backend.0 == "etcd" => {
+            let codec = registry::codec(&*pipeline.src)?;
+            let contents = cluster::read_authorities(&*store, &*codec).await?;
+            !contents.authorities.is_empty() || !contents.cluster.is_empty()
+        }
+        Ok(_) => true,
+    };
+    pipeline.src.close_idle();
+
+    Ok(if is_cluster {
+        Dataset::Cluster
+    } else {
+        Dataset::Raw
+    })
+}
+
+fn reader(src: &UriSide, dataset: Dataset) -> Result<AnyPipeline> {
+    let context = generated(ORIGIN, empty()?.timing);
+    let tree = map([("src", src.keys(Side::Source, dataset)?)]);
+    let section = Section::new(&context, "", &tree)?;
+
+    let settings: Arc<dyn Settings> =
+        side::read(&section, Side::Source, &Registry::default(), false)?;
+    Ok(Pipeline::with_defaults("tail", settings, None))
+}
+
+/// Returns the user's own folder for state, so that a command finds the running process from any directory.
+/// See <https://specifications.freedesktop.org/basedir-spec/latest/>.
+fn state_dir() -> Result<PathBuf> {
+    let absolute = |name| {
+        let path = PathBuf::from(Process.variable(name)?);
+        path.is_absolute().then_some(path)
+    };
+    let base = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
+    base.map(|base| base.join("driftless")).ok_or_else(|| {
+        Error::config("cannot find a folder for the pipeline's state; set XDG_STATE_HOME or HOME")
+    })
+}
+
+fn node(value: Value) -> Node {
+    Node { line: 0, value }
+}
+
+fn map<const N: usize>(entries: [(&str, Node); N]) -> Node {
+    let entry = |(name, value): (&str, Node)| {
+        let name = name.to_owned();
+        (Key { name, line: 0 }, value)
+    };
+    node(Value::Map(entries.map(entry).into()))
+}

@@ -1,0 +1,96 @@
+//! What a verdict needs to know of a pipeline beside its status.
+
+use std::time::Duration;
+
+use driftless_core::model::{Slice, commit_time};
+use jiff::Timestamp;
+
+use crate::config::{Config, Destination, Pipeline};
+use crate::pipeline::overview;
+use crate::state_dir::{FailedDrill, StateDir};
+
+/// What the configuration expects of one pipeline, and what this machine has found out about it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Safeguards {
+    pub destination: DestinationRole,
+    /// Whether a recovery can begin without it, as it can without audit events and recordings.
+    pub is_secondary: bool,
+    pub has_backup: bool,
+    pub lag_budget: Duration,
+    /// Whether a side dates its changes by when they are read.
+    pub lacks_commit_times: bool,
+    /// Up to when the replica was complete, as a process of this machine has last saved it.
+    pub saved_complete: Option<Timestamp>,
+    /// Why no auth server can start on a standby's replica.
+    pub unfit: Option<String>,
+    /// Whether this is a standby in whose replica no cluster has been seen yet.
+    pub is_cluster_unseen: bool,
+    pub failed_drills: Vec<FailedDrill>,
+}
+
+/// What the destination of a pipeline is good for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum DestinationRole {
+    #[default]
+    Replica,
+    Topic,
+    /// It lacks the secrets, so it cannot stand in for the cluster.
+    TestCluster,
+    None,
+}
+
+impl Safeguards {
+    /// Reads those of the pipeline, or the topic's partition, called `name`. Blocks on the disk.
+    pub(crate) fn read(written: &Config, name: &str) -> Self {
+        // After a failback, a pipeline that applies a topic has no partitions.
+        let is_sibling = |one: &&Pipeline| Slice::pipeline(&one.name) == name;
+        let mut replicas = written.pipelines.iter();
+        let replica = replicas.clone().find(|one| one.name == name);
+
+        if let Some(pipeline) = replica.or_else(|| replicas.find(is_sibling)) {
+            return Self::of_rows(written, pipeline, name);
+        }
+        if let Some(pipeline) = written.backup_pipelines.iter().find(|one| one.name == name) {
+            return Self::of_rows(written, pipeline, name);
+        }
+
+        let objects = written.object_pipelines.iter().find(|one| one.name == name);
+        Self {
+            is_secondary: !written.pipelines.is_empty() || !written.backup_pipelines.is_empty(),
+            lag_budget: objects.map(|one| one.lag_budget).unwrap_or_default(),
+            ..Self::default()
+        }
+    }
+
+    fn of_rows(written: &Config, pipeline: &Pipeline<impl Destination>, name: &str) -> Self {
+        let destination = match pipeline.dst.settings() {
+            None => DestinationRole::None,
+            Some(dst) if dst.is_topic() => DestinationRole::Topic,
+            Some(_) if pipeline.rules.profile.is_some() => DestinationRole::TestCluster,
+            Some(_) => DestinationRole::Replica,
+        };
+        let has_standby = written.pipelines.iter().any(Pipeline::is_standby);
+        let is_secondary = pipeline.leader.is_some()
+            || pipeline.is_member
+            || (destination == DestinationRole::TestCluster && has_standby);
+
+        let mut sides = [Some(&*pipeline.src), pipeline.dst.settings()]
+            .into_iter()
+            .flatten();
+        let local = StateDir::new(&written.state_dir, name);
+        let state = local.state();
+        let cluster = overview::cluster(pipeline, &state).filter(|_| pipeline.is_standby());
+
+        Self {
+            destination,
+            is_secondary,
+            has_backup: pipeline.backup.is_some(),
+            lag_budget: pipeline.lag_budget,
+            lacks_commit_times: sides.any(|side| side.traits().lacks_commit_times),
+            saved_complete: local.complete().and_then(commit_time),
+            unfit: cluster.and_then(|cluster| cluster.refusals().pop()),
+            is_cluster_unseen: pipeline.is_standby() && cluster.is_none(),
+            failed_drills: state.failed_drills,
+        }
+    }
+}

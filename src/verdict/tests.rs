@@ -1,0 +1,204 @@
+//! The verdict on pipelines in each state.
+
+use std::time::Duration;
+
+use driftless_core::model::{Damage, Hold};
+use driftless_engine::reason::Reason;
+use driftless_engine::status::BackupStatus;
+use jiff::SignedDuration;
+
+use super::ConcernKind::*;
+use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
+use super::safeguards::DestinationRole;
+use super::*;
+use crate::pipeline::view::{State, View};
+
+const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
+
+fn ago(seconds: i64) -> Option<Timestamp> {
+    Some(NOW - SignedDuration::from_secs(seconds))
+}
+
+/// A pipeline that this process runs, with a replica that has been complete.
+fn pipeline(state: State, reasons: impl IntoIterator<Item = Reason>) -> (View, Safeguards) {
+    let view = View {
+        consistent: state == State::Following,
+        was_consistent: true,
+        complete: ago(1),
+        lag_seconds: Some(0.0),
+        heads: 1,
+        ..View::new("state", state, reasons)
+    };
+    let safeguards = Safeguards {
+        lag_budget: Duration::from_secs(5),
+        ..Safeguards::default()
+    };
+    (view, safeguards)
+}
+
+fn backed_up((mut view, mut safeguards): (View, Safeguards), age: i64) -> (View, Safeguards) {
+    safeguards.has_backup = true;
+    view.backup = Some(BackupStatus {
+        complete: ago(age),
+        ..BackupStatus::default()
+    });
+    (view, safeguards)
+}
+
+fn outcome(pipelines: &[(View, Safeguards)]) -> (ProtectionLevel, Vec<ConcernKind>) {
+    let verdict = judge(pipelines, NOW);
+    let kinds = verdict.reasons.iter().map(|reason| reason.kind);
+    (verdict.level, kinds.collect())
+}
+
+#[test]
+fn a_lost_replica_leaves_the_cluster_unprotected_unless_its_backup_is_current() {
+    for (state, kind) in [
+        (State::Stopped, Stopped),
+        (State::DestinationStalled, ReplicaStalled),
+        (State::Gap, Resyncing),
+        (State::Promoted, NoReplica),
+    ] {
+        let alone = || pipeline(state, []);
+
+        assert_eq!(outcome(&[alone()]), (Unprotected, vec![kind]));
+        assert_eq!(outcome(&[backed_up(alone(), 9)]), (Degraded, vec![kind]));
+        assert_eq!(
+            outcome(&[backed_up(alone(), 301)]),
+            (Unprotected, vec![kind, BackupBehind])
+        );
+    }
+}
+
+#[test]
+fn only_a_complete_and_current_replica_is_protected() {
+    let fine = pipeline(State::Following, []);
+    assert_eq!(outcome(std::slice::from_ref(&fine)), (Protected, vec![]));
+
+    let changed = |change: fn(&mut View)| {
+        let mut changed = fine.clone();
+        change(&mut changed.0);
+        outcome(&[changed])
+    };
+    assert_eq!(
+        changed(|view| view.lag_seconds = Some(6.0)),
+        (Degraded, vec![ReplicaBehind])
+    );
+    assert_eq!(
+        changed(|view| view.lag_seconds = None),
+        (Degraded, vec![Unconfirmed])
+    );
+    assert_eq!(
+        changed(|view| view.consistent = false),
+        (Degraded, vec![Unconfirmed])
+    );
+    assert_eq!(
+        changed(|view| view.was_consistent = false),
+        (Unprotected, vec![Incomplete])
+    );
+    assert_eq!(
+        changed(|view| view.reasons.extend([Reason::Problem("a table".into())])),
+        (Degraded, vec![Problem])
+    );
+}
+
+#[test]
+fn an_equal_replica_without_a_cluster_protects_nothing() {
+    let (view, fine) = pipeline(State::Following, []);
+    let empty = Safeguards {
+        unfit: Some("no authorities".into()),
+        ..fine.clone()
+    };
+    let masked = Safeguards {
+        destination: DestinationRole::TestCluster,
+        ..fine
+    };
+
+    for safeguards in [empty, masked] {
+        let pipelines = [(view.clone(), safeguards)];
+        assert_eq!(outcome(&pipelines), (Unprotected, vec![NoCluster]));
+        assert_eq!(judge(&pipelines, NOW).recovery, None);
+    }
+}
+
+#[test]
+fn a_hold_recovers_to_the_moment_before_the_damage() {
+    let hold = Hold {
+        before: ago(1_200),
+        ..Hold::new(Damage::Source("is empty".into()), NOW)
+    };
+    let held = pipeline(State::Held, [Reason::Held(hold.into())]);
+
+    let verdict = judge(std::slice::from_ref(&held), NOW);
+    assert_eq!(verdict.level, Degraded);
+    assert_eq!(verdict.seconds_at_risk(NOW), Some(1_200.0));
+
+    // A new process has read damage that was done at an unknown time since the last one stopped.
+    let (mut view, mut safeguards) = held;
+    view.complete = None;
+    safeguards.lacks_commit_times = true;
+    safeguards.saved_complete = ago(3_600);
+    let verdict = judge(&[(view, safeguards)], NOW);
+    assert_eq!(verdict.seconds_at_risk(NOW), Some(3_600.0));
+}
+
+#[test]
+fn a_silent_source_does_not_age_its_backup() {
+    let silent = pipeline(State::SourceSilent, [Reason::SourceSilent(900)]);
+    assert_eq!(
+        outcome(&[backed_up(silent, 900)]),
+        (Degraded, vec![SourceSilent])
+    );
+}
+
+#[test]
+fn recordings_only_degrade_the_cluster_and_do_not_count_for_its_data_at_risk() {
+    let (mut view, mut safeguards) = pipeline(State::Stopped, []);
+    view.name = "recordings".into();
+    view.complete = ago(600);
+    safeguards.is_secondary = true;
+
+    let verdict = judge(&[pipeline(State::Following, []), (view, safeguards)], NOW);
+    assert_eq!(verdict.level, Degraded);
+    assert_eq!(
+        verdict.reasons[0].what,
+        "Replication has stopped (recordings)."
+    );
+    assert_eq!(verdict.seconds_at_risk(NOW), Some(1.0));
+}
+
+#[test]
+fn a_complete_replica_without_a_process_is_unprotected() {
+    let verdict = judge(&[pipeline(State::Stopped, [Reason::NoProcess])], NOW);
+    assert_eq!(verdict.level, Unprotected);
+    assert_eq!(verdict.seconds_at_risk(NOW), Some(1.0));
+}
+
+#[test]
+fn a_second_pod_claims_nothing() {
+    let (view, mut safeguards) = pipeline(State::Passive, [Reason::OwnedBy("pod-1".into())]);
+    safeguards.has_backup = true;
+    let verdict = judge(&[(view, safeguards.clone())], NOW);
+    assert_eq!((verdict.level, verdict.is_delegated), (Unknown, true));
+
+    // The other pod has the lease, and keeps the backup.
+    let (view, _) = pipeline(State::Promoted, []);
+    let verdict = judge(&[(view, safeguards)], NOW);
+    assert_eq!((verdict.level, verdict.is_delegated), (Degraded, true));
+}
+
+#[test]
+fn a_process_answers_for_its_own_partitions_of_a_topic() {
+    let partition = |index, state, reason: Option<Reason>| {
+        let (mut view, safeguards) = pipeline(state, reason);
+        view.name = format!("state@{index}");
+        (view, safeguards)
+    };
+    let foreign = |index| partition(index, State::Passive, Some(Reason::AssignedElsewhere));
+
+    assert_eq!(
+        outcome(&[partition(0, State::Following, None), foreign(1)]),
+        (Protected, vec![])
+    );
+    assert_eq!(outcome(&[foreign(0), foreign(1)]), (Unknown, vec![]));
+}
