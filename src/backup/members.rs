@@ -31,6 +31,8 @@ pub(super) struct ShippingTarget {
     pub repository: Repository,
     /// When `backup verify` last found damage.
     pub damaged: Option<Timestamp>,
+    /// How often the bucket has lost a part of the state. It may have lost the members too.
+    pub losses: u32,
 }
 
 /// How far a member is backed up.
@@ -118,12 +120,22 @@ impl MemberShipping {
     ) -> Infallible {
         let period = self.config.timing.periods.backup;
         let mut healed = None;
+        let mut losses = 0;
         let mut failures = 0;
         loop {
             let Some(target) = targets.borrow_and_update().clone() else {
                 sleep(self.config.timing.periods.tick).await;
                 continue;
             };
+
+            if std::mem::replace(&mut losses, target.losses) != target.losses {
+                *self.progress.lock() = MemberProgress {
+                    complete: None,
+                    error: Some(
+                        "the bucket has lost a part of the backup; shipping it again".into(),
+                    ),
+                };
+            }
 
             let is_suspect = target.damaged > healed;
             let ended = tokio::select! {

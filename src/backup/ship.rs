@@ -348,12 +348,18 @@ impl Shipping {
             Ok(Some(_)) => Some(ShippingTarget {
                 repository: self.shipper.uploader.repository().clone(),
                 damaged: self.healed,
+                losses: self.shipper.losses(),
             }),
             Ok(None) | Err(_) => return,
         };
 
-        let identity =
-            |target: &ShippingTarget| (target.repository.settings.uri.clone(), target.damaged);
+        let identity = |target: &ShippingTarget| {
+            (
+                target.repository.settings.uri.clone(),
+                target.damaged,
+                target.losses,
+            )
+        };
         if self.target.borrow().as_ref().map(identity) != target.as_ref().map(identity) {
             self.target.send_replace(target);
         }

@@ -64,7 +64,7 @@ fn readable(row: Row<'_>, ShownChange { name, value }: &ShownChange) -> String {
     };
     let value = match value {
         Some(value) => format!("  {}", text(value).as_str().unwrap_or_default()),
-        None if row.op == Op::Put => "  (hidden)".to_owned(),
+        None if row.op == Op::Put => "  (hidden without --with-secrets)".to_owned(),
         None => String::new(),
     };
 

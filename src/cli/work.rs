@@ -47,6 +47,12 @@ pub(super) async fn run(
         };
         tokio::spawn(server.serve(dashboard, over));
     }
+    if options.sides.src.is_some() {
+        tracing::info!(
+            "the pipeline outlives this process, and a PostgreSQL source keeps WAL for it; to remove it, run \
+             `driftless forget SRC DST`"
+        );
+    }
     tokio::spawn(systemd::report(controller.monitor()));
     if options.sides.target.pipelines.is_empty() && options.sides.src.is_none() {
         crate::pitr::journal::warn_of_unread(config).await;

@@ -186,7 +186,7 @@ pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) ->
             .filter(|one| one.name == row.name || one.name == Slice::pipeline(&row.name))
             .min_by_key(|one| one.state == State::Passive);
 
-        let view = match (row.state, reported) {
+        let mut view = match (row.state, reported) {
             // Of a hold, the row knows more.
             (State::Held, _) | (_, None) => row,
             // A process that replicates would have answered, unless it has other sides than this configuration.
@@ -196,8 +196,14 @@ pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) ->
                 row
             }
             (_, Some(reported)) => reported,
-        };
-        (view.clone(), Safeguards::read(written, &view.name))
+        }
+        .clone();
+        if view.state == State::Promoted && reported.is_none() && view.host.is_none() {
+            view.reasons.extend([Reason::NoProcess]);
+        }
+
+        let safeguards = Safeguards::read(written, &view.name);
+        (view, safeguards)
     };
 
     let pipelines: Vec<_> = rows.iter().map(evidence).collect();

@@ -7,6 +7,7 @@ use driftless_core::convert::envelope::EnvelopeWriter;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Dataset, Micros, Op, Row};
 use driftless_core::source::{Feed, Source, Spectator};
+use driftless_core::store::Store;
 use driftless_teleport::filter::classes::{self, Class};
 use driftless_teleport::resource;
 use serde_json::Value;
@@ -43,10 +44,6 @@ impl ChangeFeed {
     pub(crate) async fn open(src: &str, what: Option<&str>, with_secrets: bool) -> Result<Self> {
         let pipeline = config::uris::reader_of(src).await?;
         let items = Items::of(&*pipeline.src)?;
-        let selector = what
-            .map(|what| items.selector(what, Selector::Prefix))
-            .transpose()?;
-
         let storage = pipeline.src.storage();
         let prefix = storage.iter().find(|(key, _)| *key == "prefix");
         let prefix = prefix
@@ -54,6 +51,10 @@ impl ChangeFeed {
             .unwrap_or_default();
 
         let source = config::empty()?.open_source(&pipeline)?;
+        let selector = match what {
+            Some(what) => Some(selector(&items, what, prefix, &*source.store).await?),
+            None => None,
+        };
         Ok(Self {
             spectator: source.source.spectate().await?,
             source: source.source,
@@ -93,8 +94,13 @@ impl ChangeFeed {
     pub(crate) fn show(&self, row: Row<'_>) -> Result<ShownChange> {
         let is_hidden = self.is_hidden(row)?;
         let has_value = row.op == Op::Put && !is_hidden;
+        let prefix = match self.items {
+            Items::Cluster(_) => &[][..],
+            Items::Raw(_) => &self.prefix,
+        };
+        let name = self.items.name(row, !is_hidden)?;
         Ok(ShownChange {
-            name: self.items.name(row, !is_hidden)?,
+            name: format!("{}{name}", String::from_utf8_lossy(prefix)),
             value: has_value.then(|| self.items.value(row)).transpose()?,
         })
     }
@@ -147,6 +153,29 @@ impl ChangeFeed {
             }
         })
     }
+}
+
+/// Reads which items the user wants. A raw key may come with the source's `prefix`, and a table without its schema.
+async fn selector(items: &Items, what: &str, prefix: &str, store: &dyn Store) -> Result<Selector> {
+    if matches!(items, Items::Cluster(_)) {
+        return items.selector(what, Selector::Prefix);
+    }
+
+    let tables = store.tables().await?;
+    if tables.iter().any(|table| table.name.is_empty()) {
+        let key = what.strip_prefix(prefix).unwrap_or(what);
+        return Ok(Selector::Prefix(key.to_owned()));
+    }
+
+    let table = what.split('/').next().unwrap_or(what);
+    let schema = if table.contains('.') { "" } else { "public." };
+    if tables
+        .iter()
+        .all(|known| known.name != format!("{schema}{table}"))
+    {
+        tracing::warn!("the source has no table {schema}{table} with a key; check the name");
+    }
+    Ok(Selector::Name(format!("{schema}{what}")))
 }
 
 /// Whether a raw row may be a secret of a cluster that lives among other data.

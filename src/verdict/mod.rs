@@ -177,21 +177,22 @@ impl ProtectionVerdict {
     /// Says in one sentence what a recovery would give at the time `now`, or who knows that.
     pub(crate) fn outlook(&self, now: Timestamp) -> String {
         match (self.recovery, self.seconds_at_risk(now)) {
+            _ if self.is_delegated && self.other_hosts.is_empty() => {
+                "Ask the active process.".to_owned()
+            }
+            _ if self.is_delegated => {
+                format!(
+                    "Ask the active process, on {}.",
+                    self.other_hosts.join(", ")
+                )
+            }
             (Some(RecoverableCopy { from, at: Some(at) }), Some(age)) => {
                 format!(
                     "The {from} has every change up to {at:.0}, {} ago.",
                     span(age)
                 )
             }
-            (Some(RecoverableCopy { from, .. }), _) => {
-                format!("The age of the {from} is unknown.")
-            }
-            (None, _) if !self.other_hosts.is_empty() => {
-                format!("Ask the process on {}.", self.other_hosts.join(", "))
-            }
-            (None, _) if self.level == ProtectionLevel::Unknown => {
-                "Ask the process that runs the pipelines.".to_owned()
-            }
+            (Some(RecoverableCopy { from, .. }), _) => format!("The age of the {from} is unknown."),
             (None, _) => "This machine knows of no copy to recover from.".to_owned(),
         }
     }

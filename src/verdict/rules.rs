@@ -100,7 +100,12 @@ fn concerns(all: &[PipelineEvidence<'_>]) -> Vec<Concern> {
     };
 
     let leading: Vec<_> = of(false).collect();
-    let is_told = |kind| is_shared(kind) && leading.iter().any(|one| one.kind == kind);
+    // Only a replica of rows records who runs it. The others are where the state is.
+    let is_run_elsewhere = all.iter().all(|one| one.is_secondary || one.is_elsewhere());
+    let is_told = |kind| {
+        (is_shared(kind) && leading.iter().any(|one| one.kind == kind))
+            || (kind == ConcernKind::NoProcess && is_run_elsewhere)
+    };
     let others: Vec<_> = of(true).filter(|one| !is_told(one.kind)).collect();
     [leading, others].concat()
 }
@@ -148,6 +153,7 @@ impl PipelineEvidence<'_> {
         let is_backed_up_elsewhere = self.view.state == State::Promoted
             && self.safeguards.has_backup
             && self.view.backup.is_none()
+            && !self.has_no_process()
             && !self.has_failed();
 
         is_backed_up_elsewhere
@@ -319,12 +325,12 @@ impl PipelineEvidence<'_> {
         let diagnose = || remedy("Find the cause", "driftless check");
 
         match view.state {
-            _ if self.hold().is_some() || self.has_no_process() => None,
             State::Promoted => found(
                 ConcernKind::NoReplica,
                 "The primary has no replica.",
                 remedy("When the other side answers", "driftless failback"),
             ),
+            _ if self.hold().is_some() || self.has_no_process() => None,
             State::Stopped => found(ConcernKind::Stopped, "Replication has stopped.", look()),
             State::DestinationStalled => found(
                 ConcernKind::ReplicaStalled,
@@ -423,8 +429,8 @@ impl PipelineEvidence<'_> {
 
         let needs_person =
             self.has_any(|reason| matches!(reason, Reason::Problem(_) | Reason::StoppedTables(..)));
-        if needs_person {
-            let what = "Replication goes on, but has found a problem.";
+        if needs_person || self.has_failed() {
+            let what = "Replication has met a problem.";
             return Some(self.concern(ConcernKind::Problem, what, diagnose));
         }
 

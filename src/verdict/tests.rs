@@ -188,6 +188,16 @@ fn a_second_pod_claims_nothing() {
 }
 
 #[test]
+fn recordings_are_run_where_the_state_is() {
+    let state = pipeline(State::Following, [Reason::RunElsewhere("pod-1".into())]);
+    let (mut view, mut safeguards) = pipeline(State::Stopped, [Reason::NoProcess]);
+    view.name = "recordings".into();
+    safeguards.is_secondary = true;
+
+    assert_eq!(outcome(&[state, (view, safeguards)]), (Unknown, vec![]));
+}
+
+#[test]
 fn a_process_answers_for_its_own_partitions_of_a_topic() {
     let partition = |index, state, reason: Option<Reason>| {
         let (mut view, safeguards) = pipeline(state, reason);

@@ -3,6 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -280,6 +281,53 @@ fn a_failing_backup_is_told_and_the_heartbeat_ends_with_the_process() {
     let status = watched.site.run("status", &["--check"]);
     assert_says(&status, 1, &["Unprotected. driftless does not run"]);
     watched.assert_no_heartbeat();
+}
+
+#[test]
+fn lost_recordings_are_shipped_again_and_a_primary_without_a_process_is_unprotected() {
+    let watched = Watched::new("verdict-members");
+    let site = &watched.site;
+    let [recordings, replica, bucket] =
+        ["rec", "rec-2", "bucket"].map(|name| site.folder().join(name));
+    std::fs::create_dir(&recordings).unwrap();
+    std::fs::write(recordings.join("1.tar"), "a recording").unwrap();
+
+    let objects =
+        |folder: &Path| format!("{{ type: objects, uri: 'file://{}' }}", folder.display());
+    watched.configure(&format!(
+        "pipelines:\n- {{ name: a, src: {}, dst: {}, backup: {} }}\n- {{ name: recordings, src: {}, dst: {} }}",
+        watched.cluster("src").yaml(),
+        watched.sqlite("dst").yaml(),
+        site.backup(),
+        objects(&recordings),
+        objects(&replica),
+    ));
+    let running = site.start("run", &[]);
+    let is_whole = || {
+        bucket.join("members/recordings").is_dir()
+            && site.run("backup verify", &["-i", "identity"]).code == Some(0)
+            && site.status()["backup"]["members"]["recordings"].is_string()
+    };
+    site.wait("the backup is whole", MINUTE, is_whole);
+
+    std::fs::rename(&bucket, site.folder().join("away")).unwrap();
+    std::fs::create_dir_all(&bucket).unwrap();
+    // `backup verify` would tell the process of the loss.
+    site.wait("the recordings are shipped again", MINUTE, || {
+        bucket.join("members/recordings").is_dir()
+    });
+    site.wait("the backup is whole again", MINUTE, is_whole);
+    watched.agree("protected", None);
+
+    site.done("promote", &[]);
+    watched.agree("degraded", Some("no_replica"));
+    assert!(running.stop(PATIENCE).success());
+    let status = site.run("status", &["--check"]);
+    assert_says(
+        &status,
+        1,
+        &["Unprotected.", "does not run on this machine (a)"],
+    );
 }
 
 #[test]

@@ -102,9 +102,16 @@ fn any_etcd_keys_are_mirrored_and_watched() {
         "{printed}"
     );
     assert!(
-        printed.contains("(hidden)") && !printed.contains(SECRET),
+        printed.contains("(hidden ") && !printed.contains(SECRET),
         "{printed}"
     );
+
+    tail.kill();
+    let tail = laptop.tail(&[&etcd_uri(source, "/app/"), "/app/k"]);
+    source.put("/app/other", "");
+    source.put("/app/k1", "");
+    let printed = laptop.shows(&tail, "/app/k1");
+    assert!(!printed.contains("/app/other"), "{printed}");
 
     let with_tls = from.replace("?insecure=true", "");
     laptop.says("tail", &[&with_tls], 1, &["insecure=true"]);
@@ -186,6 +193,10 @@ fn postgresql_tables_are_mirrored_and_watched_and_a_killed_tail_leaves_nothing()
     assert_eq!(json!(shown), expected);
 
     assert_ne!(traces(), "");
+    tail.kill();
+    let tail = laptop.tail(&[sides[0], "Orders"]);
+    source.run("insert into log values ('other'); insert into \"Orders\" values (7)");
+    assert!(!laptop.shows(&tail, "public.Orders/7").contains("other"));
     tail.kill();
     laptop
         .0

@@ -250,7 +250,7 @@ mod tests {
             ),
             (
                 |status| (status.phase, status.consistent) = (Phase::Passive, false),
-                ["Unknown", "Unknown", "Unknown", "Ask the process"],
+                ["Unknown", "Unknown", "Unknown", "Ask the active process"],
             ),
         ];
 

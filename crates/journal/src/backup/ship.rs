@@ -63,6 +63,9 @@ pub struct Shipper {
     damaged: Option<u64>,
     /// Whether the next session must not continue a series.
     begins_anew: bool,
+    /// Whether the bucket has had a series of this process that can be restored.
+    was_restorable: bool,
+    losses: u32,
 }
 
 struct ShipSession {
@@ -86,6 +89,8 @@ impl Shipper {
             session: None,
             damaged: None,
             begins_anew: false,
+            was_restorable: false,
+            losses: 0,
         }
     }
 
@@ -119,9 +124,11 @@ impl Shipper {
             tracing::error!(
                 "someone has removed or archived a part of the backup; shipping it again"
             );
+            self.losses += 1;
             open = None;
         }
         if self.uploader.was_declared().await? {
+            self.was_restorable = false;
             open = None;
         }
         let session = match open {
@@ -206,6 +213,7 @@ impl Shipper {
                 }
 
                 *rounds += 1;
+                self.was_restorable |= entry.snapshot.is_some();
                 let session = self.session.insert(session);
                 return if session.resume.is_refused {
                     Err(self.uploader.refusal())
@@ -245,6 +253,11 @@ impl Shipper {
         self.begins_anew = true;
     }
 
+    /// Returns how often it has found that the bucket has lost a part of what was shipped.
+    pub fn losses(&self) -> u32 {
+        self.losses
+    }
+
     /// Whether the newest snapshot should hold a cluster, and has no item at all.
     pub fn is_empty(&self) -> bool {
         let snapshot = self
@@ -270,6 +283,7 @@ impl Shipper {
         let mut ends = self.uploader.connect().await?;
         let skips_damage = self.damaged.take().is_some_and(|frame| frame < began);
         if skips_damage || self.begins_anew {
+            self.was_restorable = false;
             ends.clear();
         }
 
@@ -286,6 +300,10 @@ impl Shipper {
             {
                 recent.push(entry);
             }
+        }
+
+        if recent.is_empty() && std::mem::take(&mut self.was_restorable) {
+            self.losses += 1;
         }
 
         let ((disk, keys), first) = (journal, self.uploader.new_series());
