@@ -22,7 +22,7 @@ use crate::pipeline::probe::{Seen, head, in_time, is_copied_once, next_step};
 use crate::pipeline::reasons::Reasons;
 use crate::pipeline::route::Route;
 use crate::pipeline::view::{State, View, positions, was_consistent};
-use crate::pipeline::{hold, tamper_alarm, work};
+use crate::pipeline::{hold, pins, tamper_alarm, work};
 use crate::recovery::guard::WritePermit;
 use crate::recovery::observe::CommandFacts;
 use crate::verdict::{self, ProtectionVerdict, Safeguards};
@@ -46,10 +46,13 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
                 (State::Stopped, Vec::new())
             }
             Process::Answers(view) => {
+                route.refuse_other_sides()?;
+                if view.consistent {
+                    Box::pin(look_for_cluster(&route)).await;
+                }
                 let unfit = Overview::read(config, pipeline.to_any())
                     .unfit()
                     .filter(|_| view.consistent);
-                route.refuse_other_sides()?;
 
                 let mut view = View { unfit, ..*view };
                 if view.state == State::Passive
@@ -208,6 +211,14 @@ pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) ->
 
     let pipelines: Vec<_> = rows.iter().map(evidence).collect();
     verdict::judge(&pipelines, jiff::Timestamp::now())
+}
+
+/// Looks at a standby's replica, unless that was done. The process does so only a moment after the initial snapshot.
+async fn look_for_cluster(route: &Route) {
+    if let (true, Some([_, codec])) = (route.pipeline.is_standby(), &route.codecs) {
+        let looking = pins::note(&route.local, &*route.whole_sink, &**codec);
+        drop(tokio::time::timeout(route.timing.limits.status, looking).await);
+    }
 }
 
 fn show_hold(view: &mut View, hold: Hold) {
