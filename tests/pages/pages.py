@@ -73,7 +73,7 @@ class Page:
             elif kind == "yaml":
                 CONFIG.write_text(textwrap.dedent(block))
             else:
-                for line in block.splitlines():
+                for line in filter(str.strip, block.splitlines()):
                     pattern = re.escape(" ".join(line.split())).replace("…", ".*")
                     self.assertRegex(printed(*last), re.sub(r"\b\d+(\\[ .]\d+)*\b", "[0-9][0-9 .]*", pattern))
         self.assertTrue(last, "no command has run")
