@@ -12,7 +12,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_journal::Reader;
 use driftless_journal::backup::{Download, Entry, Window, WindowFit};
-use driftless_journal::past::RecoveryPoint;
+use driftless_journal::past::{RecoveryPoint, last_observed_time};
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
 use jiff::Timestamp;
@@ -359,6 +359,37 @@ async fn wait_for_journal(
         return Ok(());
     }
     Err(ProvenEnd(end.0.max(observed())).refusal("this machine's journal", time))
+}
+
+/// Returns the last time up to `time` that the journal of `reader` proves, if it proves any. A replica may learn that
+/// it is complete a moment before the journal does, and the process may end in between.
+pub(crate) async fn last_proven_time(
+    config: &Config,
+    reader: &AnyPipeline,
+    time: Micros,
+) -> Result<Option<Timestamp>> {
+    let log = Log::of(config, reader)?;
+    let Log { disk, keys, .. } = log.clone();
+    let before_gap = move || last_observed_time(&disk, &keys, time);
+    let Some(mut time) = commit_time(blocking("read the history", before_gap).await?) else {
+        return Ok(None);
+    };
+
+    let times = CaptureTimes::of_journal(config, reader);
+    if let Some(ProvenEnd(end)) = ends_before(&log, times.observed.complete, time).await? {
+        let Some(end) = end.and_then(commit_time) else {
+            return Ok(None);
+        };
+        time = end;
+    }
+
+    let pause = times.pause_at(time.as_microsecond());
+    Ok(
+        match refuse_in_pause(&log, pause, time, TimeOrigin::Named).await {
+            Ok(()) => Some(time),
+            Err(_) => pause.and_then(|pause| commit_time(pause.from)),
+        },
+    )
 }
 
 /// Fails if another machine has captured later changes than `log`, the journal of `reader`, has.

@@ -44,7 +44,7 @@ use crate::pipeline::route::Route;
 use crate::pipeline::shared;
 use crate::pipeline::source_health::Source;
 use crate::pipeline::view::{LEFT_OUT, State, View, was_consistent};
-use crate::pitr::resolver::earliest_commit;
+use crate::pitr::resolver::{earliest_commit, last_proven_time};
 use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 
@@ -632,13 +632,19 @@ impl Observed {
     }
 
     /// Returns the objection to a replica whose source can no longer finish its resync, with the way to a whole state.
-    fn why_mixed(&self, record: &PipelineRecord) -> String {
+    async fn why_mixed(&self, config: &Config, record: &PipelineRecord) -> String {
         let Route {
             pipeline, local, ..
         } = &self.route;
-        let whole = local.complete().and_then(commit_time);
+        let whole = match local.complete().filter(|_| pipeline.is_journaled()) {
+            Some(at) => last_proven_time(config, &pipeline.to_any(), at)
+                .await
+                .ok()
+                .flatten(),
+            None => None,
+        };
 
-        let remedy = match whole.filter(|_| pipeline.is_journaled()) {
+        let remedy = match whole {
             Some(at) if rewind::is_possible(pipeline) => format!(
                 "`{}` brings back its last whole state",
                 Advice::PromoteBeforeDamage(Some(at))
@@ -726,10 +732,10 @@ impl Observed {
                 }
             }
             Some(record) if is_lost && probe::resyncs_after_restart(record) => {
-                receipt.replica_errors.push(self.why_mixed(record))
+                receipt.replica_errors.push(self.why_mixed(config, record).await)
             }
             Some(record) if is_lost && plan::generation(&record.checkpoints()) > 1 => {
-                refusals.push(self.why_mixed(record))
+                refusals.push(self.why_mixed(config, record).await)
             }
             None if is_lost && holds_older_state(route).await? => {
                 receipt.warn(STALE);

@@ -207,6 +207,11 @@ fn promote_during_resync(wanted: &str) {
     });
     site.until_caught_up(PATIENCE);
     running.stop(PATIENCE);
+
+    // The replica may learn that it is complete a moment before the journal does.
+    let mut known: Value = serde_json::from_slice(&std::fs::read(&progress).unwrap()).unwrap();
+    known["complete"] = Timestamp::now().as_microsecond().into();
+    std::fs::write(&progress, known.to_string()).unwrap();
     site.start_until("resync-page", 1).kill();
 
     let refused = site.run("promote", &["--source-lost"]);

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::base::{Base, base};
 pub use self::pages::{EmptyStore, Pages};
-pub use self::recovery_point::{Bound, RecoveryPoint, find_point};
+pub use self::recovery_point::{Bound, RecoveryPoint, find_point, last_observed_time};
 use self::span_reader::SpanReader;
 pub use self::span_reader::{Survey, survey};
 use self::tail::PastTail;

@@ -170,8 +170,8 @@ fn before_gap(
         return Ok(None);
     };
     let (first, continued) = (all[index], continued_at(disk, keys, all[index]));
-    let is_observed = index > 0
-        && observed_before(disk, keys, first).is_some_and(|until| time <= until.max(state.latest));
+    let observed = observed_before(disk, keys, first).filter(|_| index > 0);
+    let is_observed = observed.is_some_and(|until| time <= until.max(state.latest));
     if is_observed || (index > 0 && !continued.is_empty()) {
         let before = seek(
             at_segment(all[index - 1]),
@@ -184,7 +184,28 @@ fn before_gap(
             return Ok(Some(before));
         }
     }
-    refuse_gap(disk, first, &state, time).map(|()| None)
+    // The refusal names the last time that can be had.
+    let latest = observed.map_or(state.latest, |until| until.max(state.latest));
+    refuse_gap(disk, first, &JournalState { latest, ..state }, time).map(|()| None)
+}
+
+/// Returns `time`, or the last time that the journal has observed before the gap in which `time` lies.
+///
+/// # Errors
+/// Corrupt, if the beginning of a segment is damaged.
+pub fn last_observed_time(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) -> Result<Micros> {
+    for first in segments(&**disk)? {
+        if head_of(&**disk, first)?.is_none_or(|head| head.made <= time) {
+            continue;
+        }
+
+        let state = Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()?;
+        if let Some(state) = state.filter(|state| state.reached.is_empty()) {
+            let observed = observed_before(disk, keys, first);
+            return Ok(observed.map_or(time, |until| time.min(until.max(state.latest))));
+        }
+    }
+    Ok(time)
 }
 
 /// Returns up to when the journal was complete before the gap that the segment `first` follows, if it says so.

@@ -280,6 +280,26 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
     }
 }
 
+#[test]
+fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
+    let faulty = Faulty::default();
+    let writer = open(&faulty, options(300, None));
+    write(&writer, 0, &[(1, 1), (2, 1)], 1);
+    writer.front().note(&crate::Note::Observed(5), 9).unwrap();
+    writer.gap(&[partition()], "a restart", 9).unwrap();
+    write(&writer, 10, &[(11, 1)], 1);
+
+    let (disk, keys) = (disk(&faulty), keys(None));
+    for (time, known) in [(1, 1), (4, 4), (5, 5), (6, 5), (8, 5), (11, 11)] {
+        assert_eq!(last_observed_time(&disk, &keys, time).unwrap(), known);
+        find_point(&disk, &keys, &Bound::Time(known), ALL).unwrap();
+    }
+
+    let refused = find_point(&disk, &keys, &Bound::Time(6), ALL).unwrap_err();
+    let named = format!("between {} and", instant(5));
+    assert!(refused.to_string().contains(&named), "{refused}");
+}
+
 /// The same positions lie on both sides of the gap.
 #[test]
 fn replay_does_not_join_two_histories_of_a_source() {
