@@ -7,6 +7,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::guard::Guard as _;
 use driftless_core::model::{Finding, Layout, Level, Owner, PipelineRecord, Slice};
 use driftless_core::pages::any_row;
+use driftless_core::store::Store;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
@@ -272,13 +273,19 @@ impl Findings {
             Ok(record) => record,
             Err(error) => return self.error("dst", &error),
         };
+        let is_empty = record.is_none()
+            && route.is_cluster()
+            && route.sink.topic.is_none()
+            && matches!(holds_data(&*route.whole_sink).await, Ok(false));
         match &record {
             Some(record) => self.check_record(&route, record).await,
+            None if is_empty => {}
             None => self.check_contents(&route.sink, pipeline).await,
         }
         self.refusals(&route, config, record.as_ref()).await;
         if pipeline.src.slice().is_none_or(|slice| slice.index == 0) {
-            match Box::pin(standby::review(config, &route, &route)).await {
+            let state = (!is_empty).then_some(&route);
+            match Box::pin(standby::review(config, &route, state)).await {
                 Ok(review) => self.add_all("standby", review.findings),
                 Err(error) => self.error("dst", &error),
             }
@@ -473,7 +480,7 @@ impl Findings {
         // that holds data.
         if pipeline.force
             || pipeline.snapshot != Snapshot::Diff
-            || !matches!(holds_data(sink).await, Ok(true))
+            || !matches!(holds_data(&*sink.store).await, Ok(true))
         {
             return;
         }
@@ -532,11 +539,10 @@ impl Findings {
     }
 }
 
-/// Returns whether a destination has any row within the pipeline's tables.
-async fn holds_data(sink: &SinkEndpoint) -> Result<bool> {
-    let store = &sink.store;
+/// Returns whether `store` has any row.
+async fn holds_data(store: &dyn Store) -> Result<bool> {
     for range in store.ranges(1).await? {
-        if preflight::has_rows(&**store, &range).await? {
+        if preflight::has_rows(store, &range).await? {
             return Ok(true);
         }
     }

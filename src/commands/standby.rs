@@ -28,11 +28,15 @@ pub(crate) struct Reviewed {
 }
 
 /// Finds what would stop auth servers on the destination of `route`, or make them harm the cluster. Only reads it.
-/// The destination of `state` has the items that they will find.
+/// The destination of `state` has the items that they will find; `None` if there are none yet.
 ///
 /// # Errors
 /// When the destination does not answer.
-pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Result<Reviewed> {
+pub(crate) async fn review(
+    config: &Config,
+    route: &Route,
+    state: Option<&Route>,
+) -> Result<Reviewed> {
     if !may_get_auth_servers(route) {
         return Ok(Reviewed::default());
     }
@@ -45,11 +49,16 @@ pub(crate) async fn review(config: &Config, route: &Route, state: &Route) -> Res
             findings,
         });
     }
-    let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
-    let (contents, settings) = tokio::try_join!(
-        cluster::read_authorities(store, bodies),
-        ClusterSettings::read(store, bodies)
-    )?;
+    let (contents, settings) = match state {
+        Some(state) => {
+            let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
+            tokio::try_join!(
+                cluster::read_authorities(store, bodies),
+                ClusterSettings::read(store, bodies)
+            )?
+        }
+        None => Default::default(),
+    };
     let [source, replica] =
         [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
     findings.extend(rotations(&contents));

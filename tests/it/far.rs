@@ -384,7 +384,7 @@ fn assert_within(kind: &str, budgets: [[[u64; 2]; 6]; 2]) {
             .zip(budget.as_flattened())
             .all(|(spent, most)| spent <= most);
         println!("{kind} with a far {far}: {spent:?}");
-        assert!(is_within, "{STEPS:?} may take {budget:?}");
+        assert!(is_within, "{STEPS:?} took {spent:?} of {budget:?}");
     }
 }
 

@@ -28,10 +28,26 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
         );
         found.push(Finding::note(what));
     }
-    let described = describe(access, access.table()).await;
+    let checkpoints = async {
+        match role {
+            Role::Sink => check_checkpoint_table(access).await,
+            Role::Source => None,
+        }
+    };
+    let expiry = async {
+        match access.options().layout {
+            Layout::Cluster => check_expiry(access).await,
+            Layout::Raw => None,
+        }
+    };
+    let (described, checkpoints, expiry) = tokio::join!(
+        Box::pin(describe(access, access.table())),
+        Box::pin(checkpoints),
+        Box::pin(expiry)
+    );
     match &described {
         Err(error) => found.push(Finding::of_error(error)),
-        Ok(Some(table)) => check_table(access, table, &mut found).await,
+        Ok(Some(table)) => check_table(access, table, expiry, &mut found).await,
         Ok(None) if role == Role::Sink => {
             let what = format!(
                 "table {} does not exist yet; `run` and `clone` create it",
@@ -47,16 +63,20 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
             ));
         }
     }
-    if role == Role::Sink {
-        check_checkpoint_table(access, &mut found).await;
-    }
+    found.extend(checkpoints);
     if let Ok(table) = &described {
         found.extend(Box::pin(rights::findings(access, table.as_ref())).await);
     }
     found
 }
 
-async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding>) {
+/// Adds the findings about an existing table. `expiry` is that of [`check_expiry`].
+async fn check_table(
+    access: &Access,
+    table: &Described,
+    expiry: Option<Finding>,
+    found: &mut Vec<Finding>,
+) {
     let options = access.options();
     if options.layout == Layout::Cluster
         && let Err(error) = refuse_unless_teleport(&options.table, table)
@@ -67,7 +87,14 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
         let what = format!("table {} is being created or deleted", options.table);
         found.push(Finding::warning(what, "wait until its status is ACTIVE"));
     }
-    match may_read(access).await {
+    let lacking = async {
+        match options.role {
+            Role::Source => Ok(Vec::new()),
+            Role::Sink => Box::pin(protection::findings(access, table)).await,
+        }
+    };
+    let (is_readable, lacking) = tokio::join!(may_read(access), lacking);
+    match is_readable {
         Err(error) => found.push(Finding::of_error(&error)),
         Ok(false) if options.role == Role::Source => {
             let what = format!("table {} holds no Teleport items", options.table);
@@ -78,9 +105,7 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
         }
         Ok(_) => {}
     }
-    if options.layout == Layout::Cluster {
-        check_expiry(access, found).await;
-    }
+    found.extend(expiry);
     match options.role {
         Role::Source => {
             if table.shape.kms {
@@ -93,7 +118,6 @@ async fn check_table(access: &Access, table: &Described, found: &mut Vec<Finding
         }
         Role::Sink => {
             check_writing(table, found);
-            let lacking = Box::pin(protection::findings(access)).await;
             found.extend(lacking.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
         }
     }
@@ -108,18 +132,18 @@ async fn may_read(access: &Access) -> Result<bool> {
     }
 }
 
-async fn check_expiry(access: &Access, found: &mut Vec<Finding>) {
+async fn check_expiry(access: &Access) -> Option<Finding> {
     let table = access.table();
     let advice = "Teleport sets expiry when it opens the table; to set it now, run `aws dynamodb update-time-to-live`";
     let what = match expiry(access).await {
-        Err(error) => return found.push(Finding::of_error(&error)),
-        Ok(Some(attribute)) if attribute == EXPIRES => return,
+        Err(error) => return Some(Finding::of_error(&error)),
+        Ok(Some(attribute)) if attribute == EXPIRES => return None,
         Ok(Some(_)) => {
             format!("items of table {table} expire by an attribute other than `{EXPIRES}`")
         }
         Ok(None) => format!("items of table {table} do not expire"),
     };
-    found.push(Finding::warning(what, advice));
+    Some(Finding::warning(what, advice))
 }
 
 fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>) {
@@ -237,18 +261,18 @@ fn check_writing(table: &Described, found: &mut Vec<Finding>) {
     ));
 }
 
-/// Adds a note if driftless will create the checkpoint table, or an error if another program uses that table.
-async fn check_checkpoint_table(access: &Access, found: &mut Vec<Finding>) {
+/// Returns a note if driftless will create the checkpoint table, or an error if another program uses that table.
+async fn check_checkpoint_table(access: &Access) -> Option<Finding> {
     match create::find_checkpoint_table(access).await {
-        Err(error) => found.push(Finding::of_error(&error)),
+        Err(error) => Some(Finding::of_error(&error)),
         Ok(None) => {
             let name = &access.options().checkpoints;
             let what = format!(
                 "table {name}, for checkpoints, does not exist yet; `run` and `clone` create it"
             );
-            found.push(Finding::note(what));
+            Some(Finding::note(what))
         }
-        Ok(Some(_)) => {}
+        Ok(Some(_)) => None,
     }
 }
 

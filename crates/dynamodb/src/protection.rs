@@ -7,7 +7,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Finding;
 
 use crate::connect::Access;
-use crate::describe::describe;
+use crate::describe::{Described, describe};
 use crate::fault::{Cause, cause};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,10 +20,13 @@ pub(crate) struct TableProtection {
 impl TableProtection {
     /// Reads that of a table; `None` if it does not exist.
     async fn read(access: &Access) -> Result<Option<Self>> {
-        let Some(table) = describe(access, access.table()).await? else {
-            return Ok(None);
-        };
+        match describe(access, access.table()).await? {
+            Some(table) => Self::of(access, &table).await.map(Some),
+            None => Ok(None),
+        }
+    }
 
+    async fn of(access: &Access, table: &Described) -> Result<Self> {
         let ask = |client: Client| {
             client
                 .describe_continuous_backups()
@@ -47,11 +50,11 @@ impl TableProtection {
             all.point_in_time_recovery_description?
                 .point_in_time_recovery_status
         });
-        Ok(Some(Self {
+        Ok(Self {
             against_deletion: table.shape.protected,
             kms: table.shape.kms,
             recovery: status == Some(PointInTimeRecoveryStatus::Enabled),
-        }))
+        })
     }
 
     /// Returns what the destination `access` must have: what its source has, and what is configured. A restore must not
@@ -78,14 +81,12 @@ impl TableProtection {
 }
 
 /// Returns a warning for each protection that an existing destination lacks.
-pub(crate) async fn findings(access: &Access) -> Result<Vec<Finding>> {
+pub(crate) async fn findings(access: &Access, table: &Described) -> Result<Vec<Finding>> {
     let (wanted, found) = tokio::join!(
         TableProtection::wanted(access),
-        TableProtection::read(access)
+        TableProtection::of(access, table)
     );
-    let Some(found) = found? else {
-        return Ok(Vec::new());
-    };
+    let found = found?;
 
     let options = access.options();
     let key = options

@@ -10,12 +10,14 @@
 //! show the table at one moment.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Layout, Position, Steps, Table};
 use driftless_core::source::Fut;
 use driftless_core::store::{Range, Store, between, bounds};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::body::Attributes;
 use crate::connect::Access;
@@ -29,6 +31,8 @@ use crate::{create, describe};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
 const MAX_RANGES: usize = 1024;
+/// LIMIT: how long a destination in Teleport's layout is taken to exist, for its ranges. A read of them notices if it is gone.
+const JUST_SEEN: Duration = Duration::from_secs(1);
 /// Digits of a row's ordinal in a scan position.
 const DIGITS: usize = 16;
 
@@ -40,6 +44,8 @@ pub struct DynamoStore {
     /// The table as it was last described. A change of capacity alone does not replace the description, because auto
     /// scaling changes the capacity all the time.
     described: Mutex<Option<Arc<Table>>>,
+    /// When a destination in Teleport's layout was last described.
+    seen: Mutex<Option<Instant>>,
 }
 
 impl DynamoStore {
@@ -49,6 +55,7 @@ impl DynamoStore {
             reader: TableReader::new(access),
             teleport: Arc::default(),
             described: Mutex::default(),
+            seen: Mutex::default(),
         }
     }
 
@@ -59,6 +66,7 @@ impl DynamoStore {
     /// Returns the table, if it exists. Requests only its description.
     async fn table(&self) -> Result<Option<Arc<Table>>> {
         let access = &self.reader.access;
+        *self.seen.lock() = None;
         let Some(found) = describe::by_role(access).await? else {
             return Ok(None);
         };
@@ -66,6 +74,7 @@ impl DynamoStore {
             Layout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
                 *self.described.lock() = Some(Arc::clone(&self.teleport));
+                *self.seen.lock() = (access.options().role == Role::Sink).then(Instant::now);
                 Ok(Some(Arc::clone(&self.teleport)))
             }
             Layout::Raw => {
@@ -95,9 +104,16 @@ impl DynamoStore {
     }
 
     async fn cut(&self, count: usize) -> Result<Vec<Range>> {
-        let Some(table) = self.table().await? else {
+        let is_just_seen = self.seen.lock().is_some_and(|at| at.elapsed() < JUST_SEEN);
+        let table = if is_just_seen {
+            Some(Arc::clone(&self.teleport))
+        } else {
+            self.table().await?
+        };
+        let Some(table) = table else {
             return Ok(Vec::new());
         };
+
         let count = count.clamp(1, MAX_RANGES);
         if self.layout() == Layout::Raw {
             let name = |segment: usize| format!("segment/{segment}/{count}");

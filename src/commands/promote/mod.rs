@@ -570,7 +570,7 @@ async fn observe(
     let (observed, contents, review) = tokio::try_join!(
         try_join_all(slices.iter().map(one)),
         contents(state),
-        Box::pin(standby::review(config, &route, state))
+        Box::pin(standby::review(config, &route, Some(state)))
     )?;
     let mut receipt = Receipt {
         contents,
