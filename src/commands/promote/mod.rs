@@ -32,6 +32,7 @@ use jiff::Timestamp;
 
 use self::moves::MoveGuard;
 use self::rewind::EarlierState;
+use self::source::Examination;
 use crate::commands::promote::catch_up::catch_up;
 use crate::commands::promote::seal::{drop_slot, seal};
 use crate::commands::{standby, status};
@@ -330,7 +331,12 @@ impl Replica {
             };
             Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
         };
-        let probed = source::probe(config, slices, source_lost, !self.options.planned);
+        let depth = if self.options.planned {
+            Examination::Servers
+        } else {
+            Examination::Writes
+        };
+        let probed = source::probe(config, slices, source_lost, depth);
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
         let ((mut receipt, observed), earlier) = observed?;
         let probed = probed?;

@@ -35,24 +35,27 @@ impl Probed {
     }
 }
 
+/// How much is asked of a source. Each includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Examination {
+    /// Whether it answers, and is still what the replica was made from.
+    Trust,
+    /// Which auth servers it has.
+    Servers,
+    /// Whether anything writes to it.
+    Writes,
+}
+
 /// Returns the worst state among the sources of `slices`. If the operator has declared the source lost, the answer is
 /// only news, and may take no longer than a silent source does.
 pub(super) async fn probe(
     config: &Config,
     slices: &[Pipeline],
     source_lost: bool,
-    watches: bool,
+    depth: Examination,
 ) -> Result<Probed> {
     let one = |pipeline| async move {
-        Result::Ok(
-            ask(
-                config,
-                &Route::open(config, pipeline)?,
-                source_lost,
-                watches,
-            )
-            .await,
-        )
+        Result::Ok(ask(config, &Route::open(config, pipeline)?, source_lost, depth).await)
     };
     let all = try_join_all(slices.iter().map(one)).await?;
     let has_topic = all.iter().all(|one| one.has_topic);
@@ -67,7 +70,13 @@ pub(super) async fn probe(
 
 /// Fails if a source that was healthy can no longer be trusted.
 pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
-    let found = ask(config, &Route::open(config, pipeline)?, false, false).await;
+    let found = ask(
+        config,
+        &Route::open(config, pipeline)?,
+        false,
+        Examination::Trust,
+    )
+    .await;
     let fact = objection(found.state, found.detail.as_deref());
     admit(
         &format!("promote {}", pipeline.name),
@@ -90,7 +99,7 @@ pub(super) async fn refuse_harmed(config: &Config, route: &Route) -> Result<()> 
 
 /// Watches a source, and returns whether nothing writes there. Fails if it can no longer be trusted.
 pub(super) async fn is_quiet(config: &Config, route: &Route) -> Result<bool> {
-    let found = ask(config, route, false, true).await;
+    let found = ask(config, route, false, Examination::Writes).await;
     let fact =
         objection(found.state, found.detail.as_deref()).filter(|_| found.state != Source::Written);
     admit(
@@ -114,7 +123,7 @@ pub(super) fn objection(state: Source, detail: Option<&str>) -> Option<Fact> {
     }
 }
 
-async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Probed {
+async fn ask(config: &Config, route: &Route, is_lost: bool, depth: Examination) -> Probed {
     /// LIMIT: how often a source that still answers gets more time. A far one needs it.
     const EXTENSIONS: u32 = 3;
     let (limits, mut found) = (config.timing.limits, Probed::default());
@@ -136,7 +145,7 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Pr
         }
     };
     let examined = tokio::select! {
-        examined = Box::pin(examine(config, route, watches, &mut found)) => examined,
+        examined = Box::pin(examine(config, route, depth, &mut found)) => examined,
         () = late => Ok(()),
     };
     if let Err(error) = examined {
@@ -154,7 +163,12 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, watches: bool) -> Pr
 }
 
 /// Keeps `found` at what is known so far, because time may run out at any step.
-async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Probed) -> Result<()> {
+async fn examine(
+    config: &Config,
+    route: &Route,
+    depth: Examination,
+    found: &mut Probed,
+) -> Result<()> {
     let begun = wall_clock();
     probe::head(route).await?;
     if let Some((state, detail)) = harm(config, route).await? {
@@ -182,12 +196,12 @@ async fn examine(config: &Config, route: &Route, watches: bool, found: &mut Prob
             probe::head(route).await?;
         }
     }
-    if let Some(guard) = route.heartbeats() {
+    if let Some(guard) = route.heartbeats().filter(|_| depth >= Examination::Servers) {
         found.servers = guard.source_servers().await?;
     }
     found.set(Source::Healthy, None);
     // The state of a cluster shows the same writers, and is far smaller than its audit log.
-    if watches && !route.pipeline.is_audit() {
+    if depth == Examination::Writes && !route.pipeline.is_audit() {
         // For the comparison that follows.
         route.source.inspector.open_ahead(2);
         found.detail = Some("it was not watched long enough to rule out writes".to_owned());

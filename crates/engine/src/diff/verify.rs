@@ -189,7 +189,11 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
         return Err(error);
     }
     // The sink may divide a table into more ranges than the source does.
-    let tables = sides.source_store.tables().await?;
+    let tables = if sink_ranges.is_empty() {
+        Vec::new()
+    } else {
+        sides.source_store.tables().await?
+    };
     for range in sink_ranges
         .into_iter()
         .filter(|range| refused.iter().all(|(name, _)| **name != range.table.name))

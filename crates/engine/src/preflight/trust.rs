@@ -39,7 +39,29 @@ pub async fn distrust(
     {
         return Ok(Some(Fact::DamagedSource(damage)));
     }
-    let found = match kinship(pipeline, record).await? {
+
+    let sign = async {
+        match record {
+            Some(record) => rollback(pipeline, record).await,
+            None => Ok(None),
+        }
+    };
+    let (found, sign) = futures_util::future::join(other_contents(pipeline, record), sign).await;
+    if let Some(fact) = found? {
+        return Ok(Some(fact));
+    }
+    match sign? {
+        Some(sign) if !is_same_log(pipeline).await? => Ok(Some(Fact::RolledBack(sign))),
+        _ => Ok(None),
+    }
+}
+
+/// Returns the sign that the source is another one, or has lost what the replica must keep.
+async fn other_contents(
+    pipeline: &Pipeline,
+    record: Option<&PipelineRecord>,
+) -> Result<Option<Fact>> {
+    Ok(match kinship(pipeline, record).await? {
         Kinship::Other(fact) => Some(fact),
         // The operator has chosen this past state from a journal.
         _ if pipeline.source_identity.is_none() => None,
@@ -50,14 +72,7 @@ pub async fn distrust(
                 && holds_records(&*pipeline.sink_store).await?;
             is_emptied.then_some(Fact::EmptySource)
         }
-    };
-    let (None, Some(record)) = (&found, record) else {
-        return Ok(found);
-    };
-    match rollback(pipeline, record).await? {
-        Some(sign) if !is_same_log(pipeline).await? => Ok(Some(Fact::RolledBack(sign))),
-        _ => Ok(None),
-    }
+    })
 }
 
 /// Whether the replica is an append-only log that has some of the source's first events. Their ids are unique, so the

@@ -65,19 +65,23 @@ pub async fn snapshot_position(
     } = connections;
     let publication = options.publication();
     let name = options.slot();
-    let (identity, facts) = tokio::try_join!(head::identify(conn), Facts::read(client, &name))?;
-    require_decoding(&facts)?;
-    let state = if followed {
+    let slot = async {
+        let facts = Facts::read(client, &name).await?;
+        require_decoding(&facts)?;
+        if !followed {
+            let state = slot::wait_until_free(client, &name, endpoint.application_name()).await?;
+            return Ok((facts, state));
+        }
+
         let mut state = slot::inspect(client, &name).await?;
         if let Some(state) = &mut state {
             state
                 .reader
                 .take_if(|(_, reader)| reader.as_deref() == Some(endpoint.application_name()));
         }
-        state
-    } else {
-        slot::wait_until_free(client, &name, endpoint.application_name()).await?
+        Ok((facts, state))
     };
+    let (identity, (facts, state)) = tokio::try_join!(head::identify(conn), slot)?;
     // After a failover or restore, keep the slot only if its confirmed position is after the timeline switch, see
     // `prove`.
     let fork = head::ancestors(conn, identity.timeline).await?.pop();

@@ -120,8 +120,10 @@ impl PostgresSource {
 
     async fn make_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
         let client = self.endpoint.borrow().await?;
-        self.withdraw_keyless(&client).await?;
-        let found = catalog::find(&client, &Scope::of(&self.options)?, Need::Tail).await?;
+        let scope = Scope::of(&self.options)?;
+        let found = self
+            .withdrawing_keyless(&client, catalog::find(&client, &scope, Need::Tail))
+            .await?;
         let mut tables: Tables = if again && self.options.layout == Layout::Raw {
             let publication = (
                 &*self.options.publication(),
@@ -169,11 +171,14 @@ impl PostgresSource {
             ..
         } = self.spare.take(&self.feed).await?;
         let catalog = async {
-            self.withdraw_keyless(&client).await?;
-            let (found, facts) = tokio::try_join!(
-                catalog::find(&client, &scope, Need::Tail),
-                Facts::read(&client, &name)
-            )?;
+            let reading = async {
+                let (found, facts) = tokio::join!(
+                    catalog::find(&client, &scope, Need::Tail),
+                    Facts::read(&client, &name)
+                );
+                Ok((found?, facts?))
+            };
+            let (found, facts) = self.withdrawing_keyless(&client, reading).await?;
             require_decoding(&facts)?;
             Result::Ok((found, facts))
         };
@@ -196,14 +201,19 @@ impl PostgresSource {
             Layout::Raw => found.tables,
             Layout::Cluster => found.all().map_err(Error::blame_server)?,
         };
-        let state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
+        // The slot is usually free, and then both questions take one round trip.
+        let (mut state, mut flushed) =
+            tokio::try_join!(slot::inspect(&client, &name), head::flushed(&client))?;
+        if state.as_ref().is_some_and(|state| state.reader.is_some()) {
+            state = slot::wait_until_free(&client, &name, self.feed.application_name()).await?;
+            flushed = head::flushed(&client).await?;
+        }
         if let Some(state) = &state {
             snapshot_position::refuse_foreign(state, &name, &identity.database, &self.feed)?;
         }
         if was_standby {
             refuse_promoted(&client).await?;
         }
-        let flushed = head::flushed(&client).await?;
         let server = prove::Server {
             identity: &identity,
             flushed,
@@ -267,13 +277,23 @@ impl PostgresSource {
         )
     }
 
-    async fn withdraw_keyless(&self, client: &Client) -> Result<()> {
-        publication::withdraw_keyless(
-            client,
-            &self.options.publication(),
-            self.options.manage_publication,
-        )
-        .await
+    /// Takes tables without a key out of the publication, even if `reading` fails. The search for them shares the
+    /// first round trip of `reading`.
+    async fn withdrawing_keyless<T>(
+        &self,
+        client: &Client,
+        reading: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        if !self.options.manage_publication {
+            return reading.await;
+        }
+
+        let name = self.options.publication();
+        let (keyless, read) = tokio::join!(publication::keyless_tables(client, &name), reading);
+        if !keyless?.is_empty() {
+            publication::withdraw_keyless(client, &name, true).await?;
+        }
+        read
     }
 
     /// Whether a stream that begins at `start` may use the option `streaming`, with which the server sends transactions
