@@ -10,7 +10,7 @@ use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
 use jiff::Timestamp;
 
-use crate::cli::message;
+use crate::cli::message::{self, Colour};
 use crate::cli::print::{Printer, cut, lag, number, width, write};
 use crate::cli::progress::left;
 use crate::pipeline::view::{State, View, Views};
@@ -117,32 +117,34 @@ fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: 
         .collect::<Vec<_>>()
         .join(" ");
     let text = cut(&printable(&text), width);
-    format!("\x1b[{}m{}\x1b[0m\n", colour(view), text.trim_end())
+    format!("\x1b[{}m{}\x1b[0m\n", colour(view) as u8, text.trim_end())
 }
 
-/// Returns the ANSI colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
+/// Returns the colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
 /// needs an operator.
-fn colour(view: &View) -> u8 {
+fn colour(view: &View) -> Colour {
+    let is_cut_off = matches!(
+        view.reasons.first(),
+        Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))
+    );
+    let has_failed_backup = view
+        .backup
+        .as_ref()
+        .is_some_and(|backup| backup.error.is_some());
+
     match view.state {
-        _ if matches!(
-            view.reasons.first(),
-            Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))
-        ) =>
-        {
-            31
+        _ if is_cut_off || has_failed_backup => Colour::Red,
+        State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => {
+            Colour::Green
         }
-        _ if view
-            .backup
-            .as_ref()
-            .is_some_and(|backup| backup.error.is_some()) =>
-        {
-            31
-        }
-        State::Promoted => 33,
-        State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => 32,
-        State::Passive => 0,
-        State::Starting | State::Snapshot | State::CatchingUp | State::Gap | State::Following => 33,
-        _ => 31,
+        State::Passive => Colour::Plain,
+        State::Promoted
+        | State::Starting
+        | State::Snapshot
+        | State::CatchingUp
+        | State::Gap
+        | State::Following => Colour::Yellow,
+        _ => Colour::Red,
     }
 }
 

@@ -5,12 +5,10 @@
 
 pub(crate) mod debounce;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use driftless_core::backoff;
 use driftless_core::error::{Error, Fault, Remedy, Result, root_cause};
-use driftless_core::model::Slice;
 use driftless_core::telemetry::names;
 use driftless_core::timing::Timing;
 use driftless_core::yaml::Secret;
@@ -23,7 +21,7 @@ use serde::Serialize;
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, NotifyConfig};
-use crate::pipeline::overview::Overview;
+use crate::pipeline::overview::{self, Overview};
 use crate::verdict::ProtectionVerdict;
 use crate::{Receipt, owner};
 
@@ -108,16 +106,11 @@ impl Notice {
 
 /// Returns the names of the Teleport clusters that this machine has seen, or else those of the pipelines.
 fn cluster_name(config: &Config) -> String {
-    let mut names: BTreeSet<_> = config
+    let all: Vec<_> = config
         .sources()
-        .filter_map(|pipeline| Some(Overview::read(config, pipeline).cluster?.cluster))
-        .filter(|name| !name.is_empty())
+        .map(|pipeline| Overview::read(config, pipeline))
         .collect();
-    if names.is_empty() {
-        let pipelines = config.names().into_iter().map(Slice::pipeline);
-        names.extend(pipelines.map(str::to_owned));
-    }
-    Vec::from_iter(names).join(", ")
+    overview::title(&all, config.names())
 }
 
 /// Sends to the addresses of `notify`. Does nothing for one that is not set.

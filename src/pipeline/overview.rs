@@ -1,10 +1,10 @@
 //! What the status page knows of a pipeline beside its status: its safeguards, and its recent changes. All of it comes
 //! from the pipeline's folder, so a look at the page asks no backend. Every function here blocks on the disk.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Layout, Micros, Op, Row};
+use driftless_core::model::{Batch, Layout, Micros, Op, Row, Slice};
 use driftless_journal::{Fetched, Reader};
 use driftless_teleport::cluster::Contents;
 use driftless_teleport::filter::classes::{self, Class};
@@ -67,6 +67,22 @@ pub(crate) fn cluster<'s>(
 ) -> Option<&'s Contents> {
     let watched = pipeline.verify_every.and(state.authorities.as_ref());
     watched.or(state.first_authorities.as_ref())
+}
+
+/// Returns the names of the clusters in `overviews`, or else those of the `pipelines`.
+pub(crate) fn title<'a>(
+    overviews: impl IntoIterator<Item = &'a Overview>,
+    pipelines: impl IntoIterator<Item = &'a str>,
+) -> String {
+    let mut names: BTreeSet<_> = overviews
+        .into_iter()
+        .filter_map(|overview| Some(&*overview.cluster.as_ref()?.cluster))
+        .filter(|name| !name.is_empty())
+        .collect();
+    if names.is_empty() {
+        names.extend(pipelines.into_iter().map(Slice::pipeline));
+    }
+    Vec::from_iter(names).join(", ")
 }
 
 /// Follows the journal of a cluster.

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use driftless_engine::reason::{LostItems, Reason};
+use jiff::Timestamp;
 use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -69,6 +70,11 @@ fn lost_items(
     )
 }
 
+/// Returns the command that brings back what a cluster has lost since `before`.
+pub(crate) fn undo_command(before: Timestamp) -> String {
+    format!("driftless show --changed --at {before} --with-secrets | tctl create -f")
+}
+
 fn sentence(reason: &Reason) -> String {
     match reason {
         Reason::Gap(text)
@@ -86,9 +92,9 @@ fn sentence(reason: &Reason) -> String {
         Reason::Undoable(before, losses) => {
             let all: Vec<_> = losses.iter().map(lost_items).collect();
             format!(
-                "the cluster has lost {}; to bring them back, run `driftless show --changed --at {before} --with-secrets | \
-                 tctl create -f`, and then `driftless resume`",
-                all.join(", and ")
+                "the cluster has lost {}; to bring them back, run `{}`, and then `driftless resume`",
+                all.join(", and "),
+                undo_command(*before)
             )
         }
         Reason::HeldDamage(damages) => {

@@ -11,7 +11,7 @@ use driftless_core::error::Remedy;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use rules::{LOOK, judge};
+pub(crate) use rules::{LOOK, OLD_BACKUP, judge};
 pub(crate) use safeguards::Safeguards;
 
 /// Whether a cluster is protected, and if not, why and what helps. No text has a key, a value or a password.

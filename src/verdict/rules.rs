@@ -13,11 +13,11 @@ use super::{
     Concern, ConcernKind, CopyKind, ProtectionLevel, ProtectionVerdict, RecoverableCopy,
     Safeguards, span,
 };
-use crate::pipeline::reasons::Reasons;
+use crate::pipeline::reasons::{Reasons, undo_command};
 use crate::pipeline::view::{State, View};
 
 /// LIMIT: seconds that the backup beside a replica may lack. It is shipped every ten.
-const OLD_BACKUP: f64 = 300.0;
+pub(crate) const OLD_BACKUP: f64 = 300.0;
 
 /// Returns the verdict on `pipelines` at the time `now`. Each partition of a topic has an entry of its own.
 pub(crate) fn judge(pipelines: &[(View, Safeguards)], now: Timestamp) -> ProtectionVerdict {
@@ -287,10 +287,7 @@ impl PipelineEvidence<'_> {
     fn held(&self) -> Option<Concern> {
         let hold = self.hold()?;
         let undo = self.view.reasons.iter().find_map(|reason| match reason {
-            Reason::Undoable(before, _) => Some(remedy(
-                "Bring them back",
-                format!("driftless show --changed --at {before} --with-secrets | tctl create -f"),
-            )),
+            Reason::Undoable(before, _) => Some(remedy("Bring them back", undo_command(*before))),
             _ => None,
         });
         let choices = [

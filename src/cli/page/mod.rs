@@ -5,10 +5,9 @@ mod chart;
 pub(super) mod history;
 mod safeguards;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use driftless_core::model::{Micros, Slice, time};
+use driftless_core::model::{Micros, time};
 use driftless_engine::reason::Reason;
 use driftless_engine::status::{Phase, Status};
 use jiff::Timestamp;
@@ -18,7 +17,7 @@ use self::chart::chart;
 use self::history::History;
 use crate::cli::print::number;
 use crate::owner::host;
-use crate::pipeline::overview::Overview;
+use crate::pipeline::overview::{self, Overview};
 use crate::pipeline::reasons::Reasons;
 use crate::pipeline::view::{State, reasons, unready};
 use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
@@ -50,18 +49,10 @@ pub(crate) fn page(
     let version = env!("CARGO_PKG_VERSION");
     let now = now.as_microsecond();
 
-    let clusters = pipelines
-        .iter()
-        .filter_map(|shown| Some(&*shown.overview?.cluster.as_ref()?.cluster));
-    let mut names: BTreeSet<_> = clusters.filter(|name| !name.is_empty()).collect();
-    if names.is_empty() {
-        names.extend(
-            pipelines
-                .iter()
-                .map(|shown| Slice::pipeline(&shown.status.name)),
-        );
-    }
-    let name = Vec::from_iter(names).join(", ");
+    let name = overview::title(
+        pipelines.iter().filter_map(|shown| shown.overview),
+        pipelines.iter().map(|shown| &*shown.status.name),
+    );
     let pipelines: Vec<Value> = pipelines.iter().map(|shown| section(shown, now)).collect();
     let values = context! { name, headline, pipelines, version, host => host(), time => time(now) };
     let mut templates = Environment::new();

@@ -9,9 +9,9 @@ use minijinja::{Value, context};
 use super::span;
 use crate::cli::print::number;
 use crate::pipeline::overview::{Changed, Overview};
+use crate::verdict::OLD_BACKUP;
 
-/// The ages in seconds at which the alerts of a backup and of a drill fire.
-const OLD_BACKUP: f64 = 300.0;
+/// The age in seconds at which the alert of a drill fires.
 const OLD_DRILL: f64 = 2.0 * 86_400.0;
 
 pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> Value {
