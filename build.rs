@@ -10,8 +10,14 @@ fn main() {
         if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
             println!("cargo::rerun-if-changed={log}");
         }
-        let commit =
-            git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "no commit".to_owned());
+
+        // An image is built without the checkout's history.
+        println!("cargo::rerun-if-env-changed=DRIFTLESS_COMMIT");
+        let commit = std::env::var("DRIFTLESS_COMMIT")
+            .ok()
+            .filter(|commit| !commit.is_empty())
+            .or_else(|| git(&["rev-parse", "--short=12", "HEAD"]))
+            .unwrap_or_else(|| "no commit".to_owned());
         println!("cargo::rustc-env=DRIFTLESS_BUILT_FROM={commit}");
     }
 }

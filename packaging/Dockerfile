@@ -1,4 +1,4 @@
-# A small image of driftless that runs as `nobody` and has no shell. Build it in the root of the checkout:
+# The image of driftless, which runs as `nobody`. Build it in the root of a checkout, or of a source archive:
 #   docker build -f packaging/Dockerfile -t registry.example.com/driftless:0.1.0 .
 FROM rust:1.95.0-bookworm AS build
 WORKDIR /driftless
@@ -6,21 +6,23 @@ COPY scripts/needs.sh scripts/
 RUN scripts/needs.sh build
 COPY Cargo.toml Cargo.lock build.rs ./
 COPY .cargo .cargo
-# `driftless --version` names the commit.
-COPY .git .git
 COPY benches benches
 COPY examples examples
 COPY crates crates
 COPY packaging/clone.schema.json packaging/
 COPY src src
 COPY tests tests
-RUN cargo build --release --locked --package driftless
+# What `driftless --version` names, such as the output of `git rev-parse --short=12 HEAD`.
+ARG COMMIT=""
+RUN DRIFTLESS_COMMIT=$COMMIT cargo build --release --locked --package driftless
 
-# The same Debian release as above, because driftless needs its glibc, libgcc and OpenSSL. It also has CA certificates.
-FROM gcr.io/distroless/cc-debian12
-# The Helm chart keeps a container open for commands such as `driftless promote`. It runs `sleep`.
-COPY --from=build /usr/bin/sleep /usr/bin/
-COPY --from=build /usr/lib/*-linux-gnu/libz.so.1 /usr/lib/
+# A later Debian than above, for its `pg_dump`, which must be at least as new as the server.
+FROM debian:trixie-slim
+# `on_promote` and `drill` need the shell, and the hooks in examples/on_promote need `aws` and `jq`. A raw PostgreSQL
+# replica gets its schema by `pg_dump`.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends awscli ca-certificates curl jq libssl3t64 postgresql-client zlib1g \
+    && rm -rf /var/lib/apt/lists/*
 COPY --from=build /driftless/target/release/driftless /usr/local/bin/
 USER 65534:65534
 ENTRYPOINT ["driftless"]
