@@ -39,6 +39,7 @@ mod lifecycle;
 mod live;
 mod memory_limit;
 mod objects;
+mod packaging;
 mod planned;
 mod postgres;
 mod preflight;
