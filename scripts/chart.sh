@@ -52,7 +52,22 @@ refused() {
 refused config.src.tabel_name=teleport tabel_name
 refused podLables.team=access podLables
 refused image.digest=latest digest
+refused resources.limits.memory=256Mi config.memory
 refused 'prometheusRule.enabled=true,prometheusRule.disabled={DrilOld}' DrilOld
+
+# has_memory VALUES SIZE: driftless must get that size as its limit and as its request.
+has_memory() {
+  sizes=$(helm template . --values ci/dynamodb-values.yaml --set "$1" --show-only templates/tests/check.yaml |
+    sed -n 's/^ *memory: //p' | xargs)
+  if [ "$sizes" != "$2 $2" ]; then
+    echo "with $1, the limit and the request must be $2, but are $sizes" >&2
+    exit 1
+  fi
+  echo "$1: $2"
+}
+has_memory config.memory=128MiB,resources.limits.memory=256Mi 256Mi
+has_memory resources.limits.memory=1.5Gi 1.5Gi
+has_memory resources.requests.memory=2048Mi 2048Mi
 
 if ! command -v kubeconform >/dev/null 2>&1; then
   echo "kubeconform is missing, so the manifests were not compared with Kubernetes' schemas"

@@ -83,11 +83,29 @@ a folder in the volume, so that driftless creates it with mode 0700.
 {{- mustMergeOverwrite $defaults (deepCopy .Values.config) $required | toYaml -}}
 {{- end }}
 
-{{/* The memory limit is `memory`, 32 MiB for driftless itself, and 96 MiB for very large values and open files. */}}
+{{/* The MiB of a Kubernetes quantity of memory, rounded down. */}}
+{{- define "driftless.mebibytes" -}}
+{{- $text := toString . -}}
+{{- $units := dict "" 1 "k" 1e3 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- $unit := regexFind "[A-Za-z]*$" $text -}}
+{{- if not (hasKey $units $unit) -}}
+{{- fail (printf "cannot read the memory size %s; write it like 512Mi" $text) -}}
+{{- end -}}
+{{- divf (mulf (trimSuffix $unit $text) (get $units $unit)) 1048576 | int -}}
+{{- end }}
+
+{{/*
+The memory limit is `memory`, 32 MiB for driftless itself, and 96 MiB for very large values and open files. The request
+follows the limit, and the limit a higher request.
+*/}}
 {{- define "driftless.resources" -}}
-{{- $memory := .Values.config.memory | default "256MiB" -}}
-{{- $unit := ternary 1024 1 (hasSuffix "GiB" $memory) -}}
-{{- $limit := printf "%dMi" (add (mul (regexFind "^[0-9]+" $memory) $unit) 128) -}}
+{{- $memory := include "driftless.mebibytes" (.Values.config.memory | default "256MiB" | toString | nospace | trimSuffix "B") -}}
+{{- $needed := add $memory 128 -}}
+{{- $asked := include "driftless.mebibytes" (dig "requests" "memory" 0 .Values.resources | default 0) -}}
+{{- $limit := dig "limits" "memory" "" .Values.resources | default (printf "%dMi" (max $needed $asked)) -}}
+{{- if and (not .Values.existingSecret) (lt (int (include "driftless.mebibytes" $limit)) (int $needed)) -}}
+{{- fail (printf "resources.limits.memory is %v, but `config.memory` needs %dMi; raise the limit, or set `config.memory` 128 MiB below it" $limit $needed) -}}
+{{- end -}}
 {{- $defaults := dict "requests" (dict "cpu" "100m" "memory" $limit) "limits" (dict "memory" $limit) -}}
 {{- mustMergeOverwrite $defaults (deepCopy .Values.resources) | toYaml -}}
 {{- end }}
