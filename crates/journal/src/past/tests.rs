@@ -287,7 +287,9 @@ fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
     write(&writer, 0, &[(1, 1), (2, 1)], 1);
     writer.front().note(&crate::Note::Observed(5), 9).unwrap();
     writer.gap(&[partition()], "a restart", 9).unwrap();
-    write(&writer, 10, &[(11, 1)], 1);
+    let later = put(&partition(), spot(10), 11, b"key", b"", 11);
+    writer.append(&later, 10).unwrap();
+    writer.commit().unwrap();
 
     let (disk, keys) = (disk(&faulty), keys(None));
     for (time, known) in [(1, 1), (4, 4), (5, 5), (6, 5), (8, 5), (11, 11)] {
