@@ -383,6 +383,7 @@ impl Shipping {
             after.earliest = Some(earliest);
             after.complete = Some(complete);
         }
+        after.is_empty = self.shipper.is_empty();
         after.error = (!problems.is_empty()).then(|| problems.join("; "));
 
         match (&after.error, &before.error) {

@@ -207,7 +207,10 @@ impl PipelineEvidence<'_> {
     }
 
     fn backup(&self) -> Option<RecoverableCopy> {
-        let complete = self.view.backup.as_ref()?.complete?;
+        // Under a hold, a recovery takes an earlier state than the empty one.
+        let backup = self.view.backup.as_ref();
+        let backup = backup.filter(|one| !one.is_empty || self.hold().is_some())?;
+        let complete = backup.complete?;
         let at = match self.hold() {
             Some(_) => self.before_damage().map(|before| before.min(complete)),
             None => Some(complete),

@@ -71,6 +71,15 @@ fn a_lost_replica_leaves_the_cluster_unprotected_unless_its_backup_is_current() 
 }
 
 #[test]
+fn an_empty_backup_is_no_copy() {
+    let mut empty = backed_up(pipeline(State::DestinationStalled, []), 9);
+    empty.0.backup.as_mut().unwrap().is_empty = true;
+
+    let verdict = judge(&[empty], NOW);
+    assert_eq!((verdict.level, verdict.recovery), (Unprotected, None));
+}
+
+#[test]
 fn only_a_complete_and_current_replica_is_protected() {
     let fine = pipeline(State::Following, []);
     assert_eq!(outcome(std::slice::from_ref(&fine)), (Protected, vec![]));

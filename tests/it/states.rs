@@ -153,24 +153,17 @@ fn probes_pass_clients_that_hang_and_other_hosts_are_refused() {
 #[ignore = "make test-long"]
 fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
     const REPLICA: &str = "dst: { type: sqlite, path: dst }";
-    for (items, keys, answer, status) in [
-        (
-            Vec::new(),
-            REPLICA.to_owned(),
-            "No",
-            "no failover is possible",
-        ),
+    for (items, keys, status) in [
+        (Vec::new(), REPLICA.to_owned(), "no failover is possible"),
         (
             Vec::new(),
             "backup: { uri: 'file://FOLDER/bucket', recipients: [KEY] }".into(),
-            "Unknown",
             "is empty",
         ),
         (
             cluster_items(),
             format!("{REPLICA}\nprofile: test-cluster"),
-            "Not from a test cluster",
-            "up to date",
+            "The only copy is a test cluster",
         ),
     ] {
         let (site, listen) = (Site::new("never-yes", ""), port::address());
@@ -191,11 +184,10 @@ fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
         site.wait(status, PATIENCE, || {
             site.run("status", &[]).stdout.contains(status)
         });
-        site.wait(answer, PATIENCE, || {
-            get(listen, "/")
-                .unwrap()
-                .contains(&format!(">{answer}</p>"))
+        site.wait("the page says no", PATIENCE, || {
+            get(listen, "/").unwrap().contains(">Not now</p>")
         });
+        assert!(site.run("status", &[]).stdout.starts_with("Unprotected."));
     }
 }
 

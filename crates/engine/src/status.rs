@@ -212,6 +212,9 @@ pub struct BackupStatus {
     pub complete: Option<jiff::Timestamp>,
     /// The time from which on it has them without a gap. It may also have earlier periods.
     pub earliest: Option<jiff::Timestamp>,
+    /// Whether its newest snapshot should hold a cluster, and has no item at all.
+    #[serde(default)]
+    pub is_empty: bool,
     /// The time up to which it has the cluster's audit events and recordings, by the names of their pipelines.
     pub members: std::collections::BTreeMap<String, Option<jiff::Timestamp>>,
     /// Why the last attempt has failed, or has left something out.
