@@ -38,6 +38,10 @@ use crate::world::World;
 const USUAL_BACKENDS: &str =
     "sqlite,sqlite,sqlite,sqlite,sqlite,postgresql,postgresql,etcd,etcd,dynamodb";
 
+/// Sequences that have failed once, and that few seeds draw. A whole run begins with them.
+const REGRESSIONS: [&str; 1] =
+    ["dynamodb,dynamodb promote-source-lost failback revert promote roll-back-primary promote"];
+
 /// The variables that docs/how-to/develop.md describes, except for those that choose the sequences.
 struct ChaosOptions {
     program: String,
@@ -140,6 +144,12 @@ fn sequences() -> Vec<(String, Sequence)> {
     }
 
     let seed = variable::<u64>("SEED");
+    let is_whole = seed.is_none() && count.is_none();
+    let regressions = (1..)
+        .zip(REGRESSIONS)
+        .filter(|_| is_whole)
+        .map(|(n, text)| (format!("regression-{n}"), Sequence::parse(text)));
+
     let count = count.unwrap_or(if seed.is_some() { 1 } else { 300 });
     let first =
         seed.unwrap_or_else(|| Timestamp::now().as_millisecond().unsigned_abs() % 1_000_000_000);
@@ -152,15 +162,13 @@ fn sequences() -> Vec<(String, Sequence)> {
             Sequence::generate_routine(seed, length / 2),
         )
     });
-    (first..first + count)
-        .map(|seed| {
-            (
-                format!("seed-{seed}"),
-                Sequence::generate(seed, length, &backends),
-            )
-        })
-        .chain(routine)
-        .collect()
+    let disasters = (first..first + count).map(|seed| {
+        (
+            format!("seed-{seed}"),
+            Sequence::generate(seed, length, &backends),
+        )
+    });
+    regressions.chain(disasters).chain(routine).collect()
 }
 
 fn in_parallel<T: Send>(inputs: Vec<T>, work: impl Fn(T) -> Trial + Sync) -> Vec<Trial> {

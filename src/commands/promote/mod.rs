@@ -24,7 +24,7 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::plan;
 use driftless_engine::reason::Reason;
-use driftless_lifecycle::{Action, Advice, Command, Overrides};
+use driftless_lifecycle::{Action, Advice, Command, Overrides, Role};
 use driftless_teleport::cluster::{self, Contents};
 use driftless_teleport::rewind::RewindChoices;
 use futures_util::future::try_join_all;
@@ -267,6 +267,11 @@ impl Replica {
         Ok(())
     }
 
+    /// Returns the role of this side on the current timeline.
+    fn role(&self) -> Option<Role> {
+        self.cluster.topology.role(self.slices[0].destination())
+    }
+
     fn can_rewind(&self) -> bool {
         rewind::is_possible(&self.slices[0])
     }
@@ -348,7 +353,8 @@ impl Replica {
         receipt.servers = probed.servers;
         let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
         for one in &observed {
-            one.judge(config, is_lost, &mut receipt).await?;
+            one.judge(config, is_lost, self.role(), &mut receipt)
+                .await?;
         }
         match &observed[0].seen.record {
             Some(_) if self.is_follower() => {}
@@ -544,7 +550,7 @@ pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Rece
     }
 
     for one in &observed {
-        one.judge(config, false, &mut receipt).await?;
+        one.judge(config, false, None, &mut receipt).await?;
     }
     if let Some((_, hold)) = held::first_hold(config, slices).await?
         && hold.accepted.is_none()
@@ -706,8 +712,15 @@ impl Observed {
         }
     }
 
-    /// Adds to `receipt` whether the pipeline has completed the replica. `is_lost` says that its source is not used.
-    async fn judge(&self, config: &Config, is_lost: bool, receipt: &mut Receipt) -> Result<()> {
+    /// Adds to `receipt` whether the pipeline has completed the replica. `is_lost` says that its source is not used;
+    /// only then does the replica's `role` matter.
+    async fn judge(
+        &self,
+        config: &Config,
+        is_lost: bool,
+        role: Option<Role>,
+        receipt: &mut Receipt,
+    ) -> Result<()> {
         self.judge_omissions(is_lost, receipt);
         let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
         if view.state == State::Unresponsive {
@@ -722,6 +735,13 @@ impl Observed {
             None if receipt.rewind.is_some() => refusals.push(
                 "the destination is not this pipeline's replica; fill an empty one with `restore --at`".to_owned(),
             ),
+            // This side has been the primary since. Its record may have come back with a dump, and says nothing about
+            // its items.
+            Some(record)
+                if is_lost && role == Some(Role::Demoted) && !probe::is_rejoining(route, record) =>
+            {
+                receipt.warn(STALE)
+            }
             // Look at the record first: a process that has just started does not know yet whether the copy was
             // complete.
             Some(record) if was_consistent(&record.frontier()) => {}

@@ -7,7 +7,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{Level, PipelineRecord};
-use driftless_lifecycle::Action;
+use driftless_lifecycle::{Action, Role};
 use driftless_teleport::cluster::{self, Contents};
 use futures_util::future::try_join_all;
 
@@ -142,7 +142,17 @@ impl Replica {
             return Err(self.cluster.overtaken(to));
         }
 
-        fence_and_check(owned, self.own_epoch, has_run, &mut self.receipt).await
+        let fencing = owned.iter().map(|(route, ownership)| {
+            fence(&route.sink, &route.id, ownership.owner(), self.own_epoch)
+        });
+        let records = try_join_all(fencing).await?;
+        // No resync runs in a demoted side, whatever a record from its time as the replica says.
+        if self.receipt.source_used || self.role() != Some(Role::Demoted) {
+            refuse_resync(route, &records, &self.receipt)?;
+        }
+
+        check_contents(route, has_run, &mut self.receipt).await?;
+        Ok(records)
     }
 
     /// Records the new timeline. From here on, the gate is open.
@@ -164,21 +174,13 @@ impl Replica {
     }
 }
 
-/// Fences every writer. Then reads the replica again, because its last change may have come after the preview.
-/// Returns the record of each pipeline.
-async fn fence_and_check(
-    owned: &[(Route, Ownership)],
-    own_epoch: Option<u64>,
-    has_run: bool,
-    receipt: &mut Receipt,
-) -> Result<Vec<Option<PipelineRecord>>> {
-    let (name, route) = (&receipt.pipeline, &owned[0].0);
-    let records = try_join_all(
-        owned
-            .iter()
-            .map(|(route, ownership)| fence(&route.sink, &route.id, ownership.owner(), own_epoch)),
-    )
-    .await?;
+/// Fails if the `records` of the fenced pipelines show that a resync has begun since the preview.
+fn refuse_resync(
+    route: &Route,
+    records: &[Option<PipelineRecord>],
+    receipt: &Receipt,
+) -> Result<()> {
+    let name = &receipt.pipeline;
     for record in records.iter().flatten() {
         let is_forced = !receipt.replica_errors.is_empty() && probe::resyncs_after_restart(record);
         // The preview has objected to an unfinished failback.
@@ -191,9 +193,15 @@ async fn fence_and_check(
             )));
         }
     }
+    Ok(())
+}
+
+/// Reads the fenced replica again, because its last change may have come after the preview.
+async fn check_contents(route: &Route, has_run: bool, receipt: &mut Receipt) -> Result<()> {
     let Some(guard) = route.heartbeats().filter(|_| route.is_cluster()) else {
-        return Ok(records);
+        return Ok(());
     };
+    let name = receipt.pipeline.clone();
     let contents = async {
         if has_run {
             return contents(route).await;
@@ -212,7 +220,7 @@ async fn fence_and_check(
              earlier state"
         )));
     }
-    Ok(records)
+    Ok(())
 }
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
