@@ -383,13 +383,13 @@ pub(crate) async fn last_proven_time(
         time = end;
     }
 
-    let pause = times.pause_at(time.as_microsecond());
-    Ok(
-        match refuse_in_pause(&log, pause, time, TimeOrigin::Named).await {
-            Ok(()) => Some(time),
-            Err(_) => pause.and_then(|pause| commit_time(pause.from)),
-        },
-    )
+    let at = time.as_microsecond();
+    if let Some(pause) = times.pause_at(at)
+        && is_unknown_in_pause(&log, pause, at).await?
+    {
+        return Ok(commit_time(pause.from));
+    }
+    Ok(before_backlog(&log, at).await.or(Some(time)))
 }
 
 /// Fails if another machine has captured later changes than `log`, the journal of `reader`, has.
@@ -470,12 +470,7 @@ async fn refuse_in_pause(
     let Some(pause) = pause.filter(|_| origin == TimeOrigin::Named) else {
         return Ok(());
     };
-
-    let last_change = async |at| point_at(log, at).await.map(|point| Some(point?.latest));
-    // The writer's clock may be ahead of this one.
-    let until = pause.until.min(wall_clock());
-    let own = last_change(at).await?;
-    if own.is_none() || own == last_change(until).await? {
+    if !is_unknown_in_pause(log, pause, at).await? {
         return Ok(());
     }
 
@@ -485,6 +480,16 @@ async fn refuse_in_pause(
          {until}; give one of these times, as in `--at {from}`. Without a time, `promote` and `restore` take the last \
          state before any damage"
     )))
+}
+
+/// Returns whether changes were read between the time `at` and the end of its `pause`.
+async fn is_unknown_in_pause(log: &Log, pause: CapturePause, at: Micros) -> Result<bool> {
+    let last_change = async |at| point_at(log, at).await.map(|point| Some(point?.latest));
+    // The writer's clock may be ahead of this one.
+    let until = pause.until.min(wall_clock());
+
+    let own = last_change(at).await?;
+    Ok(own.is_some() && own != last_change(until).await?)
 }
 
 /// Fails if the changes around the time `at` were read as one, and so with their later values.

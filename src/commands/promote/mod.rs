@@ -649,26 +649,24 @@ impl Observed {
             pipeline, local, ..
         } = &self.route;
         let whole = match local.complete().filter(|_| pipeline.is_journaled()) {
-            Some(at) => last_proven_time(config, &pipeline.to_any(), at)
-                .await
-                .ok()
-                .flatten(),
-            None => None,
+            Some(at) => last_proven_time(config, &pipeline.to_any(), at).await,
+            None => Ok(None),
         };
 
         let remedy = match whole {
-            Some(at) if rewind::is_possible(pipeline) => format!(
+            Ok(Some(at)) if rewind::is_possible(pipeline) => format!(
                 "`{}` brings back its last whole state",
                 Advice::PromoteBeforeDamage(Some(at))
             ),
-            Some(at) => format!(
+            Ok(Some(at)) => format!(
                 "`driftless restore --at {at}` writes its last whole state into an empty destination"
             ),
-            None if pipeline.backup.is_some() => format!(
+            Ok(None) | Err(_) if pipeline.backup.is_some() => format!(
                 "`{}` gives it the backup's newest good state",
                 Advice::Restore(pipeline.destination(), None)
             ),
-            None => format!(
+            Err(error) => format!("only the journal has an earlier state: {error}"),
+            Ok(None) => format!(
                 "only a journal has an earlier state, and the pipeline last ran on {}",
                 record.owner.host()
             ),
