@@ -325,7 +325,7 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
                 servers.source.psql(&source, &sum),
                 servers.sink.psql(ours, &sum)
             );
-            site.done("drop-slot", &[]);
+            site.done("forget --slot-only", &[]);
         }
         for database in native.iter().chain(replicas.iter().map(|(ours, _)| ours)) {
             servers

@@ -56,7 +56,7 @@ by_driftless() {
     kill -0 $! || return
     sleep 0.2
   done
-  kill $! && wait $! && "$program" drop-slot -c clone.yaml -p move
+  kill $! && wait $! && "$program" forget --slot-only -c clone.yaml -p move
 }
 by_pgcopydb() { pgcopydb clone --source $source --target $replica --dir scratch --table-jobs 4 --index-jobs 4; }
 # pg_restore cannot run several jobs from a pipe.

@@ -1,4 +1,4 @@
-//! `promote`, `failback`, `drill`, `gate`, `reverse` and `forget`: asks the operator, and prints the results.
+//! `promote`, `failback`, `drill`, `gate`, `init --reverse` and `forget`: asks the operator, and prints the results.
 
 use std::fs::File;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};

@@ -38,7 +38,8 @@ use std::time::Duration;
 
 use archive::Archive;
 use args::{
-    ArchiveArgs, Check, Cli, Command, Follow, LogFormat, Output, Overwrite, Sides, Status, Target,
+    ArchiveArgs, Check, Cli, Command, Follow, Init, LogFormat, Output, Overwrite, Sides, Status,
+    Target,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Level;
@@ -49,7 +50,6 @@ use rustix::process::geteuid;
 use watch::Screen;
 
 use self::telemetry::Format;
-use crate::cli::args::Reverse;
 use crate::config::{self, Config};
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
@@ -148,6 +148,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         )
     };
     match command {
+        Command::Init(options) if options.reverse => reverse(options, printer),
         Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
         Command::Status(options) => {
             block_on(status(&as_the_service(&options.sides)?, options, printer))
@@ -199,14 +200,13 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             options,
             printer,
         )),
-        Command::Reverse(options) => reverse(options, printer),
-        Command::Forget(sides) => block_on(failover::forget(
-            &Replicator::new(load_sides(sides)?)?,
+        Command::Forget(options) if options.slot_only => block_on(drop_slot(
+            &require_rows(direction::as_cached(&load_sides(&options.sides)?)?)?,
+            &options.sides.target,
             printer,
         )),
-        Command::DropSlot(target) => block_on(drop_slot(
-            &require_rows(direction::as_cached(&load(target)?)?)?,
-            target,
+        Command::Forget(options) => block_on(failover::forget(
+            &Replicator::new(load_sides(&options.sides)?)?,
             printer,
         )),
         Command::Backup(options) => backup::run(options, printer),
@@ -255,17 +255,25 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
     }
 }
 
-fn reverse(Reverse { target, output }: &Reverse, printer: Printer) -> Result<Exit> {
-    let (all, text) = (
-        read(target, config::load)?,
-        crate::commands::reverse::reverse(target.config.path(), &target.pipelines),
-    );
+fn reverse(options: &Init, printer: Printer) -> Result<Exit> {
+    let target = &Target {
+        config: options.config.clone(),
+        pipelines: options.pipelines.clone(),
+    };
+    let all = read(target, config::load)?;
+    let text = crate::commands::reverse::reverse(target.config.path(), &target.pipelines);
+
     // Only that thread changes its user: only root may be able to write beside the configuration.
     let check = || block_on(failover::refuse_replicas(&enter(all, target)?));
     std::thread::scope(|scope| scope.spawn(check).join())
         .map_err(|_| Error::bug("cannot ask the destinations"))??;
-    failover::write_like(target.config.path(), output.as_deref(), &text?, printer)
-        .map(|()| Exit::Done)
+    failover::write_like(
+        target.config.path(),
+        options.output.as_deref(),
+        &text?,
+        printer,
+    )
+    .map(|()| Exit::Done)
 }
 
 async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {

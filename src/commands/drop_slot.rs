@@ -1,4 +1,4 @@
-//! `drop-slot`: removes the slot and publication that a pipeline has at its PostgreSQL source.
+//! `forget --slot-only`: removes the slot and publication that a pipeline has at its PostgreSQL source.
 //!
 //! Use it for a pipeline that will not run again: the server then stops keeping its log for the pipeline. The
 //! destination is not touched.

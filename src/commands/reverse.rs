@@ -1,4 +1,4 @@
-//! `reverse`: writes the configuration that copies a promoted store back into the old one.
+//! `init --reverse`: writes the configuration that copies a promoted store back into the old one.
 //!
 //! Source and destination are swapped. The old store still holds most of the data, so the reversed pipeline begins with
 //! a comparison. It copies the whole cluster, so it has no filters. All other settings stay as they are in the file:
@@ -34,7 +34,7 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
             "cannot read {shown}: the file is not a YAML map"
         )));
     };
-    let mut out = format!("# The reverse of {shown}, written by `driftless reverse`.\n");
+    let mut out = format!("# The reverse of {shown}, written by `driftless init --reverse`.\n");
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     let (mut rows, mut objects) = (config.pipelines.iter(), config.object_pipelines.iter());
     // Both lists have the order of the file.

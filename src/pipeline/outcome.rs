@@ -1,4 +1,4 @@
-//! Results of `clone`, `verify`, `check`, `drop-slot`, `replay` and `restore`. Field names are stable: scripts read
+//! Results of `clone`, `verify`, `check`, `forget --slot-only`, `replay` and `restore`. Field names are stable: scripts read
 //! them.
 
 use driftless_core::model::Level;
@@ -92,7 +92,7 @@ pub(crate) struct Policy {
     pub policy: serde_json::Value,
 }
 
-/// Result of `drop-slot`.
+/// Result of `forget --slot-only`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Dropped {
     /// Pipeline name.

@@ -31,7 +31,7 @@ fn alarm(status: &Value) -> Option<[u64; 3]> {
 
 fn drop_slot(site: &Site) {
     site.wait("the slot is dropped", PATIENCE, || {
-        site.run("drop-slot", &[]).code == Some(0)
+        site.run("forget --slot-only", &[]).code == Some(0)
     });
 }
 
@@ -280,7 +280,7 @@ fn between_two_types_a_delete_raises_the_alarm_and_an_expiry_does_not() {
         assert_eq!(alarm(&site.until_caught_up(PATIENCE)), Some([4, 0, 0]));
         assert!(sink.dump() == before);
         running.stop(PATIENCE);
-        site.run("drop-slot", &[]);
+        site.run("forget --slot-only", &[]);
     }
 }
 

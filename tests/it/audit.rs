@@ -168,7 +168,7 @@ fn there_and_back(from: Kind, to: Kind) {
     old.emit(&events(50..55));
     new.emit(&events(55..65));
     let before = old.dump();
-    let back = site.run("reverse", &[]);
+    let back = site.run("init --reverse", &[]);
     assert_eq!(back.code, Some(0), "{}", back.stderr);
     std::fs::write(site.config(), back.stdout).unwrap();
     assert_checked(&site);
@@ -184,7 +184,7 @@ fn there_and_back(from: Kind, to: Kind) {
     );
     assert_eq!(site.done("verify", &[])["equal"], true);
     assert!(running.stop(PATIENCE).success());
-    site.run("drop-slot", &[]);
+    site.run("forget --slot-only", &[]);
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
     assert!(receipt.contains("changes were left out"), "{receipt}");
     running.kill();
     site.wait("the slot is dropped", PATIENCE, || {
-        site.run("drop-slot", &[]).code == Some(0)
+        site.run("forget --slot-only", &[]).code == Some(0)
     });
     source.emit(&events(30..40));
     let running = site.start("run", &[]);
@@ -245,7 +245,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
         (&json!(true), &json!(8))
     );
     assert!(running.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 }
 
 #[test]

@@ -107,7 +107,7 @@ fn a_capture_resumes_after_a_kill_and_a_second_process_stands_by() {
         !folder.path().join("dst").exists(),
         "a capture must not touch the destination"
     );
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 }
 
 /// This pipeline read its source directly, so it has no journal yet when its sink goes down.
@@ -150,7 +150,7 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
     assert_eq!(gaps(&site), 0, "{}", site.log());
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(program.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     let refused = |arguments: &[&str], why: &str| {
-        let refused = site.run("drop-slot", arguments);
+        let refused = site.run("forget --slot-only", arguments);
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);
         assert!(refused.stderr.contains(why), "{}", refused.stderr);
     };
@@ -198,7 +198,7 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     );
     // Here, the operator has to remove the slot. The command prints how, and its exit code is not 0.
     site.configure(&yaml(", manage: { slot: false }"));
-    let theirs = site.run("drop-slot", &["-p", "slots-c"]);
+    let theirs = site.run("forget --slot-only", &["-p", "slots-c"]);
     assert_eq!(theirs.code, Some(1), "{}", theirs.stdout);
     for said in [
         "`manage` does not let driftless remove",
@@ -209,13 +209,13 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     assert_eq!((slots(&shared), slots(&own)), ("1".into(), "1".into()));
     site.configure(&yaml(""));
     assert!(
-        site.run("drop-slot", &["-p", "slots-c"])
+        site.run("forget --slot-only", &["-p", "slots-c"])
             .stdout
             .contains("is removed")
     );
     assert_eq!((slots(&shared), slots(&own)), ("1".into(), "0".into()));
     assert!(
-        site.run("drop-slot", &["-p", "slots-a", "-p", "slots-b"])
+        site.run("forget --slot-only", &["-p", "slots-a", "-p", "slots-b"])
             .stdout
             .contains("is removed")
     );

@@ -98,7 +98,14 @@ fn a_configuration_error_is_one_sentence_with_exit_code_2() {
         ),
     ] {
         site.configure(&yaml);
-        for verb in ["run", "clone", "verify", "status", "check", "drop-slot"] {
+        for verb in [
+            "run",
+            "clone",
+            "verify",
+            "status",
+            "check",
+            "forget --slot-only",
+        ] {
             let finished = site.run(verb, &[]);
             assert_eq!(finished.code, Some(2), "{verb}: {}", finished.stderr);
             let expected = format!("cannot read {config} {said}");
@@ -521,7 +528,7 @@ fn secrets_from_the_environment_and_from_files_stay_secret() {
     site.configure(&format!(
         "src: {{type: postgresql, conn_string: '{conn}'}}\ndst: {{type: sqlite, path: copy}}\n"
     ));
-    let finished = site.run("drop-slot", &["-vv"]);
+    let finished = site.run("forget --slot-only", &["-vv"]);
     assert_eq!(finished.code, Some(1), "{}", finished.stderr);
     assert!(
         sentence(&finished).contains("127.0.0.1:1"),
@@ -572,7 +579,7 @@ mod postgresql {
             site.configure(&format!(
                 "src: {{type: postgresql, conn_string: '{url}'}}\ndst: {{type: sqlite, path: copy}}\n"
             ));
-            let finished = site.run("drop-slot", &[]);
+            let finished = site.run("forget --slot-only", &[]);
             assert!(sentence(&finished).contains(said), "{}", finished.stderr);
             assert_eq!(finished.code, Some(code), "{}", finished.stderr);
             assert!(
@@ -684,13 +691,13 @@ mod postgresql {
     fn drop_slot_succeeds_when_there_is_no_slot() {
         let server = pg::primary();
         let site = Site::new(
-            "drop-slot",
+            "no-slot",
             &format!(
                 "name: never-run\nsrc: {{type: postgresql, conn_string: '{}'}}\ndst: {{type: sqlite, path: copy}}\n",
                 server.url("postgres")
             ),
         );
-        let finished = site.run("drop-slot", &[]);
+        let finished = site.run("forget --slot-only", &[]);
         assert_eq!(finished.code, Some(0), "{}", finished.stderr);
         assert!(
             finished

@@ -154,7 +154,10 @@ fn raw_tables_fail_back() {
 fn a_refused_failback_turns_nothing_and_the_second_region_may_be_lost_too() {
     let (site, old, new) = cloned("failback-refused", &[], "");
     let output = site.folder().join("third.yaml");
-    let reverse = || site.run("reverse", &["-o", output.to_str().unwrap()]).code;
+    let reverse = || {
+        site.run("init --reverse", &["-o", output.to_str().unwrap()])
+            .code
+    };
     assert_eq!((reverse(), output.exists()), (Some(2), false));
     site.done("promote", &["--source-lost"]);
     assert_eq!(

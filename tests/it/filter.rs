@@ -347,7 +347,7 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
             );
         }
         assert!(program.stop(PATIENCE).success());
-        drop(site.run("drop-slot", &[]));
+        drop(site.run("forget --slot-only", &[]));
     }
 }
 
@@ -469,7 +469,7 @@ fn renames_and_replacements_apply_to_every_change() {
         assert_eq!(site.done("verify", &[])["equal"], true);
         assert_nowhere(&route, &site, HUSH);
         assert!(program.stop(PATIENCE).success());
-        drop(site.run("drop-slot", &[]));
+        drop(site.run("forget --slot-only", &[]));
     }
 }
 
@@ -524,7 +524,7 @@ fn resync_and_repair_touch_only_keys_that_the_image_can_contain() {
         site.done("clone", &[]);
         route.assert_sink(&theirs);
         assert_eq!(site.done("verify", &[])["equal"], true);
-        drop(site.run("drop-slot", &[]));
+        drop(site.run("forget --slot-only", &[]));
     }
 }
 
@@ -554,7 +554,7 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
         site.until_caught_up(PATIENCE);
         route.assert_sink(&[theirs, item("/renamed/a/after", "{}")]);
         assert!(program.stop(PATIENCE).success());
-        drop(site.run("drop-slot", &[]));
+        drop(site.run("forget --slot-only", &[]));
     }
 }
 
@@ -586,7 +586,7 @@ fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
         site.done("clone", &[]);
         route.assert_sink(&[item("/b/k", "{}")]);
         assert_eq!(site.done("verify", &[])["equal"], true);
-        drop(site.run("drop-slot", &[]));
+        drop(site.run("forget --slot-only", &[]));
     }
 }
 
@@ -629,7 +629,7 @@ fn a_changed_filter_is_resynced_or_refused() {
                 finished.stderr
             );
         }
-        drop(site.run("drop-slot", &[]));
+        drop(site.run("forget --slot-only", &[]));
     }
 }
 

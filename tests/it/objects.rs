@@ -401,7 +401,7 @@ fn a_recording_with_only_an_end_event_arrives_without_a_listing() {
         names.iter().all(|name| text(&to.join(name)) == "encrypted")
     });
     assert!(running.stop(PATIENCE).success());
-    site.run("drop-slot", &[]);
+    site.run("forget --slot-only", &[]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `promote`, `gate`, `reverse` and `forget`, with the real program. No auth server takes part: these tests write what
+//! `promote`, `gate`, `init --reverse` and `forget`, with the real program. No auth server takes part: these tests write what
 //! one would write.
 
 use std::process::Command;
@@ -203,7 +203,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
         Some(1),
         "the replica is no live backend yet"
     );
-    let refused = other.run("reverse", &[]);
+    let refused = other.run("init --reverse", &[]);
     assert!(
         refused.code == Some(2) && refused.stderr.contains("still a replica"),
         "{}",
@@ -245,7 +245,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
     assert!(has("/new"));
 
     site.configure(&there);
-    let back = site.run("reverse", &[]).stdout;
+    let back = site.run("init --reverse", &[]).stdout;
     let home = Site::new(
         &format!("{name}-back"),
         &back

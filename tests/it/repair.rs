@@ -186,7 +186,7 @@ fn tables_with_a_locale_key_order_are_resynced_during_writes() {
         "delete from t where n % 5 = 0; update t set v = 'changed' where n % 5 = 1;
          insert into t select 'c' || md5(i::text), -i, 'unseen' from generate_series(1, 5000) i",
     );
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     let program = site.start("run", &[]);
     let deadline = Instant::now() + PATIENCE;
     // Rows are inserted, updated, moved to other keys and deleted until the copy is whole again, and for at
@@ -226,5 +226,5 @@ fn tables_with_a_locale_key_order_are_resynced_during_writes() {
     assert_eq!(site.done("verify", &["--repair"])["equal"], true);
     assert_eq!(source.run(sum), sink.run(sum));
     assert!(program.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 }

@@ -191,7 +191,7 @@ impl Past {
             gone,
         };
         if let Db::Pg(_) = past.source {
-            past.site.done("drop-slot", &[]);
+            past.site.done("forget --slot-only", &[]);
         }
         past
     }
@@ -460,7 +460,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
             }
     });
     assert!(capture.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     let mut first = None;
     for moment in &moments {
         let dst = PgDb::empty(pg::secondary(), "raw_restored");

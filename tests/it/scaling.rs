@@ -133,7 +133,7 @@ fn round(source: &PgDb, items: u64) {
         "driftless",
         measure(&site, &[ours, "verify", "-c", "clone.yaml"]),
     );
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     check_and_remove(&replica);
 
     report(

@@ -99,7 +99,7 @@ fn route(route: &str, source: &Side, sink: &Side) {
     put(source, "/tokens/planted-unseen", 4);
     match source {
         Side::Sqlite(db) => db.run("delete from events;"),
-        Side::Pg(_) => drop(site.done("drop-slot", &[])),
+        Side::Pg(_) => drop(site.done("forget --slot-only", &[])),
         _ => panic!("this test does not use that backend"),
     }
     let program = site.start("run", &[]);
@@ -110,7 +110,7 @@ fn route(route: &str, source: &Side, sink: &Side) {
     assert_private(&site.folder().join(format!("state/{CANARY}-{route}")));
     program.kill();
     drop(site.run("status", &[]));
-    drop(site.run("drop-slot", &[]));
+    drop(site.run("forget --slot-only", &[]));
 
     let (log, pages) = (site.log(), site.pages());
     for said in ["TRACE", "commit landed", "gap: the replica lacks changes"] {
@@ -216,7 +216,7 @@ fn refused_rows_are_reported_without_their_values() {
     site.until_caught_up(PATIENCE);
     assert_eq!(source.run(sum), sink.run(sum));
     assert!(program.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     assert_silent(&site, &[pg::primary(), pg::secondary()]);
 }
 
@@ -293,8 +293,15 @@ fn an_unusable_connection_string_is_never_repeated() {
             site.configure(&format!(
                 "name: {CANARY}\nsrc: {src}\ndst: {dst}\nforce: true"
             ));
-            for verb in ["check -v", "status", "verify", "clone", "run", "drop-slot"] {
-                if verb == "drop-slot" && src == &other {
+            for verb in [
+                "check -v",
+                "status",
+                "verify",
+                "clone",
+                "run",
+                "forget --slot-only",
+            ] {
+                if verb == "forget --slot-only" && src == &other {
                     continue;
                 }
                 let finished = site.run(verb, &[]);

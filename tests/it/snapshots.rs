@@ -278,7 +278,7 @@ fn begun_anew(name: &str, source: &Source) {
         1,
         "a start must not take another snapshot while the last one is young"
     );
-    drop(site.run("drop-slot", &[]));
+    drop(site.run("forget --slot-only", &[]));
 }
 
 #[test]

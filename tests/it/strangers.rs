@@ -63,7 +63,7 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
     follow(&[]);
 
     // A gap while the table is empty. Its rows may be restored later.
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     source.run("delete from t");
     for (verb, options) in [("run", &[][..]), ("clone", &[]), ("verify", &["--repair"])] {
         assert_refused(&site.run(verb, options), "holds nothing any more");
@@ -73,7 +73,7 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
     assert_eq!(sink.run(ROWS), "1a,2b,3c");
 
     // Another database with the same name.
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     source.server.psql(
         "postgres",
         &format!("drop database \"{}\" with (force)", source.name),
@@ -89,9 +89,9 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
     follow(&["--replace-copy"]);
     assert_eq!(sink.run(ROWS), "7other");
     // The operator has to allow it only once.
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
     follow(&[]);
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 }
 
 #[test]
@@ -283,12 +283,12 @@ fn a_resync_keeps_rows_of_another_stream_in_the_same_table() {
     );
     follow(&first);
     follow(&second);
-    first.done("drop-slot", &[]);
+    first.done("forget --slot-only", &[]);
     one.run("insert into t values (3, 'one')");
     follow(&first);
     assert_eq!(sink.run(ROWS), "1one,2one,3one,11other");
-    first.done("drop-slot", &[]);
-    second.done("drop-slot", &[]);
+    first.done("forget --slot-only", &[]);
+    second.done("forget --slot-only", &[]);
 }
 
 #[test]

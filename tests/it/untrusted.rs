@@ -233,5 +233,5 @@ fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
         }
     }
     assert!(program.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 }

@@ -131,7 +131,7 @@ fn root_becomes_the_owner_of_the_state() {
         );
     }
     assert!(
-        site.run("reverse", &[]).stdout.contains("copy-back"),
+        site.run("init --reverse", &[]).stdout.contains("copy-back"),
         "{}",
         site.log()
     );

@@ -329,7 +329,7 @@ fn kebab(name: &str) -> String {
 fn described_and_defined_commands_are_the_same() {
     let verbs = verbs();
     assert!(
-        verbs.contains("run") && verbs.contains("drop-slot"),
+        verbs.contains("run") && verbs.contains("failback"),
         "verbs are no longer found where this test looks: {verbs:?}"
     );
     let mut findings = Vec::new();

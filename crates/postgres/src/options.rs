@@ -1,7 +1,7 @@
 //! The configuration of one PostgreSQL endpoint: plain values, and the names derived from them.
 //!
 //! Invariant: neither `Debug` nor any error shows a connection string. Slot and publication get their names from the
-//! pipeline name alone. So a restart, a second machine and `drop-slot` find the same slot and publication.
+//! pipeline name alone. So a restart, a second machine and `forget --slot-only` find the same slot and publication.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -101,15 +101,15 @@ pub(crate) struct Failback {
     pub print_iam: bool,
 }
 
-/// Options of `reverse`.
+/// Options of `forget`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Reverse {
-    /// Which configuration.
+pub(crate) struct Forget {
+    /// Which pipelines.
     #[command(flatten)]
-    pub target: Target,
-    /// Write a new file, as private as the configuration; without it, print the result
-    #[arg(short, long, value_name = "FILE")]
-    pub output: Option<PathBuf>,
+    pub sides: Sides,
+    /// Remove only the slot and the publication at a PostgreSQL source; checkpoints and journal stay
+    #[arg(long)]
+    pub slot_only: bool,
 }
 
 /// Options of `drill`.

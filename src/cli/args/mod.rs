@@ -14,27 +14,21 @@ mod failover;
 mod history;
 
 pub(crate) use self::backup::{ArchiveArgs, Backup, BackupCommand, TimelineArg};
-pub(crate) use self::failover::{Drill, Failback, Gate, Promote, Resume, Reverse};
+pub(crate) use self::failover::{Drill, Failback, Forget, Gate, Promote, Resume};
 pub(crate) use self::history::{History, Show};
 
 /// The commands in `--help`, by the time at which an operator needs them.
-const GROUPS: [(&str, &[&str]); 5] = [
-    ("Set up", &["demo", "init", "check", "drill"]),
-    (
-        "Run",
-        &["run", "clone", "backup", "replay", "forget", "drop-slot"],
-    ),
+const GROUPS: [(&str, &[&str]); 4] = [
+    ("Set up", &["demo", "init", "check", "drill", "completions"]),
+    ("Run", &["run", "clone", "backup", "replay", "forget"]),
     (
         "Recover",
-        &[
-            "promote", "resume", "restore", "show", "failback", "reverse", "gate",
-        ],
+        &["promote", "resume", "restore", "show", "failback", "gate"],
     ),
     (
         "Inspect",
         &["status", "verify", "tail", "history", "journal"],
     ),
-    ("For other programs", &["schema", "completions", "man"]),
 ];
 
 /// The end of `--help`.
@@ -52,7 +46,10 @@ const DEFAULT_CONFIG: &str = "/etc/driftless/clone.yaml";
 
 /// The end of `init --help`.
 const INIT: &str = "\
-Connects to nothing. Warns about each backend that it cannot copy, and says why.
+Warns about each backend that it cannot copy, and says why. Connects to nothing, except with --reverse.
+
+--reverse is for a region that is gone for good: it swaps `src` and `dst`; then change `dst`. To return to the old \
+backend, use `failback`.
 
 Examples:
   driftless init --helm-values values.yaml --to us-west-2 --enable-streams -o clone.yaml
@@ -304,30 +301,19 @@ From then on, `run` with the same file follows the live backend. If it is interr
     Drill(Drill),
     /// Exit with 0 only if an auth server may start on the replica
     Gate(Gate),
-    /// After `promote`: write a configuration for a new replica
-    #[command(after_help = "\
-Use it after `promote`. Swaps `src` and `dst`; then change `dst`. To return to the old backend, use `failback`.")]
-    Reverse(Reverse),
     /// Remove a pipeline's checkpoints, slot and journal
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
 it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items that driftless has replaced.\n\n\
-Stop the pipeline first. The copied data stays. A shared slot and journal are removed with their last pipeline.")]
-    Forget(Sides),
+Stop the pipeline first. The copied data stays. A shared slot and journal are removed with their last pipeline.\n\n\
+--slot-only makes the server stop keeping WAL, and needs no destination. A later `run` resyncs the replica. If `manage` \
+does not let driftless remove the slot, it prints the statement for you, and exits with 1.")]
+    Forget(Forget),
     /// Find what would go wrong, and print how to fix it
     #[command(
         after_help = "Changes nothing. Exit code 1 if it finds an error. -v also lists what is in order."
     )]
     Check(Check),
-    /// Remove a pipeline's slot and publication from PostgreSQL
-    #[command(
-        after_help = "Use it when you remove a pipeline, so that the server stops keeping WAL. A later `run` of \
-                            the pipeline finds a gap and resyncs the replica. Refused while the slot is in use. \
-                            Pipelines with the same source share one slot: name each of them with -p. If `manage` does \
-                            not let driftless remove the slot, this command prints the statement for you, and exits \
-                            with 1."
-    )]
-    DropSlot(Target),
     /// List and verify the journal's segments and snapshots
     #[command(
         subcommand,
@@ -338,6 +324,7 @@ Changes nothing, so you need not stop `run`. Shows a journal only once if severa
     /// Watch a simulated cluster survive four disasters
     Demo(Demo),
     /// Print the JSON Schema of the configuration, for editors
+    #[command(hide = true)]
     Schema,
     /// Print the completion script for your shell
     #[command(after_help = "\
@@ -349,6 +336,7 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
         shell: Shell,
     },
     /// Write the man pages into a folder
+    #[command(hide = true)]
     Man {
         /// An existing folder
         dir: PathBuf,
@@ -361,7 +349,8 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
 #[command(
     override_usage = "driftless init --teleport-config <FILE> --to <WHERE> [OPTIONS]\n       \
-                            driftless init --helm-values <FILE> --to <WHERE> [OPTIONS]"
+                            driftless init --helm-values <FILE> --to <WHERE> [OPTIONS]\n       \
+                            driftless init --reverse [OPTIONS]"
 )]
 pub(crate) struct Init {
     /// The teleport.yaml of an auth server
@@ -392,6 +381,16 @@ pub(crate) struct Init {
     /// Let the standby's auth servers wait for `promote`, in an init container with this image of driftless
     #[arg(long, value_name = "IMAGE", requires_all = ["helm_values", "output"])]
     pub gate_image: Option<String>,
+    /// After `promote`: start from the configuration, and make the promoted backend the source
+    #[arg(long, groups = ["cluster", "destination"])]
+    #[arg(conflicts_with_all = ["to", "to_state", "to_audit", "to_recordings", "backup_to", "enable_streams"])]
+    pub reverse: bool,
+    /// Which configuration to reverse.
+    #[command(flatten)]
+    pub config: ConfigFile,
+    /// Reverse only the pipeline of this name; may be given several times
+    #[arg(short, long = "pipeline", value_name = "NAME", conflicts_with_all = ["teleport_config", "helm_values"])]
+    pub pipelines: Vec<String>,
     /// Write a new file that only you can read, and the standby's configuration beside it; without it, print the first
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
@@ -596,6 +595,7 @@ mod tests {
     fn every_command_is_in_one_group() {
         for command in Cli::command()
             .get_subcommands()
+            .filter(|command| !command.is_hide_set())
             .map(clap::Command::get_name)
         {
             assert_eq!(

@@ -238,7 +238,7 @@ pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> 
     (!is_gone).then(|| {
         format!(
             "the old source still keeps its log for this pipeline; when it answers again, run \
-             `driftless drop-slot -p {}`",
+             `driftless forget --slot-only -p {}`",
             pipeline.name
         )
     })

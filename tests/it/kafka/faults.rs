@@ -58,7 +58,7 @@ fn after_a_gap_of_the_capture_every_consumer_gets_the_deletes() {
     let chain = Chain::new("gap");
     let (capture, _applier) = chain.start();
     assert!(capture.stop(PATIENCE).success());
-    chain.capture.done("drop-slot", &[]);
+    chain.capture.done("forget --slot-only", &[]);
     chain.source.delete("/apps/foo");
     chain.change(1);
 

@@ -29,7 +29,7 @@ fn a_remote_server_is_verified_with_the_systems_roots() {
     ] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
         command
-            .arg("drop-slot")
+            .args(["forget", "--slot-only"])
             .arg("-c")
             .arg(&config)
             .env("SSL_CERT_FILE", secure().certs.join(roots));

@@ -120,7 +120,7 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
         site.log()
     );
     assert!(
-        site.done("drop-slot", &[])["what"]
+        site.done("forget --slot-only", &[])["what"]
             .as_str()
             .unwrap()
             .contains("is removed")

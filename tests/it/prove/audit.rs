@@ -78,7 +78,7 @@ fn route(from: Kind, to: Kind) {
     let verified = site.done("verify", &[]);
     assert_eq!(verified["equal"], true);
     assert!(running.stop(PATIENCE).success());
-    site.run("drop-slot", &[]);
+    site.run("forget --slot-only", &[]);
 
     source.assert_holds(&all);
     sink.assert_holds(&all);

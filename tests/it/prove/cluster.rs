@@ -170,7 +170,7 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
 
     let (file, mut reverse) = (
         site.folder().join("back.yaml"),
-        site.command("reverse", &[]),
+        site.command("init --reverse", &[]),
     );
     assert!(
         reverse

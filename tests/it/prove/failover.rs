@@ -369,7 +369,7 @@ fn failover(
     let there = Direction::new(&name, &home, &away, yaml);
     let mut done = vec![there.fail_over(0, Trouble::None)];
     away.side.turns_source();
-    let reversed = there.site.run("reverse", &[]);
+    let reversed = there.site.run("init --reverse", &[]);
     assert_eq!(reversed.code, Some(0), "{}", reversed.stderr);
     let yaml = reversed
         .stdout

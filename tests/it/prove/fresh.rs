@@ -77,5 +77,5 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
         !full() || with < 5 * without + 200_000,
         "{without} µs without snapshots, {with} µs with them"
     );
-    drop(site.run("drop-slot", &[]));
+    drop(site.run("forget --slot-only", &[]));
 }

@@ -185,7 +185,7 @@ fn restore_at_random_moments_matches_the_writers_log() {
     let log = Log::written(&source, &begun, span, &mut chance, folder.path());
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
-    site.done("drop-slot", &[]);
+    site.done("forget --slot-only", &[]);
 
     let all = snapshots(&site);
     let ended: jiff::Timestamp = all[0]["ended"].as_str().unwrap().parse().unwrap();
@@ -341,7 +341,7 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         let end = proven_now(&site);
         assert!(capture.stop(PATIENCE).success());
         if let Side::Pg(_) = source {
-            drop(site.run("drop-slot", &[]));
+            drop(site.run("forget --slot-only", &[]));
         }
         assert!(
             !files_with(&site.folder().join("state"), &canary).is_empty(),
