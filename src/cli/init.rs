@@ -38,7 +38,7 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
             journal_key: journal_key.reveal(),
         }),
         input,
-        to: options.to.as_deref(),
+        standby: options.standby.as_deref(),
         to_state: options.to_state.as_deref(),
         to_audit: &options.to_audit,
         to_recordings: options.to_recordings.as_deref(),

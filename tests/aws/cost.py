@@ -31,7 +31,7 @@ class OnSimulator(Installation):
     def init(self, **more):
         storage = {"type": "dynamodb", "region": FIRST, "table_name": "teleport", **more}
         self.write("teleport.yaml", json.dumps({"teleport": {"storage": storage}}))
-        self.command(f"init --teleport-config teleport.yaml --to {STANDBY} -o clone.yaml").output()
+        self.command(f"init --teleport-config teleport.yaml --standby {STANDBY} -o clone.yaml").output()
 
     def drop_presence(self):
         config = self.folder / "clone.yaml"

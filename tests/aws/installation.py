@@ -138,7 +138,7 @@ class OnMoto(Installation):
         aws = {"region": FIRST, "backendTable": "teleport", "auditLogTable": "events", "sessionRecordingBucket": "sessions"}
         self.write("first.yaml", json.dumps({"clusterName": CLUSTER, "chartMode": "aws", "aws": aws}))
         more = f"--backup-to {backup}" if backup else ""
-        said = self.command(f"init --helm-values first.yaml --to {STANDBY} --enable-streams -o clone.yaml {more}").output()
+        said = self.command(f"init --helm-values first.yaml --standby {STANDBY} --enable-streams -o clone.yaml {more}").output()
         self.write("identity.txt", "".join(re.findall(r"AGE-SECRET-KEY-\w+\n", said)))
 
     def policies(self, command):

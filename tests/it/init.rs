@@ -58,7 +58,7 @@ fn a_password_goes_only_into_a_new_private_file() {
     let cluster = format!(
         "teleport: {{storage: {{type: postgresql, conn_string: 'postgres://u:{PLANTED}@a/d'}}}}"
     );
-    let options = "--teleport-config in.yaml --to-state sqlite:///standby/backend";
+    let options = "--teleport-config in.yaml --to sqlite:///standby/backend";
     assert_refused(
         &init(folder.path(), &cluster, options),
         "it holds a password; add `-o FILE`",
@@ -102,32 +102,37 @@ fn bad_input_ends_with_one_sentence_and_creates_no_file() {
     for (cluster, options, expected) in [
         (
             EKS,
-            "--helm-values none.yaml --to us-west-2",
+            "--helm-values none.yaml --standby us-west-2",
             "cannot read none.yaml: there is no such file",
         ),
         (
             EKS,
-            "--teleport-config in.yaml --to us-west-2",
+            "--teleport-config in.yaml --standby us-west-2",
             "pass it with `--helm-values`",
         ),
         (
             EKS,
-            &format!("--helm-values in.yaml --to postgresql://u:{PLANTED}@b/d"),
-            "cannot read `--to`: it must be",
+            &format!("--helm-values in.yaml --standby postgresql://u:{PLANTED}@b/d"),
+            "cannot read `--standby`: it must be",
         ),
         (
             EKS,
-            "--helm-values in.yaml --to in.yaml",
+            "--helm-values in.yaml --to us-west-2",
+            "use `--standby`",
+        ),
+        (
+            EKS,
+            "--helm-values in.yaml --standby in.yaml",
             "the destination is the source itself",
         ),
         (
             &format!("teleport: \"{PLANTED}\\q\""),
-            "--teleport-config in.yaml --to /mnt",
+            "--teleport-config in.yaml --standby /mnt",
             "line 1: not valid YAML",
         ),
         (
             lacks_a_table,
-            "--teleport-config in.yaml --to us-west-2",
+            "--teleport-config in.yaml --standby us-west-2",
             "for in.yaml: `table_name` is missing in `src`",
         ),
     ] {
@@ -146,7 +151,7 @@ fn without_a_terminal_only_the_option_enables_streams() {
         let finished = init(
             folder.path(),
             EKS,
-            &format!("--helm-values in.yaml --to us-west-2{option}"),
+            &format!("--helm-values in.yaml --standby us-west-2{option}"),
         );
         assert_eq!(finished.code, Some(0), "{}", finished.stderr);
         assert_eq!(
@@ -200,7 +205,7 @@ fn each_chart_mode_gives_a_valid_configuration() {
         let finished = init(
             folder.path(),
             values,
-            &format!("--helm-values in.yaml -o out.yaml --to {to}"),
+            &format!("--helm-values in.yaml -o out.yaml --standby {to}"),
         );
         assert_eq!(
             finished.stdout.lines().next().unwrap_or_default(),
@@ -274,7 +279,7 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
     ];
     let (config, changed) = standby(
         &teleport_yaml(&[&["type: dynamodb", "table_name: state"], &aws[..]].concat()),
-        "--teleport-config in.yaml --to us-west-2",
+        "--teleport-config in.yaml --standby us-west-2",
     );
     assert!(
         changed == moved && config.matches("retention_period: \"7y\"").count() == 2,
@@ -282,7 +287,7 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
     );
     let (_, changed) = standby(
         &teleport_yaml(&aws),
-        "--teleport-config in.yaml --to us-west-2 --to-state sqlite:///b",
+        "--teleport-config in.yaml --standby us-west-2 --to sqlite:///b",
     );
     assert_eq!(
         changed,
@@ -291,7 +296,7 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
     assert_eq!(
         standby(
             &teleport_yaml(&["type: sqlite"]),
-            "--teleport-config in.yaml --to /mnt"
+            "--teleport-config in.yaml --standby /mnt"
         )
         .1,
         ["data_dir: /mnt"]
@@ -305,7 +310,7 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
         "audit_events_uri: postgresql://a/audit#retention_period=61320h&cleanup_interval=2h",
     ]);
     let options =
-        "--teleport-config in.yaml --to-audit postgresql://b/audit --to-state postgresql://b/state";
+        "--teleport-config in.yaml --to-audit postgresql://b/audit --to postgresql://b/state";
     assert_refused(
         &init(tempfile::tempdir().unwrap().path(), &postgres, options),
         "gcp_connection_name=",
@@ -328,7 +333,7 @@ fn the_standby_gets_the_clusters_own_file_with_other_addresses() {
 #[test]
 fn values_are_taken_out_of_the_manifests_of_flux_and_argo() {
     let values = "{chartMode: aws, aws: {region: us-east-1, backendTable: state, auditLogTable: events, sessionRecordingBucket: tapes}}";
-    let options = "--helm-values in.yaml --to us-west-2 -o out.yaml";
+    let options = "--helm-values in.yaml --standby us-west-2 -o out.yaml";
     for manifest in [
         format!("kind: HelmRepository\n---\nkind: HelmRelease\nspec:\n  values: {values}\n"),
         format!("kind: Application\nspec: {{source: {{helm: {{valuesObject: {values}}}}}}}"),
@@ -357,12 +362,12 @@ fn values_are_taken_out_of_the_manifests_of_flux_and_argo() {
 #[test]
 fn stores_without_tls_get_the_keys_that_each_program_demands() {
     let cluster = teleport_yaml(&["audit_sessions_uri: s3://rec?endpoint=http://minio.svc:9000"]);
-    let (config, _) = standby(&cluster, "--teleport-config in.yaml --to /srv/replica");
+    let (config, _) = standby(&cluster, "--teleport-config in.yaml --standby /srv/replica");
     assert!(config.contains("minio.svc:9000&insecure=true"), "{config}");
 
     let (_, changed) = standby(
         &teleport_yaml(&["type: sqlite"]),
-        "--teleport-config in.yaml --to-state etcd://127.0.0.1:2379/teleport?insecure=true --to-audit postgresql://b/audit",
+        "--teleport-config in.yaml --to etcd://127.0.0.1:2379/teleport?insecure=true --to-audit postgresql://b/audit",
     );
     for key in [
         "insecure: true",
@@ -385,7 +390,7 @@ fn helm_values_are_read_as_the_chart_reads_them() {
     ] {
         let (config, changed) = standby(
             &values,
-            "--helm-values in.yaml --to us-west-2 --gate-image image",
+            "--helm-values in.yaml --standby us-west-2 --gate-image image",
         );
         assert!(
             config.matches("table_name: \"real\"").count() == 2 && !config.contains("unused"),
@@ -415,7 +420,7 @@ fn a_backup_may_go_to_a_longer_prefix_of_the_same_etcd() {
     ]);
     let (config, changed) = standby(
         &etcd,
-        "--teleport-config in.yaml --to-state etcd://a:2379/teleport-v18-backup",
+        "--teleport-config in.yaml --to etcd://a:2379/teleport-v18-backup",
     );
     assert!(
         changed == ["prefix: /teleport-v18-backup"] && config.matches("/ca").count() == 2,

@@ -42,7 +42,7 @@ class Backup(Sandbox):
         session = until("a session is recorded", lambda: self.ask("ssh", "-t", "root@node", "echo $SSH_SESSION_ID"), node).split()[-1]
         until("it plays", lambda: "session.end" in self.ask("play", "--format=json", session))
         self.write("identity", re.search(r"AGE-SECRET-KEY-\w+", self.call(
-            driftless(), "init", "--teleport-config", home.config, "--to", self.folder / "replica",
+            driftless(), "init", "--teleport-config", home.config, "--standby", self.folder / "replica",
             "--backup-to", uri, "-o", "clone.yaml"))[0])
         run = self.start(driftless(), "run", "-c", "clone.yaml")
         until("the backup has begun", lambda: "the backup follows" in run.err.read_text(), run)

@@ -45,7 +45,7 @@ class Chart(Kubernetes):
     def test_kubernetes_accepts_the_standby_with_its_gate(self):
         self.start_kubernetes()
         first = self.apply(self.write("values.yaml", VALUES), "--dry-run=server")
-        self.call(driftless(), "init", "--helm-values", "values.yaml", "--to", REGIONS[1], "--enable-streams",
+        self.call(driftless(), "init", "--helm-values", "values.yaml", "--standby", REGIONS[1], "--enable-streams",
                   "--gate-image", IMAGE, "-o", "clone.yaml")
         standby = self.apply("clone-standby.yaml")
 

@@ -246,7 +246,7 @@ class Failover(Sandbox):
 
 class OnDisk(Failover):
     def build(self):
-        self.destination = ["--to", self.folder / "replica"]
+        self.destination = ["--standby", self.folder / "replica"]
         self.build_on("", own_disk=False)
 
     def lose_region(self):
@@ -297,7 +297,7 @@ class ToEtcd(OnDisk):
 
     def build(self):
         self.serve(2379, "etcd", "--data-dir", "etcd")
-        self.destination = ["--to", self.folder / "replica", "--to-state", "etcd://127.0.0.1:2379/teleport?insecure=true"]
+        self.destination = ["--standby", self.folder / "replica", "--to", "etcd://127.0.0.1:2379/teleport?insecure=true"]
         self.build_on("", own_disk=False)
 
     def findings(self):
@@ -396,7 +396,7 @@ class DynamoDb(Failover):
         self.first, self.second = aws.start(self)
         self.first.create_bucket("sessions")
         self.second.create_bucket(f"sessions-{self.second.name}")
-        self.destination = ["--to", self.second.name, "--enable-streams"]
+        self.destination = ["--standby", self.second.name, "--enable-streams"]
         self.build_on(STORAGE, own_disk=True)
 
     def lose_region(self):

@@ -28,7 +28,7 @@ class FromFirestore(Failover):
         self.second.create_bucket("sessions")
         region, tapes = f"?region={self.second.name}", self.folder / "tapes"
         tapes.mkdir()
-        self.destination = ["--to-state", f"dynamodb://teleport{region}", "--to-audit", f"dynamodb://events{region}",
+        self.destination = ["--to", f"dynamodb://teleport{region}", "--to-audit", f"dynamodb://events{region}",
                             "--to-recordings", f"s3://sessions/records{region}"]
         self.build_on(f"{STORAGE}\n    audit_sessions_uri: file://{tapes}", own_disk=True)
 
@@ -50,4 +50,4 @@ class ToFirestore(OnDisk):
     def build(self):
         emulator(self)
         super().build()
-        self.destination += ["--to-state", f"firestore://state?projectID=standby&endpoint={ADDRESS}"]
+        self.destination += ["--to", f"firestore://state?projectID=standby&endpoint={ADDRESS}"]

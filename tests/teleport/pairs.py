@@ -28,9 +28,9 @@ class Pairs(Sandbox):
                 case "etcd":
                     return f"etcd://127.0.0.1:2379/{name}?insecure=true"
 
-        options = ["--to", self.folder / name]
+        options = ["--standby", self.folder / name]
         if backend != "sqlite":
-            options += ["--to-state", uri(name)]
+            options += ["--to", uri(name)]
         if backend not in ("sqlite", "etcd"):
             options += ["--to-audit", uri(f"{name}_audit")]
         return options

@@ -68,7 +68,7 @@ class PostgreSql(Failover):
         storage = {"type": "postgresql", "conn_string": self.first.create("state"),
                    "audit_events_uri": [self.first.create("audit")], "audit_sessions_uri": f"file://{self.folder}/tapes"}
         self.backup = f"file://{self.folder}/bucket"
-        self.destination = ["--to-state", self.second.create("state"), "--to-audit", self.second.create("audit"),
+        self.destination = ["--to", self.second.create("state"), "--to-audit", self.second.create("audit"),
                             "--to-recordings", f"file://{self.folder}/copies", "--backup-to", self.backup]
         self.build_on(f"  storage: {json.dumps(storage)}", own_disk=True)
         self.locked = []

@@ -11,7 +11,7 @@ class Standalone(Failover):
     def build(self):
         _, self.region = aws.start(self)
         self.region.create_bucket("sessions")
-        self.destination = ["--to", self.region.name, "--to-state", "dynamodb://teleport",
+        self.destination = ["--standby", self.region.name, "--to", "dynamodb://teleport",
                             "--to-audit", "dynamodb://events", "--to-recordings", "s3://sessions/records"]
         self.build_on("", own_disk=False)
         # The new server sees none of the old files.

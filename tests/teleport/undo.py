@@ -41,7 +41,7 @@ class Undo(Sandbox):
         self.home.start()
         self.home.wait()
         self.home.create(role("dev", logins=["dev"]), user("alice", "access"), lock("mallory"), TOKEN)
-        self.call(driftless(), "init", "--teleport-config", self.home.config, "--to", self.folder / "replica",
+        self.call(driftless(), "init", "--teleport-config", self.home.config, "--standby", self.folder / "replica",
                   "-o", "clone.yaml")
         run = self.driftless("run")
         until("the journal has a snapshot", lambda: "has a new snapshot" in run.err.read_text(), run)

@@ -52,11 +52,11 @@ Warns about each backend that it cannot copy, and says why. Connects to nothing,
 backend, use `failback`.
 
 Examples:
-  driftless init --helm-values values.yaml --to us-west-2 --enable-streams -o clone.yaml
-  driftless init --helm-values values.yaml --to standby-values.yaml -o clone.yaml
-  driftless init --teleport-config /etc/teleport.yaml --to /mnt/standby -o clone.yaml
-  driftless init --teleport-config /etc/teleport.yaml --to us-west-2 \\
-      --to-state postgresql://teleport@db-2/teleport_backend \\
+  driftless init --helm-values values.yaml --standby us-west-2 --enable-streams -o clone.yaml
+  driftless init --helm-values values.yaml --standby standby-values.yaml -o clone.yaml
+  driftless init --teleport-config /etc/teleport.yaml --standby /mnt/standby -o clone.yaml
+  driftless init --teleport-config /etc/teleport.yaml --standby us-west-2 \\
+      --to postgresql://teleport@db-2/teleport_backend \\
       --to-audit postgresql://teleport@db-2/teleport_audit -o clone.yaml";
 
 /// Each feature, and whether this build has it.
@@ -348,8 +348,8 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
 #[command(group(ArgGroup::new("cluster").required(true)))]
 #[command(group(ArgGroup::new("destination").required(true).multiple(true)))]
 #[command(
-    override_usage = "driftless init --teleport-config <FILE> --to <WHERE> [OPTIONS]\n       \
-                            driftless init --helm-values <FILE> --to <WHERE> [OPTIONS]\n       \
+    override_usage = "driftless init --teleport-config <FILE> --standby <WHERE> [OPTIONS]\n       \
+                            driftless init --helm-values <FILE> --standby <WHERE> [OPTIONS]\n       \
                             driftless init --reverse [OPTIONS]"
 )]
 pub(crate) struct Init {
@@ -361,10 +361,10 @@ pub(crate) struct Init {
     pub helm_values: Option<PathBuf>,
     /// An AWS region, an absolute folder, or the teleport.yaml or Helm values of the standby cluster
     #[arg(long, value_name = "WHERE", group = "destination")]
-    pub to: Option<String>,
+    pub standby: Option<String>,
     /// Destination of the state: dynamodb://TABLE?region=…, firestore://COLLECTION?projectID=…, postgresql://…,
     /// etcd://HOST,HOST/PREFIX or sqlite:///DIR
-    #[arg(long, value_name = "URI", group = "destination")]
+    #[arg(long = "to", value_name = "URI", group = "destination")]
     pub to_state: Option<String>,
     /// Destination of the audit events, as in Teleport's `audit_events_uri`; may be given several times
     #[arg(long, value_name = "URI", group = "destination")]
@@ -383,7 +383,7 @@ pub(crate) struct Init {
     pub gate_image: Option<String>,
     /// After `promote`: start from the configuration, and make the promoted backend the source
     #[arg(long, groups = ["cluster", "destination"])]
-    #[arg(conflicts_with_all = ["to", "to_state", "to_audit", "to_recordings", "backup_to", "enable_streams"])]
+    #[arg(conflicts_with_all = ["standby", "to_state", "to_audit", "to_recordings", "backup_to", "enable_streams"])]
     pub reverse: bool,
     /// Which configuration to reverse.
     #[command(flatten)]

@@ -821,7 +821,11 @@ fn init_shows_the_identity_once_and_lists_the_files() {
             &[&["--teleport-config", "teleport.yaml", "--backup-to"], more].concat(),
         )
     };
-    let bucket = init(&["s3://safe/cluster?region=eu-west-1", "--to", "/mnt/standby"]);
+    let bucket = init(&[
+        "s3://safe/cluster?region=eu-west-1",
+        "--standby",
+        "/mnt/standby",
+    ]);
     assert_says(
         &bucket,
         0,

@@ -88,7 +88,7 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     );
     init.args([
         "init",
-        "--to",
+        "--standby",
         "us-west-2",
         "--enable-streams",
         "--helm-values",

@@ -46,12 +46,12 @@ pub struct Request<'a> {
     /// The file that describes the cluster, and its format.
     pub input: (Input, &'a Path),
     /// An AWS region, an absolute folder, or the file that describes the standby cluster.
-    pub to: Option<&'a str>,
-    /// The URI of the state's destination. Overrides `to`.
+    pub standby: Option<&'a str>,
+    /// The URI of the state's destination. Overrides `standby`.
     pub to_state: Option<&'a str>,
-    /// The URIs of the audit events' destinations. Each overrides `to` for one store.
+    /// The URIs of the audit events' destinations. Each overrides `standby` for one store.
     pub to_audit: &'a [String],
-    /// The URI of the recordings' destination. Overrides `to`.
+    /// The URI of the recordings' destination. Overrides `standby`.
     pub to_recordings: Option<&'a str>,
     /// The file to create. Without it, the caller prints the configuration.
     pub output: Option<&'a Path>,
@@ -88,7 +88,7 @@ pub fn configuration(
     let (format, file) = request.input;
     let ((cluster, text), to) = (
         read(file, Some(format))?,
-        request.to.map(destination).transpose()?,
+        request.standby.map(destination).transpose()?,
     );
     let plan = Plan::new(&cluster, to.as_ref(), request)?;
     if request.output.is_none() && text::has_password(&plan) {
@@ -126,7 +126,7 @@ pub fn configuration(
     {
         return Ok(written);
     }
-    if let Some(own) = request.to.map(Path::new).filter(|to| to.is_file()) {
+    if let Some(own) = request.standby.map(Path::new).filter(|to| to.is_file()) {
         written.text +=
             &text::standby(&std::path::absolute(own).unwrap_or_else(|_| own.to_owned()));
     } else if let Some(output) = request.output {
@@ -177,7 +177,7 @@ fn read(file: &Path, format: Option<Input>) -> Result<(Cluster, String)> {
     Ok((Cluster::parse(&shown, &text, format)?, text))
 }
 
-/// Reads `--to`. The error does not repeat the value, because it may be a URI with a password.
+/// Reads `--standby`. The error does not repeat the value, because it may be a URI with a password.
 fn destination(to: &str) -> Result<To> {
     let path = Path::new(to);
     if region::is_region(to) {
@@ -192,8 +192,8 @@ fn destination(to: &str) -> Result<To> {
         Ok(To::Cluster(Box::new(Cluster::in_folder(to))))
     } else {
         Err(Error::config(
-            "cannot read `--to`: it must be an AWS region such as us-west-2, an absolute folder, or an existing YAML \
-             file; for a URI, use `--to-state`, `--to-audit` or `--to-recordings`",
+            "cannot read `--standby`: it must be an AWS region such as us-west-2, an absolute folder, or an existing YAML \
+             file; for a URI, use `--to`, `--to-audit` or `--to-recordings`",
         ))
     }
 }

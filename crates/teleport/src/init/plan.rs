@@ -1,6 +1,6 @@
 //! Gives each store of a cluster a destination. If a store gets none, the plan says why and what to do.
 //!
-//! The option for one backend, such as `--to-audit`, has priority. `--to` provides the other destinations.
+//! The option for one backend, such as `--to-audit`, has priority. `--standby` provides the other destinations.
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Retention;
@@ -11,7 +11,7 @@ use crate::init::keys::Keys;
 use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
 use crate::init::{Request, region};
 
-/// The value of `--to`.
+/// The value of `--standby`.
 pub(super) enum To {
     Region(String),
     /// The standby cluster, or a folder with the layout of a `data_dir`.
@@ -27,7 +27,7 @@ pub(super) struct Plan {
     pub(super) pipelines: Vec<Pipeline>,
     /// One sentence for each store that no pipeline copies.
     pub(super) not_copied: Vec<String>,
-    /// The value of `--to`, if it is a region.
+    /// The value of `--standby`, if it is a region.
     region: Option<String>,
 }
 
@@ -99,7 +99,7 @@ impl Plan {
         let (region, standby) = match to {
             Some(To::Region(region)) if cluster.region.as_ref() == Some(region) => {
                 return Err(Error::config(
-                    "cannot use `--to`: the cluster is in that region; name another one",
+                    "cannot use `--standby`: the cluster is in that region; name another one",
                 ));
             }
             Some(To::Region(region)) => (Some(region.clone()), None),
@@ -334,11 +334,11 @@ fn forms(layout: &str) -> &'static str {
     }
 }
 
-/// Reads the value of `--to-state`, `--to-audit` or `--to-recordings`.
+/// Reads the value of `--to`, `--to-audit` or `--to-recordings`.
 pub(super) fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
     let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
         (Store::Unsupported(_), Part::State) => Err(Error::config(format!(
-            "the URI must begin with {}",
+            "the URI must begin with {}; for a region, a folder or the standby's file, use `--standby`",
             forms("teleport")
         ))),
         (Store::Unsupported(_), Part::Recordings) => Err(Error::config(format!(

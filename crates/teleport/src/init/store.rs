@@ -49,7 +49,7 @@ impl Part {
     /// Returns the option that names the destination of this backend.
     pub(crate) fn option(self) -> &'static str {
         match self {
-            Self::State => "--to-state",
+            Self::State => "--to",
             Self::Audit => "--to-audit",
             Self::Recordings => "--to-recordings",
         }

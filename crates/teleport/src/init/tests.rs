@@ -38,7 +38,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
     let request = Request {
         backup: None,
         input: (Input::HelmValues, Path::new("in\nput")),
-        to: None,
+        standby: None,
         to_state: values("state").next(),
         to_audit: &to_audit,
         to_recordings: values("recordings").next(),
@@ -464,12 +464,17 @@ fn bad_input_is_named_without_its_value() {
             no_option,
             "the cluster is in that region",
         ),
-        (&eks, secret, no_option, "cannot read `--to`: it must be"),
+        (
+            &eks,
+            secret,
+            no_option,
+            "cannot read `--standby`: it must be",
+        ),
         (
             &eks,
             "/no/standby.yaml",
             no_option,
-            "cannot read `--to`: it must be",
+            "cannot read `--standby`: it must be",
         ),
         (
             &eks,
@@ -481,13 +486,13 @@ fn bad_input_is_named_without_its_value() {
             &eks,
             "",
             ("state", secret),
-            "cannot read `--to-state`: the URI's password seems to contain `#`",
+            "cannot read `--to`: the URI's password seems to contain `#`",
         ),
         (
             &eks,
             "",
             ("state", "s3://bucket"),
-            "cannot read `--to-state`: the URI must begin with dynamodb://",
+            "cannot read `--to`: the URI must begin with dynamodb://",
         ),
         (&eks, "", ("recordings", "file://mnt/a"), "three slashes"),
         (
@@ -496,7 +501,7 @@ fn bad_input_is_named_without_its_value() {
             ("audit", "s3://other"),
             "no further audit backend to copy to Athena",
         ),
-        ("teleport: {}", "us-west-2", no_option, "add `--to-state`"),
+        ("teleport: {}", "us-west-2", no_option, "add `--to`"),
     ] {
         let error = try_init(cluster, to, &[option])
             .err()
