@@ -37,7 +37,7 @@ pub(super) async fn promote(
         to,
         at,
         planned,
-        force,
+        accept_risk,
         accept_held,
         ..
     } = *options;
@@ -46,7 +46,7 @@ pub(super) async fn promote(
     let mut given = Permissions {
         source_lost,
         servers_stopped,
-        force,
+        accept_risk,
         accept_held,
         ..Permissions::default()
     };

@@ -163,7 +163,7 @@ impl Failover {
     }
 
     /// Fails if a preview has a refusal, or needs a permission that is not `confirmed`: [`Permissions::source_lost`],
-    /// [`Permissions::servers_stopped`], [`Permissions::accept_held`] or [`Permissions::force`].
+    /// [`Permissions::servers_stopped`], [`Permissions::accept_held`] or [`Permissions::accept_risk`].
     ///
     /// # Errors
     /// Config, with the first reason and its remedy.

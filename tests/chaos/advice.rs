@@ -26,16 +26,19 @@ impl Goal {
             (Self::Keep(_), "verify") if line.contains("--repair") => {
                 &["--repair", "--replace-copy"]
             }
-            (Self::Keep(site), "promote") if names(site) => {
-                &["--to", "--source-lost", "--servers-stopped", "--force"]
-            }
+            (Self::Keep(site), "promote") if names(site) => &[
+                "--to",
+                "--source-lost",
+                "--servers-stopped",
+                "--accept-risk",
+            ],
             (Self::Promote(site), "promote") if !names(1 - site) => &[
                 "--to",
                 "--source-lost",
                 "--servers-stopped",
                 "--at",
                 "--identity",
-                "--force",
+                "--accept-risk",
             ],
             (Self::Restore, "restore") if line.contains("--to ") => &[
                 "--to",

@@ -449,7 +449,7 @@ impl World {
         if let Some(damage) = self.damage.as_ref().filter(|damage| damage.is_held)
             && let Some(wrong) = self.difference_from_period(&found, Timestamp::MIN, damage.since)
         {
-            let oracle = if line.contains("--force") {
+            let oracle = if line.contains("--accept-risk") {
                 Oracle::HistoryUnused
             } else {
                 Oracle::DisasterReplicated

@@ -366,7 +366,7 @@ fn an_item_that_the_replica_could_not_hold_survives_the_failback() {
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
-    site.done("promote", &["--force"]);
+    site.done("promote", &["--accept-risk"]);
     new.turns_source();
     site.done("failback", &[]);
     assert_eq!(old.keys("/roles/large/").len(), 1);

@@ -143,9 +143,9 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
     assert_says(
         &site.run("promote", &[]),
         2,
-        &["would not find the cluster state", "--force"],
+        &["would not find the cluster state", "--accept-risk"],
     );
-    site.done("promote", &["--force"]);
+    site.done("promote", &["--accept-risk"]);
     assert!(!site.log().contains("planted"), "{}", site.log());
 }
 
@@ -634,7 +634,7 @@ fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary()
         second.run("history", &[]).stdout.contains("lock/eve")
     });
 
-    let preview = second.done("promote", &["--source-lost", "--force", "--dry-run"]);
+    let preview = second.done("promote", &["--source-lost", "--accept-risk", "--dry-run"]);
     assert!(
         !preview["actions"]
             .as_array()
@@ -643,7 +643,7 @@ fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary()
             .any(|action| action.to_string().contains("rewind")),
         "{preview}"
     );
-    second.done("promote", &["--source-lost", "--force"]);
+    second.done("promote", &["--source-lost", "--accept-risk"]);
     assert_eq!(
         sink.query("select count(*) from kv where key = '/locks/eve'"),
         "1"

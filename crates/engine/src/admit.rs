@@ -9,8 +9,7 @@ use driftless_core::error::{Error, Result};
 /// What the operator allows. By default, nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// Write over data in the destination that this pipeline did not write. For a promotion: ignore what would hinder
-    /// the standby's servers.
+    /// Write over data in the destination that this pipeline did not write.
     pub force: bool,
     /// With `force`: remove rows that only the destination has.
     pub prune: bool,
@@ -30,6 +29,8 @@ pub struct Permissions {
     pub servers_stopped: bool,
     /// Apply the changes that the brake holds.
     pub accept_held: bool,
+    /// Promote although the replica may be harmed, or the standby's servers would not work as they should.
+    pub accept_risk: bool,
 }
 
 /// An observation that speaks against a write.
@@ -87,8 +88,8 @@ impl Permissions {
             Fact::ForeignData(_)
             | Fact::JournalSource
             | Fact::OwnReplica(_)
-            | Fact::ForeignAuthorities
-            | Fact::Risky(_) => self.force,
+            | Fact::ForeignAuthorities => self.force,
+            Fact::Risky(_) => self.accept_risk,
             Fact::UnrelatedData(_)
             | Fact::EmptySource
             | Fact::OtherSource
@@ -195,7 +196,7 @@ fn refusal(fact: Fact) -> String {
              backend, or that of a cluster with its own authorities",
         ),
         Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
-        Fact::Risky(why) => format!("{why}; to promote the replica anyway, add `--force`"),
+        Fact::Risky(why) => format!("{why}; to promote the replica anyway, add `--accept-risk`"),
         Fact::SourceUnusable(why) => {
             format!(
                 "the source {why}; to promote the replica as it is, without the source, add `--source-lost`"
@@ -213,7 +214,7 @@ fn refusal(fact: Fact) -> String {
 mod tests {
     use super::*;
 
-    const NAMES: [&str; 9] = [
+    const NAMES: [&str; 10] = [
         "force",
         "prune",
         "diff",
@@ -223,6 +224,7 @@ mod tests {
         "source-lost",
         "servers-stopped",
         "accept-held",
+        "accept-risk",
     ];
 
     #[test]
@@ -260,7 +262,7 @@ mod tests {
                 Fact::Held("add --accept-held".to_owned()),
                 &["accept-held", "replace-copy"],
             ),
-            (Fact::Risky(text()), &["force"]),
+            (Fact::Risky(text()), &["accept-risk"]),
             (Fact::SourceUnusable(text()), &["source-lost"]),
             (Fact::SourceWritten(text()), &["source-lost"]),
             (
@@ -269,7 +271,7 @@ mod tests {
             ),
         ];
         for bits in 0..1 << NAMES.len() {
-            let given: [bool; 9] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
+            let given: [bool; 10] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
             let [
                 force,
                 prune,
@@ -280,6 +282,7 @@ mod tests {
                 source_lost,
                 servers_stopped,
                 accept_held,
+                accept_risk,
             ] = given;
             let permissions = Permissions {
                 force,
@@ -291,6 +294,7 @@ mod tests {
                 source_lost,
                 servers_stopped,
                 accept_held,
+                accept_risk,
             };
             for (fact, overrides) in &table {
                 let is_allowed = NAMES

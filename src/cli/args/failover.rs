@@ -49,9 +49,9 @@ pub(crate) struct Promote {
     /// Confirm that the auth servers of the source are stopped, without being asked
     #[arg(long)]
     pub servers_stopped: bool,
-    /// Promote although a check says that the standby's auth servers will not work as they should
+    /// Promote although the standby or the replica fails a check
     #[arg(long)]
-    pub force: bool,
+    pub accept_risk: bool,
     /// Stay until an auth server runs on the promoted backend; at most 15m, or this long
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "15m", value_parser = duration)]
     pub wait: Option<Duration>,

@@ -66,7 +66,7 @@ pub struct Receipt {
     pub storage: Value,
     /// What would stop the standby's auth servers or other clients, or make them harm the cluster.
     pub standby_errors: Vec<String>,
-    /// Why the replica may be harmed. `--force` overrides these too.
+    /// Why the replica may be harmed. `--accept-risk` overrides these too.
     #[serde(default)]
     pub replica_errors: Vec<String>,
     /// The heartbeats of auth servers in the replica at its promotion, each with its expiry in microseconds.

@@ -358,7 +358,7 @@ fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
     assert_says(
         &other.run("promote", &["--at", hold["before"].as_str().unwrap()]),
         2,
-        &["deletions may have reached the replica", "--force"],
+        &["deletions may have reached the replica", "--accept-risk"],
     );
     assert_eq!((held(&other), case.users()), (hold, users));
     case.site.done("resume", &[]);
@@ -653,9 +653,9 @@ fn hold_raw_tables(name: &str, more: &str) {
     assert_says(
         &site.run("promote", &["--source-lost"]),
         2,
-        &["before the brake tripped", "--force"],
+        &["before the brake tripped", "--accept-risk"],
     );
-    site.done("promote", &["--source-lost", "--force"]);
+    site.done("promote", &["--source-lost", "--accept-risk"]);
     assert_eq!(sink.keys("/").len(), 2);
 }
 
@@ -698,11 +698,11 @@ fn without_a_journal_an_overwritten_replica_needs_force() {
     assert_says(
         &case.site.run("promote", &["--at", at]),
         2,
-        &["overwrites", "--force"],
+        &["overwrites", "--accept-risk"],
     );
     for result in ["PROMOTED", "is the live backend since"] {
         assert_says(
-            &case.site.run("promote", &["--at", at, "--force"]),
+            &case.site.run("promote", &["--at", at, "--accept-risk"]),
             0,
             &[result],
         );

@@ -220,7 +220,7 @@ fn promote_during_resync(wanted: &str) {
     if wanted == "good" {
         site.done("promote", &["--at", &good.to_string()]);
     } else {
-        site.done("promote", &["--source-lost", "--force"]);
+        site.done("promote", &["--source-lost", "--accept-risk"]);
     }
     assert_eq!(ann(), wanted);
 }

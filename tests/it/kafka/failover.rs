@@ -159,8 +159,8 @@ fn appliers_hold_a_wipe_that_the_topic_brings() {
     assert_says(
         &sites[0].run("promote", &["--source-lost"]),
         2,
-        &["before the brake tripped", "--force"],
+        &["before the brake tripped", "--accept-risk"],
     );
-    sites[0].done("promote", &["--source-lost", "--force"]);
+    sites[0].done("promote", &["--source-lost", "--accept-risk"]);
     assert_same(&before, &new.dump(now_us()));
 }

@@ -957,9 +957,9 @@ fn the_old_side_can_be_promoted_after_a_killed_failback() {
     assert_says(
         &pod.run("promote", &["--source-lost"]),
         2,
-        &["a failback is not finished", "--force"],
+        &["a failback is not finished", "--accept-risk"],
     );
-    pod.done("promote", &["--source-lost", "--force"]);
+    pod.done("promote", &["--source-lost", "--accept-risk"]);
     assert_eq!((roles(a), gate(pod)), (ROLES, Some(1)));
 }
 

@@ -131,7 +131,8 @@ fn a_machine_that_is_cut_off_cannot_outdate_the_new_primary() {
     pod.done("clone", &[]);
     pod.done("backup", &[]);
     // The backup is newer than the copy.
-    all.new_pod().done("promote", &["--source-lost", "--force"]);
+    all.new_pod()
+        .done("promote", &["--source-lost", "--accept-risk"]);
 
     std::fs::remove_dir_all(&b.folder).unwrap();
     put(a, "/abandoned");

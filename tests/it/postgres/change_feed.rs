@@ -28,7 +28,7 @@ fn remedy_for(site: &Site, reason: &str) -> String {
     assert_says(
         &site.run("promote", &["--dry-run"]),
         2,
-        &[reason, "--force"],
+        &[reason, "--accept-risk"],
     );
     let mut lines = checked
         .stdout
@@ -100,9 +100,9 @@ fn a_replica_without_logical_decoding_is_promoted_only_by_force_and_confirmed_af
     assert_says(
         &site.run("promote", &["--source-lost"]),
         2,
-        &["ignore locks", "--force"],
+        &["ignore locks", "--accept-risk"],
     );
-    site.done("promote", &["--source-lost", "--force"]);
+    site.done("promote", &["--source-lost", "--accept-risk"]);
     assert_says(&site.run("gate", &[]), 0, &[]);
 
     sink.put(&heartbeat("auth-b"));
