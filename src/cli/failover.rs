@@ -1,7 +1,7 @@
 //! `promote`, `failback`, `drill`, `gate`, `init --reverse` and `forget`: asks the operator, and prints the results.
 
 use std::fs::File;
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
@@ -13,6 +13,7 @@ use serde_json::json;
 use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
 use crate::cli::print::{Printer, line};
+use crate::cli::question::{AnswerSource, ask};
 use crate::cli::{receipt, signals};
 use crate::commands::gate;
 use crate::commands::promote::Receipt;
@@ -62,6 +63,21 @@ pub(super) async fn promote(
     signals::exit_without_scratch()?;
     let mut failover = replicator.prepare_failover(wanted.clone()).await?;
     let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
+
+    // A dry run reads no answers, but `--yes` counts in it.
+    if !planned && (!options.dry_run || options.assume.yes) {
+        choose_state(
+            replicator,
+            options,
+            wanted,
+            &mut failover,
+            &mut given,
+            print,
+        )
+        .await?;
+        given = confirm(&failover, given, options.assume.into())?;
+    }
+
     if options.dry_run {
         failover.previews().try_for_each(print)?;
         failover.dry_run(given).await?;
@@ -93,17 +109,7 @@ pub(super) async fn promote(
             )
             .await?
     } else {
-        choose_state(
-            replicator,
-            options,
-            wanted,
-            &mut failover,
-            &mut given,
-            print,
-        )
-        .await?;
-        let confirmed = confirm(&failover, given)?;
-        failover.promote(confirmed, print).await?
+        failover.promote(given, print).await?
     };
     let steps = promoted
         .steps()
@@ -170,19 +176,7 @@ async fn ask_to_stop(
     }
 }
 
-/// Returns the next line of stdin in lower case; empty at its end. Shows `question` only if that is a terminal.
-fn ask(question: &str) -> std::io::Result<String> {
-    let (input, mut answer) = (std::io::stdin(), String::new());
-    if input.is_terminal() {
-        write!(std::io::stderr(), "{question} ")?;
-    }
-    input
-        .lock()
-        .read_line(&mut answer)
-        .map(|_| answer.to_lowercase())
-}
-
-/// At a terminal, asks what becomes of held changes, and shows an earlier state. Elsewhere, prints what is held.
+/// Asks what becomes of held changes, and shows an earlier state. If nobody can answer, prints what is held.
 async fn choose_state(
     replicator: &Replicator,
     options: &Promote,
@@ -191,6 +185,7 @@ async fn choose_state(
     given: &mut Permissions,
     print: impl Fn(&Receipt) -> Result<()>,
 ) -> Result<()> {
+    let answers = AnswerSource::from(options.assume);
     let undecided = failover
         .previews()
         .find(|receipt| {
@@ -205,12 +200,11 @@ async fn choose_state(
         .cloned();
     if let Some(preview) = &undecided {
         let shown = receipt::text(preview);
-        if !std::io::stdin().is_terminal() {
+        if !answers.can_answer() {
             print(preview)?;
-        } else if ask_yes_no(
-            "--source-lost",
-            &format!("{shown}\nUse the state before the damage (--source-lost)?"),
-        )? {
+        } else if answers.agrees(&format!(
+            "{shown}\nUse the state before the damage (--source-lost)?"
+        ))? {
             given.source_lost = true;
             *failover = replicator
                 .prepare_failover(FailoverOptions {
@@ -219,16 +213,14 @@ async fn choose_state(
                 })
                 .await?;
         } else if preview.awaits_choice() {
-            given.accept_held = ask_yes_no(
-                "--accept-held",
-                "Apply all held changes, and promote that state?",
-            )?;
+            given.accept_held =
+                answers.agrees("Apply all held changes, and promote that state?")?;
         }
     }
     // The operator has not seen this state yet, and cannot choose another one afterwards.
     if given.source_lost
         && !options.source_lost
-        && std::io::stdin().is_terminal()
+        && answers.can_answer()
         && failover.admit(*given).is_ok()
     {
         let shown: String = failover
@@ -237,10 +229,7 @@ async fn choose_state(
             .map(receipt::text)
             .collect();
         if !shown.is_empty()
-            && !ask_yes_no(
-                "--source-lost",
-                &format!("{shown}\nPromote this state, without the source?"),
-            )?
+            && !answers.agrees(&format!("{shown}\nPromote this state, without the source?"))?
         {
             return Err(Error::config(
                 "nothing was promoted, because the answer was no",
@@ -252,7 +241,11 @@ async fn choose_state(
 
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Asks nothing that an
 /// option has answered, and nothing at all if no answer would help.
-fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
+fn confirm(
+    failover: &Failover,
+    mut given: Permissions,
+    answers: AnswerSource,
+) -> Result<Permissions> {
     let open = || {
         failover
             .previews()
@@ -278,7 +271,7 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
     let question = format!(
         "{lost}\nPromote the replica without the source? Changes that only the source has will never be merged."
     );
-    given.source_lost = !lost.is_empty() && ask_yes_no("--source-lost", &question)?;
+    given.source_lost = !lost.is_empty() && answers.agrees(&question)?;
     let used: String = open()
         .filter(|receipt| receipt.source_used && !receipt.servers.is_empty())
         .map(receipt::text)
@@ -287,12 +280,16 @@ fn confirm(failover: &Failover, mut given: Permissions) -> Result<Permissions> {
         "{used}\nThese auth servers may still write to the source. Have you stopped them for good?"
     );
     given.servers_stopped =
-        given.servers_stopped || (!used.is_empty() && ask_yes_no("--servers-stopped", &question)?);
+        given.servers_stopped || (!used.is_empty() && answers.agrees(&question)?);
     Ok(given)
 }
 
-/// Shows what the brake holds. Accepts all of it after a yes at a terminal, and elsewhere only what the holds name.
-pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<Exit> {
+/// Shows what the brake holds. Accepts all of it after a yes; if nobody can answer, only what the holds name.
+pub(super) async fn resume(
+    replicator: &Replicator,
+    answers: AnswerSource,
+    printer: Printer,
+) -> Result<Exit> {
     let replicator = replicator.oriented().await?;
     let resumption = replicator.prepare_resume().await?;
     for preview in resumption.previews() {
@@ -301,8 +298,8 @@ pub(super) async fn resume(replicator: &Replicator, printer: Printer) -> Result<
     resumption.admit()?;
 
     let mut consent = Consent::Named;
-    if std::io::stdin().is_terminal() && resumption.previews().next().is_some() {
-        if !ask_yes_no("</dev/null", "Apply all of this to the replica?")? {
+    if answers.can_answer() && resumption.previews().next().is_some() {
+        if !answers.agrees("Apply all of this to the replica?")? {
             return Err(Error::config(
                 "nothing was accepted, because the answer was no",
             ));
@@ -358,21 +355,6 @@ pub(super) async fn failback(
         printer.text(receipt::after_failback(all.iter().any(|one| one.reversed)))?;
     }
     Ok(Exit::Done)
-}
-
-/// Asks `question` at the terminal, and returns whether the answer is yes. Returns false if there is no terminal.
-/// `option` is the command-line flag that answers yes. If reading the answer fails, the error suggests that flag.
-pub(super) fn ask_yes_no(option: &str, question: &str) -> Result<bool> {
-    if !std::io::stdin().is_terminal() {
-        return Ok(false);
-    }
-    let answer = ask(&format!("{question} [y/N]")).map_err(|error| {
-        Error::config(format!(
-            "cannot read your answer at the terminal; add `{option}` instead"
-        ))
-        .because(error)
-    })?;
-    Ok(["y", "yes"].contains(&answer.trim()))
 }
 
 #[cfg(feature = "sqlite")]
@@ -576,7 +558,11 @@ fn protect_like(original: &Path, output: &File) {
     }
 }
 
-pub(super) async fn forget(replicator: &Replicator, printer: Printer) -> Result<Exit> {
+pub(super) async fn forget(
+    replicator: &Replicator,
+    answers: AnswerSource,
+    printer: Printer,
+) -> Result<Exit> {
     let confirm = |journals: &[std::path::PathBuf]| {
         let listed: String = journals
             .iter()
@@ -585,7 +571,7 @@ pub(super) async fn forget(replicator: &Replicator, printer: Printer) -> Result<
         let question = format!(
             "{listed}These journals have the history for `show`, `restore` and `promote --at`. Delete them?"
         );
-        if std::io::stdin().is_terminal() && !ask_yes_no("</dev/null", &question)? {
+        if answers.can_answer() && !answers.agrees(&question)? {
             return Err(Error::config(
                 "nothing was removed, because the answer was no",
             ));

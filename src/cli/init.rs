@@ -8,8 +8,8 @@ use driftless_teleport::init::{BackupRequest, Input, Request};
 use serde_json::json;
 
 use crate::cli::args::Init;
-use crate::cli::failover::ask_yes_no;
 use crate::cli::print::Printer;
+use crate::cli::question::AnswerSource;
 use crate::commands::init;
 
 const STREAM_QUESTION: &str = "\
@@ -46,7 +46,7 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         gate_image: options.gate_image.as_deref(),
     };
     let written = init::init(&request, || {
-        Ok(options.enable_streams || ask_yes_no("--enable-streams", STREAM_QUESTION)?)
+        Ok(options.enable_streams || AnswerSource::from(options.assume).agrees(STREAM_QUESTION)?)
     })?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");

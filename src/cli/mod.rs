@@ -19,6 +19,7 @@ mod page;
 mod past;
 mod print;
 mod progress;
+mod question;
 mod receipt;
 mod restore;
 mod signals;
@@ -178,6 +179,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         }
         Command::Resume(options) => block_on(failover::resume(
             &replacing(&options.sides, options.replace_copy)?,
+            options.assume.into(),
             printer,
         )),
         Command::Failback(options) => block_on(failover::failback(
@@ -207,6 +209,7 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         )),
         Command::Forget(options) => block_on(failover::forget(
             &Replicator::new(load_sides(&options.sides)?)?,
+            options.assume.into(),
             printer,
         )),
         Command::Backup(options) => backup::run(options, printer),

@@ -147,7 +147,7 @@ fn bad_input_ends_with_one_sentence_and_creates_no_file() {
 #[test]
 fn without_a_terminal_only_the_option_enables_streams() {
     let folder = tempfile::tempdir().unwrap();
-    for (option, is_enabled) in [("", false), (" --enable-streams", true)] {
+    for (option, is_enabled) in [("", false), (" --enable-streams", true), (" --yes", true)] {
         let finished = init(
             folder.path(),
             EKS,

@@ -8,7 +8,7 @@ use driftless_core::endpoint::Side;
 use driftless_core::yaml::units;
 use jiff::Timestamp;
 
-use super::{Sides, Target};
+use super::{AssumeYes, Sides, Target};
 
 /// Options of `promote`.
 #[derive(Clone, Debug, Args)]
@@ -20,7 +20,7 @@ pub(crate) struct Promote {
     #[arg(long)]
     pub dry_run: bool,
     /// Compare while the cluster still runs, then ask you to stop its auth servers; reads the answer from stdin
-    #[arg(long, conflicts_with_all = ["source_lost", "at", "servers_stopped"])]
+    #[arg(long, conflicts_with_all = ["source_lost", "at", "servers_stopped", "yes"])]
     pub planned: bool,
     /// Do not use the source, whatever it answers
     #[arg(long)]
@@ -58,6 +58,9 @@ pub(crate) struct Promote {
     /// The role that the printed change freeze leaves unlocked
     #[arg(long, value_name = "ROLE")]
     pub operator_role: Option<String>,
+    /// Whether its questions are answered.
+    #[command(flatten)]
+    pub assume: AssumeYes,
 }
 
 fn side(text: &str) -> Result<Side, &'static str> {
@@ -85,6 +88,9 @@ pub(crate) struct Resume {
     /// Accept even changes that leave no cluster, or another one
     #[arg(long)]
     pub replace_copy: bool,
+    /// Whether its questions are answered.
+    #[command(flatten)]
+    pub assume: AssumeYes,
 }
 
 /// Options of `failback`.
@@ -110,6 +116,9 @@ pub(crate) struct Forget {
     /// Remove only the slot and the publication at a PostgreSQL source; checkpoints and journal stay
     #[arg(long)]
     pub slot_only: bool,
+    /// Whether its questions are answered.
+    #[command(flatten)]
+    pub assume: AssumeYes,
 }
 
 /// Options of `drill`.

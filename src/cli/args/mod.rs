@@ -280,7 +280,7 @@ Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.
     Promote(Promote),
     /// Accept the changes that the brake holds
     #[command(after_help = "\
-Shows all damage that waits, and asks. Without a terminal, accepts only what the hold names. A running process \
+Shows all damage that waits, and asks. Without a terminal or --yes, accepts only what the hold names. A running process \
 applies that at once, on whichever machine it runs, and holds again for any other damage.")]
     Resume(Resume),
     /// After `promote`: make the old backend the replica
@@ -394,6 +394,17 @@ pub(crate) struct Init {
     /// Write a new file that only you can read, and the standby's configuration beside it; without it, print the first
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
+    /// Whether its questions are answered.
+    #[command(flatten)]
+    pub assume: AssumeYes,
+}
+
+/// The option `--yes`, which every command that asks accepts.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct AssumeYes {
+    /// Answer yes to each question, also without a terminal
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 /// The option `--overwrite-live-cluster`, which every command that writes accepts.

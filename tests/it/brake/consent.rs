@@ -142,6 +142,20 @@ fn damage_behind_a_hold_is_named_and_held_again() {
     }
 }
 
+/// Without `--yes`, the brake would hold again for the roles.
+#[test]
+fn yes_accepts_what_a_terminal_would_be_shown() {
+    let (case, running) = held_for_some_users("assumed", "sqlite");
+    running.stop(PATIENCE);
+    case.delete(ROLES);
+
+    let shown = ["items in roles", "[y/N] yes", "applies the changes"];
+    assert_says(&case.site.run("resume", &["--yes"]), 0, &shown);
+
+    let _running = case.site.start("run", &[]);
+    case.site.until_caught_up(PATIENCE);
+}
+
 /// SQLite delivers what was shown, and what came later, as one transaction.
 #[test]
 fn a_terminal_is_asked_and_accepts_what_it_was_shown() {

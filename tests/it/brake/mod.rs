@@ -603,6 +603,30 @@ fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
 }
 
 #[test]
+fn yes_promotes_the_state_before_the_damage_and_a_dry_run_foresees_that() {
+    let (case, _running) = Case::sqlite("held-yes", "");
+    case.moment();
+    case.delete_slowly();
+    held(&case.site);
+    let harmed = case.users();
+
+    assert_eq!(case.site.run("promote", &["--dry-run"]).code, Some(2));
+    let asked = [
+        "REVIVED",
+        "Promote this state, without the source? [y/N] yes",
+    ];
+    assert_says(
+        &case.site.run("promote", &["--dry-run", "--yes"]),
+        0,
+        &asked,
+    );
+    assert_eq!(case.users(), harmed);
+
+    assert_says(&case.site.run("promote", &["--yes"]), 0, &asked);
+    assert!(harmed < 12 && case.users() == 12);
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn raw_tables_may_have_the_brake() {
     hold_raw_tables("held_raw", "");
