@@ -176,6 +176,7 @@ fn documented() -> BTreeMap<(&'static str, &'static str), String> {
                     ("Source and destination", _) => "src",
                     ("Standby", _) => "standby",
                     ("Objects", _) => "objects",
+                    ("Tuning", _) => first.split('`').nth(1).unwrap_or_default(),
                     _ => heading,
                 });
             }
@@ -191,8 +192,11 @@ fn documented() -> BTreeMap<(&'static str, &'static str), String> {
                     .step_by(2)
                     .filter_map(|key| Some((section?, key)))
                 {
-                    all.entry(key)
-                        .or_insert(without_links(text.replace("default: required", "required")));
+                    let text = without_links(text.replace("default: required", "required"));
+                    // Pipelines of objects have some of the keys too, and come earlier.
+                    if heading == "Tuning" || !all.contains_key(&key) {
+                        all.insert(key, text);
+                    }
                 }
             }
             _ => section = None,
