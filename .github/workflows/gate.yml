@@ -31,6 +31,15 @@ jobs:
           key: servers-${{ hashFiles('crates/testkit/fixtures/**') }}
       - run: .ci/run
 
+  # So that a laptop can restore. The tests need Linux, so the demo stands in for them.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+        with: { persist-credentials: false }
+      - run: cargo run --locked --no-default-features --features buckets,dynamodb,files,postgresql,sqlite -- demo
+
   manifests:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

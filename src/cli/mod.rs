@@ -112,10 +112,22 @@ fn start_logs(output: Output) {
     );
 }
 
-/// Hides this process's memory, which holds secrets, from core dumps, and from other processes of the same user.
+/// Hides this process's memory, which holds secrets, from core dumps; on Linux also from other processes of its user.
 fn keep_memory_private() {
-    use rustix::process::{DumpableBehavior, set_dumpable_behavior};
-    if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
+    use rustix::process;
+
+    #[cfg(target_os = "linux")]
+    let hidden = process::set_dumpable_behavior(process::DumpableBehavior::NotDumpable);
+    #[cfg(not(target_os = "linux"))]
+    let hidden = process::setrlimit(
+        process::Resource::Core,
+        process::Rlimit {
+            current: Some(0),
+            maximum: Some(0),
+        },
+    );
+
+    if let Err(error) = hidden {
         tracing::warn!(%error, "cannot disable core dumps, which would contain keys and values");
     }
 }

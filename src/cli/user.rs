@@ -13,7 +13,6 @@ use driftless_core::model::{Finding, Level};
 use driftless_teleport::freeze::shell_word;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Gid, Uid, geteuid};
-use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use crate::state_dir::StateDir;
 
@@ -59,11 +58,24 @@ pub(super) fn become_owner(state_dir: &Path, folders: &[StateDir], config: &Path
         ));
     }
     let (gid, groups) = groups(owner, config);
-    let user = Uid::from_raw(uid);
-    let changed = set_thread_groups(&groups)
-        .and_then(|()| set_thread_res_gid(gid, gid, gid))
-        .and_then(|()| set_thread_res_uid(user, user, user));
-    changed.map_err(|error| refused(&format!("{error}; run driftless as that user")))
+    switch_user(Uid::from_raw(uid), gid, &groups)
+        .map_err(|error| refused(&format!("{error}; run driftless as that user")))
+}
+
+/// Changes the user and the groups of this thread for good.
+#[cfg(target_os = "linux")]
+fn switch_user(user: Uid, primary: Gid, groups: &[Gid]) -> rustix::io::Result<()> {
+    use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+    set_thread_groups(groups)?;
+    set_thread_res_gid(primary, primary, primary)?;
+    set_thread_res_uid(user, user, user)
+}
+
+/// Other systems keep one user for the whole process, so root is refused there.
+#[cfg(not(target_os = "linux"))]
+fn switch_user(_user: Uid, _primary: Gid, _groups: &[Gid]) -> rustix::io::Result<()> {
+    Err(rustix::io::Errno::NOTSUP)
 }
 
 /// Warns if anyone but root and this process's user can change the file `config`, or replace it or a folder above it.

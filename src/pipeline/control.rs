@@ -7,7 +7,6 @@
 //!
 //! That socket ends with its pipeline. `process.sock`, in the folder of the first pipeline, lives as long as the process.
 
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,7 +31,7 @@ const PROCESS_SOCKET: &str = "process.sock";
 /// LIMIT: largest answer in bytes. A status has at most a few hundred partitions.
 const MAX_ANSWER: usize = 1 << 20;
 /// LIMIT: longest path of a socket in Linux, without the terminating zero.
-const MAX_PATH: usize = 107;
+const MAX_PATH: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
 
 /// A client's request on the control socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -260,26 +259,63 @@ fn other_version(local: &StateDir) -> Error {
 }
 
 /// A path to the socket that fits into the kernel's limit. If the socket's own path is too long, `path` leads through
-/// `/proc/self/fd`, and is valid only while this value lives.
+/// a [`FolderAlias`], and is valid only while this value lives.
 struct SocketPath {
     path: PathBuf,
-    _dir: Option<std::fs::File>,
+    _alias: Option<FolderAlias>,
 }
 
 impl SocketPath {
     fn new(local: &StateDir, socket: &str) -> std::io::Result<Self> {
         let path = local.file(socket);
         if path.as_os_str().len() <= MAX_PATH {
-            return Ok(Self { path, _dir: None });
+            return Ok(Self { path, _alias: None });
         }
-        let dir = std::fs::File::open(local.dir())?;
-        let path = Path::new("/proc/self/fd")
-            .join(dir.as_raw_fd().to_string())
-            .join(socket);
+
+        let alias = FolderAlias::new(local.dir())?;
         Ok(Self {
-            path,
-            _dir: Some(dir),
+            path: alias.path().join(socket),
+            _alias: Some(alias),
         })
+    }
+}
+
+/// A short name for a folder: its descriptor in `/proc/self/fd`, which needs no writable disk.
+#[cfg(target_os = "linux")]
+struct FolderAlias(std::fs::File);
+
+#[cfg(target_os = "linux")]
+impl FolderAlias {
+    fn new(folder: &Path) -> std::io::Result<Self> {
+        std::fs::File::open(folder).map(Self)
+    }
+
+    fn path(&self) -> PathBuf {
+        use std::os::fd::AsRawFd as _;
+
+        Path::new("/proc/self/fd").join(self.0.as_raw_fd().to_string())
+    }
+}
+
+/// A short name for a folder: a link in a private folder of `/tmp`. `TMPDIR` itself may be too long.
+#[cfg(not(target_os = "linux"))]
+struct FolderAlias(tempfile::TempDir);
+
+#[cfg(not(target_os = "linux"))]
+impl FolderAlias {
+    fn new(folder: &Path) -> std::io::Result<Self> {
+        let private = std::fs::Permissions::from_mode(0o700);
+        let alias = Self(
+            tempfile::Builder::new()
+                .permissions(private)
+                .tempdir_in("/tmp")?,
+        );
+        std::os::unix::fs::symlink(std::path::absolute(folder)?, alias.path())?;
+        Ok(alias)
+    }
+
+    fn path(&self) -> PathBuf {
+        self.0.path().join("state")
     }
 }
 

@@ -10,12 +10,18 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::fchown;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawMode, RenameFlags};
 use rustix::io::Errno;
 
 /// The modes of new folders and files: no access for other users.
-const FOLDER_MODE: u32 = 0o750;
-const FILE_MODE: u32 = 0o640;
+const FOLDER_MODE: RawMode = 0o750;
+const FILE_MODE: RawMode = 0o640;
+
+/// Opens a folder only to find names in it. Linux alone can do that without the right to list it.
+#[cfg(target_os = "linux")]
+const SEARCH: OFlags = OFlags::PATH;
+#[cfg(not(target_os = "linux"))]
+const SEARCH: OFlags = OFlags::RDONLY;
 
 /// A name in an open folder. No file of that name has to exist.
 pub struct Entry {
@@ -40,7 +46,7 @@ impl Entry {
     }
 
     fn walk(root: &Path, name: &str, creates: bool) -> io::Result<Self> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = SEARCH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut parts = name.split('/');
         let mut entry = Self {
             folder: rustix::fs::open(root, flags, Mode::empty())?,

@@ -6,14 +6,13 @@
 
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io;
-use std::num::NonZero;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Fault, Result};
 use parking_lot::Mutex;
-use rustix::fs::{Advice, OFlags, fadvise, statvfs};
+use rustix::fs::{OFlags, statvfs};
 
 /// LIMIT: a large write goes to the kernel in pieces of this many bytes. The disk can start on a piece while the next
 /// one is copied.
@@ -283,14 +282,15 @@ impl DiskFile for FolderFile {
         let mut offset = at;
         for piece in bytes.chunks(STEP) {
             self.file.write_all_at(piece, offset)?;
+            #[cfg(target_os = "linux")]
             if self.is_durable && piece.len() == STEP {
                 // Lets the disk start on this piece while the rest is copied, which shortens the fsync. An error does
                 // no harm.
-                fadvise(
+                rustix::fs::fadvise(
                     &self.file,
                     offset,
-                    NonZero::new(STEP as u64),
-                    Advice::DontNeed,
+                    std::num::NonZero::new(STEP as u64),
+                    rustix::fs::Advice::DontNeed,
                 )
                 .unwrap_or_default();
             }

@@ -175,5 +175,8 @@ fn configure(stream: &TcpStream, tcp: &TcpOptions) -> std::io::Result<()> {
     let timeout = tcp.user_timeout.unwrap_or(USER_TIMEOUT).as_millis();
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, u32::try_from(timeout).unwrap_or(u32::MAX))?;
+    // As in libpq, the setting has no effect where the system lacks it.
+    #[cfg(not(target_os = "linux"))]
+    let _ = timeout;
     Ok(())
 }

@@ -226,9 +226,12 @@ fn nameless(dir: &Path) -> io::Result<File> {
     }
     let mut options = File::options();
     options.read(true).write(true).mode(0o600);
-    let unnamed = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
-    if let Ok(file) = options.clone().custom_flags(unnamed).open(dir) {
-        return Ok(file);
+    #[cfg(target_os = "linux")]
+    {
+        let unnamed = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
+        if let Ok(file) = options.clone().custom_flags(unnamed).open(dir) {
+            return Ok(file);
+        }
     }
     // For file systems without unnamed files: create a unique name, and remove it at once.
     let path = dir.join(format!(".spool-{}", uuid::Uuid::new_v4()));
