@@ -183,9 +183,15 @@ fn may_be_teleports(table: &Description, key: &[u8]) -> bool {
     let has = |column: &str| table.columns.iter().any(|(name, _)| name == column);
     let is_secret_path = |at: usize| {
         let path = &key[at..];
-        path.starts_with(b"/")
-            && classes::of(path).is_some_and(|known| known.class != Class::Presence)
-            && !resource::is_public(path)
+        match classes::of(path)
+            .filter(|_| path.starts_with(b"/"))
+            .map(|known| known.class)
+        {
+            None | Some(Class::Presence) => false,
+            // Only its value would tell, and a raw row has that in the backend's own form.
+            Some(Class::Users) => true,
+            Some(_) => !resource::is_public(path),
+        }
     };
 
     (table.name == "kv" && has("revision"))

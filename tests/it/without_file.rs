@@ -94,6 +94,7 @@ fn any_etcd_keys_are_mirrored_and_watched() {
 
     let tail = laptop.tail(&[&from]);
     source.put(&format!("/teleport/tokens/{SECRET}"), SECRET);
+    source.put("/teleport/web/users/bob/params", SECRET);
     source.put("/app/c", "new");
     source.ctl(&["del", "/app/a"]);
     let printed = laptop.shows(&tail, "deleted  /app/a");
@@ -262,6 +263,8 @@ fn the_tail_of_a_cluster_hides_its_secrets_unless_asked() {
             &json!({"kind": "token"}),
         ));
         source.put(&item("/web/users/ann/pwd", &json!(SECRET)));
+        let old_user = json!({"kind": "user", "spec": {"local_auth": {"totp_key": SECRET}}});
+        source.put(&item("/web/users/bob/params", &old_user));
         source.put(&item("/roles/dev/params", &json!({"kind": "role"})));
     };
     let in_base64 = etcd::base64(json!(SECRET).to_string().as_bytes());

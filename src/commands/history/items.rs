@@ -151,7 +151,13 @@ impl Items {
 
     /// Returns whether the value of `row` is known to hold no secret.
     pub(crate) fn is_public(&self, row: Row<'_>) -> bool {
-        matches!(self, Self::Cluster(_)) && resource::is_public(row.key)
+        let Self::Cluster(codec) = self else {
+            return false;
+        };
+        let may_embed_login = row.op == Op::Put && self.class(row) == Some(Class::Users);
+        let lacks_login = || codec.item(row).is_ok_and(|user| !embeds_login(&user.value));
+
+        resource::is_public(row.key) && (!may_embed_login || lacks_login())
     }
 
     /// Returns the value of the put `row`. For a raw row, that is a JSON object of its columns.
@@ -192,4 +198,13 @@ pub(crate) fn readable(value: &[u8]) -> String {
         Ok(object @ Value::Object(_)) => format!("{object:#}\n"),
         _ => format!("{}\n", text(value).as_str().unwrap_or_default()),
     }
+}
+
+/// Whether a user's JSON has `spec.local_auth`, where old versions of Teleport kept the password's hash and the second
+/// factors. Go reads the name in any case.
+fn embeds_login(user: &[u8]) -> bool {
+    const FIELD: &[u8] = b"\"local_auth\"";
+
+    user.windows(FIELD.len())
+        .any(|text| text.eq_ignore_ascii_case(FIELD))
 }

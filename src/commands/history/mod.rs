@@ -245,7 +245,11 @@ fn diff(
     [before, after]: [&Version; 2],
     with_secrets: bool,
 ) -> Result<Diff> {
-    if !with_secrets && !items.is_public(row) {
+    let mut versions = [before, after]
+        .into_iter()
+        .filter_map(|version| version.whole(row.key));
+    let is_public = items.is_public(row) && versions.all(|version| items.is_public(version));
+    if !with_secrets && !is_public {
         return Ok(Diff::Omitted(
             "the value may hold secrets; --with-secrets shows it",
         ));
