@@ -137,10 +137,15 @@ impl<'r> Search<'r> {
                     && !self.catalog.damaged_snapshots.contains(&snapshot.name)
             };
             let has_all = self.catalog.within(self.window).all(is_settled);
-            // Names have whole seconds, so they do not say which of two writers had the later snapshot.
             let may_go_further = |plan: &Plan<'_>| {
                 let end = plan.last.end().unwrap_or(plan.snapshot.time);
-                Some(end) < self.window.until && end.as_second() <= second.as_second()
+                // Names have whole seconds, so they do not say which of two writers had the later snapshot.
+                let may_be_newer = end.as_second() <= second.as_second();
+                // An entry that is not read yet may prove any time up to when it was written.
+                let oldest = self.catalog.entries.values().next();
+                let may_be_outrun = oldest.is_some_and(|oldest| end < oldest.written);
+
+                Some(end) < self.window.until && (may_be_newer || may_be_outrun)
             };
             let is_done = match self.catalog.plan(self.window) {
                 Some(plan) if may_go_further(&plan) => false,

@@ -529,7 +529,7 @@ mod tests {
     use driftless_objects::settings::Settings;
     use serde_json::json;
 
-    use super::super::Keyring;
+    use super::super::{Keyring, Window, WindowFit};
     use super::*;
 
     fn claim(id: u64, supersedes: &[u64]) -> PrimaryClaim {
@@ -539,13 +539,62 @@ mod tests {
         serde_json::from_value(json!({"timeline": timeline, "primary": primary})).unwrap()
     }
 
+    fn repository_in(folder: &std::path::Path) -> Repository {
+        let uri = format!("file://{}", folder.display());
+        let keys = Keyring::of_identities(Keyring::generate().0.reveal()).unwrap();
+        Repository::open(Settings::parse(&uri, Layout::Backup).unwrap(), keys).unwrap()
+    }
+
+    /// Writes a series of one entry, with an empty snapshot of the given `time`.
+    async fn write_series(repository: &Repository, time: Timestamp, complete: Timestamp) {
+        let origin = Origin {
+            backend: "sqlite".to_owned(),
+            ..Origin::default()
+        };
+        let mut writer = Uploader::new(repository.clone(), origin, None);
+        writer.connect().await.unwrap();
+
+        let start = Start {
+            number: writer.next_number(),
+            index: 0,
+            offset: 0,
+        };
+        let name = snapshot_name(start.number, time, 0);
+        writer.part(part_name(&name, 0), Vec::new()).await.unwrap();
+
+        let snapshot = SnapshotInfo {
+            name,
+            time,
+            start,
+            parts: 1,
+            ..SnapshotInfo::default()
+        };
+        let entry = Entry {
+            snapshot: Some(snapshot),
+            complete: Some(complete),
+            ..writer.new_series()
+        };
+        writer.append(entry, Vec::new()).await.unwrap();
+    }
+
+    /// A process takes over, and ends just after it has shipped its snapshot. The earlier one has shipped once more
+    /// since that snapshot was read.
+    #[tokio::test]
+    async fn a_time_that_only_the_earlier_of_two_writers_proves_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let repository = repository_in(folder.path());
+        let second = |n: i64| Timestamp::from_second(1_700_000_000 + n).unwrap();
+        write_series(&repository, second(0), second(12)).await;
+        write_series(&repository, second(10), second(10)).await;
+
+        let download = repository.download(None, Window::at(second(11)), WindowFit::Exact);
+        assert_eq!(download.await.unwrap().complete(), Some(second(12)));
+    }
+
     #[tokio::test]
     async fn the_last_entry_names_each_timeline_that_none_has_superseded() {
         let folder = tempfile::tempdir().unwrap();
-        let uri = format!("file://{}", folder.path().display());
-        let keys = Keyring::of_identities(Keyring::generate().0.reveal()).unwrap();
-        let repository =
-            Repository::open(Settings::parse(&uri, Layout::Backup).unwrap(), keys).unwrap();
+        let repository = repository_in(folder.path());
         let mut first = Uploader::new(repository.clone(), Origin::default(), None);
         first.connect().await.unwrap();
         first.append(first.new_series(), Vec::new()).await.unwrap();
