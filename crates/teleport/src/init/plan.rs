@@ -118,6 +118,12 @@ impl Plan {
             ..Self::default()
         };
 
+        if request.to_state.is_some_and(|to| !to.contains("://")) {
+            return Err(Error::config(
+                "cannot read `--to`: it must be the URI of a backend; for a region, a folder or the standby's file, use \
+                 `--standby`",
+            ));
+        }
         let state = request
             .to_state
             .map(|uri| option(Part::State, uri))
@@ -338,7 +344,7 @@ fn forms(layout: &str) -> &'static str {
 pub(super) fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
     let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
         (Store::Unsupported(_), Part::State) => Err(Error::config(format!(
-            "the URI must begin with {}; for a region, a folder or the standby's file, use `--standby`",
+            "the URI must begin with {}",
             forms("teleport")
         ))),
         (Store::Unsupported(_), Part::Recordings) => Err(Error::config(format!(
