@@ -130,6 +130,10 @@ pub(crate) struct ObservedPeriods {
     pub pauses: Vec<CapturePause>,
     /// The beginning of a pause, if the capture has not caught up since.
     pub paused_since: Option<Micros>,
+    /// When a source that merges its backlog was not followed, the oldest first. Only the page reads this: a command
+    /// finds such a backlog in the journal itself.
+    #[serde(default)]
+    pub backlogs: Vec<CapturePause>,
 }
 
 impl ObservedPeriods {
@@ -157,6 +161,19 @@ impl ObservedPeriods {
     pub(crate) fn is_paused_at(&self, at: Micros) -> bool {
         self.paused_since.is_some_and(|since| since < at)
             || self.pauses.iter().any(|pause| pause.contains(at))
+    }
+
+    /// Notes a backlog if the next observation, `complete`, follows the last by more than the `usual_delay`. Pure.
+    fn note_backlog(&mut self, complete: Micros, usual_delay: Micros) {
+        if let Some(from) = self.complete.filter(|last| complete - last > usual_delay) {
+            self.backlogs.push(CapturePause {
+                from,
+                until: complete,
+            });
+        }
+        if self.backlogs.len() > Self::PAUSES {
+            self.backlogs[0].until = self.backlogs.remove(1).until;
+        }
     }
 
     /// Adds an observation that was made at `now`. Pure.
@@ -443,12 +460,14 @@ impl StateDir {
     }
 
     /// Adds to what the journal of `timeline` has observed. Without earlier observations, all
-    /// since it `began` counts as a pause.
+    /// since it `began` counts as a pause. If the source merges its backlog, `backlog_after` says
+    /// how long a silence means that there was one.
     pub(crate) fn save_observed(
         &self,
         timeline: TimelineId,
         observation: Observation,
         began: Option<Micros>,
+        backlog_after: Option<Micros>,
     ) {
         self.note_progress(|progress| {
             let mut all = BTreeMap::from_iter(std::mem::take(&mut progress.observed));
@@ -456,6 +475,9 @@ impl StateDir {
 
             let periods = all.entry(timeline).or_default();
             periods.complete = periods.complete.or(began);
+            if let Some(usual_delay) = backlog_after {
+                periods.note_backlog(observation.complete, usual_delay);
+            }
             periods.note(observation, wall_clock());
             progress.observed = Vec::from_iter(all);
         });

@@ -31,16 +31,20 @@ use tokio_util::sync::CancellationToken;
 use super::telemetry;
 use crate::cli::page::history::History;
 use crate::cli::page::{PipelineInfo, page};
+use crate::config::AnyPipeline;
 use crate::daemon::monitor::ProtectionMonitor;
 use crate::daemon::pipelines::{Roster, RosterEntry};
 use crate::pipeline::overview::{Overview, RecentChanges};
 use crate::pipeline::serve::serve;
 use crate::pipeline::view::{State, Views, unready};
+use crate::pitr::periods::HistoryPeriods;
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 /// LIMIT: for how long after a request for the page the server follows the journals. That reads every change again.
 const AUDIENCE: Duration = Duration::from_secs(120);
+/// LIMIT: after reading what the journals can restore, the server rests for this many times as long.
+const REST: u32 = 20;
 /// The page may load nothing but itself.
 const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src data:; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
@@ -54,6 +58,8 @@ pub(crate) struct Dashboard {
     /// What each pipeline did in the last hours.
     histories: Mutex<BTreeMap<String, History>>,
     overviews: Mutex<Vec<Overview>>,
+    /// What the journals of each pipeline can restore, while somebody looks at the page.
+    periods: Mutex<BTreeMap<String, HistoryPeriods>>,
     /// When the page was last requested.
     viewed: Mutex<Option<Instant>>,
 }
@@ -78,12 +84,17 @@ impl Dashboard {
             metrics,
             histories: Mutex::default(),
             overviews,
+            periods: Mutex::default(),
             viewed: Mutex::default(),
         }
     }
 
     fn pipelines(&self) -> Vec<RosterEntry> {
         self.roster.borrow().entries.clone()
+    }
+
+    fn is_viewed(&self) -> bool {
+        self.viewed.lock().is_some_and(|at| at.elapsed() < AUDIENCE)
     }
 
     /// Returns the reasons why the process is not ready: one line for each pipeline that is not ready.
@@ -100,6 +111,7 @@ impl Dashboard {
     fn page(&self) -> String {
         *self.viewed.lock() = Some(Instant::now());
         let (histories, overviews) = (self.histories.lock(), self.overviews.lock());
+        let periods = self.periods.lock();
         let entries = self.pipelines();
         let none = History::default();
         let shown = entries.iter().map(
@@ -115,6 +127,7 @@ impl Dashboard {
                     .find(|one| one.pipeline.name == status.name);
                 PipelineInfo {
                     budget: *budget,
+                    periods: periods.get(&status.name),
                     overview,
                     status,
                     sides,
@@ -161,10 +174,8 @@ impl Dashboard {
 
             let own = Arc::clone(self);
             journals = blocking("read the local state", move || {
-                let (config, is_viewed) = (
-                    &*config,
-                    own.viewed.lock().is_some_and(|at| at.elapsed() < AUDIENCE),
-                );
+                let config = &*config;
+                let is_viewed = own.is_viewed();
                 let read = |(pipeline, known): (_, Option<RecentChanges>)| {
                     let open =
                         || known.or_else(|| RecentChanges::open(config, &pipeline, wall_clock()));
@@ -178,12 +189,45 @@ impl Dashboard {
                         },
                     )
                 };
-                let (journals, overviews) = config.sources().zip(journals).map(read).unzip();
+                let (journals, mut overviews): (_, Vec<_>) =
+                    config.sources().zip(journals).map(read).unzip();
+
+                // After a promotion, a cluster's pipelines do not replicate.
+                let written = own.monitor.written();
+                let replicating = config.names();
+                let resting = written
+                    .sources()
+                    .filter(|one| !replicating.contains(&&*one.name));
+                overviews.extend(resting.map(|one| Overview::read(written, one)));
                 *own.overviews.lock() = overviews;
                 Ok(journals)
             })
             .await?;
             tokio::time::sleep(HISTORY_INTERVAL).await;
+        }
+    }
+
+    /// Keeps the restorable periods current while the page is viewed.
+    async fn read_periods(self: &Arc<Self>) -> Result<()> {
+        loop {
+            let begun = Instant::now();
+            let own = Arc::clone(self);
+            let periods = blocking("read the history", move || {
+                let written = own.monitor.written();
+                let wanted = written.sources().filter(|_| own.is_viewed());
+                let read =
+                    |one: AnyPipeline| (one.name.clone(), HistoryPeriods::read(written, &one));
+                Ok(wanted.map(read).collect())
+            })
+            .await?;
+
+            *self.periods.lock() = periods;
+            tokio::time::sleep(
+                HISTORY_INTERVAL
+                    .max(REST * begun.elapsed())
+                    .min(AUDIENCE / 2),
+            )
+            .await;
         }
     }
 
@@ -277,6 +321,7 @@ impl Server {
             () = serving => {}
             () = dashboard.record_history() => {}
             _ = dashboard.read_overviews() => {}
+            _ = dashboard.read_periods() => {}
         }
     }
 }

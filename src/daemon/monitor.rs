@@ -49,6 +49,11 @@ impl ProtectionMonitor {
         })
     }
 
+    /// Returns the configuration as it is written, whichever way its pipelines point now.
+    pub(crate) fn written(&self) -> &Config {
+        &self.written
+    }
+
     /// Returns the status of each pipeline of the current term.
     pub(crate) fn views(&self) -> Vec<View> {
         let entries = self.roster.borrow().entries.clone();

@@ -52,6 +52,7 @@ struct SavedObservations {
     local: StateDir,
     timeline: TimelineId,
     lacks_commit_times: bool,
+    merges_backlog: bool,
     /// How far a capture may be behind without a pause.
     usual_delay: Micros,
     /// When the journal began, if the record of its earlier observations is lost.
@@ -72,6 +73,7 @@ impl SavedObservations {
             local: StateDir::new(&config.state_dir, &pipeline.reader),
             timeline: pipeline.direction.timeline,
             lacks_commit_times,
+            merges_backlog: pipeline.src.traits().merges_backlog,
             usual_delay: usual_delay(config),
             began: is_lost.then(began).flatten().map(Timestamp::as_microsecond),
         }
@@ -80,8 +82,9 @@ impl SavedObservations {
 
 impl ObservationLog for SavedObservations {
     fn note(&self, observation: Observation) {
+        let backlog_after = self.merges_backlog.then_some(self.usual_delay);
         self.local
-            .save_observed(self.timeline, observation, self.began);
+            .save_observed(self.timeline, observation, self.began, backlog_after);
     }
 
     fn lacks_commit_times(&self) -> bool {

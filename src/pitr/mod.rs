@@ -2,6 +2,7 @@
 
 pub(crate) mod journal;
 pub(crate) mod past;
+pub(crate) mod periods;
 pub(crate) mod replay;
 pub(crate) mod resolver;
 pub(crate) mod restore;

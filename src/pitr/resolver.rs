@@ -545,7 +545,7 @@ impl CaptureTimes {
             observed: ObservedPeriods {
                 complete: download.complete().map(Timestamp::as_microsecond),
                 pauses: download.pauses.clone(),
-                paused_since: None,
+                ..ObservedPeriods::default()
             },
             usual_delay: download
                 .last

@@ -183,6 +183,7 @@ impl Settings for Options {
             is_billed: true,
             has_fixed_address: true,
             lacks_commit_times: self.changes == Changes::Compare,
+            merges_backlog: false,
             one_lane: None,
             extent: vec![format!("table {:?}", self.table)],
         }

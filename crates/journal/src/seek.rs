@@ -408,16 +408,20 @@ pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64, through: u64) -> R
         let Some(state) = state_at_segment(disk, keys, *first)? else {
             continue;
         };
-        // An ended partition may be missing because the journal has forgotten it. That is no gap.
-        let is_lost = |(partition, at): (_, &Position)| {
-            *at != Position::End && !state.reached.names(partition)
-        };
-        if before.iter().any(is_lost) {
+        if has_lost_partition(&before, &state.reached) {
             return Ok(false);
         }
         before = state.reached;
     }
     Ok(true)
+}
+
+/// Returns whether a gap lies between two segments that begin with the positions `before` and `after`. An ended
+/// partition may be missing because the journal has forgotten it. That is no gap.
+pub(crate) fn has_lost_partition(before: &Checkpoint, after: &Checkpoint) -> bool {
+    before
+        .iter()
+        .any(|(partition, at)| *at != Position::End && !after.names(partition))
 }
 
 /// Returns the position of each partition at the journal's end.

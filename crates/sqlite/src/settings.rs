@@ -66,6 +66,7 @@ impl Settings for Options {
     fn traits(&self) -> SourceTraits {
         SourceTraits {
             forgets: true,
+            merges_backlog: true,
             ..SourceTraits::default()
         }
     }

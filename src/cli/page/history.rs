@@ -9,12 +9,13 @@ use driftless_engine::status::{Phase, Status};
 
 use crate::cli::progress::left;
 use crate::pipeline::view::{has_been_consistent, is_source_silent};
+use crate::pitr::periods::Period;
 
 /// LIMIT: number of samples to keep. A sample covers one second at first. Whenever there are that many, each covers
 /// twice as much, until they span six hours.
 const SAMPLES: usize = 360;
 const MAX_DOUBLINGS: u8 = 6;
-/// LIMIT: number of events to keep.
+/// LIMIT: number of events to keep, and of holds.
 const EVENTS: usize = 8;
 
 /// One point of the page's charts.
@@ -41,6 +42,8 @@ pub(crate) struct History {
     samples: VecDeque<Sample>,
     doublings: u8,
     events: VecDeque<Event>,
+    /// The holds that have ended, the oldest first.
+    holds: VecDeque<Period>,
     last: Status,
     /// When the pipeline entered its current state, and how many ranges of the copy were finished at that time.
     since: (Micros, usize),
@@ -52,6 +55,10 @@ pub(crate) struct History {
 /// incomplete, or if its age is not known yet.
 pub(crate) fn risk(status: &Status, now: Micros) -> Option<f64> {
     let complete = status.complete.filter(|_| has_been_consistent(status));
+    // A recovery takes the state before the damage.
+    let held = status.hold.as_ref().filter(|_| status.phase == Phase::Held);
+    let before_damage = held.and_then(|hold| hold.before);
+    let complete = before_damage.map(|at| at.as_microsecond()).or(complete);
     complete.map(|complete| (now - complete).max(0) as f64 / 1e6)
 }
 
@@ -64,6 +71,10 @@ impl History {
         for what in events(&self.last, &status) {
             self.events.push_front(Event { at: now, what });
             self.events.truncate(EVENTS);
+        }
+        if status.phase != Phase::Held {
+            self.holds.extend(hold_until(&self.last, now));
+            self.holds.drain(..self.holds.len().saturating_sub(EVENTS));
         }
         if self.since.0 == 0 || self.last.phase != status.phase {
             self.since = (now, status.walk.ranges_done);
@@ -116,6 +127,12 @@ impl History {
         self.events.iter()
     }
 
+    /// Returns the holds that this process has seen up to `now`, the oldest first.
+    pub(crate) fn holds(&self, now: Micros) -> Vec<Period> {
+        let ended = self.holds.iter().copied();
+        ended.chain(hold_until(&self.last, now)).collect()
+    }
+
     /// Estimates the seconds until the first copy is complete, from its average speed so far.
     pub(crate) fn seconds_left(&self, now: Micros) -> Option<f64> {
         let (walk, (since, begun)) = (&self.last.walk, self.since);
@@ -124,6 +141,18 @@ impl History {
         let left = left(done, walk.ranges.saturating_sub(begun), elapsed)?;
         (self.last.phase == Phase::Snapshot).then_some(left.as_secs_f64())
     }
+}
+
+/// Returns the period of the hold that `status` shows, if it lasts `until` that time.
+fn hold_until(status: &Status, until: Micros) -> Option<Period> {
+    let hold = status
+        .hold
+        .as_ref()
+        .filter(|_| status.phase == Phase::Held)?;
+    Some(Period {
+        from: hold.since.as_microsecond(),
+        until,
+    })
 }
 
 /// Returns one sentence for each event between two statuses of a pipeline.

@@ -3,7 +3,9 @@
 
 mod chart;
 pub(super) mod history;
+mod recovery_window;
 mod safeguards;
+mod sites;
 
 use std::time::Duration;
 
@@ -15,11 +17,14 @@ use minijinja::{Environment, HtmlEscape, Value, context};
 
 use self::chart::chart;
 use self::history::History;
+use self::recovery_window::recovery_window;
+use self::sites::sites;
 use crate::cli::print::number;
 use crate::owner::host;
 use crate::pipeline::overview::{self, Overview};
 use crate::pipeline::reasons::Reasons;
 use crate::pipeline::view::{State, reasons, unready};
+use crate::pitr::periods::HistoryPeriods;
 use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
 
 /// The HTML template. It escapes every value.
@@ -37,6 +42,8 @@ pub(crate) struct PipelineInfo<'p> {
     pub overview: Option<&'p Overview>,
     /// What the pipeline did in the last hours.
     pub history: &'p History,
+    /// What its journals can restore; `None` until they have been read.
+    pub periods: Option<&'p HistoryPeriods>,
 }
 
 /// Returns the page.
@@ -117,10 +124,11 @@ fn is_active(status: &Status) -> bool {
 fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     let PipelineInfo {
         status,
-        sides: [source, sink],
+        sides,
         budget,
         overview,
         history,
+        periods,
     } = shown;
     let unready = unready(status, *budget);
     let (state, walk) = (State::from(status), &status.walk);
@@ -144,7 +152,7 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
             .collect::<Reasons>()
             .to_string(),
     };
-    let charts = [
+    let mut charts = vec![
         chart(
             "Data at risk",
             " s",
@@ -160,6 +168,11 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
             &history.samples(|one| one.rate),
         ),
     ];
+    // Both are about the replica.
+    if state == State::Promoted {
+        charts.clear();
+    }
+
     let events: Vec<Value> = history
         .events()
         .map(|event| context! { at => time(event.at), what => event.what })
@@ -167,7 +180,21 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
     let safeguards = overview
         .filter(|_| is_active(status))
         .map_or(context! {}, |one| safeguards::safeguards(one, status, now));
-    context! { name => status.name, safeguards, class, state, source, sink, copy, why, charts, events }
+
+    // Audit events and recordings are where the cluster's state is.
+    let leading = overview
+        .map(|one| &one.pipeline)
+        .filter(|one| one.leader.is_none() && !one.is_member);
+    let sites = leading.map(|pipeline| sites(pipeline, status, sides));
+    let window = periods.filter(|_| leading.is_some()).and_then(|periods| {
+        recovery_window(periods, status.backup.as_ref(), &history.holds(now), now)
+    });
+    let route = match state {
+        State::Promoted => sides[1].clone(),
+        _ => sides.join(" → "),
+    };
+
+    context! { name => status.name, safeguards, class, state, route, sites, window, copy, why, charts, events }
 }
 
 /// Formats seconds with a non-breaking space before the unit.
@@ -197,6 +224,7 @@ mod tests {
             budget,
             overview: None,
             history: &History::default(),
+            periods: None,
         };
         page(&verdict, &[pipeline], NOW)
     }

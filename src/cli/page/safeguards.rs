@@ -8,6 +8,7 @@ use minijinja::{Value, context};
 
 use super::span;
 use crate::cli::print::number;
+use crate::config::AnyPipeline;
 use crate::pipeline::overview::{Changed, Overview};
 use crate::verdict::OLD_BACKUP;
 
@@ -15,6 +16,11 @@ use crate::verdict::OLD_BACKUP;
 const OLD_DRILL: f64 = 2.0 * 86_400.0;
 
 pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> Value {
+    // All else is about the replica.
+    if status.phase == Phase::Promoted {
+        return context! { tiles => Vec::from_iter(backup_tile(&overview.pipeline, status, now)) };
+    }
+
     let cluster = overview.cluster.iter().flat_map(|cluster| cluster.own());
     let (main, others): (Vec<_>, Vec<_>) = cluster.partition(|one| {
         ["host", "user"].contains(&&*one.kind)
@@ -40,15 +46,7 @@ fn tiles(
     status: &Status,
     now: Micros,
 ) -> Vec<Value> {
-    let tile = |title, (class, value): (&str, String), detail: &str| context! { title, class, value, detail };
-    let aged = |at: Option<Micros>, old: f64| match at.map(|at| (now - at).max(0) as f64 / 1e6) {
-        Some(age) => (
-            if age > old { "warn" } else { "ok" },
-            format!("{} ago", span(age)),
-        ),
-        None => ("warn", "none yet".to_owned()),
-    };
-    let is_cluster = pipeline.src.layout() == Layout::Cluster && !pipeline.src.is_topic();
+    let aged = |at, old| aged(at, old, now);
     let brake = match (
         status.hold.as_ref().filter(|_| status.phase == Phase::Held),
         pipeline.brake,
@@ -61,7 +59,7 @@ fn tiles(
         (None, Some(_)) if pipeline.dst.is_none() => None,
         (None, Some(brake)) => Some(tile(
             "Brake",
-            ("ok", "on".into()),
+            ("ok", "armed".into()),
             &format!("holds a wipe, or deletes over {} %", brake.percent),
         )),
         (None, None) => pipeline
@@ -89,26 +87,7 @@ fn tiles(
                 "`driftless verify`",
             ),
         });
-    let backup = match &status.backup {
-        Some(BackupStatus {
-            complete, error, ..
-        }) => {
-            let (class, age) = aged(complete.map(|at| at.as_microsecond()), OLD_BACKUP);
-            let detail = error.as_deref().unwrap_or("`driftless backup ls`");
-            Some(tile(
-                "Last backup",
-                (if error.is_some() { "bad" } else { class }, age),
-                detail,
-            ))
-        }
-        None => is_cluster.then(|| {
-            tile(
-                "Last backup",
-                ("warn", "none".into()),
-                "set `backup` in the configuration",
-            )
-        }),
-    };
+    let backup = backup_tile(pipeline, status, now);
     let drill = pipeline
         .is_standby()
         .then(|| tile("Last drill", aged(*drilled, OLD_DRILL), "`driftless drill`"));
@@ -116,6 +95,39 @@ fn tiles(
         .into_iter()
         .flatten()
         .collect()
+}
+
+fn backup_tile(pipeline: &AnyPipeline, status: &Status, now: Micros) -> Option<Value> {
+    const TITLE: &str = "Last backup";
+
+    let Some(BackupStatus {
+        complete, error, ..
+    }) = &status.backup
+    else {
+        let is_cluster = pipeline.src.layout() == Layout::Cluster && !pipeline.src.is_topic();
+        let advice = "set `backup` in the configuration";
+        return (is_cluster && pipeline.backup.is_none())
+            .then(|| tile(TITLE, ("warn", "none".into()), advice));
+    };
+
+    let (class, age) = aged(complete.map(|at| at.as_microsecond()), OLD_BACKUP, now);
+    Some(match error {
+        Some(error) => tile(TITLE, ("bad", age), error),
+        None => tile(TITLE, (class, age), "`driftless backup ls`"),
+    })
+}
+
+fn tile(title: &str, (class, value): (&str, String), detail: &str) -> Value {
+    context! { title, class, value, detail }
+}
+
+/// Returns the style and the text for the age of `at`, which is too `old` after that many seconds.
+fn aged(at: Option<Micros>, old: f64, now: Micros) -> (&'static str, String) {
+    let Some(age) = at.map(|at| (now - at).max(0) as f64 / 1e6) else {
+        return ("warn", "none yet".to_owned());
+    };
+    let class = if age > old { "warn" } else { "ok" };
+    (class, format!("{} ago", span(age)))
 }
 
 fn authority(

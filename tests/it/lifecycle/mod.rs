@@ -1,5 +1,6 @@
 //! The life cycle with the real program: each transition once, and what follows the first failover.
 
+mod page;
 mod timelines;
 
 use std::path::Path;

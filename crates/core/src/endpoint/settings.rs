@@ -78,6 +78,8 @@ pub struct SourceTraits {
     pub has_fixed_address: bool,
     /// Whether the time of a change is when driftless read it, because the source tells none.
     pub lacks_commit_times: bool,
+    /// Whether changes that are read late come as one, with their last values. The states between them are unknown.
+    pub merges_backlog: bool,
     /// Whether only a comparison shows that an audit event was deleted.
     pub hides_deletes: bool,
     /// The error text for `lanes` above 1, such as "must be 1 for a topic"; `None` if the source allows several lanes.

@@ -31,7 +31,9 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::base::{Base, base};
 pub use self::pages::{EmptyStore, Pages};
-pub use self::recovery_point::{Bound, RecoveryPoint, find_point, last_observed_time};
+pub use self::recovery_point::{
+    Bound, RecoveryPoint, RestorablePeriod, find_point, last_observed_time, restorable_periods,
+};
 use self::span_reader::SpanReader;
 pub use self::span_reader::{Survey, survey};
 use self::tail::PastTail;

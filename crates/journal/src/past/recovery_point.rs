@@ -15,9 +15,9 @@ use super::clock_steps::{Crossing, Placement, place};
 use super::{instant, part};
 use crate::reader::{Fetched, Reader};
 use crate::records::{JournalState, Note};
-use crate::seek::{continued_at, segments_until};
+use crate::seek::{continued_at, has_lost_partition, segments_until, snapshots, state_at_segment};
 use crate::segment::{head_of, segments};
-use crate::{Disk, Keys};
+use crate::{Disk, Keys, Snapshot};
 
 /// A target in a journal, like a recovery target in PostgreSQL. [`find_point`] resolves it to a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -206,6 +206,48 @@ pub fn last_observed_time(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) -> Re
         }
     }
     Ok(time)
+}
+
+/// The times from the end of a snapshot to the next gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestorablePeriod {
+    /// When the snapshot ended.
+    pub from: Micros,
+    /// The last time that is known before the gap; `None` if the period reaches the journal's end.
+    pub until: Option<Micros>,
+}
+
+/// Returns the periods for which the journal has a snapshot and every change since, the oldest first. Reads the newest
+/// segment, and each one that ends in a gap.
+///
+/// # Errors
+/// Corrupt, if one of these or the beginning of another segment is damaged.
+pub fn restorable_periods(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<RestorablePeriod>> {
+    // For each gap, the frame that follows it and the last time before it.
+    let mut gaps = Vec::new();
+    let mut before = Checkpoint::default();
+    for first in segments(&**disk)? {
+        let Some(state) = state_at_segment(disk, keys, first)? else {
+            continue;
+        };
+        if has_lost_partition(&before, &state.reached) || (state.reached.is_empty() && first > 1) {
+            let observed = observed_before(disk, keys, first).unwrap_or(state.latest);
+            gaps.push((first, observed.max(state.latest)));
+        }
+        before = state.reached;
+    }
+
+    let until_gap = |snapshot: &Snapshot| {
+        let gap = gaps.iter().find(|(first, _)| *first > snapshot.began);
+        RestorablePeriod {
+            from: snapshot.ended_at,
+            until: gap.map(|(_, last)| *last),
+        }
+    };
+    let mut periods: Vec<_> = snapshots(disk, keys)?.iter().map(until_gap).collect();
+    periods.retain(|period| period.until.is_none_or(|until| period.from <= until));
+    periods.dedup_by_key(|period| period.until);
+    Ok(periods)
 }
 
 /// Returns up to when the journal was complete before the gap that the segment `first` follows, if it says so.

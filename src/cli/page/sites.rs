@@ -1,0 +1,96 @@
+//! The two sites of a pipeline on the page: which one is the primary, and what this process last heard of each.
+
+use driftless_engine::status::{Phase, Status};
+use serde::Serialize;
+
+use crate::config::AnyPipeline;
+use crate::pipeline::view::is_source_silent;
+
+/// One site, as the page shows it.
+#[derive(Debug, Serialize)]
+pub(super) struct SiteCard<'p> {
+    address: &'p str,
+    role: &'static str,
+    /// The style of `news`.
+    class: &'static str,
+    news: &'static str,
+}
+
+/// Returns both sites. They are in the order of their addresses, so that a failover changes their roles and not their
+/// places.
+pub(super) fn sites<'p>(
+    pipeline: &AnyPipeline,
+    status: &Status,
+    [source, destination]: &'p [String; 2],
+) -> [SiteCard<'p>; 2] {
+    let card = |address: &'p String, role, (class, news)| SiteCard {
+        address,
+        role,
+        class,
+        news,
+    };
+
+    let mut both = match status.phase {
+        // Until the failback, a pipeline points at the new primary.
+        Phase::Promoted => [
+            card(
+                source,
+                "Not a replica",
+                ("warn", "keeps what it has until `driftless failback`"),
+            ),
+            card(destination, "Primary", ("ok", "auth servers run only here")),
+        ],
+        // The records are not read yet, or contradict each other.
+        Phase::Starting | Phase::Stopped => [source, destination]
+            .map(|address| card(address, "Unknown", ("dim", "see `driftless status`"))),
+        _ => [
+            card(source, source_role(pipeline), source_news(status)),
+            card(
+                destination,
+                destination_role(pipeline),
+                destination_news(status),
+            ),
+        ],
+    };
+    both.sort_by_key(|card| card.address);
+    both
+}
+
+fn source_role(pipeline: &AnyPipeline) -> &'static str {
+    if pipeline.src.is_topic() {
+        "Topic"
+    } else {
+        "Primary"
+    }
+}
+
+fn destination_role(pipeline: &AnyPipeline) -> &'static str {
+    match &pipeline.dst {
+        None => "Backup",
+        Some(dst) if dst.is_topic() => "Topic",
+        Some(_) if pipeline.rules.profile.is_some() => "Test cluster",
+        Some(_) => "Replica",
+    }
+}
+
+fn source_news(status: &Status) -> (&'static str, &'static str) {
+    match status.phase {
+        Phase::Passive => ("dim", "another process reads it"),
+        _ if is_source_silent(status) => ("bad", "does not answer"),
+        _ if !status.stall.is_zero() => ("dim", "unknown while the other side is away"),
+        Phase::Held => ("bad", "has tripped the brake"),
+        _ => ("ok", "answers"),
+    }
+}
+
+fn destination_news(status: &Status) -> (&'static str, &'static str) {
+    match status.phase {
+        Phase::Passive => ("dim", "another process writes it"),
+        _ if !status.stall.is_zero() => ("bad", "takes no changes"),
+        Phase::Held => ("warn", "gets no changes until you decide"),
+        Phase::Snapshot => ("warn", "gets its initial snapshot"),
+        Phase::Gap => ("warn", "is being corrected"),
+        _ if is_source_silent(status) => ("warn", "gets no new changes"),
+        _ => ("ok", "follows"),
+    }
+}

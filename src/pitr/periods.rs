@@ -1,0 +1,109 @@
+//! Says which times this machine's journals can restore, across all timelines. It is an overview for people: a command
+//! asks the [resolver](super::resolver), which may prove more. Everything here blocks on the disk.
+
+use driftless_core::model::Micros;
+use driftless_journal::past::restorable_periods;
+use driftless_lifecycle::{Fork, TimelineSpan};
+use jiff::Timestamp;
+
+use crate::config::{AnyPipeline, Config};
+use crate::pipeline::shared;
+use crate::pitr::resolver::JournalHistory;
+use crate::recovery::direction::readers_by_timeline;
+
+/// The times between two moments, both included.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Period {
+    pub from: Micros,
+    pub until: Micros,
+}
+
+impl Period {
+    /// Returns what is left of this period without the inside of `hole`. Pure.
+    pub(crate) fn without(self, hole: Self) -> impl Iterator<Item = Self> {
+        let before = Self {
+            until: self.until.min(hole.from),
+            ..self
+        };
+        let after = Self {
+            from: self.from.max(hole.until),
+            ..self
+        };
+        [before, after]
+            .into_iter()
+            .filter(|one| one.from < one.until)
+    }
+}
+
+/// The history of one source. Each list has the oldest first.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HistoryPeriods {
+    /// What `restore --at` can bring back.
+    pub restorable: Vec<Period>,
+    /// What a rewind has undone. Only `--timeline` reads it.
+    pub abandoned: Vec<Period>,
+    /// How each timeline began, with its number.
+    pub forks: Vec<(u64, Fork)>,
+}
+
+impl HistoryPeriods {
+    /// Reads the history of a pipeline of the `written` file. What cannot be read is not restorable, and in a split
+    /// brain nothing is.
+    pub(crate) fn read(written: &Config, pipeline: &AnyPipeline) -> Self {
+        let mut periods = Self::default();
+        for (timeline, _) in readers_by_timeline(written, pipeline) {
+            let fork = timeline.fork().cloned();
+            periods
+                .forks
+                .extend(fork.map(|fork| (timeline.number(), fork)));
+        }
+
+        let Ok(history) = JournalHistory::open(written, pipeline, None) else {
+            return periods;
+        };
+        for span in history.timelines.ancestry().unwrap_or_default() {
+            let restorable = restorable_in(written, &history, &span);
+            periods.restorable.extend(restorable.unwrap_or_default());
+
+            if let Some((from, until)) = span.until.zip(span.abandoned_until) {
+                periods.abandoned.push(Period {
+                    from: from.as_microsecond(),
+                    until: until.as_microsecond(),
+                });
+            }
+        }
+        periods
+    }
+}
+
+fn restorable_in(
+    written: &Config,
+    history: &JournalHistory<'_>,
+    span: &TimelineSpan,
+) -> Option<Vec<Period>> {
+    let (reader, log) = history.of_span(span).ok()?;
+    // Before the journal, so that it cannot reach beyond a gap that was recorded in between.
+    let observed = shared::observed(written, &reader);
+    let end = observed.paused_since.or(observed.complete)?;
+
+    let first = span.from.map_or(Micros::MIN, Timestamp::as_microsecond);
+    let last = span.until.map_or(Micros::MAX, Timestamp::as_microsecond);
+    let mut periods: Vec<_> = restorable_periods(&log.disk, &log.keys)
+        .ok()?
+        .into_iter()
+        .map(|period| Period {
+            from: period.from.max(first),
+            until: period.until.unwrap_or(end).min(last),
+        })
+        .filter(|period| period.from < period.until)
+        .collect();
+
+    for pause in observed.pauses.iter().chain(&observed.backlogs) {
+        let hole = Period {
+            from: pause.from,
+            until: pause.until,
+        };
+        periods = periods.iter().flat_map(|one| one.without(hole)).collect();
+    }
+    Some(periods)
+}
