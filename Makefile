@@ -23,7 +23,7 @@ SEEDS ?= 1000
 help: ## lists the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
 
-demo: ## a simulated cluster survives a kill -9, a deleted role, a wipe and a lost region
+demo: ## a simulated cluster survives a deleted role, a wipe, a lost region, and the loss of both
 	@scripts/needs.sh build
 	$(CARGO) build $(DEMO)
 	@$(CARGO) run --quiet $(DEMO) -- demo
@@ -60,8 +60,8 @@ dist: ## an archive with the program and a Debian package with its service, in t
 	@scripts/needs.sh build
 	@scripts/dist.sh
 
-schema: ## writes the JSON Schema of the configuration, for editors and the chart, and the table of kinds (needs jq)
-	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib -- schema_tests catalog::tests
+schema: ## writes the JSON Schema of the configuration, the table of kinds, and the snapshots of messages (needs jq)
+	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib -- schema_tests catalog::tests snapshot_tests
 	@scripts/chart.sh update
 
 images: ## makes the README's screenshot and recording

@@ -22,7 +22,7 @@ def save(name, width, height, style, parts):
 def page():
     story = [ROOT / "tests/browser/page.py", "-k", "story"]
     subprocess.run(story, env=dict(os.environ, SAMPLES="58"), check=True)
-    shutil.copy(TARGET / "screenshots/healthy-1280-light.png", IMAGES / "page.png")
+    shutil.copy(TARGET / "screenshots/protected-960-light.png", IMAGES / "page.png")
 
 
 def demo():

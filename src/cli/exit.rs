@@ -12,7 +12,7 @@ use driftless_core::error::{Error, Fault, Remedy};
 use driftless_core::yaml::write::printable;
 
 use crate::cli::args::version;
-use crate::cli::message;
+use crate::cli::message::{self, Style};
 
 /// The exit codes of the program. Never change them, because scripts depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,17 +65,15 @@ pub(crate) fn report(error: &Error, json: bool) -> Exit {
 fn write_line(sentence: &str, remedies: &[Remedy], exit: Exit, json: bool) {
     // A server's message may contain line breaks, but one error must stay one line.
     let sentence = sentence.split_whitespace().collect::<Vec<_>>().join(" ");
-    let line = if json {
-        serde_json::json!({ "event": "error", "exit": exit as u8, "message": sentence, "remedies": remedies }).to_string()
+    let text = if json {
+        let event = serde_json::json!({ "event": "error", "exit": exit as u8, "message": sentence, "remedies": remedies });
+        printable(&event.to_string()) + "\n"
     } else {
-        format!("driftless: {sentence}")
+        message::refusal(&sentence, remedies).render(Style::of(std::io::stderr()))
     };
-    // If stderr is closed, only the exit code can still report the error.
-    drop(writeln!(std::io::stderr(), "{}", printable(&line)));
 
-    if !json {
-        drop(write!(std::io::stderr(), "{}", message::remedies(remedies)));
-    }
+    // If stderr is closed, only the exit code can still report the error.
+    drop(std::io::stderr().write_all(text.as_bytes()));
 }
 
 /// Set from the end of a command's runtime to the start of the next one.

@@ -1,5 +1,6 @@
 //! `promote`, `failback`, `drill`, `gate`, `init --reverse` and `forget`: asks the operator, and prints the results.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
@@ -12,6 +13,7 @@ use serde_json::json;
 
 use crate::cli::args::{Gate, Promote};
 use crate::cli::exit::Exit;
+use crate::cli::message::{Colour, Message};
 use crate::cli::print::{Printer, line};
 use crate::cli::question::{AnswerSource, ask};
 use crate::cli::{receipt, signals};
@@ -62,7 +64,11 @@ pub(super) async fn promote(
     };
     signals::exit_without_scratch()?;
     let mut failover = replicator.prepare_failover(wanted.clone()).await?;
-    let print = |receipt: &Receipt| printer.event("receipt", receipt, &receipt::text(receipt));
+    let mut dialogue = PromotionDialogue {
+        answers: options.assume.into(),
+        printer,
+        shown: BTreeMap::new(),
+    };
 
     // A dry run reads no answers, but `--yes` counts in it.
     if !planned && (!options.dry_run || options.assume.yes) {
@@ -72,20 +78,19 @@ pub(super) async fn promote(
             wanted,
             &mut failover,
             &mut given,
-            print,
+            &mut dialogue,
         )
         .await?;
-        given = confirm(&failover, given, options.assume.into())?;
+        given = confirm(&failover, given, &mut dialogue)?;
     }
+    let print = |receipt: &Receipt| dialogue.print(receipt);
 
     if options.dry_run {
         failover.previews().try_for_each(print)?;
         failover.dry_run(given).await?;
-        if !printer.json {
-            printer.text(
-                "Dry run: nothing speaks against this promotion, and nothing was changed.\n",
-            )?;
-        }
+        printer.say(&Message::of(
+            "Dry run: nothing speaks against this promotion, and nothing was changed.",
+        ))?;
         return Ok(Exit::Done);
     }
     let promoted = if planned {
@@ -117,7 +122,7 @@ pub(super) async fn promote(
         .inspect_err(|error| tracing::error!(%error, "cannot list the next steps; run `promote` again for them"))
         .unwrap_or_default();
     if !steps.is_empty() {
-        printer.event("steps", &json!({ "steps": steps }), &receipt::steps(&steps))?;
+        printer.report("steps", &json!({ "steps": steps }), &receipt::steps(&steps))?;
     }
     let (hook, ()) = tokio::join!(Box::pin(promoted.run_hook()), Box::pin(promoted.notify()));
     if let Some(patience) = options.wait {
@@ -128,9 +133,46 @@ pub(super) async fn promote(
             .wait(patience)
             .await?
             .iter()
-            .try_for_each(|one| printer.event("confirmed", one, &receipt::confirmed(one)))?;
+            .try_for_each(|one| printer.report("confirmed", one, &receipt::confirmed(one)))?;
     }
     hook.map(|()| Exit::Done)
+}
+
+/// Shows the previews of a promotion, asks about them, and prints its receipts.
+struct PromotionDialogue {
+    answers: AnswerSource,
+    printer: Printer,
+    /// The last preview of each pipeline, if it is on the screen that the receipt goes to.
+    shown: BTreeMap<String, Message>,
+}
+
+impl PromotionDialogue {
+    /// Returns whether the answer to `question` about `previews` is yes.
+    fn agrees(&mut self, previews: &[&Receipt], question: &str) -> Result<bool> {
+        let is_one_screen = self.answers.can_answer()
+            && std::io::stdout().is_terminal()
+            && std::io::stderr().is_terminal();
+
+        let mut subject = Message::default();
+        for preview in previews {
+            let message = receipt::promotion(preview);
+            if is_one_screen {
+                self.shown.insert(preview.pipeline.clone(), message.clone());
+            }
+            subject.append(message);
+        }
+        subject.blank_line();
+        self.answers.agrees_to(subject, question)
+    }
+
+    /// Prints a receipt, without what its preview has just said.
+    fn print(&self, receipt: &Receipt) -> Result<()> {
+        let mut message = receipt::promotion(receipt);
+        if let Some(preview) = self.shown.get(&receipt.pipeline) {
+            message.drop_fields_of(preview);
+        }
+        self.printer.report("receipt", receipt, &message)
+    }
 }
 
 /// Asks the operator, or a script, to stop the auth `servers`. Replication goes on meanwhile.
@@ -145,20 +187,21 @@ async fn ask_to_stop(
     } else {
         "Both sides are compared."
     };
-    let text = line(format!(
+    let mut message = Message::of(format!(
         "{news} Now stop the {who} of the source for good, and then answer yes."
-    )) + &servers
-        .iter()
-        .map(|server| line(format!("  {server}")))
-        .collect::<String>()
-        + &line(
-            "This process replicates meanwhile. If it ends without a promotion, `driftless run` goes on.",
-        );
-    printer.event(
+    ));
+    for server in servers {
+        message.sentence(format!("  {server}"));
+    }
+    message.sentence(
+        "This process replicates meanwhile. If it ends without a promotion, `driftless run` goes on.",
+    );
+    printer.report(
         "stop_servers",
         &json!({ "servers": servers, "still_written": is_written }),
-        &text,
+        &message,
     )?;
+
     let (sender, answer) = tokio::sync::oneshot::channel();
     // The runtime would wait for a blocking task, even after an error.
     std::thread::spawn(move || {
@@ -183,9 +226,9 @@ async fn choose_state(
     wanted: FailoverOptions,
     failover: &mut Failover,
     given: &mut Permissions,
-    print: impl Fn(&Receipt) -> Result<()>,
+    dialogue: &mut PromotionDialogue,
 ) -> Result<()> {
-    let answers = AnswerSource::from(options.assume);
+    let answers = dialogue.answers;
     let undecided = failover
         .previews()
         .find(|receipt| {
@@ -199,12 +242,10 @@ async fn choose_state(
         })
         .cloned();
     if let Some(preview) = &undecided {
-        let shown = receipt::text(preview);
+        let question = "Use the state before the damage (--source-lost)?";
         if !answers.can_answer() {
-            print(preview)?;
-        } else if answers.agrees(&format!(
-            "{shown}\nUse the state before the damage (--source-lost)?"
-        ))? {
+            dialogue.print(preview)?;
+        } else if dialogue.agrees(&[preview], question)? {
             given.source_lost = true;
             *failover = replicator
                 .prepare_failover(FailoverOptions {
@@ -223,14 +264,11 @@ async fn choose_state(
         && answers.can_answer()
         && failover.admit(*given).is_ok()
     {
-        let shown: String = failover
+        let open: Vec<_> = failover
             .previews()
             .filter(|one| !one.promoted && one.objects.is_none())
-            .map(receipt::text)
             .collect();
-        if !shown.is_empty()
-            && !answers.agrees(&format!("{shown}\nPromote this state, without the source?"))?
-        {
+        if !open.is_empty() && !dialogue.agrees(&open, "Promote this state, without the source?")? {
             return Err(Error::config(
                 "nothing was promoted, because the answer was no",
             ));
@@ -244,7 +282,7 @@ async fn choose_state(
 fn confirm(
     failover: &Failover,
     mut given: Permissions,
-    answers: AnswerSource,
+    dialogue: &mut PromotionDialogue,
 ) -> Result<Permissions> {
     let open = || {
         failover
@@ -264,23 +302,18 @@ fn confirm(
     {
         return Ok(given);
     }
-    let lost: String = open()
-        .filter(|receipt| !receipt.source_used)
-        .map(receipt::text)
-        .collect();
-    let question = format!(
-        "{lost}\nPromote the replica without the source? Changes that only the source has will never be merged."
-    );
-    given.source_lost = !lost.is_empty() && answers.agrees(&question)?;
-    let used: String = open()
+
+    let lost: Vec<_> = open().filter(|receipt| !receipt.source_used).collect();
+    let question = "Promote the replica without the source? Changes that only the source has will never be merged.";
+    given.source_lost = !lost.is_empty() && dialogue.agrees(&lost, question)?;
+
+    let used: Vec<_> = open()
         .filter(|receipt| receipt.source_used && !receipt.servers.is_empty())
-        .map(receipt::text)
         .collect();
-    let question = format!(
-        "{used}\nThese auth servers may still write to the source. Have you stopped them for good?"
-    );
+    let question =
+        "These auth servers may still write to the source. Have you stopped them for good?";
     given.servers_stopped =
-        given.servers_stopped || (!used.is_empty() && answers.agrees(&question)?);
+        given.servers_stopped || (!used.is_empty() && dialogue.agrees(&used, question)?);
     Ok(given)
 }
 
@@ -293,7 +326,7 @@ pub(super) async fn resume(
     let replicator = replicator.oriented().await?;
     let resumption = replicator.prepare_resume().await?;
     for preview in resumption.previews() {
-        printer.event("held", preview, &receipt::hold_preview(preview))?;
+        printer.report("held", preview, &receipt::hold_preview(preview))?;
     }
     resumption.admit()?;
 
@@ -311,26 +344,24 @@ pub(super) async fn resume(
     for (name, held) in &all {
         let preview = resumption.previews().find(|preview| preview.name == *name);
         let text = match preview.map_or(consent, |preview| preview.consent(consent)) {
-            Consent::Shown => line(format!(
-                "{name}: accepted; `driftless run` applies the changes"
-            )),
-            Consent::Named => line(format!(
+            Consent::Shown => format!("{name}: accepted; `driftless run` applies the changes"),
+            Consent::Named => format!(
                 "{name}: accepted what HELD names; `driftless run` applies it, and holds again for any other damage"
-            )),
+            ),
         };
-        printer.event("resumed", &json!({ "name": name, "held": held }), &text)?;
+        let message = Message::marked(Colour::Green, "accepted", text);
+        printer.report("resumed", &json!({ "name": name, "held": held }), &message)?;
     }
     let alarms = replicator.clear_alarms().await?;
     for (name, alarm) in &alarms {
-        let text = line(format!("{name}: alarm cleared; {alarm}"));
-        printer.event(
+        printer.report(
             "alarm_cleared",
             &json!({ "name": name, "alarm": alarm }),
-            &text,
+            &Message::of(format!("{name}: alarm cleared; {alarm}")),
         )?;
     }
-    if all.is_empty() && alarms.is_empty() && !printer.json {
-        printer.text("The brake holds nothing.\n")?;
+    if all.is_empty() && alarms.is_empty() {
+        printer.say(&Message::of("The brake holds nothing."))?;
     }
     Ok(Exit::Done)
 }
@@ -350,10 +381,8 @@ pub(super) async fn failback(
     }
     let all = replicator.failback().await?;
     all.iter()
-        .try_for_each(|one| printer.event("failback", one, &receipt::failed_back(one)))?;
-    if !printer.json {
-        printer.text(receipt::after_failback(all.iter().any(|one| one.reversed)))?;
-    }
+        .try_for_each(|one| printer.report("failback", one, &receipt::failed_back(one)))?;
+    printer.say(&receipt::after_failback(all.iter().any(|one| one.reversed)))?;
     Ok(Exit::Done)
 }
 
@@ -373,7 +402,7 @@ pub(super) async fn drill(
         if !rehearsal.passed {
             exit = Exit::Failed;
         }
-        printer.event("drill", &rehearsal, &drill_text(&rehearsal))
+        printer.report("drill", &rehearsal, &receipt::drill(&rehearsal))
     };
 
     let backend = if options.real_backend {
@@ -434,48 +463,6 @@ pub(super) async fn drill(
     Ok(exit)
 }
 
-/// Formats the result of a drill.
-#[cfg(feature = "sqlite")]
-fn drill_text(rehearsal: &Rehearsal) -> String {
-    let Rehearsal {
-        pipeline,
-        passed,
-        problems,
-        warnings,
-        untried,
-        contents,
-        start_seconds,
-        seconds,
-    } = rehearsal;
-    let mut lines = vec![match passed {
-        true => format!(
-            "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, obeyed a new \
-             lock, and started again."
-        ),
-        false => format!("{pipeline}: FAILED after {seconds:.0} s."),
-    }];
-    lines.extend(
-        problems
-            .iter()
-            .map(|problem| format!("  PROBLEM         {problem}")),
-    );
-    lines.extend(
-        (*start_seconds > 0.0)
-            .then(|| format!("  auth server     ready after {start_seconds:.0} s")),
-    );
-    lines.extend(receipt::contents_lines(contents));
-    lines.extend(
-        warnings
-            .iter()
-            .map(|warning| format!("  WARNING         {warning}")),
-    );
-    if !untried.is_empty() {
-        lines.push(format!("  not tried       {}", untried.join(", ")));
-    }
-    lines.push("The drill has removed everything that it created.".to_owned());
-    lines.iter().map(line).collect()
-}
-
 /// Says whether the `dst` of the file is live, whichever way the pipelines run: the standby's servers ask.
 pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> Result<Exit> {
     let mut has_logged = false;
@@ -501,7 +488,10 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
                     "reason": format!("{reason:#}"),
                     "remedies": reason.remedies(),
                 });
-                printer.event("gate", &value, &line(format!("closed: {reason}")))?;
+                let mut message =
+                    Message::marked(Colour::Red, "closed", format!("closed: {reason:#}"));
+                message.remedies(reason.remedies());
+                printer.report("gate", &value, &message)?;
                 return Ok(Exit::Failed);
             }
             Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
@@ -564,14 +554,13 @@ pub(super) async fn forget(
     printer: Printer,
 ) -> Result<Exit> {
     let confirm = |journals: &[std::path::PathBuf]| {
-        let listed: String = journals
-            .iter()
-            .map(|folder| line(format!("  {}", folder.display())))
-            .collect();
-        let question = format!(
-            "{listed}These journals have the history for `show`, `restore` and `promote --at`. Delete them?"
-        );
-        if answers.can_answer() && !answers.agrees(&question)? {
+        let mut listed = Message::default();
+        for folder in journals {
+            listed.verbatim(format!("  {}", folder.display()));
+        }
+
+        let question = "These journals have the history for `show`, `restore` and `promote --at`. Delete them?";
+        if answers.can_answer() && !answers.agrees_to(listed, question)? {
             return Err(Error::config(
                 "nothing was removed, because the answer was no",
             ));

@@ -8,13 +8,14 @@ use driftless_teleport::init::{BackupRequest, Input, Request};
 use serde_json::json;
 
 use crate::cli::args::Init;
+use crate::cli::message::Message;
 use crate::cli::print::Printer;
 use crate::cli::question::AnswerSource;
 use crate::commands::init;
 
-const STREAM_QUESTION: &str = "\
+const ABOUT_STREAMS: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \
-the requests that read it.\nMay `driftless run` turn on the stream?";
+the requests that read it.";
 
 pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
     let input = match (&options.teleport_config, &options.helm_values) {
@@ -46,7 +47,11 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
         gate_image: options.gate_image.as_deref(),
     };
     let written = init::init(&request, || {
-        Ok(options.enable_streams || AnswerSource::from(options.assume).agrees(STREAM_QUESTION)?)
+        if options.enable_streams {
+            return Ok(true);
+        }
+        let question = "May `driftless run` turn on the stream?";
+        AnswerSource::from(options.assume).agrees_to(Message::of(ABOUT_STREAMS), question)
     })?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");

@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::Replay;
 use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, columns, number};
+use crate::cli::message::Message;
+use crate::cli::print::{Printer, columns, counted, number};
 use crate::cli::{progress, signals, test_cluster};
 use crate::commands::restore_site::RestoreSource;
 use crate::config::{AnyPipeline, Config, Pipeline, aimed, destination};
@@ -209,7 +210,7 @@ pub(super) async fn each<T: Serialize>(
     logs: &Logs,
     verb: &str,
     printer: Printer,
-    to_text: impl Fn(&T, f64) -> String,
+    describe: impl Fn(&T, f64) -> Message,
     mut work: impl AsyncFnMut(&Pipeline, &Log, StatusHandle) -> Result<Option<T>>,
 ) -> Result<Exit> {
     for pipeline in &config.pipelines {
@@ -226,7 +227,7 @@ pub(super) async fn each<T: Serialize>(
         let seconds = begun.elapsed().as_secs_f64();
         let mut value = to_json(&done)?;
         value["seconds"] = json!(seconds);
-        printer.event("done", &value, &to_text(&done, seconds))?;
+        printer.report("done", &value, &describe(&done, seconds))?;
     }
     Ok(Exit::Done)
 }
@@ -235,40 +236,27 @@ fn to_json(value: &impl Serialize) -> Result<Value> {
     serde_json::to_value(value).map_err(|_| Error::bug("cannot write a result"))
 }
 
-fn span(first: Option<&Timestamp>, last: Option<&Timestamp>) -> String {
-    match (first, last) {
-        (Some(first), Some(last)) => format!("committed from {first} to {last}"),
-        _ => "with unknown commit times".to_owned(),
+/// Returns the number of changes, and when they were committed if that is known.
+fn changes(done: &Replayed) -> String {
+    let changes = counted(done.changes, "change");
+    match done.first.zip(done.last) {
+        Some((first, last)) => format!("{changes} committed from {first} to {last}"),
+        None => changes,
     }
 }
 
-fn replayed(done: &Replayed, seconds: f64) -> String {
-    let Replayed {
-        name,
-        from,
-        until,
-        changes,
-        first,
-        last,
-    } = done;
-    let (changes, span) = (number(*changes), span(first.as_ref(), last.as_ref()));
-    format!(
-        "{name}: replayed {changes} changes {span}, from {from} to {until}, in {seconds:.1} s\n"
-    )
+/// `--json` also has the positions.
+pub(super) fn replayed(done: &Replayed, seconds: f64) -> Message {
+    let name = &done.name;
+    let changes = changes(done);
+    Message::of(format!("{name}: replayed {changes}, in {seconds:.1} s"))
 }
 
 fn dry_run_text(whole: &Replayed, planned: &[PlannedChanges]) -> String {
-    let Replayed {
-        name,
-        from,
-        until,
-        changes,
-        first,
-        last,
-    } = whole;
-    let (changes, span) = (number(*changes), span(first.as_ref(), last.as_ref()));
     let mut out = format!(
-        "{name}: {changes} changes {span}, from {from} to {until}; driftless would write:\n"
+        "{}: {}; driftless would write:\n",
+        whole.name,
+        changes(whole)
     );
     let rows = planned.iter().map(|sort| {
         let PlannedChanges {

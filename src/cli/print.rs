@@ -13,10 +13,11 @@ use driftless_core::source::Evidence;
 use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
 use driftless_engine::status::ObjectStatus;
+use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::message::{self, Colour};
+use crate::cli::message::{self, COLUMNS, Colour, Message, Style};
 use crate::pipeline::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
 use crate::pipeline::view::{LEFT_OUT, State, View, Views};
 
@@ -51,32 +52,65 @@ impl Printer {
         )
     }
 
+    /// If `json` is set, prints the event `name` with its `fields` as JSON. Otherwise prints `message`.
+    pub(super) fn report(
+        self,
+        name: &str,
+        fields: &impl Serialize,
+        message: &Message,
+    ) -> Result<()> {
+        if self.json {
+            self.event(name, fields, "")
+        } else {
+            self.say(message)
+        }
+    }
+
+    /// Prints `message`, unless `json` is set.
+    pub(super) fn say(self, message: &Message) -> Result<()> {
+        if self.json {
+            return Ok(());
+        }
+        self.text(&message.render(stdout_style()))
+    }
+
     /// Prints the verdict, and the status of every pipeline. Returns false if stdout is closed.
     pub(crate) fn status(self, views: &Views) -> Result<bool> {
-        write(&if self.json {
-            json_line(views)
-        } else {
-            let verdict = message::verdict(&views.verdict, jiff::Timestamp::now());
-            format!("{verdict}\n{}", table(&views.pipelines))
-        })
+        if self.json {
+            return write(&json_line(views));
+        }
+
+        // It is pasted into chats and tickets, so its lines are short in a pipe too.
+        let mut style = stdout_style();
+        style.columns.get_or_insert(COLUMNS);
+        write(&status(views, Timestamp::now()).render(style))
     }
 
     /// Prints the result of a copy.
     pub(crate) fn copied(self, copied: &Copied) -> Result<()> {
-        self.event("done", copied, &copied_text(copied))
+        self.report("done", copied, &Message::of(copied_text(copied)))
     }
 
     /// Prints the result of a comparison.
     pub(crate) fn verified(self, verified: &Verified) -> Result<()> {
-        self.either(verified, &verified_text(verified))
+        if self.json {
+            self.either(verified, "")
+        } else {
+            self.say(&comparison(verified))
+        }
     }
 
     /// Prints a key whose rows differ between the sides. The caller has hidden the secret parts of `key`.
     pub(crate) fn difference(self, what: &str, key: &str) -> Result<()> {
-        self.event(
+        let place = match what {
+            "missing" => "only in the source",
+            "extra" => "only in the replica",
+            other => other,
+        };
+        self.report(
             "difference",
             &json!({ "what": what, "key": key }),
-            &line(format!("  {what}: {key}")),
+            &Message::marked(Colour::Red, place, format!("  {place}: {key}")),
         )
     }
 
@@ -86,18 +120,15 @@ impl Printer {
         findings.iter().try_for_each(|finding| match self.json {
             true => self.event("finding", finding, ""),
             false if finding.severity == Level::Note && !self.verbose => Ok(()),
-            false => self.text(&finding_text(finding)),
+            false => self.say(&finding_message(finding)),
         })?;
         let count = |severity| {
             findings
                 .iter()
                 .filter(|finding| finding.severity == severity)
-                .count()
+                .count() as u64
         };
         let (errors, warnings) = (count(Level::Error), count(Level::Warning));
-        let counted = |count: usize, what: &str| {
-            format!("{count} {what}{}", if count == 1 { "" } else { "s" })
-        };
         let summary = match (errors, warnings) {
             (0, 0) => "nothing wrong was found\n".to_owned(),
             (0, _) => format!("{}; `run` can start\n", counted(warnings, "warning")),
@@ -160,6 +191,11 @@ impl Printer {
     }
 }
 
+/// Returns what stdout can show.
+pub(super) fn stdout_style() -> Style {
+    Style::of(std::io::stdout())
+}
+
 /// Returns `text` as exactly one line, which cannot control a terminal.
 pub(super) fn line(text: impl AsRef<str>) -> String {
     printable(text.as_ref()) + "\n"
@@ -174,7 +210,7 @@ fn copied_text(copied: &Copied) -> String {
         seconds,
         ..
     } = copied;
-    let left_out = counted([
+    let left_out = above_zero([
         (copied.skipped_expired, "expired"),
         (copied.skipped_excluded, "excluded"),
         (
@@ -197,15 +233,15 @@ fn copied_text(copied: &Copied) -> String {
         ),
     };
     format!(
-        "{name}: {what}, {}, in {seconds:.1} s{left_out}\n",
+        "{name}: {what}, {}, in {seconds:.1} s{left_out}",
         size(copied.bytes)
     )
 }
 
-fn verified_text(verified: &Verified) -> String {
+pub(super) fn comparison(verified: &Verified) -> Message {
     let Verified { name, seconds, .. } = verified;
     let mut said = vec![format!("{} compared", number(verified.compared))];
-    said.extend(counted([
+    said.extend(above_zero([
         (verified.missing, "missing"),
         (verified.extra, "extra"),
         (verified.different, "different"),
@@ -218,25 +254,36 @@ fn verified_text(verified: &Verified) -> String {
         (verified.repaired, "repaired"),
         (verified.left_out, "left out because they cannot be copied"),
     ]));
-    let verdict = if verified.equal { "equal" } else { "DIFFERENT" };
+    let (colour, verdict) = if verified.equal {
+        (Colour::Green, "equal")
+    } else {
+        (Colour::Red, "DIFFERENT")
+    };
     let judged = if verified.live {
         ""
     } else {
         ", compared as is: no process runs this pipeline"
     };
-    let unseen: String = verified
-        .unseen
-        .iter()
-        .map(|what| line(format!("  also: {what}")))
-        .collect();
-    format!(
-        "{name}: {verdict}: {} in {seconds:.1} s{judged}\n{unseen}",
+
+    let sentence = format!(
+        "{name}: {verdict}: {} in {seconds:.1} s{judged}",
         said.join(", ")
-    )
+    );
+    let mut message = Message::marked(colour, verdict, sentence);
+    for what in &verified.unseen {
+        message.sentence(format!("  also: {what}"));
+    }
+    message
+}
+
+/// Returns a text such as `1 change` or `1 204 changes`.
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    let ending = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{ending}", number(count))
 }
 
 /// Formats each count above 0 as a text, such as `3 missing`.
-fn counted<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
+fn above_zero<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
     counts
         .iter()
         .filter(|(count, _)| *count > 0)
@@ -244,7 +291,7 @@ fn counted<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
         .collect()
 }
 
-fn finding_text(finding: &CheckResult) -> String {
+pub(super) fn finding_message(finding: &CheckResult) -> Message {
     let CheckResult {
         name,
         side,
@@ -252,36 +299,53 @@ fn finding_text(finding: &CheckResult) -> String {
         what,
         advice,
     } = finding;
-    let severity = match severity {
-        Level::Note => Colour::Green.paint("note"),
-        Level::Info => Colour::Green.paint("info"),
-        Level::Warning => Colour::Yellow.paint("warning"),
-        Level::Error => Colour::Red.paint("ERROR"),
+    let (colour, severity) = match severity {
+        Level::Note => (Colour::Green, "note"),
+        Level::Info => (Colour::Green, "info"),
+        Level::Warning => (Colour::Yellow, "warning"),
+        Level::Error => (Colour::Red, "ERROR"),
     };
     let place = if side.is_empty() {
         name.clone()
     } else {
         format!("{name} {side}")
     };
-    let advice = if advice.is_empty() {
-        String::new()
-    } else {
-        line(format!("    {advice}"))
-    };
-    format!("{severity}: {place}: {}{advice}", line(what))
+
+    let mut message = Message::marked(colour, severity, format!("{severity}: {place}: {what}"));
+    // It may be a statement to paste.
+    if !advice.is_empty() {
+        message.verbatim(format!("    {advice}"));
+    }
+    message
 }
 
-/// Returns the table of `status`.
-pub(super) fn table(views: &[View]) -> String {
+/// Returns what `status` prints at the time `now`.
+pub(super) fn status(views: &Views, now: Timestamp) -> Message {
+    let mut message = message::verdict(&views.verdict, now);
+    message.blank_line();
+    message.append(table(&views.pipelines, now));
+    message
+}
+
+/// Says whether a replica is a state that its source had, and if that is not the present one, which.
+fn consistency(view: &View, now: Timestamp) -> String {
+    match view.complete {
+        _ if view.state == State::Unknown => "unknown".to_owned(),
+        _ if view.consistent => "yes".to_owned(),
+        _ if !view.was_consistent => "no".to_owned(),
+        Some(at) if now.duration_since(at).as_hours() < 12 => {
+            format!("as of {}", at.strftime("%H:%MZ"))
+        }
+        Some(at) => format!("as of {}", at.strftime("%F")),
+        None => "earlier".to_owned(),
+    }
+}
+
+/// Returns the table of `status`, and what there is to say of each pipeline.
+fn table(views: &[View], now: Timestamp) -> Message {
     let rows = views.iter().map(|view| {
-        let consistent = match (view.consistent, view.was_consistent) {
-            _ if view.state == State::Unknown => "unknown",
-            (true, _) => "yes",
-            (false, true) => "was",
-            (false, false) => "no",
-        };
         let cells = [
-            consistent.to_owned(),
+            consistency(view, now),
             lag(view),
             view.lag_changes.map_or_else(|| "unknown".into(), number),
         ];
@@ -312,10 +376,13 @@ pub(super) fn table(views: &[View]) -> String {
         .max()
         .unwrap_or(0)
         .saturating_sub(excess);
-    let mut out = columns(
+    let table = columns(
         head,
         rows.map(|[name, state, is, lag, behind]| [cut(&name, room), state, is, lag, behind]),
     );
+
+    let mut message = Message::default();
+    table.lines().for_each(|row| message.verbatim(row));
     for view in views {
         let all = [
             Some(sentence(view)).filter(|said| !said.is_empty()),
@@ -336,36 +403,11 @@ pub(super) fn table(views: &[View]) -> String {
             .iter()
             .flat_map(|objects| &objects.warnings)
             .filter(|one| !view.reasons.contains(&Reason::Problem((*one).clone())));
-        out.extend(
-            all.iter()
-                .flatten()
-                .chain(warnings)
-                .map(|said| wrapped(&format!("{}: {said}", view.name))),
-        );
+        for said in all.iter().flatten().chain(warnings) {
+            message.sentence(format!("{}: {said}", view.name));
+        }
     }
-    out
-}
-
-/// The width of `status`, also in a pipe.
-pub(super) const COLUMNS: usize = 80;
-
-/// Returns `text` in lines of at most [`COLUMNS`], all but the first indented. A command in backticks stays in one line
-/// if it fits, so that it can be pasted.
-pub(super) fn wrapped(text: &str) -> String {
-    let (mut rest, mut out) = (printable(text), String::new());
-    while let Some((limit, _)) = rest.char_indices().nth(COLUMNS) {
-        let mut spaces = rest
-            .rmatch_indices(' ')
-            .map(|(at, _)| at)
-            .filter(|at| (3..=limit).contains(at));
-        let outside = spaces
-            .clone()
-            .find(|at| rest[*at..].matches('`').count().is_multiple_of(2));
-        let (first, more) = rest.split_at(outside.or(spaces.next()).unwrap_or(limit));
-        out.extend([first, "\n"]);
-        rest = format!("  {}", more.trim_start());
-    }
-    out + &rest + "\n"
+    message
 }
 
 fn backup_sentence(view: &View) -> Option<String> {
@@ -393,12 +435,11 @@ fn backup_sentence(view: &View) -> Option<String> {
 }
 
 /// Says up to when a backup has every change, and how long ago that is.
-pub(super) fn reach(complete: Option<jiff::Timestamp>) -> String {
+pub(super) fn reach(complete: Option<Timestamp>) -> String {
     let Some(at) = complete else {
         return "has got nothing from this process yet".to_owned();
     };
-    let age =
-        jiff::SignedDuration::from_secs(jiff::Timestamp::now().duration_since(at).as_secs().max(0));
+    let age = jiff::SignedDuration::from_secs(Timestamp::now().duration_since(at).as_secs().max(0));
     format!("has every change up to {at:.0}, {age:#} ago")
 }
 
@@ -460,7 +501,7 @@ fn objects_sentence(
     };
     let listed =
         listed.map(|at| format!("the replica has {which} that the source listed at {at:.0}"));
-    let awaited = counted([(
+    let awaited = above_zero([(
         *awaited,
         "sessions have ended, and have no recording at the source yet",
     )]);
@@ -521,12 +562,6 @@ pub(super) fn size(bytes: u64) -> String {
         value /= 1024.0;
     }
     format!("{value:.1} TiB")
-}
-
-/// Returns the number of columns of the terminal; `None` if stdout is not a terminal, or reports no width.
-pub(super) fn width() -> Option<usize> {
-    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
-    Some(usize::from(size.ws_col)).filter(|width| *width > 0)
 }
 
 /// A JSON line that begins with the name of its event.
@@ -686,11 +721,15 @@ mod tests {
         const COMMAND: &str = "`driftless promote --at 2026-04-01T12:10:30.123456Z`";
         for words in 0..40 {
             let why = driftless_engine::reason::Reason::Failed(format!(
-                "{}{COMMAND} {}",
+                "{}{COMMAND}{}",
                 "é ".repeat(words),
-                "é".repeat(200)
+                " é".repeat(200)
             ));
-            let table = table(&[View::new(&"n".repeat(50), State::DestinationStalled, [why])]);
+            let view = View::new(&"n".repeat(50), State::DestinationStalled, [why]);
+            let table = table(&[view], Timestamp::UNIX_EPOCH).render(Style {
+                columns: Some(COLUMNS),
+                has_colour: false,
+            });
             assert!(
                 table.lines().all(|line| line.chars().count() <= 80) && table.contains(COMMAND),
                 "{table}"
@@ -708,7 +747,7 @@ mod tests {
             seconds: 0.24,
             ..Copied::default()
         };
-        assert_eq!(copied_text(&copied), "a: copied 26 items, 0 B, in 0.2 s\n");
+        assert_eq!(copied_text(&copied), "a: copied 26 items, 0 B, in 0.2 s");
         let differs = Copied {
             written: 3,
             removed: 1,
@@ -716,7 +755,7 @@ mod tests {
         };
         assert_eq!(
             copied_text(&differs),
-            "a: the replica holds 26 items; 3 were written and 1 removed, 0 B, in 0.2 s\n"
+            "a: the replica holds 26 items; 3 were written and 1 removed, 0 B, in 0.2 s"
         );
     }
 
@@ -731,7 +770,7 @@ mod tests {
             ..Verified::default()
         };
         assert_eq!(
-            verified_text(&verified),
+            comparison(&verified).render(Style::default()),
             "a: equal: 1 200 compared in 0.2 s\n"
         );
         let verified = Verified {
@@ -741,7 +780,7 @@ mod tests {
             ..verified
         };
         assert_eq!(
-            verified_text(&verified),
+            comparison(&verified).render(Style::default()),
             "a: DIFFERENT: 1 200 compared, 3 missing in 0.2 s, compared as is: no process runs this pipeline\n"
         );
     }

@@ -5,6 +5,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use driftless_core::error::{Error, Result};
 
 use crate::cli::args::AssumeYes;
+use crate::cli::message::{Message, Style};
 
 /// Where the answers to a command's questions come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,10 +36,17 @@ impl AnswerSource {
         self != Self::Nobody
     }
 
-    /// Returns whether the answer to `question` is yes. `--yes` shows the question too, so that a script's log says
-    /// what was agreed to.
+    /// Returns whether the answer to `question` is yes.
     pub(super) fn agrees(self, question: &str) -> Result<bool> {
-        let prompt = format!("{question} [y/N]");
+        self.agrees_to(Message::default(), question)
+    }
+
+    /// The same after showing `subject`. `--yes` shows both too, so that a script's log says what was agreed to.
+    pub(super) fn agrees_to(self, mut subject: Message, question: &str) -> Result<bool> {
+        subject.sentence(format!("{question} [y/N]"));
+        let prompt = subject.render(Style::of(std::io::stderr()));
+        let prompt = prompt.trim_end();
+
         match self {
             Self::Nobody => Ok(false),
             Self::AssumedYes => {
@@ -47,7 +55,7 @@ impl AnswerSource {
                 Ok(true)
             }
             Self::Terminal => {
-                let answer = ask(&prompt).map_err(|error| {
+                let answer = ask(prompt).map_err(|error| {
                     Error::config("cannot read your answer at the terminal; add `--yes` instead")
                         .because(error)
                 })?;

@@ -1,337 +1,375 @@
-//! Formats what `promote` and `failback` report.
+//! What `promote`, `resume`, `failback` and `drill` report.
 
+use std::collections::BTreeMap;
+
+use driftless_core::error::Remedy;
 use driftless_teleport::cluster::Contents;
+use driftless_teleport::filter::classes::Class;
 use driftless_teleport::freeze::shell_word;
 use driftless_teleport::rewind::Consequences;
 
-use crate::cli::print::{line, number};
+use crate::cli::message::{Colour, Message};
+use crate::cli::print::{counted, number};
+#[cfg(feature = "sqlite")]
+use crate::commands::drill::Rehearsal;
 use crate::commands::resume::{Held, HoldPreview};
-use crate::{Confirmed, FailedBack, Receipt, Step};
+use crate::verdict::span;
+use crate::{Confirmed, FailedBack, Objects, Receipt, Source, Step};
 
-/// Formats what a promotion did, or would do.
-pub(super) fn text(receipt: &Receipt) -> String {
-    let Receipt {
-        pipeline,
-        seconds,
-        source_used,
-        ..
-    } = receipt;
-    let what = match (&receipt.promoted_at, receipt.promoted) {
-        _ if receipt.objects.is_some() => return objects_text(receipt),
-        (Some(at), _) => format!("is the live backend since {at}. At that time:"),
-        (None, true) => format!(
-            "PROMOTED in {seconds:.1} s. The replica is the live backend now, and driftless writes nothing there."
-        ),
-        (None, false) if receipt.failback => {
-            "the replica is the file's `src`: a promotion moves the cluster BACK there".to_owned()
-        }
-        (None, false) => "not promoted yet".to_owned(),
-    };
-    let risk = match (receipt.data_at_risk_seconds, &receipt.last_change) {
-        _ if *source_used && receipt.promoted && receipt.warnings.is_empty() => "none".to_owned(),
-        _ if *source_used && receipt.promoted => {
-            "none, apart from what a warning below names".to_owned()
-        }
-        _ if *source_used => {
-            "none, if nothing writes any more: the last changes are copied first".to_owned()
-        }
-        (Some(seconds), Some(until)) if receipt.data_at_risk_estimated => {
-            format!(
-                "changes of the last {seconds:.0} s may be missing, since {until}; that is an estimate"
-            )
-        }
-        (Some(seconds), Some(until)) => {
-            format!(
-                "changes of the last {seconds:.0} s may be missing; the replica is complete up to {until}"
-            )
-        }
-        _ => "unknown: this machine has no record of how far the replica is".to_owned(),
-    };
-    let unused = if *source_used { "" } else { "; it is not used" };
-    let mut lines = vec![
-        format!("{pipeline}: {what}"),
-        format!(
-            "  source          {}{unused}",
-            receipt.source.describe(receipt.source_detail.as_deref())
-        ),
-        format!("  data at risk    (RPO) {risk}"),
-    ];
+/// LIMIT: how many names a field shows. After a wipe, every user may be among them.
+const NAMES: usize = 20;
+
+/// Says what a promotion did, or would do.
+pub(super) fn promotion(receipt: &Receipt) -> Message {
+    if let Some(objects) = &receipt.objects {
+        return promotion_of_objects(receipt, objects);
+    }
+
+    let mut message = headline(receipt);
+    message.field("source", source(receipt));
+    message.field("data at risk", format!("(RPO) {}", data_at_risk(receipt)));
+
     if let Some(held) = &receipt.held {
-        lines.extend(held_lines(held));
-        lines.extend(
-            (receipt.held_left_out && receipt.rewind.is_none())
-                .then(|| "                  these changes are left out".to_owned()),
-        );
+        message.append(held_changes(held));
+        if receipt.held_left_out && receipt.rewind.is_none() {
+            message.field("", "these changes are left out");
+        }
     }
     if let Some(consequences) = &receipt.rewind {
-        lines.push("  SET BACK        this is an earlier state, from the history".to_owned());
-        lines.extend(rewind_lines(consequences));
-    }
-    lines.extend(contents_lines(&receipt.contents));
-    if !receipt.promoted && !receipt.actions.is_empty() {
-        lines.push(format!("  plan            {}", receipt.actions.join("; ")));
+        message.alert(Colour::Yellow, "REWOUND", rewound_to(receipt));
+        message.append(rewind(consequences));
     }
 
-    let servers = if receipt.promoted {
-        "used the source"
-    } else {
-        "still running?"
-    };
-    for (label, all) in [
-        (servers, &receipt.servers),
-        ("WARNING", &receipt.warnings),
-        ("PROBLEM", &receipt.standby_errors),
-        ("PROBLEM", &receipt.replica_errors),
-        ("PROBLEM", &receipt.refusals),
-    ] {
-        lines.extend(all.iter().map(|text| format!("  {label:15} {text}")));
+    message.append(contents(&receipt.contents));
+    if !receipt.promoted && !receipt.actions.is_empty() {
+        message.field("plan", receipt.actions.join("; "));
     }
-    lines.iter().map(line).collect()
+
+    for server in &receipt.servers {
+        if receipt.promoted {
+            message.field("used the source", server);
+        } else {
+            message.alert(Colour::Yellow, "still running?", server);
+        }
+    }
+    add_warnings(&mut message, &receipt.warnings);
+    add_problems(&mut message, &receipt.standby_errors);
+    add_problems(&mut message, &receipt.replica_errors);
+    add_problems(&mut message, &receipt.refusals);
+    message
 }
 
-/// Formats all that waits behind a hold.
-pub(super) fn hold_preview(preview: &HoldPreview) -> String {
-    let mut lines = vec![format!("{}:", preview.name)];
-    lines.extend(held_lines(&preview.held));
+fn headline(receipt: &Receipt) -> Message {
+    let Receipt {
+        pipeline, seconds, ..
+    } = receipt;
+
+    match &receipt.promoted_at {
+        Some(at) => Message::of(format!(
+            "{pipeline}: is the live backend since {at}. At that time:"
+        )),
+        None if receipt.promoted => Message::marked(
+            Colour::Green,
+            "PROMOTED",
+            format!(
+                "{pipeline}: PROMOTED in {seconds:.1} s. The replica is the live backend now, and driftless writes \
+                 nothing there."
+            ),
+        ),
+        None if receipt.failback => Message::marked(
+            Colour::Yellow,
+            "BACK",
+            format!(
+                "{pipeline}: the replica is the file's `src`: a promotion moves the cluster BACK there"
+            ),
+        ),
+        None => Message::of(format!("{pipeline}: not promoted yet")),
+    }
+}
+
+fn source(receipt: &Receipt) -> String {
+    let state = receipt.source.describe(receipt.source_detail.as_deref());
+    match receipt.source {
+        _ if receipt.source_used => state,
+        Source::Healthy if receipt.source_detail.is_none() => "reachable, ignored".to_owned(),
+        _ => format!("{state}; ignored"),
+    }
+}
+
+fn data_at_risk(receipt: &Receipt) -> String {
+    if receipt.source_used {
+        let risk = match (receipt.promoted, receipt.warnings.is_empty()) {
+            (true, true) => "none",
+            (true, false) => "none, apart from what a warning below names",
+            (false, _) => "none, if nothing writes any more: the last changes are copied first",
+        };
+        return risk.to_owned();
+    }
+
+    match (receipt.data_at_risk_seconds.map(span), &receipt.last_change) {
+        (Some(age), Some(until)) if receipt.data_at_risk_estimated => {
+            format!("changes of the last {age} may be missing, since {until}; that is an estimate")
+        }
+        (Some(age), Some(until)) => format!(
+            "changes of the last {age} may be missing; the replica is complete up to {until}"
+        ),
+        _ => "unknown: this machine has no record of how far the replica is".to_owned(),
+    }
+}
+
+fn rewound_to(receipt: &Receipt) -> String {
+    match receipt.at {
+        Some(at) => format!("to {at}"),
+        // The source tells no commit times.
+        None => "to the last state before the damage".to_owned(),
+    }
+}
+
+fn add_warnings(message: &mut Message, all: &[String]) {
+    for warning in all {
+        message.alert(Colour::Yellow, "WARNING", warning);
+    }
+}
+
+fn add_problems(message: &mut Message, all: &[String]) {
+    for problem in all {
+        message.alert(Colour::Red, "PROBLEM", problem);
+    }
+}
+
+/// Says all that waits behind a hold.
+pub(super) fn hold_preview(preview: &HoldPreview) -> Message {
+    let mut message = Message::of(format!("{}:", preview.name));
+    message.append(held_changes(&preview.held));
+
     for damage in &preview.backlog.damages {
-        lines.push(format!("  WAITING         {damage}"));
+        message.alert(Colour::Red, "WAITING", damage.to_string());
     }
     if let Some(error) = &preview.unread {
-        lines.push(format!(
-            "  WARNING         more may wait, and is not accepted: {error}"
-        ));
+        let warning = format!("more may wait, and is not accepted: {error}");
+        add_warnings(&mut message, &[warning]);
     }
-    lines.iter().map(line).collect()
+    message
 }
 
-/// Formats why the brake holds changes, and which.
-fn held_lines(
-    Held {
-        hold,
-        writes,
-        deletes,
-        ..
-    }: &Held,
-) -> Vec<String> {
-    let mut lines = vec![format!(
-        "  HELD            since {:.0}, because {}",
-        hold.since,
-        hold.cause()
-    )];
-    for (label, counts) in [("held writes", writes), ("held deletes", deletes)] {
-        let counts: Vec<_> = counts
-            .iter()
-            .map(|(class, count)| format!("{} {class}", number(*count)))
-            .collect();
-        lines.extend((!counts.is_empty()).then(|| format!("  {label:15} {}", counts.join(", "))));
+/// Says why the brake holds changes, and which.
+fn held_changes(held: &Held) -> Message {
+    let mut message = Message::default();
+    let why = format!(
+        "since {:.0}, because {}",
+        held.hold.since,
+        held.hold.cause()
+    );
+    message.alert(Colour::Red, "HELD", why);
+
+    for (label, counts) in [
+        ("held writes", &held.writes),
+        ("held deletes", &held.deletes),
+    ] {
+        if !counts.is_empty() {
+            message.field(label, by_class(counts));
+        }
     }
-    lines
+    message
 }
 
-/// Formats the receipt of a pipeline that copies objects.
-fn objects_text(receipt: &Receipt) -> String {
-    let Receipt {
-        pipeline,
-        last_change,
-        objects,
-        ..
-    } = receipt;
-    let left_out = objects.as_ref().map_or(0, |objects| objects.left_out);
-    let what = match (
-        objects.as_ref().and_then(|objects| objects.count),
-        last_change,
-    ) {
+/// Returns a text such as `1 lock, 12 users`. A name that is none of Teleport's classes is a table's, and stays.
+fn by_class(counts: &BTreeMap<impl AsRef<str>, u64>) -> String {
+    let mut all = Vec::new();
+    for (name, count) in counts {
+        let name = name.as_ref();
+        let class = Class::ALL.into_iter().find(|class| class.name() == name);
+        let name = match class.filter(|_| *count == 1) {
+            Some(Class::Authorities) => "authority",
+            Some(Class::Clusters) => "trusted cluster",
+            Some(_) => name.trim_end_matches('s'),
+            None => name,
+        };
+        all.push(format!("{} {name}", number(*count)));
+    }
+    all.join(", ")
+}
+
+fn promotion_of_objects(receipt: &Receipt, objects: &Objects) -> Message {
+    let left_out = objects.left_out;
+    let what = match (objects.count, &receipt.last_change) {
         (Some(count), _) if left_out == 0 => {
             format!("has all {} objects of the source", number(count))
         }
         (Some(count), _) => format!(
-            "has {} objects of the source, and lacks {}",
-            number(count),
+            "has {} of the source, and lacks {}",
+            counted(count, "object"),
             number(left_out)
         ),
-        (None, Some(until)) if left_out > 0 => {
-            format!(
-                "lacks {} objects, and has the others up to {until}; later ones may be missing",
-                number(left_out)
-            )
-        }
+        (None, Some(until)) if left_out > 0 => format!(
+            "lacks {}, and has the others up to {until}; later ones may be missing",
+            counted(left_out, "object")
+        ),
         (None, Some(until)) => format!("has every object up to {until}; later ones may be missing"),
         (None, None) => {
             "may be incomplete: no driftless process on this machine has finished copying"
                 .to_owned()
         }
     };
-    let source = receipt
-        .source_detail
-        .iter()
-        .map(|error| line(format!("  source          does not answer: {error}")));
-    let warnings = receipt
-        .warnings
-        .iter()
-        .map(|warning| line(format!("  WARNING         {warning}")));
-    format!(
-        "{pipeline}: the replica {what}\n{}",
-        source.chain(warnings).collect::<String>()
-    )
+
+    let mut message = Message::of(format!("{}: the replica {what}", receipt.pipeline));
+    if let Some(error) = &receipt.source_detail {
+        message.field("source", format!("does not answer: {error}"));
+    }
+    add_warnings(&mut message, &receipt.warnings);
+    message
 }
 
-/// Formats the cluster name, item counts and authorities of a store. Returns no lines if `contents` is empty, as for
-/// data that is not Teleport's.
-pub(super) fn contents_lines(contents: &Contents) -> Vec<String> {
+/// Returns the fields with a store's cluster, items and authorities; none for data that is not Teleport's.
+fn contents(contents: &Contents) -> Message {
+    let mut message = Message::default();
     if *contents == Contents::default() {
-        return Vec::new();
+        return message;
     }
-    let classes: Vec<_> = contents
-        .classes
-        .iter()
-        .map(|(class, count)| format!("{} {class}", number(*count)))
-        .collect();
-    let mut lines = vec![
-        format!(
-            "  cluster         {}",
-            if contents.cluster.is_empty() {
-                "none"
-            } else {
-                &contents.cluster
+
+    let name = Some(&*contents.cluster).filter(|name| !name.is_empty());
+    message.field("cluster", name.unwrap_or("none"));
+
+    let items = match contents.items {
+        Some(items) => format!("{}: {}", number(items), by_class(&contents.classes)),
+        None => "not counted, because that would take too long".to_owned(),
+    };
+    message.field("items", items);
+
+    for authority in contents.own() {
+        if ["host", "user"].contains(&authority.kind.as_str()) {
+            for pin in &authority.pins {
+                message.field("authority", format!("{} {pin}", authority.kind));
             }
-        ),
-        match contents.items {
-            Some(items) => format!(
-                "  items           {}: {}",
-                number(items),
-                classes.join(", ")
-            ),
-            None => "  items           not counted, because that would take too long".to_owned(),
-        },
-    ];
-    let own = contents
-        .own()
-        .filter(|one| ["host", "user"].contains(&one.kind.as_str()));
-    lines.extend(own.flat_map(|one| {
-        one.pins
-            .iter()
-            .map(move |pin| format!("  authority       {} {pin}", one.kind))
-    }));
-    lines
-}
-
-pub(super) fn steps(steps: &[Step]) -> String {
-    let mut text = "\nNext:\n".to_owned();
-    for (number, Step { what, commands }) in (1..).zip(steps) {
-        text += &line(format!("{number:3}. {what}"));
-        text.extend(
-            commands
-                .iter()
-                .map(|command| line(format!("       {command}"))),
-        );
-    }
-    text
-}
-
-pub(super) fn confirmed(
-    Confirmed {
-        cluster,
-        server,
-        proxy,
-        proxy_error,
-        proxy_server,
-    }: &Confirmed,
-) -> String {
-    let proxy = match (proxy, proxy_error) {
-        (None, _) => {
-            "No proxy was asked, because the cluster's public address is unknown.".to_owned()
         }
-        (Some(address), None) => match proxy_server {
-            Some(server) => {
-                format!("The proxy at {address} leads to auth server {server} on that backend.")
-            }
-            None => format!(
-                "A proxy of this cluster answers at {address}, but does not show its auth server. It may be an old one."
-            ),
-        },
-        (Some(address), Some(why)) => {
+    }
+    message
+}
+
+pub(super) fn steps(steps: &[Step]) -> Message {
+    let mut message = Message::default();
+    message.blank_line();
+    message.sentence("Next:");
+
+    for (number, Step { what, commands }) in (1..).zip(steps) {
+        message.step(number, what, commands);
+    }
+    message
+}
+
+pub(super) fn confirmed(confirmed: &Confirmed) -> Message {
+    let Confirmed {
+        cluster, server, ..
+    } = confirmed;
+
+    let mut message = Message::default();
+    message.blank_line();
+    message.append(Message::marked(
+        Colour::Green,
+        "CONFIRMED",
+        format!(
+            "CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities."
+        ),
+    ));
+    message.append(proxy(confirmed));
+    message
+}
+
+fn proxy(confirmed: &Confirmed) -> Message {
+    let Some(address) = &confirmed.proxy else {
+        return Message::of("No proxy was asked, because the cluster's public address is unknown.");
+    };
+
+    match (&confirmed.proxy_error, &confirmed.proxy_server) {
+        (Some(why), _) => Message::marked(
+            Colour::Yellow,
+            "WARNING",
             format!(
                 "WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS."
-            )
-        }
-    };
-    let confirmed = format!(
-        "CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities."
-    );
-    ["", &confirmed, &proxy].map(line).concat()
+            ),
+        ),
+        (None, Some(server)) => Message::of(format!(
+            "The proxy at {address} leads to auth server {server} on that backend."
+        )),
+        (None, None) => Message::of(format!(
+            "A proxy of this cluster answers at {address}, but does not show its auth server. It may be an old one."
+        )),
+    }
 }
 
-pub(super) fn failed_back(
-    FailedBack {
+pub(super) fn failed_back(done: &FailedBack) -> Message {
+    let FailedBack {
         pipeline,
         from,
         to,
         lost,
-        partly_elsewhere,
         ..
-    }: &FailedBack,
-) -> String {
-    /// LIMIT: how many names are shown in a line. Locks are always shown.
-    const SHOWN: usize = 20;
-    let some = |names: &[String]| match names.split_at_checked(SHOWN) {
-        Some((first, rest @ [_, ..])) => format!("{}, and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    };
-    let mut text = format!("{pipeline}: {to} is now the replica of {from}\n");
-    if *partly_elsewhere {
-        text += "  NOT ALL LISTED  another machine has copied too; `driftless failback` there lists what it has replaced\n";
+    } = done;
+    let mut message = Message::of(format!("{pipeline}: {to} is now the replica of {from}"));
+
+    if done.partly_elsewhere {
+        let why =
+            "another machine has copied too; `driftless failback` there lists what it has replaced";
+        message.alert(Colour::Yellow, "NOT ALL LISTED", why);
     }
-    text.extend(
-        lost.only_old
-            .iter()
-            .zip(&lost.resources)
-            .filter(|(_, one)| one["kind"] == "lock")
-            .map(|(name, lock)| {
-                line(format!(
-                    "  LOST LOCK       {name} on {}",
-                    lock["spec"]["target"]
-                ))
-            }),
-    );
-    if let Some(file) = &lost.file {
-        text += &line(format!("  only there      {}", some(&lost.only_old)));
-        text += &format!(
-            "                  lost, or deleted since; review, then: tctl create {}\n",
-            shell_word(&file.display().to_string())
-        );
+    // However many there are.
+    for (name, resource) in lost.only_old.iter().zip(&lost.resources) {
+        if resource["kind"] == "lock" {
+            let target = &resource["spec"]["target"];
+            message.alert(Colour::Red, "LOST LOCK", format!("{name} on {target}"));
+        }
+    }
+
+    if lost.file.is_some() {
+        let names = some_of(&lost.only_old);
+        message.field("only there", format!("{names}; lost, or deleted since"));
     }
     if !lost.differed.is_empty() {
-        text += &line(format!(
-            "  differed        {}; the old versions are in replaced.jsonl",
-            some(&lost.differed)
-        ));
+        let names = some_of(&lost.differed);
+        let value = format!("{names}; the old versions are in replaced.jsonl");
+        message.field("differed", value);
     }
-    let unsaved: Vec<_> = lost
-        .unsaved
-        .iter()
-        .map(|(class, count)| format!("{count} {class}"))
-        .collect();
-    if !unsaved.is_empty() {
-        text += &format!(
-            "  also replaced   {}; replaced.jsonl has only their paths\n",
-            unsaved.join(", ")
-        );
+    if !lost.unsaved.is_empty() {
+        let counts = by_class(&lost.unsaved);
+        let value = format!("{counts}; replaced.jsonl has only their paths");
+        message.field("also replaced", value);
     }
-    text
+
+    if let Some(file) = &lost.file {
+        message.remedies(&[Remedy {
+            purpose: "Review what was only there, and then".to_owned(),
+            command: format!("tctl create {}", shell_word(&file.display().to_string())),
+        }]);
+    }
+    message
 }
 
-pub(super) fn after_failback(is_reversed: bool) -> &'static str {
+pub(super) fn after_failback(is_reversed: bool) -> Message {
+    let mut message = Message::default();
+    message.blank_line();
     if !is_reversed {
-        return "\nAll is as before the failover. A running `driftless run` goes on by itself.\n";
+        message.sentence(
+            "All is as before the failover. A running `driftless run` goes on by itself.",
+        );
+        return message;
     }
-    "\nTo go back now, stop the live auth servers, and run `driftless promote --wait` with the same file.\n\
-     Until then, `driftless run` keeps that replica current. It needs no restart.\n\
-     WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
-     other one.\n"
+
+    message.sentence("`driftless run` keeps that replica current. It needs no restart.");
+    message.append(Message::marked(
+        Colour::Yellow,
+        "WARNING",
+        "WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
+         other one.",
+    ));
+    message.remedies(&[Remedy {
+        purpose: "To go back, stop the live auth servers, and then".to_owned(),
+        command: "driftless promote --wait".to_owned(),
+    }]);
+    message
 }
 
-/// Formats what it means to go back to an earlier state.
-pub(super) fn rewind_lines(consequences: &Consequences) -> Vec<String> {
+/// Says what it means to go back to an earlier state.
+pub(super) fn rewind(consequences: &Consequences) -> Message {
     let Consequences {
         revived,
         kept_locks,
@@ -341,40 +379,81 @@ pub(super) fn rewind_lines(consequences: &Consequences) -> Vec<String> {
         version,
         later_version,
     } = consequences;
-    let mut lines = Vec::new();
-    for (label, names, advice) in [
+
+    const KEPT: &str = "they are kept";
+    const REJOIN: &str = "Teleport will lock those that joined with a token, so join them again";
+    let lists = [
         (
             "REVIVED",
             revived,
-            "; remove again what was removed on purpose",
+            "remove again what was removed on purpose",
         ),
-        ("newer locks", kept_locks, "; they are kept"),
-        ("newer keys", kept_keys, "; they are kept"),
-        ("DROPPED", dropped, "; their later versions are left out"),
-        (
-            "BOTS",
-            bots,
-            "; Teleport will lock those that joined with a token, so join them again",
-        ),
-    ] {
-        // LIMIT: after a wipe, every user is among them.
-        let (first, more) = names.split_at(names.len().min(20));
-        let more = if more.is_empty() {
-            String::new()
+        ("newer locks", kept_locks, KEPT),
+        ("newer keys", kept_keys, KEPT),
+        ("DROPPED", dropped, "their later versions are left out"),
+        ("BOTS", bots, REJOIN),
+    ];
+
+    let mut message = Message::default();
+    for (label, names, advice) in lists.into_iter().filter(|list| !list.1.is_empty()) {
+        let rest = if names.len() > NAMES {
+            ", see `driftless history`"
         } else {
-            format!(" and {} more, see `driftless history`", more.len())
+            ""
         };
-        lines.extend(
-            (!names.is_empty()).then(|| format!("  {label:15} {}{more}{advice}", first.join(", "))),
-        );
+        let value = format!("{}{rest}; {advice}", some_of(names));
+        message.alert(Colour::Yellow, label, value);
     }
 
-    lines.extend(version.as_ref().map(|version| match later_version {
-        Some(later) => format!(
-            "  {:15} this state is of Teleport {version}; {later} ran later",
-            "VERSION"
-        ),
-        None => format!("  {:15} Teleport {version}", "version"),
-    }));
-    lines
+    match (version, later_version) {
+        (Some(version), Some(later)) => {
+            let value = format!("this state is of Teleport {version}; {later} ran later");
+            message.alert(Colour::Yellow, "VERSION", value);
+        }
+        (Some(version), None) => message.field("version", format!("Teleport {version}")),
+        (None, _) => {}
+    }
+    message
+}
+
+/// Returns the first of `names`, and how many more there are.
+fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(NAMES) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
+#[cfg(feature = "sqlite")]
+pub(super) fn drill(rehearsal: &Rehearsal) -> Message {
+    let Rehearsal {
+        pipeline,
+        start_seconds,
+        seconds,
+        ..
+    } = rehearsal;
+
+    let mut message = if rehearsal.passed {
+        let sentence = format!(
+            "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, obeyed a new \
+             lock, and started again."
+        );
+        Message::marked(Colour::Green, "PASSED", sentence)
+    } else {
+        let sentence = format!("{pipeline}: FAILED after {seconds:.0} s.");
+        Message::marked(Colour::Red, "FAILED", sentence)
+    };
+
+    add_problems(&mut message, &rehearsal.problems);
+    if *start_seconds > 0.0 {
+        message.field("auth server", format!("ready after {start_seconds:.0} s"));
+    }
+    message.append(contents(&rehearsal.contents));
+    add_warnings(&mut message, &rehearsal.warnings);
+    if !rehearsal.untried.is_empty() {
+        message.field("not tried", rehearsal.untried.join(", "));
+    }
+
+    message.sentence("The drill has removed everything that it created.");
+    message
 }

@@ -9,7 +9,7 @@ use driftless_core::yaml::write::printable;
 use crate::cli::args::Tail;
 use crate::cli::exit::Exit;
 use crate::cli::message::Colour;
-use crate::cli::print::{Printer, line, tell, write};
+use crate::cli::print::{Printer, line, stdout_style, tell, write};
 use crate::cli::signals;
 use crate::commands::tail::{ChangeFeed, ShownChange};
 
@@ -56,12 +56,13 @@ async fn print_changes(options: &Tail, printer: Printer) -> Result<()> {
 }
 
 fn readable(row: Row<'_>, ShownChange { name, value }: &ShownChange) -> String {
-    let action = match row.op {
-        Op::Put if row.fresh => Colour::Green.paint("created"),
-        Op::Put | Op::Patch => Colour::Yellow.paint("written"),
-        Op::Delete => Colour::Red.paint("deleted"),
-        Op::Clear => Colour::Red.paint("emptied"),
+    let (colour, action) = match row.op {
+        Op::Put if row.fresh => (Colour::Green, "created"),
+        Op::Put | Op::Patch => (Colour::Yellow, "written"),
+        Op::Delete => (Colour::Red, "deleted"),
+        Op::Clear => (Colour::Red, "emptied"),
     };
+    let action = stdout_style().paint(colour, action);
     let value = match value {
         Some(value) => format!("  {}", text(value).as_str().unwrap_or_default()),
         None if row.op == Op::Put => "  (hidden without --with-secrets)".to_owned(),

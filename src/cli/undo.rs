@@ -6,6 +6,7 @@ use driftless_core::error::{Error, Fault, Result};
 use driftless_core::model::Layout;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
+use driftless_core::yaml::write::printable;
 use driftless_journal::backup::{Window, WindowFit};
 use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
@@ -19,7 +20,8 @@ use crate::backup::read;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, json_line, line, number, tell, write};
+use crate::cli::message::Colour;
+use crate::cli::print::{Printer, counted, json_line, line, stdout_style, tell, write};
 use crate::cli::{block_on, require_rows};
 use crate::commands::history::show::{Deletion, Shown, live_items, undoable_items};
 use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
@@ -250,9 +252,7 @@ fn entry_text(entry: &Entry<'_>) -> String {
             ..
         } => {
             let diff = match diff {
-                Some(Diff::Lines(lines)) => {
-                    lines.lines().map(|one| line(format!("  {one}"))).collect()
-                }
+                Some(Diff::Lines(lines)) => lines.lines().map(diff_line).collect(),
                 Some(Diff::Omitted(why)) => format!("  ({why})\n"),
                 None => String::new(),
             };
@@ -273,6 +273,17 @@ fn entry_text(entry: &Entry<'_>) -> String {
     }
 }
 
+/// Returns a line of a unified diff, in the colours of `git diff`.
+fn diff_line(text: &str) -> String {
+    let shown = printable(text);
+    let shown = match text.chars().next() {
+        Some('+') => stdout_style().paint(Colour::Green, &shown),
+        Some('-') => stdout_style().paint(Colour::Red, &shown),
+        _ => shown,
+    };
+    format!("  {shown}\n")
+}
+
 fn summary_text(
     Summary {
         name,
@@ -283,13 +294,6 @@ fn summary_text(
     }: &Summary,
     is_part: bool,
 ) -> String {
-    let counted = |count: u64, what: &str| {
-        format!(
-            "{} {what}{}",
-            number(count),
-            if count == 1 { "" } else { "s" }
-        )
-    };
     let hidden = if *heartbeats == 0 {
         String::new()
     } else {
@@ -395,7 +399,13 @@ async fn find_whole(
     }
 
     if found.items.is_empty() {
-        return Err(Error::config(absence(&found, options)));
+        let similar = similar_name(&logs, what, at).filter(|_| found.deleted.is_none());
+        return Err(Error::config(match similar {
+            Some(name) if !found.is_partial => {
+                format!("cannot show the item: it was not found. Did you mean {name}?")
+            }
+            _ => absence(&found, options),
+        }));
     }
     if found.is_partial && !found.is_single {
         return Err(Error::config(format!(
@@ -403,6 +413,22 @@ async fn find_whole(
         )));
     }
     Ok(found)
+}
+
+/// Returns the resource of the same kind whose name is at most two typos away from `what`, unless it is secret.
+fn similar_name(logs: &[(AnyPipeline, Log)], what: &str, at: Option<&Bound>) -> Option<String> {
+    let (kind, _) = what.split_once('/').filter(|(kind, _)| !kind.is_empty())?;
+    let all_of_kind = |(pipeline, log): &(AnyPipeline, Log)| {
+        history::show::show(log, &*pipeline.src, kind, at, false).ok()
+    };
+
+    let items = logs
+        .iter()
+        .filter_map(all_of_kind)
+        .flat_map(|all| all.items);
+    let distances = items.map(|(name, _)| (strsim::osa_distance(what, &name), name));
+    let (distance, name) = distances.min()?;
+    (distance <= 2).then_some(name)
 }
 
 /// Prints what takes a cluster from its present state back to `at`.

@@ -10,8 +10,8 @@ use driftless_core::yaml::write::printable;
 use driftless_engine::reason::Reason;
 use jiff::Timestamp;
 
-use crate::cli::message::{self, Colour};
-use crate::cli::print::{Printer, cut, lag, number, width, write};
+use crate::cli::message::{self, Colour, Style, terminal_width};
+use crate::cli::print::{Printer, cut, lag, number, stdout_style, write};
 use crate::cli::progress::left;
 use crate::pipeline::view::{State, View, Views};
 
@@ -50,7 +50,10 @@ impl Screen {
         now: Instant,
     ) -> String {
         let mut out = format!("{CLEAR}{clock}  Ctrl-C closes this view; replication continues\n");
-        out += &message::verdict(&views.verdict, Timestamp::now());
+        out += &message::verdict(&views.verdict, Timestamp::now()).render(Style {
+            columns: Some(width),
+            ..stdout_style()
+        });
         out += "\n";
 
         let mut head = HEAD;
@@ -152,7 +155,7 @@ impl Printer {
     /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
     /// if stdout is closed.
     pub(crate) fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
-        match width().filter(|_| !self.json) {
+        match terminal_width(std::io::stdout()).filter(|_| !self.json) {
             Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
             None => self.status(views),
         }

@@ -137,7 +137,11 @@ pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
         repaired: 0,
         left_out: verdict.left_out,
         unseen: unseen.into_iter().map(|unseen| unseen.what).collect(),
-        samples: verdict.samples.iter().map(shown).collect(),
+        samples: verdict
+            .samples
+            .iter()
+            .map(|sample| shown(sample, route.is_cluster()))
+            .collect(),
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
@@ -250,7 +254,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
 }
 
 /// Returns the kind of a difference, and its key as text with the secret parts hidden.
-fn shown((table, key, difference): &Sample) -> (&'static str, String) {
+fn shown((table, key, difference): &Sample, is_cluster: bool) -> (&'static str, String) {
     let what = match difference {
         Difference::Missing => "missing",
         Difference::Different => "different",
@@ -259,6 +263,7 @@ fn shown((table, key, difference): &Sample) -> (&'static str, String) {
     // The name of a sequence is not secret.
     let shown = match table.strip_prefix('!') {
         Some(table) => format!("{table} {}", String::from_utf8_lossy(key)),
+        None if is_cluster => driftless_teleport::resource::name(key, false),
         None => model::shown(table, key),
     };
     (what, shown)
@@ -275,17 +280,25 @@ mod tests {
             b"/tokens/planted-token".to_vec(),
             Difference::Missing,
         );
-        let (what, shown) = shown(&sample);
+        let (what, shown) = shown(&sample, false);
         assert_eq!(what, "missing");
         assert!(
             !shown.contains("planted-token") && shown.starts_with("/tokens/…"),
             "{shown}"
         );
+        assert!(super::shown(&sample, true).1.starts_with("token/#"));
         let node = (
             String::new(),
             b"/nodes/default/abc".to_vec(),
             Difference::Extra,
         );
-        assert!(super::shown(&node).1.starts_with("/nodes/default/…"));
+        assert!(super::shown(&node, false).1.starts_with("/nodes/default/…"));
+
+        let role = (
+            String::new(),
+            b"/roles/dev/params".to_vec(),
+            Difference::Extra,
+        );
+        assert_eq!(super::shown(&role, true).1, "role/dev");
     }
 }

@@ -1,6 +1,9 @@
 #!/usr/bin/python3
-"""The status page in Chromium. Takes the program from DRIFTLESS, and saves screenshots in target/screenshots."""
+"""The status page in Chromium, and `status` at 80 columns. Takes the program from DRIFTLESS, and saves screenshots in target/screenshots."""
 
+import base64
+import contextlib
+import html
 import os
 import re
 import shutil
@@ -9,6 +12,7 @@ import socket
 import sqlite3
 import subprocess
 import tempfile
+import termios
 import unittest
 from pathlib import Path
 
@@ -18,7 +22,9 @@ from selenium.webdriver.support.wait import WebDriverWait
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[2] / "target"))
 DRIFTLESS = os.environ.get("DRIFTLESS", TARGET / "long/driftless")
-SCREENS = [(390, 844), (1280, 800), (2560, 1440)]
+SCREENS = [(390, 844), (960, 860), (1280, 800), (2560, 1440)]
+COLUMNS = 80
+COLOURS = {"31": "#ff6369", "32": "#3dd68c", "33": "#ffc53d", "39": "inherit"}
 
 
 class Page(unittest.TestCase):
@@ -79,27 +85,71 @@ class Page(unittest.TestCase):
         loaded = self.value("performance.getEntriesByType('resource').map(one => one.name)")
         self.assertLessEqual(set(loaded), {self.browser.current_url})
 
+    def at_terminal(self, *arguments):
+        """Returns what a command of the demo's pipeline prints at a terminal."""
+        ours, its = os.openpty()
+        termios.tcsetwinsize(its, (24, COLUMNS))
+        command = [DRIFTLESS, *arguments, "-c", self.folder / "demo/clone.yaml"]
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=its, stderr=its), open(ours, "rb", 0) as screen:
+            os.close(its)
+            text = b""
+            # Linux reports the end of a terminal as an error.
+            with contextlib.suppress(OSError):
+                while part := screen.read(4096):
+                    text += part
+        return text.decode().replace("\r", "")
+
+    def photograph_terminal(self, name, *commands):
+        """Checks that no line of `commands` breaks within a word, and saves a picture of them. Returns their text."""
+        text = "\n".join(f"$ driftless {command}\n{self.at_terminal(*command.split())}" for command in commands)
+        plain = re.sub(r"\x1b\[[0-9;]*m", "", text)
+        self.assertNotEqual(plain, text, "there is no colour")
+        for line in plain.splitlines():
+            is_one_piece = re.fullmatch(r" *(\S+|`[^`]*`\S*|driftless .*|tctl .*)", line)
+            self.assertTrue(len(line) <= COLUMNS or is_one_piece, line)
+
+        bold = lambda found: f'<b style="color: {COLOURS[found[1]]}">{found[2]}</b>'
+        body = re.sub(r"\x1b\[1;(\d+)m(.*?)\x1b\[0m", bold, html.escape(text))
+        style = f"width: {COLUMNS}ch; white-space: pre-wrap; word-break: break-all; font: 16px monospace; padding: 1em"
+        page = f'<meta charset="utf-8"><pre style="{style}; color: #edeef0; background: #111314">{body}</pre>'
+
+        status_page = self.browser.current_window_handle
+        self.browser.switch_to.new_window()
+        self.browser.set_window_size(900, 1400)
+        self.browser.get("data:text/html;base64," + base64.b64encode(page.encode()).decode())
+        self.browser.find_element("tag name", "pre").screenshot(f"{TARGET}/screenshots/{name}-terminal.png")
+        self.browser.close()
+        self.browser.switch_to.window(status_page)
+        return plain
+
     def test_follows_the_story_of_the_demo(self):
         self.enter()
-        self.enter()
-        self.shows("demo.example.com is Protected", "now\\? Yes", "Brake on", r"verify \S+ s ago", r"backup \S+ s ago")
+        self.shows("demo.example.com is Protected", "now\\? Yes", "Brake armed", r"verify \S+ s ago", r"backup \S+ s ago")
         self.shows("drill none yet", "host: keys in the replica sha256:", "roles: 1 deleted", "budget 5")
+        self.shows(r"Primary answers \S+ \S+region-a", r"Replica follows \S+ \S+region-b", "A restore reaches back to")
         points = "document.querySelector('path + path').getAttribute('d').split('L').length"
         WebDriverWait(self.browser, 120).until(lambda _: self.value(points) > int(os.environ.get("SAMPLES", 5)))
         self.assertFalse(self.is_red("h1", "color"))
-        self.photograph("healthy")
+        self.photograph("protected")
+        self.assertIn("Protected.", self.photograph_terminal("protected", "status"))
 
         self.enter()
         self.shows("Brake holding", "driftless promote --source-lost", "driftless resume", "authorities: 2 deleted")
-        self.shows("is Degraded", "Replication is paused", r"\(RPO\) [0-9]")
-        self.photograph("brake-holding")
+        self.shows("is Degraded", "Replication is paused", r"\(RPO\) [0-9]", r"Held by the brake from \S+ to now")
+        self.photograph("held")
+        self.assertIn("Replication is paused", self.photograph_terminal("held", "status", "promote --dry-run"))
 
         self.enter()
-        self.shows("has no replica", "driftless failback")
+        self.shows("demo.example.com is", "has no replica", "driftless failback", r"Promoted at .*region-b\S+ timeline 2")
+        self.shows(r"Not a replica .* \S+region-a\S+ Primary .* \S+region-b", "Undone by a rewind", r"backup \S+ s ago")
         self.photograph("promoted")
-        self.enter(until="Ctrl-C")
+        self.assertIn("has no replica", self.photograph_terminal("promoted", "status"))
+
+        self.enter()
         self.shows("now\\? Yes", "demo following", "is Protected")
+        self.shows(r"Replica follows \S+ \S+region-a", r"Primary answers \S+ \S+region-b")
         self.photograph("failed-back")
+        self.assertIn("Protected.", self.photograph_terminal("failed-back", "status"))
         self.assertFalse(self.is_red("body", "backgroundColor"))
 
     def replicate_a_copy(self, more=""):

@@ -64,7 +64,11 @@ impl Goal {
     /// to `typed`, the command that has said it.
     pub fn advice(self, said: &Value, typed: &str) -> Vec<String> {
         let mut lines = Vec::new();
-        for text in texts(&said["remedies"]).into_iter().chain(texts(said)) {
+        // An option overrides the refusal, so it comes after what the message itself advises.
+        let mut commands = texts(&said["remedies"]);
+        commands.retain(|text| text.starts_with("driftless "));
+
+        for text in commands.into_iter().chain(texts(said)) {
             let quoted = text.split('`').skip(1).step_by(2);
             let last_columns = text.lines().filter_map(|line| line.rsplit("  ").next());
             for piece in quoted.chain(last_columns) {

@@ -365,7 +365,8 @@ fn a_foreign_destination_or_a_busy_port_is_refused_before_writing() {
         let finished = site.run(verb, &[]);
         assert_eq!(finished.code, Some(2), "{}", finished.stderr);
         assert!(
-            sentence(&finished).contains("set `force: true`"),
+            sentence(&finished).contains("already holds")
+                && finished.stderr.contains("force: true"),
             "{}",
             finished.stderr
         );
@@ -832,18 +833,17 @@ fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
 fn the_demo_brings_its_cluster_back() {
     let site = Site::new("demo", "");
     let story = [
-        "kill -9",
-        "demo: equal",
         "deleted  role/dev",
-        "the brake holds",
-        "promote --at",
-        "byte for byte",
+        "Replication is paused",
+        "byte for byte, the 2 010 items of the moment before the wipe",
+        "byte for byte, the 2 011 items of region B",
+        "byte for byte, the 11 items of region A",
     ];
     crate::promote::assert_says(&site.run_alone("demo", &["--keep", "a b"]), 0, &story);
-    let replica = crate::prove::sides::Side::sqlite(&site.folder().join("a b/region-b"), None);
+    let replica = crate::prove::sides::Side::sqlite(&site.folder().join("a b/region-c"), None);
     assert_eq!(
         ["/roles/", "/web/users/", "/authorities/"].map(|prefix| replica.keys(prefix).len()),
-        [3, 4, 2]
+        [3, 5, 2]
     );
 }
 

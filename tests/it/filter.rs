@@ -647,7 +647,7 @@ fn a_destination_with_foreign_rows_is_refused_wherever_they_are() {
         let finished = site.run(verb, &[]);
         assert_ne!(finished.code, Some(0), "{verb}");
         assert!(
-            (finished.stdout + &finished.stderr).contains("`force: true`"),
+            (finished.stdout + &finished.stderr).contains("force: true"),
             "{verb}"
         );
     }

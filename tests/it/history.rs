@@ -217,6 +217,7 @@ fn a_deleted_role_is_listed_and_shown_as_it_was() {
     assert_eq!(last_version(&site, "role/dev"), role("dev", "newer"));
     assert_eq!(last_version(&site, "role/it's"), role("it's", "qa"));
     refused(&site, &["role/none"], "it did not exist");
+    refused(&site, &["role/devosp"], "Did you mean role/devops?");
     refused(
         &site,
         &["role/dev", "--at", "1h"],

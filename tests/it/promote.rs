@@ -495,7 +495,7 @@ fn last_changes_remove_the_authorities(brake: bool) {
         source.put(item);
     });
     if brake {
-        assert_says(&site.run("promote", &["--source-lost"]), 0, &["SET BACK"]);
+        assert_says(&site.run("promote", &["--source-lost"]), 0, &["REWOUND"]);
         return assert_eq!(
             sink.query("select count(*) from kv where key like '/authorities/%'"),
             "2"

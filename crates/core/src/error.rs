@@ -103,7 +103,8 @@ pub struct Error(Box<Inner>);
 pub struct Remedy {
     /// When to choose it, in a few words that begin with a capital.
     pub purpose: String,
-    /// The command line, beginning with `driftless`.
+    /// A command line. If `purpose` ends with "add", an option of the command that has failed; if with "set", a key of
+    /// the configuration.
     pub command: String,
 }
 

@@ -115,14 +115,14 @@ impl Permissions {
 /// Fails unless `permissions` override all `facts`. `attempt` follows "cannot" in the error.
 ///
 /// # Errors
-/// Config, with the first fact that stands and its remedy.
+/// Config, with the first fact that stands and its remedies.
 pub fn admit(
     attempt: &str,
     facts: impl IntoIterator<Item = Fact>,
     permissions: Permissions,
 ) -> Result<()> {
     match facts.into_iter().find(|fact| !permissions.overrides(fact)) {
-        Some(fact) => Err(Error::config(refusal(fact)).during(attempt)),
+        Some(fact) => Err(refusal(fact).during(attempt)),
         None => Ok(()),
     }
 }
@@ -141,72 +141,89 @@ impl Fact {
     }
 }
 
-fn refusal(fact: Fact) -> String {
-    let source = |what: &str| {
-        format!(
-            "the source {what}; driftless changed nothing in the replica, which may be the last good data; to make it \
-             the live backend, run `driftless promote --source-lost`. Otherwise check `src`. If another pipeline made \
-             the replica, give this pipeline a `name` of its own. Only if the source is right, overwrite the replica \
-             with `--replace-copy`"
-        )
-    };
+fn refusal(fact: Fact) -> Error {
     match fact {
-        Fact::ForeignData(table) => format!(
-            "it already holds {} that this pipeline did not write; first make sure that `src` and `dst` are not \
-             swapped. If an earlier configuration made this replica, use that configuration's `name`. If you do not \
-             need the data, empty the destination, or set `force: true` (with `restore`: `--force`) to write over it. \
-             If the destination holds an older state of the source, set `snapshot: diff`",
-            if table.is_empty() {
+        Fact::ForeignData(table) => {
+            let data = if table.is_empty() {
                 "items".to_owned()
             } else {
                 format!("rows in {table}")
-            }
-        ),
-        Fact::UnrelatedData(sample) => format!(
+            };
+            Error::config(format!(
+                "it already holds {data} that this pipeline did not write. Make sure that `src` and `dst` are not \
+                 swapped. If an earlier configuration made this replica, use that configuration's `name`. Otherwise \
+                 empty the destination, or choose another"
+            ))
+            .with_remedy("It is an older state of the source: set", "snapshot: diff")
+            .with_remedy("To write over it, set", "force: true")
+            .with_remedy("With `restore`, add", "--force")
+        }
+        Fact::UnrelatedData(sample) => Error::config(format!(
             "`snapshot: diff` needs an older state of the source there, but the destination holds other data: \
-             {sample}; correct `dst`, or replace that data with `--replace-copy`"
-        ),
+             {sample}; correct `dst`"
+        ))
+        .with_remedy("To replace that data, add", "--replace-copy"),
         Fact::EmptySource
         | Fact::OtherSource
         | Fact::OtherCluster
         | Fact::ClusterGone
         | Fact::DamagedSource(_)
-        | Fact::RolledBack(_) => source(&fact.harm()),
-        Fact::Held(why) => why,
-        Fact::AddedItems { count, may_keep } => format!(
-            "another program has changed the replica since the last `clone`, and the replica has {count} items that \
-             the source does not have; driftless changed nothing; remove these items with `--replace-copy`, or keep \
-             them with `force: true`{}",
-            if may_keep { "" } else { " and another `name`" }
-        ),
-        Fact::JournalSource => String::from(
+        | Fact::RolledBack(_) => Error::config(format!(
+            "the source {}. driftless changed nothing in the replica, which may be the last good data. Check `src`. \
+             If another pipeline made the replica, give this pipeline a `name` of its own",
+            fact.harm()
+        ))
+        .with_remedy("The replica is right", "driftless promote --source-lost")
+        .with_remedy("To overwrite the replica, add", "--replace-copy"),
+        Fact::Held(why) => Error::config(why),
+        Fact::AddedItems { count, may_keep } => {
+            let keep = if may_keep {
+                "To keep them, set"
+            } else {
+                "To keep them, give it another `name`, and set"
+            };
+            Error::config(format!(
+                "another program has changed the replica since the last `clone`, and the replica has {count} items \
+                 that the source does not have; driftless changed nothing"
+            ))
+            .with_remedy(keep, "force: true")
+            .with_remedy("To remove them, add", "--replace-copy")
+        }
+        Fact::JournalSource => Error::config(
             "the destination is the database that the journal was captured from, or a copy of its files; choose \
-             another destination, or add `--force` if it is a copy",
-        ),
-        Fact::OwnReplica(name) => format!(
+             another destination",
+        )
+        .with_remedy("If it is a copy, add", "--force"),
+        Fact::OwnReplica(name) => Error::config(format!(
             "the destination is the replica of pipeline {name}, and this command would overwrite it with old data; \
-             choose another destination, or add `--force`"
-        ),
-        Fact::ForeignAuthorities => String::from(
+             choose another destination"
+        ))
+        .with_remedy("To overwrite it, add", "--force"),
+        Fact::ForeignAuthorities => Error::config(
             "the destination holds certificate authorities that this pipeline did not write, so it is another \
-             cluster, or the source itself; choose another destination, or add `--force` to write over its items",
-        ),
-        Fact::NoTestCluster => String::from(
+             cluster, or the source itself; choose another destination",
+        )
+        .with_remedy("To write over its items, add", "--force"),
+        Fact::NoTestCluster => Error::config(
             "the destination is no test cluster, but the cluster of this history or a replica of it; choose an empty \
              backend, or that of a cluster with its own authorities",
         ),
-        Fact::Unfit(why) => format!("{why}; `driftless status` shows how far the replica is"),
-        Fact::Risky(why) => format!("{why}; to promote the replica anyway, add `--accept-risk`"),
-        Fact::SourceUnusable(why) => {
-            format!(
-                "the source {why}; to promote the replica as it is, without the source, add `--source-lost`"
-            )
+        Fact::Unfit(why) => {
+            Error::config(why).with_remedy("See how far the replica is", "driftless status")
         }
-        Fact::SourceWritten(what) => format!(
-            "the source is still being written: {what}; stop whatever writes there, and try again (`--planned` says \
-             when to stop it). If you cannot, add `--source-lost`, and lose those changes"
-        ),
-        Fact::ServersRunning(what) => format!("{what}, then add `--servers-stopped`"),
+        Fact::Risky(why) => {
+            Error::config(why).with_remedy("To promote the replica anyway, add", "--accept-risk")
+        }
+        Fact::SourceUnusable(why) => Error::config(format!("the source {why}"))
+            .with_remedy("To promote the replica without it, add", "--source-lost"),
+        Fact::SourceWritten(what) => Error::config(format!(
+            "the source is still being written: {what}. Stop whatever writes there, and try again"
+        ))
+        .with_remedy("To be told when to stop it, add", "--planned")
+        .with_remedy("To lose its last changes, add", "--source-lost"),
+        Fact::ServersRunning(what) => {
+            Error::config(what).with_remedy("Once it is stopped, add", "--servers-stopped")
+        }
     }
 }
 

@@ -256,12 +256,7 @@ pub fn began(pipeline: &str, generation: u64, resync: bool, snapshot_position: &
 
 /// Reports that the first copy is complete.
 pub fn loaded(pipeline: &str, rows: u64, bytes: u64) {
-    tracing::info!(
-        pipeline,
-        rows,
-        bytes,
-        "the initial snapshot is complete; following the source"
-    );
+    tracing::info!(pipeline, rows, bytes, "the initial snapshot is complete");
 }
 
 /// Reports the result of a finished comparison of both stores.

@@ -89,15 +89,19 @@ impl Cluster {
             )?;
         }
         for user in ["ann", "bob", "eve", "kim"] {
-            put(
-                &format!("/web/users/{user}/params"),
-                "user",
-                user,
-                json!({"roles": ["dev"]}),
-            )?;
+            cluster.add_user(user)?;
         }
         (0..NODES).try_for_each(|_| cluster.heartbeat())?;
         Ok(cluster)
+    }
+
+    pub(super) fn add_user(&self, name: &str) -> Result<()> {
+        let user = json!({"kind": "user", "metadata": {"name": name}, "spec": {"roles": ["dev"]}});
+        self.put(
+            &format!("/web/users/{name}/params"),
+            &user.to_string(),
+            false,
+        )
     }
 
     /// Lets the nodes announce themselves, until [`Cluster::silence`].

@@ -1,4 +1,5 @@
-//! `demo`: a cluster survives a `kill -9`, a deleted role, a wipe and a lost region.
+//! `demo`: a cluster survives the four disasters of the README: a deleted role, a wipe, a lost region, and the loss
+//! of both.
 //!
 //! Only the cluster is simulated. Each command that the demo shows runs as a process of its own, and the output below
 //! it is that process's. The demo touches nothing outside its folder.
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, Result};
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
+use reqwest::Url;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -75,12 +77,15 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::transient("cannot run the demo").because(error)
 }
 
+fn url_of(path: &Path) -> Result<Url> {
+    Url::from_file_path(path).map_err(|()| Error::bug("a path is relative"))
+}
+
 fn configure(folder: &Path, page: Option<SocketAddr>) -> Result<()> {
     let (identity, recipient) = Keyring::generate();
     let [src, dst] = ["region-a", "region-b"]
         .map(|name| json!(folder.join(name).display().to_string().replace("${", "$${")));
-    let bucket = reqwest::Url::from_file_path(folder.join("bucket"))
-        .map_err(|()| Error::bug("a path is relative"))?;
+    let bucket = url_of(&folder.join("bucket"))?;
     let yaml = format!(
         "name: demo\nsrc: {{ type: sqlite, path: {src} }}\ndst: {{ type: sqlite, path: {dst} }}\n\
          backup: {{ uri: \"{bucket}\", recipients: [{}] }}\nlisten: {}\n",
@@ -102,10 +107,9 @@ struct Demo {
 
 impl Demo {
     async fn story(&self) -> Result<Exit> {
-        let cluster = &self.cluster;
         self.say(&format!(
-            "# Replicate a busy cluster of {} items from region A to region B.",
-            cluster.size()?
+            "# Replicate a busy cluster of {} items from region A to region B, and back it up.",
+            self.cluster.size()?
         ))?;
         let mut running = self.start().await?;
         self.command("status").await?;
@@ -117,68 +121,111 @@ impl Demo {
             ))?;
         }
 
-        self.next("Kill driftless in the middle of its work.")
-            .await?;
-        self.say("$ kill -9 %1")?;
-        running.kill().await.map_err(failed)?;
-        let before = cluster.writes();
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        self.say(&format!(
-            "# It has missed {} writes, and continues from its checkpoint.",
-            cluster.writes() - before
-        ))?;
-        running = self.start().await?;
-        self.command("verify").await?;
+        self.delete_a_role(&mut running).await?;
+        let is_equal = self.wipe(&mut running).await?
+            && self.lose_a_region(&mut running).await?
+            && self.lose_everything(running).await?;
+        Ok(if is_equal {
+            Exit::Done
+        } else {
+            Exit::Different
+        })
+    }
 
-        self.next("Someone deletes a role by mistake.").await?;
+    async fn delete_a_role(&self, running: &mut Child) -> Result<()> {
+        self.next("Disaster 1: someone deletes a role.").await?;
         let before = good_moment().await;
-        cluster.delete(ROLE)?;
-        self.until_current(&mut running).await?;
+        self.cluster.delete(ROLE)?;
+        self.until_current(running).await?;
         self.command("history role").await?;
-        let show = format!("show role/dev --at {before}");
-        self.say(&format!("$ driftless {show} | tctl create -f"))?;
-        cluster.put(ROLE, &self.output(&show).await?, false)?;
-        self.say("# The role is back; the demo plays the part of tctl.")?;
 
-        self.next("Someone wipes the backend. The brake keeps that from the replica.")
+        let show = format!("show --changed --at {before}");
+        self.say(&format!("$ driftless {show} | tctl create -f"))?;
+        self.cluster.put(ROLE, &self.output(&show).await?, false)?;
+        self.say("# The role is back; the demo plays the part of tctl.")
+    }
+
+    /// Returns whether the cluster has come back as it was.
+    async fn wipe(&self, running: &mut Child) -> Result<bool> {
+        self.next("Disaster 2: someone wipes the backend. The brake keeps that from the replica.")
             .await?;
-        cluster.silence();
-        let (good, before) = (cluster.items()?, good_moment().await);
-        cluster.delete("*")?;
-        self.until(&mut running, |view| view.state == State::Held)
+        self.cluster.silence();
+        self.until_current(running).await?;
+        let good = self.cluster.items()?;
+        self.cluster.delete("*")?;
+        self.until(running, |view| view.state == State::Held)
             .await?;
         self.command("status").await?;
 
-        self.next("Now all of region A is lost. One command brings the cluster back.")
+        self.next("One command brings the cluster back, in region B.")
             .await?;
-        let [region, away] = ["region-a", "region-a-lost"].map(|name| self.folder.join(name));
-        std::fs::rename(&region, &away).map_err(failed)?;
-        self.command(&format!("promote --at {before}")).await?;
-        let (items, equal) = (
-            good.len() as u64,
-            Cluster::open(&self.folder.join("region-b"))?.items()? == good,
-        );
-        let verdict = if equal {
+        self.command("promote --source-lost").await?;
+        self.compare("region-b", &good, "the moment before the wipe")
+    }
+
+    /// Returns whether the cluster has come back as it was.
+    async fn lose_a_region(&self, running: &mut Child) -> Result<bool> {
+        self.next("Region A becomes the replica. driftless needs no restart.")
+            .await?;
+        self.command("failback").await?;
+        let cluster = Cluster::open(&self.folder.join("region-b"))?;
+        cluster.add_user("zoe")?;
+        self.until_current(running).await?;
+
+        self.next("Disaster 3: region B is gone.").await?;
+        let good = cluster.items()?;
+        self.lose("region-b")?;
+        self.command("promote --source-lost").await?;
+        self.compare("region-a", &good, "region B")
+    }
+
+    /// Returns whether the cluster has come back as it was.
+    async fn lose_everything(&self, mut running: Child) -> Result<bool> {
+        let promoted = Some(Timestamp::now());
+        let is_backed_up = |view: &View| view.backup.iter().any(|one| one.complete > promoted);
+        self.until(&mut running, is_backed_up).await?;
+
+        self.next("Disaster 4: both regions are gone, and driftless too. Only the bucket is left.")
+            .await?;
+        let mut good = Cluster::open(&self.folder.join("region-a"))?.items()?;
+        // A backup has no heartbeats.
+        good.retain(|(key, _)| !key.starts_with("/nodes/"));
+        running.kill().await.map_err(failed)?;
+        for name in ["region-a", "driftless-state", "clone.yaml"] {
+            self.lose(name)?;
+        }
+
+        self.command(&format!(
+            "restore --from {} --identity identity.txt --to sqlite://{}",
+            url_of(&self.folder.join("bucket"))?,
+            url_of(&self.folder.join("region-c"))?.path()
+        ))
+        .await?;
+        self.compare("region-c", &good, "region A, heartbeats aside")
+    }
+
+    fn lose(&self, name: &str) -> Result<()> {
+        let away = self.folder.join(format!("lost-{name}"));
+        std::fs::rename(self.folder.join(name), away).map_err(failed)
+    }
+
+    /// Says and returns whether `region` has the `good` items, which are those of `origin`.
+    fn compare(&self, region: &str, good: &[(String, Vec<u8>)], origin: &str) -> Result<bool> {
+        let is_equal = Cluster::open(&self.folder.join(region))?.items()? == good;
+        let items = good.len() as u64;
+
+        let verdict = if is_equal {
             "has, byte for byte,"
         } else {
             "DIFFERS from"
         };
         let text = format!(
-            "\n# Region B {verdict} the {} items from before the wipe.\n",
+            "\n# The cluster {verdict} the {} items of {origin}.\n",
             number(items)
         );
         self.printer
-            .event("done", &json!({ "equal": equal, "items": items }), &text)?;
-        if self.page.is_none() || !equal {
-            return Ok(if equal { Exit::Done } else { Exit::Different });
-        }
-
-        self.next("Region A is back, and becomes the replica. driftless needs no restart.")
-            .await?;
-        std::fs::rename(&away, &region).map_err(failed)?;
-        self.command("failback").await?;
-        self.say("\n# Ctrl-C ends the demo.")?;
-        running.wait().await.map(|_| Exit::Done).map_err(failed)
+            .event("done", &json!({ "equal": is_equal, "items": items }), &text)?;
+        Ok(is_equal)
     }
 
     fn say(&self, what: &str) -> Result<()> {
@@ -202,10 +249,12 @@ impl Demo {
 
     fn program(&self, line: &str) -> std::io::Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
-        command
-            .args(line.split(' '))
-            .arg("-c")
-            .arg(self.folder.join("clone.yaml"));
+        command.args(line.split(' ')).current_dir(&self.folder);
+
+        let config = self.folder.join("clone.yaml");
+        if config.exists() {
+            command.arg("-c").arg(config);
+        }
         command.stdin(Stdio::null()).kill_on_drop(true);
         Ok(command)
     }

@@ -1,12 +1,26 @@
-//! Lays out what a person reads first: the fact, and then each command that helps on a line of its own.
+//! Lays out what a person reads: the fact first, then its details, and each command that helps on a line of its own.
+//!
+//! A [`Message`] says what there is to tell, and a [`Style`] what the reader's stream can show. In a pipe or a log each
+//! part is one line. At a terminal, lines break between words, and never within a command.
 
-use std::io::IsTerminal as _;
+#[cfg(test)]
+mod snapshot_tests;
+
+use std::io::IsTerminal;
+use std::os::fd::AsFd;
 
 use driftless_core::error::Remedy;
+use driftless_core::yaml::write::printable;
 use jiff::Timestamp;
 
-use crate::cli::print::{COLUMNS, line, wrapped};
 use crate::verdict::{LOOK, ProtectionLevel, ProtectionVerdict};
+
+/// The width of a terminal that is not known.
+pub(super) const COLUMNS: usize = 80;
+/// LIMIT: longer lines are hard to read, however wide the terminal is.
+const MAX_COLUMNS: usize = 110;
+/// The width of a field's label.
+const LABEL: usize = 15;
 
 /// A colour of the terminal, by its code in ECMA-48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,48 +40,311 @@ impl Colour {
             ProtectionLevel::Unprotected => Self::Red,
         }
     }
+}
 
-    /// Returns `text` in this colour if stdout is a terminal, unless `NO_COLOR` is set (<https://no-color.org>).
-    pub(super) fn paint(self, text: &str) -> String {
+/// What a stream can show. By default, what a file can.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Style {
+    /// `None` if no line is to be broken.
+    pub columns: Option<usize>,
+    pub has_colour: bool,
+}
+
+impl Style {
+    /// Returns the style of `stream`. A terminal gets colour, unless `NO_COLOR` is set (<https://no-color.org>).
+    pub(super) fn of(stream: impl AsFd + IsTerminal) -> Self {
         let is_wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        if is_wanted && std::io::stdout().is_terminal() {
-            format!("\x1b[1;{}m{text}\x1b[0m", self as u8)
+        Self {
+            has_colour: is_wanted && stream.is_terminal(),
+            columns: terminal_width(stream).map(|width| width.min(MAX_COLUMNS)),
+        }
+    }
+
+    /// Returns `text` in `colour`, if the stream can show that.
+    pub(super) fn paint(self, colour: Colour, text: &str) -> String {
+        if self.has_colour {
+            format!("\x1b[1;{}m{text}\x1b[0m", colour as u8)
         } else {
             text.to_owned()
         }
     }
+
+    /// Returns the lines of `text`. The first begins with `prefix`, and the others with `indent` spaces,
+    /// at least two.
+    fn wrap(self, prefix: &str, indent: usize, text: &str) -> String {
+        let columns = self.columns.unwrap_or(usize::MAX);
+        let text = printable(text);
+        let mut out = prefix.to_owned();
+        let mut used = prefix.chars().count();
+
+        for (index, word) in words(&text).enumerate() {
+            let length = word.chars().count();
+            if index > 0 && used > indent && used + 1 + length > columns {
+                // A long word, such as a pin, gives up indentation to stay in one line.
+                used = columns.saturating_sub(length).clamp(2, indent);
+                out += &format!("\n{:used$}", "");
+            } else if index > 0 {
+                out.push(' ');
+                used += 1;
+            }
+            out += word;
+            used += length;
+        }
+        out + "\n"
+    }
+}
+
+/// Returns the number of columns of a terminal; `None` if `stream` is none, or reports no width.
+pub(super) fn terminal_width(stream: impl AsFd) -> Option<usize> {
+    let size = rustix::termios::tcgetwinsize(stream).ok()?;
+    Some(usize::from(size.ws_col)).filter(|width| *width > 0)
+}
+
+/// Splits `text` at its spaces. What stands in backticks is one word, so that it can be pasted.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let has_pairs = text.matches('`').count().is_multiple_of(2);
+    let mut is_quoted = false;
+
+    text.split(move |letter| {
+        is_quoted ^= letter == '`' && has_pairs;
+        letter == ' ' && !is_quoted
+    })
+}
+
+/// A text for a person. Its parts may hold control characters, which are never written as such.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Message(Vec<MessagePart>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum MessagePart {
+    /// With the words that stand out, if any do.
+    Sentence(String, Option<(Colour, String)>),
+    Field {
+        label: String,
+        colour: Option<Colour>,
+        value: String,
+    },
+    Step(usize, String),
+    /// A line that is never broken.
+    Verbatim(String),
+    Remedies(Vec<Remedy>),
+}
+
+impl Message {
+    /// Returns a message of one sentence.
+    pub(super) fn of(sentence: impl Into<String>) -> Self {
+        let mut message = Self::default();
+        message.sentence(sentence);
+        message
+    }
+
+    /// Returns a message of one sentence, in which the first `mark` stands out.
+    pub(super) fn marked(colour: Colour, mark: &str, sentence: impl Into<String>) -> Self {
+        let mark = Some((colour, mark.to_owned()));
+        Self(vec![MessagePart::Sentence(sentence.into(), mark)])
+    }
+
+    pub(super) fn sentence(&mut self, text: impl Into<String>) {
+        self.0.push(MessagePart::Sentence(text.into(), None));
+    }
+
+    pub(super) fn blank_line(&mut self) {
+        self.verbatim("");
+    }
+
+    /// Adds a line that is never broken: a command, or the row of a table.
+    pub(super) fn verbatim(&mut self, line: impl Into<String>) {
+        self.0.push(MessagePart::Verbatim(line.into()));
+    }
+
+    /// Adds a detail of the sentence before it.
+    pub(super) fn field(&mut self, label: &str, value: impl Into<String>) {
+        self.push_field(None, label, value.into());
+    }
+
+    /// The same for a detail that the reader must not miss.
+    pub(super) fn alert(&mut self, colour: Colour, label: &str, value: impl Into<String>) {
+        self.push_field(Some(colour), label, value.into());
+    }
+
+    fn push_field(&mut self, colour: Option<Colour>, label: &str, value: String) {
+        self.0.push(MessagePart::Field {
+            label: label.to_owned(),
+            colour,
+            value,
+        });
+    }
+
+    /// Adds a numbered step, and the commands that carry it out.
+    pub(super) fn step(&mut self, number: usize, what: &str, commands: &[String]) {
+        self.0.push(MessagePart::Step(number, what.to_owned()));
+        for command in commands {
+            self.verbatim(format!("       {command}"));
+        }
+    }
+
+    /// Adds a blank line and one line for each remedy, if there are any. The safest one comes first.
+    pub(super) fn remedies(&mut self, all: &[Remedy]) {
+        if !all.is_empty() {
+            self.0.push(MessagePart::Remedies(all.to_vec()));
+        }
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Removes the fields that the reader has just seen in `earlier`.
+    pub(super) fn drop_fields_of(&mut self, earlier: &Self) {
+        self.0
+            .retain(|part| !matches!(part, MessagePart::Field { .. }) || !earlier.0.contains(part));
+    }
+
+    /// Returns the lines, each with its line feed.
+    pub(super) fn render(&self, style: Style) -> String {
+        self.0.iter().map(|part| part.render(style)).collect()
+    }
+}
+
+impl MessagePart {
+    fn render(&self, style: Style) -> String {
+        let highlight =
+            |text: String, colour, mark: &str| text.replacen(mark, &style.paint(colour, mark), 1);
+
+        match self {
+            Self::Sentence(text, None) => style.wrap("", 2, text),
+            Self::Sentence(text, Some((colour, mark))) => {
+                highlight(style.wrap("", 2, text), *colour, mark)
+            }
+            Self::Field {
+                label,
+                colour,
+                value,
+            } => {
+                let text = style.wrap(&format!("  {label:LABEL$} "), LABEL + 3, value);
+                match colour {
+                    Some(colour) => highlight(text, *colour, label),
+                    None => text,
+                }
+            }
+            Self::Step(number, what) => style.wrap(&format!("{number:3}. "), 5, what),
+            Self::Verbatim(line) => printable(line) + "\n",
+            Self::Remedies(all) => render_remedies(all, style),
+        }
+    }
+}
+
+/// Puts each command beside its purpose; or below it, if one of them does not fit there.
+fn render_remedies(all: &[Remedy], style: Style) -> String {
+    let longest = |text: fn(&Remedy) -> &String| {
+        let lengths = all.iter().map(|remedy| text(remedy).chars().count());
+        lengths.max().unwrap_or(0)
+    };
+    let width = longest(|remedy| &remedy.purpose);
+    let fits =
+        2 + width + 4 + longest(|remedy| &remedy.command) <= style.columns.unwrap_or(COLUMNS);
+
+    let mut out = "\n".to_owned();
+    for Remedy { purpose, command } in all {
+        let command = style.paint(Colour::Plain, &printable(command));
+        out += &if fits {
+            format!("  {:width$}    {command}\n", printable(purpose))
+        } else {
+            style.wrap("  ", 2, purpose) + &format!("    {command}\n")
+        };
+    }
+    out
 }
 
 /// Returns the lines with which `status` begins.
-pub(super) fn verdict(verdict: &ProtectionVerdict, now: Timestamp) -> String {
+pub(super) fn verdict(verdict: &ProtectionVerdict, now: Timestamp) -> Message {
     let level = format!("{}.", verdict.level);
     let sentences = verdict.reasons.iter().map(|reason| reason.what.clone());
     let mut sentences = sentences.chain([verdict.outlook(now)]);
 
-    let first = wrapped(&format!("{level} {}", sentences.next().unwrap_or_default()));
-    let mut text = first.replacen(&level, &Colour::of(verdict.level).paint(&level), 1);
-    text.extend(sentences.map(|sentence| wrapped(&sentence)));
+    let first = format!("{level} {}", sentences.next().unwrap_or_default());
+    let mut message = Message::marked(Colour::of(verdict.level), &level, first);
+    sentences.for_each(|sentence| message.sentence(sentence));
 
     let mut helpful = verdict.remedies();
     helpful.retain(|remedy| remedy.command != LOOK);
-    text + &remedies(&helpful)
+    message.remedies(&helpful);
+    message
 }
 
-/// Returns a blank line and one line for each remedy; nothing if there is none. A command is never broken.
-pub(super) fn remedies(all: &[Remedy]) -> String {
-    let Some(width) = all.iter().map(|remedy| remedy.purpose.len()).max() else {
-        return String::new();
+/// Returns the message of an error that ends a command.
+pub(super) fn refusal(sentence: &str, remedies: &[Remedy]) -> Message {
+    const PROGRAM: &str = "driftless:";
+
+    let mut message = Message::marked(Colour::Red, PROGRAM, format!("{PROGRAM} {sentence}"));
+    message.remedies(remedies);
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NARROW: Style = Style {
+        columns: Some(40),
+        has_colour: false,
     };
 
-    let lay_out = |Remedy { purpose, command }: &Remedy| {
-        let beside = format!("  {purpose:width$}    {command}");
-        if beside.chars().count() <= COLUMNS {
-            line(beside)
-        } else {
-            line(format!("  {purpose}")) + &line(format!("    {command}"))
+    #[test]
+    fn lines_break_between_words_and_never_within_a_command() {
+        const COMMAND: &str = "`driftless promote --at 10m`";
+        let path = "/é".repeat(30);
+
+        for count in 0..40 {
+            let text = format!("{}{COMMAND} {path} end", "é ".repeat(count));
+            let shown = Message::of(&text).render(NARROW);
+
+            assert!(shown.contains(COMMAND) && shown.contains(&path), "{shown}");
+            assert!(shown.split_whitespace().eq(text.split_whitespace()));
+            let fits = |line: &str| line.chars().count() <= 40 || line.trim() == path;
+            assert!(shown.lines().all(fits), "{shown}");
         }
-    };
-    std::iter::once("\n".to_owned())
-        .chain(all.iter().map(lay_out))
-        .collect()
+    }
+
+    #[test]
+    fn a_pipe_gets_one_line_for_each_part_and_no_control_character() {
+        let mut message = Message::marked(Colour::Red, "A", format!("A\n{}", " b".repeat(99)));
+        message.alert(Colour::Red, "WARNING", "\x1b[2J");
+
+        let shown = message.render(Style::default());
+        assert_eq!(shown.lines().count(), 2, "{shown}");
+        assert!(!shown.contains('\x1b'), "{shown}");
+    }
+
+    #[test]
+    fn colour_takes_no_room() {
+        let mut message = Message::marked(Colour::Green, "DONE", "it is DONE, ".repeat(9));
+        message.alert(Colour::Yellow, "WARNING", "mind this ".repeat(9));
+
+        let painted = message.render(Style {
+            has_colour: true,
+            ..NARROW
+        });
+        assert!(painted.starts_with("it is \x1b[1;32mDONE\x1b[0m,"));
+
+        let codes = ["\x1b[1;32m", "\x1b[1;33m", "\x1b[0m"];
+        let plain = codes
+            .iter()
+            .fold(painted, |text, code| text.replace(code, ""));
+        assert_eq!(plain, message.render(NARROW));
+    }
+
+    #[test]
+    fn a_result_repeats_no_field_of_its_preview() {
+        let with_risk = |risk: &str| {
+            let mut message = Message::of("state:");
+            message.field("cluster", "example.com");
+            message.field("data at risk", risk);
+            message
+        };
+
+        let mut result = with_risk("9 s");
+        result.drop_fields_of(&with_risk("5 s"));
+        assert_eq!(result.render(NARROW), "state:\n  data at risk    9 s\n");
+    }
 }

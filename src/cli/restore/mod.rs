@@ -22,8 +22,9 @@ use crate::cli::archive::Archive;
 use crate::cli::args::Restore;
 use crate::cli::backup::branch_line;
 use crate::cli::exit::Exit;
+use crate::cli::message::{Colour, Message};
 use crate::cli::past::{Logs, each, histories};
-use crate::cli::print::{Printer, line, number, reach};
+use crate::cli::print::{Printer, counted, line, reach};
 use crate::cli::{receipt, signals};
 use crate::commands::promote::steps::{RestoredRole, after_restore};
 use crate::commands::restore_site::{RestoreConsent, RestoreSource, RestoredSite, SiteRestore};
@@ -106,16 +107,16 @@ pub(super) async fn run(archive: Archive, options: &Restore, printer: Printer) -
     }
     if let Some((contents, role)) = cluster {
         let steps = after_restore(&contents, role, rest.as_ref().and_then(ClusterRest::server));
-        if !printer.json {
-            printer.text(&receipt::steps(&steps))?;
-        }
+        printer.say(&receipt::steps(&steps))?;
     }
     if let Some(rest) = rest {
         Box::pin(rest.finish(&restoration.stop)).await?;
     }
 
-    if options.dry_run && !printer.json {
-        printer.text("Dry run: nothing speaks against this restore, and nothing was changed.\n")?;
+    if options.dry_run {
+        printer.say(&Message::of(
+            "Dry run: nothing speaks against this restore, and nothing was changed.",
+        ))?;
     }
     Ok(Exit::Done)
 }
@@ -281,9 +282,8 @@ impl Restoration<'_> {
         let (config, logs) = self.alone(pipeline, source);
 
         let mut contents = None;
-        let text = |done: &RestoredCopy, seconds| {
-            restored(&done.restored, seconds, dry_run) + &review_text(&done.rewind)
-        };
+        let text =
+            |done: &RestoredCopy, seconds| restored(&done.restored, &done.rewind, seconds, dry_run);
         each(
             &config,
             &logs,
@@ -376,83 +376,91 @@ fn report_hold(hold: Option<&Hold>, complete: Option<Timestamp>, printer: Printe
     let Some(hold) = hold else {
         return Ok(());
     };
-    let text = format!(
-        "STOPPING EARLY, before changes that nobody has accepted: {}. Later changes are left out, locks too; \
-         `history --since {}` with the same `--from` and `--identity` lists them, and `--at end` restores them",
-        hold.damage,
-        hold.before.or(complete).unwrap_or(hold.since)
-    );
-    printer.event("held", hold, &line(text))
+    printer.report("held", hold, &before_damage(hold, complete))
 }
 
-fn restored(done: &Restored, seconds: f64, dry_run: bool) -> String {
-    let Restored {
-        name,
-        at,
-        snapshot,
-        snapshot_ended,
-        items,
-        changes,
-        place,
-        ..
-    } = done;
-    let (items, changes, ended) = (
-        number(*items),
-        number(*changes),
-        snapshot_ended.map_or("an unknown time".into(), |at| at.to_string()),
+/// Says why a restore stops early. The history is `complete` up to some time.
+pub(super) fn before_damage(hold: &Hold, complete: Option<Timestamp>) -> Message {
+    const MARK: &str = "before the damage";
+
+    let to = hold.before.or(complete);
+    let moment = to.map_or("the last state".to_owned(), |to| format!("{to},"));
+    let mut message = Message::marked(
+        Colour::Yellow,
+        MARK,
+        format!("Restoring to {moment} {MARK}: {}.", hold.damage),
     );
-    let place = if place.is_empty() {
+    message.sentence(format!(
+        "Later changes are left out, locks too. `history --since {}` lists them, with the same `--from` and \
+         `--identity`. If they were right, restore with `--at end`.",
+        to.unwrap_or(hold.since)
+    ));
+    message
+}
+
+fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool) -> Message {
+    let Restored {
+        name, at, snapshot, ..
+    } = done;
+    let verb = if dry_run { "would restore" } else { "restored" };
+    let place = if done.place.is_empty() {
         String::new()
     } else {
-        format!(" ({place})")
+        format!(" ({})", done.place)
     };
-    let warning = |tables: &[String], what| match tables {
-        [] => String::new(),
-        _ => format!("warning: {what}: {}\n", tables.join(", ")),
-    };
-    let verb = if dry_run { "would restore" } else { "restored" };
-    let left_out = warning(
-        &done.left_out,
-        "these tables are missing, because the source did not stream them",
+    let ended = done
+        .snapshot_ended
+        .map_or("an unknown time".into(), |at| at.to_string());
+
+    let sentence = format!(
+        "{name}: {verb} the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {} and {}, in \
+         {seconds:.1} s",
+        counted(done.items, "item"),
+        counted(done.changes, "change"),
     );
-    let dropped = warning(
-        &done.dropped,
-        "the source had dropped these tables; an earlier `--at` has them",
-    );
-    let altered = warning(
-        &done.altered,
-        "a migration changed these tables before the next snapshot, at an unknown time, so they may not be exact",
-    );
-    format!(
-        "{name}: {verb} the state at {at}{place} from snapshot {snapshot} (completed at {ended}): {items} items \
-         and {changes} changes, in {seconds:.1} s\n{left_out}{dropped}{altered}"
-    )
+    let mut message = Message::marked(Colour::Green, verb, sentence);
+
+    for (tables, what) in [
+        (
+            &done.left_out,
+            "these tables are missing, because the source did not stream them",
+        ),
+        (
+            &done.dropped,
+            "the source had dropped these tables; an earlier `--at` has them",
+        ),
+        (
+            &done.altered,
+            "a migration changed these tables before the next snapshot, at an unknown time, so they may not be exact",
+        ),
+    ] {
+        if !tables.is_empty() {
+            let warning = format!("warning: {what}: {}", tables.join(", "));
+            message.append(Message::marked(Colour::Yellow, "warning", warning));
+        }
+    }
+
+    message.append(receipt::rewind(rewind));
+    message
 }
 
-fn review_text(consequences: &Consequences) -> String {
-    receipt::rewind_lines(consequences)
-        .iter()
-        .map(line)
-        .collect()
-}
-
-fn restored_site(done: &RestoredSite, seconds: f64, dry_run: bool) -> String {
+pub(super) fn restored_site(done: &RestoredSite, seconds: f64, dry_run: bool) -> Message {
     let RestoredSite {
         primary, timeline, ..
     } = done;
-    let mut text = restored(&done.restored, seconds, dry_run) + &review_text(&done.rewind);
-    text.extend(done.replaced.iter().map(|uri| {
-        line(format!(
-            "  {:15} `restore --from {uri}` has the items from before",
-            "replaced"
-        ))
-    }));
+    let mut message = restored(&done.restored, &done.rewind, seconds, dry_run);
 
-    text + &line(if dry_run {
+    if let Some(uri) = &done.replaced {
+        let value = format!("`restore --from {uri}` has the items from before");
+        message.field("replaced", value);
+    }
+
+    message.sentence(if dry_run {
         format!("{primary} would be the primary, on timeline {timeline}.")
     } else {
         format!(
             "{primary} is the primary now, on timeline {timeline}. Run auth servers only there."
         )
-    })
+    });
+    message
 }

@@ -471,10 +471,11 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
     }
     if !verified.equal {
         return Err(Error::config(format!(
-            "{name}: the replica differs from the source (items: {items}); `driftless verify` shows how. If the replica is \
-             right, add `--source-lost`. Only if the source is right, overwrite the replica with `driftless verify \
-             --repair`"
-        )));
+            "{name}: the replica differs from the source (items: {items})"
+        ))
+        .with_remedy("See how", "driftless verify")
+        .with_remedy("If the replica is right, add", "--source-lost")
+        .with_remedy("Only if the source is right", "driftless verify --repair"));
     }
     let advice = "`driftless check` names them; they stay at the source";
     Ok((verified.left_out > 0).then(|| {

@@ -334,7 +334,7 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
     assert_says(
         &site.run("promote", &["--source-lost"]),
         0,
-        &["12 users", "SET BACK"],
+        &["12 users", "REWOUND"],
     );
     assert_same(&before, &case.sink.dump(now_us()));
 }
@@ -389,7 +389,7 @@ fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
             assert_says(
                 &case.site.run("promote", options),
                 2,
-                &["1 locks", "--source-lost", "--accept-held"],
+                &["1 lock", "--source-lost", "--accept-held"],
             );
         }
         // To give up the source is a choice.

@@ -308,7 +308,7 @@ fn a_destination_with_foreign_data_is_refused_without_force() {
             let site = Site::new("foreign", &yaml(&source, &sink));
             let finished = site.run(verb, &[]);
             assert_eq!(finished.code, Some(2), "{}", finished.stderr);
-            let last = finished.stderr.lines().last().unwrap();
+            let (_, last) = finished.stderr.rsplit_once("driftless: ").unwrap();
             assert!(
                 last.contains("already holds") && last.contains("force: true"),
                 "{last}"
