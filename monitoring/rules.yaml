@@ -170,7 +170,7 @@ groups:
           summary: Replica {{ $labels.pipeline }} lacks items that are too large for the destination
           description: >-
             If you fail over, these items are missing. Run `driftless check`, which names them.
-          runbook_url: file:///usr/share/doc/driftless/docs/explanation/guarantees.md#what-a-destination-cannot-hold
+          runbook_url: file:///usr/share/doc/driftless/docs/reference/limits.md#what-a-destination-cannot-hold
 
       # Replace the two days by twice your `snapshot_every`. Without snapshots the time is NaN.
       - alert: DriftlessSnapshotOld

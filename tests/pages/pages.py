@@ -112,7 +112,9 @@ class Page:
         def caught_up():
             status = self.start(*command.replace("run", "status --json", 1).split())
             views = status.succeeds() and json.loads(status.output())["pipelines"]
-            return views and all(view["state"] == "following" and view["consistent"] for view in views)
+            backups = [view["backup"] for view in views or [] if "backup" in view]
+            is_backed_up = all(backup["complete"] for backup in backups)
+            return views and is_backed_up and all(view["state"] == "following" and view["consistent"] for view in views)
 
         until("the pipeline is claimed", lambda: "claimed the pipeline" in printed(self.running), self.running)
         until("the replica follows", caught_up, self.running)
@@ -132,6 +134,11 @@ class Page:
 
 class Readme(Page, machine.Postgresql):
     page = "README.md"
+
+    def setUp(self):
+        super().setUp()
+        _, standby = machine.aws.start(self)
+        standby.create_bucket("acme-backups")
 
 
 class Demo(Page, machine.Sqlite):
@@ -153,6 +160,8 @@ class Failover(Page, machine.Sqlite):
     page = "docs/how-to/failover.md"
 
     def steps(self, text):
+        # The demo runs the commands of the other disasters.
+        text = text[:text.index("## Undo a mistake")]
         return repeat(text, "## Fail over", "## Fail back", at="2. **Go back:**")
 
 
