@@ -100,7 +100,7 @@ fn status_reports_an_unreachable_source_with_the_copys_state() {
     assert!(
         table
             .lines()
-            .any(|line| line.contains(" source_silent ") && line.contains(" was ")),
+            .any(|line| line.contains(" source_silent ") && line.contains(" as of ")),
         "{table}"
     );
     let lag = away["lag_seconds"].as_f64().unwrap();
@@ -284,7 +284,7 @@ fn a_complete_copy_is_recognized_without_source_and_process() {
     assert!(
         table
             .lines()
-            .any(|line| line.contains(" stopped ") && line.contains(" was ")),
+            .any(|line| line.contains(" stopped ") && line.contains(" as of ")),
         "{table}"
     );
 

@@ -190,7 +190,7 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
         recovery_window(periods, status.backup.as_ref(), &history.holds(now), now)
     });
     let route = match state {
-        State::Promoted => sides[1].clone(),
+        State::Promoted => sides[0].clone(),
         _ => sides.join(" → "),
     };
 

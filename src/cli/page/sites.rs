@@ -31,14 +31,14 @@ pub(super) fn sites<'p>(
     };
 
     let mut both = match status.phase {
-        // Until the failback, a pipeline points at the new primary.
+        // The source is still read, for the history and the backup.
         Phase::Promoted => [
+            card(source, "Primary", ("ok", "auth servers run only here")),
             card(
-                source,
+                destination,
                 "Not a replica",
                 ("warn", "keeps what it has until `driftless failback`"),
             ),
-            card(destination, "Primary", ("ok", "auth servers run only here")),
         ],
         // The records are not read yet, or contradict each other.
         Phase::Starting | Phase::Stopped => [source, destination]

@@ -53,11 +53,10 @@ fn the_page_stays_true_through_two_failovers() {
     shows_primary(a);
     shows_periods(1);
 
-    // A write that leaves no event is a gap.
+    // Changes whose events are gone are a gap.
     assert!(running.stop(PATIENCE).success());
-    a.query("delete from events; delete from kv where key = '/roles/r0/params'");
-    put(a, "/after-the-gap");
-    a.query("delete from events");
+    put(a, "/in-the-gap");
+    a.run("delete from events");
     pass_seconds(3);
     let _running = pod.start("run", &[]);
     shows_periods(2);
