@@ -297,13 +297,25 @@ impl<'a> ClusterRest<'a> {
         )))
     }
 
+    /// Returns where `member` goes: to its own destination, or else to that of another one of its kind. A pipeline that
+    /// was renamed has a member under each name, and either may have what the other lacks.
+    fn destination_of<'m>(&'m self, member: &'m PlannedMember) -> Option<&'m MemberDestination> {
+        let mut of_its_kind = self
+            .members
+            .iter()
+            .filter(|other| other.kind == member.kind);
+        let shared = of_its_kind.find_map(|other| other.to.as_ref());
+        member.to.as_ref().or(shared)
+    }
+
     /// Restores the members.
     ///
     /// # Errors
     /// Transient, with all that could not be restored, files too.
     pub(super) async fn finish(mut self, stop: &CancellationToken) -> Result<()> {
-        for member @ PlannedMember { name, to, .. } in &self.members {
-            let Some(to) = to else {
+        let mut failures = std::mem::take(&mut self.failures);
+        for member @ PlannedMember { name, .. } in &self.members {
+            let Some(to) = self.destination_of(member) else {
                 tracing::warn!(
                     "{name} is in the backup, and was not restored; `{} URI` restores it, also without `--to`",
                     member.option()
@@ -336,17 +348,14 @@ impl<'a> ClusterRest<'a> {
                         &done,
                         &line(format!("{name}: added {} to {place}", number(done.added))),
                     )?;
-                    self.failures
-                        .extend(done.missing.iter().map(|what| format!("{name}: {what}")));
+                    failures.extend(done.missing.iter().map(|what| format!("{name}: {what}")));
                 }
-                Some(Err(error)) => self.failures.push(format!("{name}: {error}")),
-                None => self
-                    .failures
-                    .push(format!("{name}: stopped before it was complete")),
+                Some(Err(error)) => failures.push(format!("{name}: {error}")),
+                None => failures.push(format!("{name}: stopped before it was complete")),
             }
         }
 
-        let Some((first, others)) = self.failures.split_first() else {
+        let Some((first, others)) = failures.split_first() else {
             return Ok(());
         };
         others.iter().for_each(|what| tracing::error!("{what}"));

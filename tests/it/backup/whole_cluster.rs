@@ -109,6 +109,40 @@ fn init_covers_the_whole_cluster_and_one_restore_brings_it_to_other_paths() {
 }
 
 #[test]
+fn a_renamed_pipeline_is_restored_under_both_names() {
+    let case = Case::new("renamed_members", "sqlite", None, "");
+    let site = &case.site;
+    let folder = site.folder().display();
+    let all = events(0..4);
+
+    for (round, suffix) in ["", "-back"].into_iter().enumerate() {
+        let log = Log::create(Kind::Files);
+        log.emit(&all[round..round + 3]);
+        record(site, &format!("records{suffix}"), round as u64, 100);
+        site.configure(&format!(
+            "pipelines:\n- {}\n- {{ name: audit{suffix}, src: {} }}\n\
+             - {{ name: recordings{suffix}, src: {{ type: objects, layout: recordings, \
+             uri: 'file://{folder}/records{suffix}' }} }}",
+            case.yaml.replace('\n', "\n  "),
+            log.yaml()
+        ));
+        case.back_up();
+    }
+
+    let restored = Log::absent(Kind::Postgresql);
+    let recordings = format!("file://{folder}/new");
+    let rest = [
+        "--to-audit",
+        &uri_of(&restored),
+        "--to-recordings",
+        &recordings,
+    ];
+    assert_says(&case.read("restore", &rest), 0, &[]);
+    restored.assert_holds(&all);
+    sh(site, "cp records-back/* records; diff -rx '.*' records new");
+}
+
+#[test]
 #[ignore = "make test-long"]
 fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
     for (index, [from, to]) in [
