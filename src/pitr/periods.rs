@@ -18,21 +18,24 @@ pub(crate) struct Period {
     pub until: Micros,
 }
 
-impl Period {
-    /// Returns what is left of this period without the inside of `hole`. Pure.
-    pub(crate) fn without(self, hole: Self) -> impl Iterator<Item = Self> {
-        let before = Self {
-            until: self.until.min(hole.from),
-            ..self
+/// Returns what is left of `periods` without the insides of `holes`. Pure.
+pub(crate) fn without(mut periods: Vec<Period>, holes: &[Period]) -> Vec<Period> {
+    for hole in holes {
+        let around = |period: &Period| {
+            let before = Period {
+                until: period.until.min(hole.from),
+                ..*period
+            };
+            let after = Period {
+                from: period.from.max(hole.until),
+                ..*period
+            };
+            [before, after]
         };
-        let after = Self {
-            from: self.from.max(hole.until),
-            ..self
-        };
-        [before, after]
-            .into_iter()
-            .filter(|one| one.from < one.until)
+        periods = periods.iter().flat_map(around).collect();
+        periods.retain(|period| period.from < period.until);
     }
+    periods
 }
 
 /// The history of one source. Each list has the oldest first.
@@ -88,7 +91,7 @@ fn restorable_in(
 
     let first = span.from.map_or(Micros::MIN, Timestamp::as_microsecond);
     let last = span.until.map_or(Micros::MAX, Timestamp::as_microsecond);
-    let mut periods: Vec<_> = restorable_periods(&log.disk, &log.keys)
+    let periods: Vec<_> = restorable_periods(&log.disk, &log.keys)
         .ok()?
         .into_iter()
         .map(|period| Period {
@@ -98,12 +101,10 @@ fn restorable_in(
         .filter(|period| period.from < period.until)
         .collect();
 
-    for pause in observed.pauses.iter().chain(&observed.backlogs) {
-        let hole = Period {
-            from: pause.from,
-            until: pause.until,
-        };
-        periods = periods.iter().flat_map(|one| one.without(hole)).collect();
-    }
-    Some(periods)
+    let unfollowed = observed.pauses.iter().chain(&observed.backlogs);
+    let holes = unfollowed.map(|pause| Period {
+        from: pause.from,
+        until: pause.until,
+    });
+    Some(without(periods, &Vec::from_iter(holes)))
 }

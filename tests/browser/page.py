@@ -110,6 +110,7 @@ class Page(unittest.TestCase):
 
         bold = lambda found: f'<b style="color: {COLOURS[found[1]]}">{found[2]}</b>'
         body = re.sub(r"\x1b\[1;(\d+)m(.*?)\x1b\[0m", bold, html.escape(text))
+        body = re.sub(r"\x1b\[[0-9;]*m", "", body)
         style = f"width: {COLUMNS}ch; white-space: pre-wrap; word-break: break-all; font: 16px monospace; padding: 1em"
         page = f'<meta charset="utf-8"><pre style="{style}; color: #edeef0; background: #111314">{body}</pre>'
 

@@ -96,7 +96,9 @@ fn headline(verdict: &ProtectionVerdict, now: Timestamp) -> Value {
         ProtectionLevel::Degraded => "warn",
         ProtectionLevel::Unprotected => "bad",
     };
-    let (answer_class, answer) = match verdict.recovery.map(|copy| copy.from) {
+    // A passive process knows what the replica once was, and not whether it answers.
+    let recovery = verdict.recovery.filter(|_| !verdict.is_delegated);
+    let (answer_class, answer) = match recovery.map(|copy| copy.from) {
         Some(CopyKind::Replica) => ("ok", "Yes"),
         Some(CopyKind::Backup) => ("ok", "From the backup"),
         Some(CopyKind::Topic) => ("dim", "Ask the appliers"),
@@ -110,7 +112,7 @@ fn headline(verdict: &ProtectionVerdict, now: Timestamp) -> Value {
         answer,
         answer_class,
         outlook => verdict.outlook(now),
-        risk => verdict.seconds_at_risk(now).map_or_else(|| "Unknown".to_owned(), span),
+        risk => recovery.and(verdict.seconds_at_risk(now)).map_or_else(|| "Unknown".to_owned(), span),
         reasons => verdict.reasons,
         remedies => verdict.remedies(),
     }

@@ -7,7 +7,7 @@ use driftless_lifecycle::{Fork, ForkCause};
 use serde::Serialize;
 
 use super::span;
-use crate::pitr::periods::{HistoryPeriods, Period};
+use crate::pitr::periods::{HistoryPeriods, Period, without};
 
 const SECOND: Micros = 1_000_000;
 /// LIMIT: the least time that the width stands for.
@@ -56,7 +56,7 @@ pub(super) fn recovery_window(
         .iter()
         .filter_map(in_whole_seconds)
         .collect();
-    let backed_up = backup.and_then(backed_up);
+    let backed_up = backup.map_or_else(Vec::new, |backup| backed_up(backup, history));
     let earliest = restorable
         .iter()
         .chain(&backed_up)
@@ -88,7 +88,7 @@ pub(super) fn recovery_window(
         interruptions,
     ]
     .concat();
-    let backup = axis.bars("restorable", "In the backup", backed_up.as_slice());
+    let backup = axis.bars("restorable", "In the backup", &backed_up);
     let lanes = [("Journal", journal), ("Backup", backup), ("Brake", holds)]
         .into_iter()
         .filter(|(_, bars)| !bars.is_empty())
@@ -116,27 +116,31 @@ fn in_whole_seconds(period: &Period) -> Option<Period> {
     (from <= until).then_some(Period { from, until })
 }
 
-fn backed_up(backup: &BackupStatus) -> Option<Period> {
-    in_whole_seconds(&Period {
-        from: backup.earliest?.as_microsecond(),
-        until: backup.complete?.as_microsecond(),
-    })
+/// A backup is the journal, shipped. So it lacks the same times.
+fn backed_up(backup: &BackupStatus, history: &HistoryPeriods) -> Vec<Period> {
+    let whole = backup
+        .earliest
+        .zip(backup.complete)
+        .map(|(from, until)| Period {
+            from: from.as_microsecond(),
+            until: until.as_microsecond(),
+        });
+    let parts = without(Vec::from_iter(whole), &holes(history));
+    parts.iter().filter_map(in_whole_seconds).collect()
 }
 
-/// Returns what lies between the restorable periods, and was not abandoned. Leaves out those of under a second.
-fn gaps(history: &HistoryPeriods) -> Vec<Period> {
+/// Returns what lies between the restorable periods.
+fn holes(history: &HistoryPeriods) -> Vec<Period> {
     let between = |pair: &[Period]| Period {
         from: pair[0].until,
         until: pair[1].from,
     };
-    let mut gaps: Vec<_> = history.restorable.windows(2).map(between).collect();
+    history.restorable.windows(2).map(between).collect()
+}
 
-    for abandoned in &history.abandoned {
-        gaps = gaps
-            .iter()
-            .flat_map(|gap| gap.without(*abandoned))
-            .collect();
-    }
+/// Returns the holes that no rewind explains. Leaves out those of under a second.
+fn gaps(history: &HistoryPeriods) -> Vec<Period> {
+    let mut gaps = without(holes(history), &history.abandoned);
     gaps.retain(|gap| gap.until - gap.from >= SECOND);
     gaps
 }
@@ -202,6 +206,8 @@ impl TimeAxis {
 
 #[cfg(test)]
 mod tests {
+    use driftless_core::model::commit_time;
+
     use super::*;
 
     fn period(from: f64, until: f64) -> Period {
@@ -219,7 +225,12 @@ mod tests {
             forks: Vec::new(),
         };
         let holds = [period(41.0, 101.0)];
-        let window = recovery_window(&history, None, &holds, 101 * SECOND).unwrap();
+        let backup = BackupStatus {
+            earliest: commit_time(11 * SECOND),
+            complete: commit_time(36 * SECOND),
+            ..BackupStatus::default()
+        };
+        let window = recovery_window(&history, Some(&backup), &holds, 101 * SECOND).unwrap();
 
         let drawn = |lane: &WindowLane| {
             let bar = |bar: &WindowBar| format!("{} {}+{}", bar.class, bar.left, bar.width);
@@ -236,7 +247,11 @@ mod tests {
                 "abandoned 39.00+25.00",
             ]
         );
-        assert_eq!(drawn(&window.lanes[1]), ["held 40.00+60.00"]);
+        assert_eq!(
+            drawn(&window.lanes[1]),
+            ["restorable 10.00+9.00", "restorable 29.00+6.00"]
+        );
+        assert_eq!(drawn(&window.lanes[2]), ["held 40.00+60.00"]);
         assert_eq!(
             window.notes[1].text,
             "Held by the brake from 1970-01-01T00:00:41Z to now"
