@@ -14,7 +14,8 @@ use crate::backup::{self, BackedUp};
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{Backup, BackupCommand};
 use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, columns, line, number, reach, size};
+use crate::cli::message::{Colour, Message};
+use crate::cli::print::{Printer, columns, number, reach, size};
 use crate::cli::{block_on, load};
 use crate::pitr::journal::Bound;
 use crate::pitr::resolver::BackupHistory;
@@ -102,7 +103,7 @@ async fn now(replicator: &Replicator, standing: Standing, printer: Printer) -> R
             "{name}: backed up {items} items of {source} and {files} files to {uri} ({bytes}) in {seconds:.1} s; restore \
              this state with `--at {time}`"
         );
-        printer.event("done", &value, &line(text))?;
+        printer.report("done", &value, &Message::of(text))?;
         for member in members {
             tracing::info!("the backup also has all of {member}");
         }
@@ -127,28 +128,35 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
     let rows = snapshots
         .iter()
         .map(|one| [one.time.to_string(), size(one.bytes), one.name.clone()]);
-    let mut text = columns(["SNAPSHOT", "SIZE", "FOLDER"], rows);
+    let mut message = Message::default();
+    for row in columns(["SNAPSHOT", "SIZE", "FOLDER"], rows).lines() {
+        message.verbatim(row);
+    }
+
     let complete = newest.complete.filter(|_| !snapshots.is_empty());
     let state = if snapshots.is_empty() {
         "has no snapshot, and cannot be restored".into()
     } else {
         reach(complete)
     };
-    text += &line(format!("{name}: the backup of {backend} in {uri} {state}"));
-    text.extend(hold.iter().map(|hold| {
-        line(format!(
+    message.sentence(format!("{name}: the backup of {backend} in {uri} {state}"));
+    if let Some(hold) = hold {
+        let held = format!(
             "{name}: HELD since {:.0}, because {}",
             hold.since, hold.damage
-        ))
-    }));
+        );
+        message.append(Message::marked(Colour::Red, "HELD", held));
+    }
+
     let members = &newest.origin.members;
-    text.extend(
-        members
-            .keys()
-            .map(|member| line(format!("{name}: it also has {member}"))),
-    );
+    for member in members.keys() {
+        message.sentence(format!("{name}: it also has {member}"));
+    }
+
     let branches = repository.branches().await?;
-    text.extend(branches.iter().map(branch_line));
+    for branch in &branches {
+        message.append(about_branch(branch));
+    }
     let branches: Vec<_> = branches
         .iter()
         .map(|(branch, _)| &branch.settings.uri)
@@ -157,7 +165,7 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
         "name": name, "uri": uri, "backend": backend, "complete": complete, "hold": hold,
         "snapshots": snapshots, "members": members, "branches": branches,
     });
-    printer.either(&value, &text)
+    printer.result(&value, &message)
 }
 
 async fn verify(
@@ -175,30 +183,46 @@ async fn verify(
         damage,
         warnings,
     } = &report;
-    let mut text: String = warnings
-        .iter()
-        .map(|what| line(format!("warning: {what}")))
-        .collect();
-    text.extend(damage.iter().map(|what| line(format!("error: {what}"))));
-    let verdict = match (damage.is_empty(), decrypted) {
-        (false, _) => {
-            "DAMAGED (`driftless backup` adds a whole snapshot, and `--since` skips older damage)"
+
+    let mut message = Message::default();
+    for (colour, level, all) in [
+        (Colour::Yellow, "warning", warnings),
+        (Colour::Red, "error", damage),
+    ] {
+        for what in all {
+            message.append(Message::marked(colour, level, format!("{level}: {what}")));
         }
-        (true, true) => "sound",
-        (true, false) => "complete (`--identity` also checks the contents)",
+    }
+
+    let (colour, verdict, advice) = match (damage.is_empty(), decrypted) {
+        (false, _) => (
+            Colour::Red,
+            "DAMAGED",
+            " (`driftless backup` adds a whole snapshot, and `--since` skips older damage)",
+        ),
+        (true, true) => (Colour::Green, "sound", ""),
+        (true, false) => (
+            Colour::Green,
+            "complete",
+            " (`--identity` also checks the contents)",
+        ),
     };
-    text += &line(format!(
-        "{}: {verdict}: {snapshots} snapshots, {} entries",
+    let summary = format!(
+        "{}: {verdict}{advice}: {snapshots} snapshots, {} entries",
         repository.settings,
         number(*entries)
-    ));
-    text.extend(
-        members
-            .iter()
-            .map(|(name, count)| line(format!("{name}: {} objects", number(*count)))),
     );
-    text.extend(complete.map(|at| line(format!("a restore {}", reach(Some(at))))));
-    printer.either(&report, &text).map(|()| damage.is_empty())
+    message.append(Message::marked(colour, verdict, summary));
+
+    for (name, count) in members {
+        message.sentence(format!("{name}: {} objects", number(*count)));
+    }
+    if complete.is_some() {
+        message.sentence(format!("a restore {}", reach(*complete)));
+    }
+    printer
+        .result(&report, &message)
+        .map(|()| damage.is_empty())
 }
 
 /// This machine may know a timeline that has not reached the backup.
@@ -241,12 +265,12 @@ async fn prune(
         size(pruned.bytes),
         pruned.horizon
     );
-    printer.either(&pruned, &line(text))
+    printer.result(&pruned, &Message::of(text))
 }
 
 /// Names the backup of a copy of the cluster.
-pub(super) fn branch_line((branch, newest): &(Repository, Entry)) -> String {
-    line(format!(
+pub(super) fn about_branch((branch, newest): &(Repository, Entry)) -> Message {
+    Message::of(format!(
         "a copy of the cluster in {} has its own branch, which {}; `--from {}` reads it",
         newest.origin.sites.join(" and "),
         reach(newest.complete),

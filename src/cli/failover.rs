@@ -569,10 +569,10 @@ pub(super) async fn forget(
     };
 
     for (name, what) in replicator.forget(confirm).await? {
-        printer.event(
+        printer.report(
             "forgotten",
             &json!({ "name": name, "what": what }),
-            &line(format!("{name}: {what}")),
+            &Message::of(format!("{name}: {what}")),
         )?;
     }
     Ok(Exit::Done)

@@ -430,6 +430,9 @@ fn load_sides(Sides { target, src, dst }: &Sides) -> Result<Config> {
     let (Some(src), Some(dst)) = (src, dst) else {
         return load(target);
     };
+    // A URI may hold a password.
+    message::advise_with("SRC DST".to_owned());
+
     // Its threads have ended before `enter` changes the user.
     let config = block_on(Box::pin(config::uris::between(src, dst)))?;
     enter(config, target)
@@ -453,6 +456,10 @@ fn read(target: &Target, load: fn(&Path) -> Result<Config>) -> Result<Config> {
             target.config.path().display()
         )));
     }
+    if let Some(option) = target.config.option() {
+        message::advise_with(option);
+    }
+
     let config = load(target.config.path())?;
     for note in &config.notes {
         tracing::info!("{note}");

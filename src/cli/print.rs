@@ -59,8 +59,17 @@ impl Printer {
         fields: &impl Serialize,
         message: &Message,
     ) -> Result<()> {
+        let event = Event {
+            event: name,
+            fields,
+        };
+        self.result(&event, message)
+    }
+
+    /// If `json` is set, prints `value` as JSON. Otherwise prints `message`.
+    pub(super) fn result(self, value: &impl Serialize, message: &Message) -> Result<()> {
         if self.json {
-            self.event(name, fields, "")
+            self.either(value, "")
         } else {
             self.say(message)
         }
@@ -93,11 +102,7 @@ impl Printer {
 
     /// Prints the result of a comparison.
     pub(crate) fn verified(self, verified: &Verified) -> Result<()> {
-        if self.json {
-            self.either(verified, "")
-        } else {
-            self.say(&comparison(verified))
-        }
+        self.result(verified, &comparison(verified))
     }
 
     /// Prints a key whose rows differ between the sides. The caller has hidden the secret parts of `key`.
@@ -728,7 +733,7 @@ mod tests {
             let view = View::new(&"n".repeat(50), State::DestinationStalled, [why]);
             let table = table(&[view], Timestamp::UNIX_EPOCH).render(Style {
                 columns: Some(COLUMNS),
-                has_colour: false,
+                ..Style::default()
             });
             assert!(
                 table.lines().all(|line| line.chars().count() <= 80) && table.contains(COMMAND),

@@ -336,10 +336,8 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
     }
 
     if let Some(file) = &lost.file {
-        message.remedies(&[Remedy {
-            purpose: "Review what was only there, and then".to_owned(),
-            command: format!("tctl create {}", shell_word(&file.display().to_string())),
-        }]);
+        let create = format!("tctl create {}", shell_word(&file.display().to_string()));
+        message.remedies(&[Remedy::new("Review what was only there, and then", create)]);
     }
     message
 }
@@ -361,10 +359,8 @@ pub(super) fn after_failback(is_reversed: bool) -> Message {
         "WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
          other one.",
     ));
-    message.remedies(&[Remedy {
-        purpose: "To go back, stop the live auth servers, and then".to_owned(),
-        command: "driftless promote --wait".to_owned(),
-    }]);
+    let purpose = "To go back, stop the live auth servers, and then";
+    message.remedies(&[Remedy::new(purpose, "driftless promote --wait")]);
     message
 }
 

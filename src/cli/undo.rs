@@ -460,7 +460,9 @@ async fn show_changed(
         )?;
     }
     if plan.documents.is_empty() && plan.remedies.is_empty() && !printer.json {
-        tell("Nothing was deleted or changed since then.");
+        tell(
+            "Nothing was deleted or changed since then. `driftless history` lists earlier changes.",
+        );
     }
     print_remedies(&plan.remedies, printer)?;
     for name in &plan.created {

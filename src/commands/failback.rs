@@ -107,9 +107,11 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
                 None => Ok(()),
             }
         };
+        // Its "destination" may be the file's `src`.
+        let attempt = format!("make {} the replica", route.sink.place);
         Box::pin(once_captured(&route, check))
             .await
-            .map_err(with_rights)?;
+            .map_err(|error| with_rights(error).during(attempt))?;
         routes.push(route);
     }
 

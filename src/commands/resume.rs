@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::damage::ItemWeight;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Remedy, Result};
 use driftless_core::model::{
     Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, Op, Row, commit_time,
 };
@@ -565,16 +565,17 @@ impl Resumption {
         for HoldPreview { name, held, .. } in self.previews() {
             let has_replica = self.holds.iter().any(|(_, preview)| preview.name == *name);
             let refusal = |loss| {
+                let replace = Remedy::new("Only if the source is right, add", "--replace-copy");
                 if !has_replica {
-                    return Fact::Held(format!(
-                        "the source {loss}, and `restore` still gives the state before that. \
-                         Only if the source is right, add `--replace-copy`"
-                    ));
+                    let why = format!(
+                        "the source {loss}, and `restore` still gives the state before that"
+                    );
+                    return Fact::Held(why, vec![replace]);
                 }
-                Fact::Held(format!(
-                    "the source {loss}, so the replica may be the last good data; to make it the live backend, run \
-                     `driftless promote --source-lost`. Only if the source is right, add `--replace-copy`",
-                ))
+
+                let why = format!("the source {loss}, so the replica may be the last good data");
+                let promote = Remedy::new("Fail over", "driftless promote --source-lost");
+                Fact::Held(why, vec![promote, replace])
             };
             admit(
                 &format!("resume {name}"),

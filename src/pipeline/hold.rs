@@ -32,7 +32,7 @@ pub(crate) fn refuse_held(status: &Status) -> Result<()> {
         .hold
         .iter()
         .filter(|_| status.phase == Phase::Held)
-        .map(|hold| Fact::Held(hold.to_string()));
+        .map(Fact::of_hold);
     admit(
         &format!("update the replica of {}", status.name),
         held,

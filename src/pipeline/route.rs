@@ -505,8 +505,14 @@ impl Route {
             Err(error) => return Err(error),
         };
         if source.is_some() && source == sink {
+            let twins = if self.source.place == self.sink.place {
+                ""
+            } else {
+                ". If they are two servers that report one id, give the destination its own, as etcd's \
+                 `--initial-cluster-token` does"
+            };
             return Err(Error::config(format!(
-                "cannot open {}: `src` and `dst` are the same database; choose another destination",
+                "cannot open {}: `src` and `dst` are the same database; choose another destination{twins}",
                 self.id
             )));
         }

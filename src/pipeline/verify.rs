@@ -182,7 +182,7 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
     let mut route = Route::open(config, pipeline)?;
     let held = hold::pending(&route)
         .await?
-        .map(|hold| Fact::Held(hold.to_string()));
+        .map(|hold| Fact::of_hold(&hold));
     admit(&format!("repair {}", route.id), held, config.permissions)?;
     let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting(

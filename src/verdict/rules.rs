@@ -290,12 +290,14 @@ impl PipelineEvidence<'_> {
     fn held(&self) -> Option<Concern> {
         let hold = self.hold()?;
         let undo = self.view.reasons.iter().find_map(|reason| match reason {
-            Reason::Undoable(before, _) => Some(remedy("Bring them back", undo_command(*before))),
+            Reason::Undoable(before, _) => {
+                Some(Remedy::new("Bring them back", undo_command(*before)))
+            }
             _ => None,
         });
         let choices = [
-            remedy("Fail over", "driftless promote --source-lost"),
-            remedy("The source is right", "driftless resume"),
+            Remedy::new("Fail over", "driftless promote --source-lost"),
+            Remedy::new("The source is right", "driftless resume"),
         ];
 
         let what = format!("Replication is paused: {}.", hold.cause());
@@ -312,7 +314,7 @@ impl PipelineEvidence<'_> {
             State::Unresponsive => ("driftless does not answer, and must be restarted.", None),
             _ => (
                 "driftless does not run on this machine.",
-                Some(remedy("Start it", "driftless run")),
+                Some(Remedy::new("Start it", "driftless run")),
             ),
         };
         Some(self.concern(ConcernKind::NoProcess, what, remedy))
@@ -322,13 +324,13 @@ impl PipelineEvidence<'_> {
     fn replication(&self) -> Option<Concern> {
         let view = self.view;
         let found = |kind, what: &str, remedy| Some(self.concern(kind, what, [remedy]));
-        let diagnose = || remedy("Find the cause", "driftless check");
+        let diagnose = || Remedy::new("Find the cause", "driftless check");
 
         match view.state {
             State::Promoted => found(
                 ConcernKind::NoReplica,
                 "The primary has no replica.",
-                remedy("When the other side answers", "driftless failback"),
+                Remedy::new("When the other side answers", "driftless failback"),
             ),
             _ if self.hold().is_some() || self.has_no_process() => None,
             State::Stopped => found(ConcernKind::Stopped, "Replication has stopped.", look()),
@@ -377,7 +379,7 @@ impl PipelineEvidence<'_> {
     fn source_silent(&self) -> Concern {
         let recover = match self.best_copy().map(|copy| copy.from) {
             _ if self.is_secondary => None,
-            Some(CopyKind::Replica) => Some(remedy(
+            Some(CopyKind::Replica) => Some(Remedy::new(
                 "It is lost for good",
                 "driftless promote --source-lost",
             )),
@@ -393,14 +395,14 @@ impl PipelineEvidence<'_> {
     /// The same for a complete replica that this process keeps up to date.
     fn following(&self) -> Option<Concern> {
         let view = self.view;
-        let diagnose = [remedy("Find the cause", "driftless check")];
+        let diagnose = [Remedy::new("Find the cause", "driftless check")];
 
         if self.lacks_cluster() {
             let what = match self.safeguards.unfit {
                 Some(_) => "No auth server can start on the replica.",
                 None => "driftless has seen no cluster in the replica yet.",
             };
-            let dry_run = remedy("See what it lacks", "driftless promote --dry-run");
+            let dry_run = Remedy::new("See what it lacks", "driftless promote --dry-run");
             return Some(Concern {
                 detail: self.safeguards.unfit.clone().unwrap_or_default(),
                 ..self.concern(ConcernKind::NoCluster, what, [dry_run])
@@ -474,7 +476,7 @@ impl PipelineEvidence<'_> {
         })?;
 
         let what = "Audit events were changed or deleted. The replica has kept its own.";
-        let clear = remedy("You know who did it", "driftless resume");
+        let clear = Remedy::new("You know who did it", "driftless resume");
         Some(Concern {
             detail: alarm.to_string(),
             ..self.concern(ConcernKind::AuditTampered, what, [clear])
@@ -485,7 +487,7 @@ impl PipelineEvidence<'_> {
         self.safeguards.failed_drills.iter().map(|drill| {
             // Only the operator knows where the identity of a backup is.
             let again = (drill.copy == CopyKind::Replica)
-                .then(|| remedy("See why, or try again", "driftless drill"));
+                .then(|| Remedy::new("See why, or try again", "driftless drill"));
 
             let what = format!("The drill of the {} failed at {:.0}.", drill.copy, drill.at);
             Concern {
@@ -525,12 +527,5 @@ impl PipelineEvidence<'_> {
 pub(crate) const LOOK: &str = "driftless status";
 
 fn look() -> Remedy {
-    remedy("See more", LOOK)
-}
-
-fn remedy(purpose: &str, command: impl Into<String>) -> Remedy {
-    Remedy {
-        purpose: purpose.to_owned(),
-        command: command.into(),
-    }
+    Remedy::new("See more", LOOK)
 }

@@ -108,6 +108,16 @@ pub struct Remedy {
     pub command: String,
 }
 
+impl Remedy {
+    /// Creates a remedy from its two fields.
+    pub fn new(purpose: impl Into<String>, command: impl Into<String>) -> Self {
+        Self {
+            purpose: purpose.into(),
+            command: command.into(),
+        }
+    }
+}
+
 struct Inner {
     fault: Fault,
     what: String,
@@ -254,10 +264,7 @@ impl Error {
     /// Adds a command that helps. Add the safest one first.
     #[must_use]
     pub fn with_remedy(mut self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
-        self.0.remedies.push(Remedy {
-            purpose: purpose.into(),
-            command: command.into(),
-        });
+        self.0.remedies.push(Remedy::new(purpose, command));
         self
     }
 

@@ -102,7 +102,8 @@ pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> 
     }
     Err(Error::config(format!(
         "cannot {claim}: {place} belongs to pipeline {writer}; to continue that pipeline, give this pipeline the same \
-         `name`; otherwise choose another destination"
+         `name`; if it is no longer needed, run `driftless forget` with its file or its two URIs; otherwise choose \
+         another destination"
     )))
 }
 

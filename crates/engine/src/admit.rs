@@ -4,7 +4,8 @@
 //! Callers observe [`Fact`]s and pass them to [`admit`]. They may skip a costly observation if
 //! [`Permissions::overrides`] says that its fact would not matter.
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Remedy, Result};
+use driftless_core::model::Hold;
 
 /// What the operator allows. By default, nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,8 +53,8 @@ pub enum Fact {
     DamagedSource(String),
     /// The source has gone back in time. The text has the sign.
     RolledBack(String),
-    /// The brake holds changes. The text says why, and names the choices.
-    Held(String),
+    /// The brake holds changes. The text says why, and the remedies are the choices.
+    Held(String, Vec<Remedy>),
     /// Another program has added items to the copy since the last `clone`.
     AddedItems {
         /// Their number.
@@ -96,7 +97,7 @@ impl Permissions {
             | Fact::OtherCluster
             | Fact::ClusterGone
             | Fact::DamagedSource(_) => self.replace_copy,
-            Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
+            Fact::RolledBack(_) | Fact::Held(..) => self.replace_copy || self.accept_held,
             Fact::AddedItems { may_keep, .. } => {
                 self.removes_added_items() || (self.force && *may_keep)
             }
@@ -128,6 +129,18 @@ pub fn admit(
 }
 
 impl Fact {
+    /// Returns what `hold` has against a write into its replica.
+    pub fn of_hold(hold: &Hold) -> Self {
+        let choices = vec![
+            Remedy::new(
+                "Fail over to before that",
+                "driftless promote --source-lost",
+            ),
+            Remedy::new("The source is right", "driftless resume"),
+        ];
+        Self::Held(format!("{hold:#}"), choices)
+    }
+
     /// Says why a source cannot be trusted. The text follows "the source".
     pub(crate) fn harm(&self) -> String {
         match self {
@@ -159,10 +172,10 @@ fn refusal(fact: Fact) -> Error {
             .with_remedy("With `restore`, add", "--force")
         }
         Fact::UnrelatedData(sample) => Error::config(format!(
-            "`snapshot: diff` needs an older state of the source there, but the destination holds other data: \
-             {sample}; correct `dst`"
+            "it should hold an older state of the source, but holds other data: {sample}. Check that it is the \
+             right place"
         ))
-        .with_remedy("To replace that data, add", "--replace-copy"),
+        .with_remedy("To overwrite it, add", "--replace-copy"),
         Fact::EmptySource
         | Fact::OtherSource
         | Fact::OtherCluster
@@ -175,7 +188,9 @@ fn refusal(fact: Fact) -> Error {
         ))
         .with_remedy("The replica is right", "driftless promote --source-lost")
         .with_remedy("To overwrite the replica, add", "--replace-copy"),
-        Fact::Held(why) => Error::config(why),
+        Fact::Held(why, choices) => choices.into_iter().fold(Error::config(why), |error, choice| {
+            error.with_remedy(choice.purpose, choice.command)
+        }),
         Fact::AddedItems { count, may_keep } => {
             let keep = if may_keep {
                 "To keep them, set"
@@ -276,7 +291,7 @@ mod tests {
             (Fact::DamagedSource(text()), &["replace-copy"]),
             (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),
             (
-                Fact::Held("add --accept-held".to_owned()),
+                Fact::Held(text(), vec![Remedy::new("Add", "--accept-held")]),
                 &["accept-held", "replace-copy"],
             ),
             (Fact::Risky(text()), &["accept-risk"]),

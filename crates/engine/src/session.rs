@@ -418,7 +418,7 @@ pub(crate) async fn run_once(
     record: Option<PipelineRecord>,
 ) -> Result<Copied> {
     if let Some(hold) = hold::pending(pipeline).await? {
-        pipeline.admit(preflight::UPDATE, Fact::Held(hold.to_string()))?;
+        pipeline.admit(preflight::UPDATE, Fact::of_hold(&hold))?;
     }
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
     let mut result = pipeline

@@ -129,8 +129,7 @@ fn tls(error: &(dyn StdError + 'static)) -> Option<String> {
 }
 
 /// The advice for a server that has ended the handshake of TLS without a word.
-pub(crate) const NO_TLS: &str =
-    "if this etcd has no TLS, write http:// before each peer, or ?insecure=true after its URI";
+pub(crate) const NO_TLS: &str = "if this etcd has no TLS, end its URI with ?insecure=true, or in a file write http:// before each peer";
 
 /// Whether a server has accepted the connection, and has then closed it or sent something else than TLS.
 pub(crate) fn is_cut_off(error: &(dyn StdError + 'static)) -> bool {

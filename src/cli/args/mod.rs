@@ -8,6 +8,7 @@ use clap::{
     ValueEnum,
 };
 use clap_complete::Shell;
+use driftless_teleport::freeze::shell_word;
 
 mod backup;
 mod failover;
@@ -35,13 +36,14 @@ const GROUPS: [(&str, &[&str]); 4] = [
 const EXAMPLES: &str = "\
 What happened?
   The region is gone       driftless promote --wait
-  The backend was wiped    driftless promote --at 10m
+  The backend was wiped    driftless promote --wait
   Both regions are gone    driftless restore --from URI --identity FILE --to URI
   A role was deleted       driftless show role/dev | tctl create -f
 
 Exit codes: 0 done, 1 failed, 2 refused, 3 another process has taken over,
 4 the sides differ, or the journal or backup is damaged.";
 
+pub(crate) const CONFIG_VARIABLE: &str = "DRIFTLESS_CONFIG";
 const DEFAULT_CONFIG: &str = "/etc/driftless/clone.yaml";
 
 /// The end of `init --help`.
@@ -139,7 +141,7 @@ pub(crate) struct ConfigFile {
         long = "config",
         global = true,
         value_name = "FILE",
-        env = "DRIFTLESS_CONFIG"
+        env = CONFIG_VARIABLE
     )]
     pub given: Option<PathBuf>,
 }
@@ -147,6 +149,13 @@ pub(crate) struct ConfigFile {
 impl ConfigFile {
     pub(crate) fn path(&self) -> &Path {
         self.given.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG))
+    }
+
+    /// Returns the option as a shell takes it, unless the next command finds this file without it.
+    pub(crate) fn option(&self) -> Option<String> {
+        let usual = std::env::var_os(CONFIG_VARIABLE).unwrap_or_else(|| DEFAULT_CONFIG.into());
+        let path = Some(self.path()).filter(|path| *path != usual)?;
+        Some(format!("-c {}", shell_word(&path.display().to_string())))
     }
 }
 

@@ -253,7 +253,9 @@ impl Demo {
 
         let config = self.folder.join("clone.yaml");
         if config.exists() {
-            command.arg("-c").arg(config);
+            command.env(args::CONFIG_VARIABLE, config);
+        } else {
+            command.env_remove(args::CONFIG_VARIABLE);
         }
         command.stdin(Stdio::null()).kill_on_drop(true);
         Ok(command)

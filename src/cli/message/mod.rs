@@ -8,6 +8,7 @@ mod snapshot_tests;
 
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
+use std::sync::OnceLock;
 
 use driftless_core::error::Remedy;
 use driftless_core::yaml::write::printable;
@@ -21,6 +22,14 @@ pub(super) const COLUMNS: usize = 80;
 const MAX_COLUMNS: usize = 110;
 /// The width of a field's label.
 const LABEL: usize = 15;
+
+/// See [`Style::arguments`].
+static ARGUMENTS: OnceLock<String> = OnceLock::new();
+
+/// Lets each advised command end with `arguments`, which have chosen this command's pipelines.
+pub(super) fn advise_with(arguments: String) {
+    ARGUMENTS.get_or_init(|| arguments);
+}
 
 /// A colour of the terminal, by its code in ECMA-48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +57,8 @@ pub(super) struct Style {
     /// `None` if no line is to be broken.
     pub columns: Option<usize>,
     pub has_colour: bool,
+    /// What the reader must add to a command of driftless to reach the same pipelines, such as `-c FILE`.
+    pub arguments: Option<&'static str>,
 }
 
 impl Style {
@@ -57,6 +68,7 @@ impl Style {
         Self {
             has_colour: is_wanted && stream.is_terminal(),
             columns: terminal_width(stream).map(|width| width.min(MAX_COLUMNS)),
+            arguments: ARGUMENTS.get().map(String::as_str),
         }
     }
 
@@ -67,6 +79,15 @@ impl Style {
         } else {
             text.to_owned()
         }
+    }
+
+    /// Returns `command` as the reader must type it.
+    fn complete(self, command: &str) -> String {
+        let Some(arguments) = self.arguments.filter(|_| command.starts_with("driftless ")) else {
+            return command.to_owned();
+        };
+        let (own, pipe) = command.split_at(command.find(" | ").unwrap_or(command.len()));
+        format!("{own} {arguments}{pipe}")
     }
 
     /// Returns the lines of `text`. The first begins with `prefix`, and the others with `indent` spaces,
@@ -236,6 +257,9 @@ impl MessagePart {
 
 /// Puts each command beside its purpose; or below it, if one of them does not fit there.
 fn render_remedies(all: &[Remedy], style: Style) -> String {
+    let complete = |one: &Remedy| Remedy::new(&one.purpose, style.complete(&one.command));
+    let all = &Vec::from_iter(all.iter().map(complete));
+
     let longest = |text: fn(&Remedy) -> &String| {
         let lengths = all.iter().map(|remedy| text(remedy).chars().count());
         lengths.max().unwrap_or(0)
@@ -288,6 +312,7 @@ mod tests {
     const NARROW: Style = Style {
         columns: Some(40),
         has_colour: false,
+        arguments: None,
     };
 
     #[test]
@@ -314,6 +339,24 @@ mod tests {
         let shown = message.render(Style::default());
         assert_eq!(shown.lines().count(), 2, "{shown}");
         assert!(!shown.contains('\x1b'), "{shown}");
+    }
+
+    #[test]
+    fn an_advised_command_names_the_file_that_was_given() {
+        let mut message = Message::default();
+        message.remedies(&[
+            Remedy::new("Undo", "driftless show role | tctl create -f"),
+            Remedy::new("Or add", "--force"),
+        ]);
+
+        let shown = message.render(Style {
+            arguments: Some("-c a.yaml"),
+            ..Style::default()
+        });
+        assert_eq!(
+            shown,
+            "\n  Undo      driftless show role -c a.yaml | tctl create -f\n  Or add    --force\n"
+        );
     }
 
     #[test]

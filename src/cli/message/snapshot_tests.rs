@@ -41,7 +41,7 @@ fn texts<const N: usize>(all: [&str; N]) -> Vec<String> {
 fn assert_snapshot(name: &str, messages: impl IntoIterator<Item = (impl AsRef<str>, Message)>) {
     let style = Style {
         columns: Some(COLUMNS),
-        has_colour: false,
+        ..Style::default()
     };
     let titled = |(title, message): (_, Message)| {
         let title: &str = AsRef::as_ref(&title);
@@ -144,7 +144,7 @@ fn attempt_of(fact: &Fact) -> &'static str {
         | Fact::ClusterGone
         | Fact::DamagedSource(_)
         | Fact::RolledBack(_)
-        | Fact::Held(_)
+        | Fact::Held(..)
         | Fact::AddedItems { .. } => "update the replica of state",
         Fact::JournalSource | Fact::OwnReplica(_) | Fact::ForeignAuthorities => "restore state",
         Fact::NoTestCluster => "replay state",
@@ -167,7 +167,7 @@ fn refusals_of_a_write() {
         Fact::ClusterGone,
         Fact::DamagedSource("it has lost the host authority".to_owned()),
         Fact::RolledBack("its WAL ends before the replica's position".to_owned()),
-        Fact::Held(hold().to_string()),
+        Fact::of_hold(&hold()),
         Fact::AddedItems {
             count: 3,
             may_keep: true,

@@ -20,7 +20,7 @@ use self::rest::ClusterRest;
 use crate::Permissions;
 use crate::cli::archive::Archive;
 use crate::cli::args::Restore;
-use crate::cli::backup::branch_line;
+use crate::cli::backup::about_branch;
 use crate::cli::exit::Exit;
 use crate::cli::message::{Colour, Message};
 use crate::cli::past::{Logs, each, histories};
@@ -135,10 +135,10 @@ async fn choose_moment(
         let DefaultPoint { download, at, hold } = Box::pin(history.default_point()).await?;
         report_hold(hold.as_ref(), download.complete(), printer)?;
         for branch in history.backup.open()?.branches().await? {
-            printer.event(
+            printer.report(
                 "branch",
                 &json!({ "uri": branch.0.settings.uri }),
-                &branch_line(&branch),
+                &about_branch(&branch),
             )?;
         }
         (Bound::from(at), Some((history, download)))

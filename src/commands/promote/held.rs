@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, Fault, Remedy, Result};
+use driftless_core::guard::Guard as _;
 use driftless_core::model::{Claim, Damage, Hold, Slice};
 use driftless_engine::admit::{Fact, Permissions};
 use driftless_engine::brake::BrakeRules;
@@ -49,6 +50,10 @@ impl Replica {
         let stays_as_held = stays_as_held && held.hold.accepted.is_none();
         receipt.held_left_out |= stays_as_held && self.options.source_lost;
 
+        let is_in_use = self.earlier.is_none()
+            && receipt.recovery_point.is_some()
+            && running_cluster(&route).await?.is_some();
+
         let damage = &held.hold.damage;
         if self.earlier.is_none() && *damage == Damage::Rewind {
             receipt.refusals.insert(
@@ -59,6 +64,9 @@ impl Replica {
             let doubt =
                 "overwrites or deletions may have reached the replica before the brake tripped";
             match receipt.recovery_point {
+                Some(_) if is_in_use => receipt.replica_errors.push(format!(
+                    "{doubt}, and it lacks all later locks. An auth server already runs there, so it is not set back"
+                )),
                 Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => {
                     receipt.replica_errors.push(format!(
                         "{doubt}, and this machine has no journal of that time; `--identity FILE` \
@@ -92,7 +100,7 @@ impl Replica {
         let since = held
             .hold
             .before
-            .filter(|_| receipt.held_left_out && !held.writes.is_empty());
+            .filter(|_| receipt.held_left_out && !held.writes.is_empty() && !is_in_use);
         receipt.held = Some(held);
         if let Some(since) = since.filter(|_| self.earlier.is_none() && self.can_rewind()) {
             Box::pin(self.find_held_locks(config, &route, since)).await?;
@@ -321,15 +329,13 @@ impl Replica {
                 "`--accept-held` would leave no cluster, because the source {loss}"
             )));
         }
-        let damage = &hold.damage;
-        let choices =
-            "add `--source-lost` for the state before that, or `--accept-held` for all changes";
+        let why = format!("the brake holds changes, because {}", hold.damage);
+        let choices = vec![
+            Remedy::new("For the state before that, add", "--source-lost"),
+            Remedy::new("For all changes, add", "--accept-held"),
+        ];
         let is_proposed = self.recovery_point().is_some() && self.receipt.recovery_point.is_none();
-        (self.receipt.awaits_choice() || is_proposed).then(|| {
-            Fact::Held(format!(
-                "the brake holds changes, because {damage}; {choices}"
-            ))
-        })
+        (self.receipt.awaits_choice() || is_proposed).then_some(Fact::Held(why, choices))
     }
 
     /// Does what the operator has chosen: sets the replica back, or accepts its held changes.
@@ -425,8 +431,20 @@ pub(super) async fn first_hold(
         .transpose()
 }
 
-/// Restores the state for `--at`. Returns `None` if the replica must do as it is: the journal cannot help, as after a
-/// takeover, but the brake has stopped the replica at that moment.
+/// Returns the refusal to write into the replica of `route`, if an auth server is known to run there.
+async fn running_cluster(route: &Route) -> Result<Option<Error>> {
+    let Some(guard) = route.heartbeats() else {
+        return Ok(None);
+    };
+    let record = probe::inspect(route).await?;
+
+    // A write meets any other error again.
+    let refusal = guard.before_claim(record.as_ref()).await.err();
+    Ok(refusal.filter(|error| error.fault() == Fault::Live))
+}
+
+/// Restores the state for `--at`. Returns `None` if the replica must do as it is, although the brake has stopped it at
+/// that moment: the journal cannot help, as after a takeover, or a cluster already runs there.
 pub(super) async fn earlier_state(
     config: &Config,
     slices: &[Pipeline],
@@ -434,12 +452,25 @@ pub(super) async fn earlier_state(
     options: &FailoverOptions,
 ) -> Result<Option<EarlierState>> {
     let route = Route::open(config, &slices[0])?;
-    let error = match Box::pin(EarlierState::restore(config, &route, at, options)).await {
+    let attempt = format!("set {} back to {at}", Slice::pipeline(&slices[0].name));
+    let (running, restored) = tokio::join!(
+        Box::pin(running_cluster(&route)),
+        Box::pin(EarlierState::restore(config, &route, at, options))
+    );
+
+    if let Some(refusal) = running? {
+        return match first_hold(config, slices).await? {
+            Some((_, hold)) if hold.damage == Damage::Rewind => Err(refusal
+                .during(attempt)
+                .with("the replica is set back in part, so that server must stop")),
+            Some(_) if options.at.is_none() => Ok(None),
+            _ => Err(refusal.during(attempt)),
+        };
+    }
+
+    let error = match restored {
         Ok(earlier) => return Ok(Some(earlier)),
-        Err(error) => error.during(format!(
-            "set {} back to {at}",
-            Slice::pipeline(&slices[0].name)
-        )),
+        Err(error) => error.during(attempt),
     };
     let Some((route, hold)) = first_hold(config, slices).await? else {
         return Err(error);

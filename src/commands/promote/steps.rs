@@ -154,8 +154,8 @@ pub(crate) fn after_restore(
         ),
         RestoredRole::Alone => ("Back it up again:", "run"),
         RestoredRole::Copy => (
-            "This is a copy, and a plain restore will not take its backups. If it replaces \
-             production, put its addresses into the file of driftless, and say so:",
+            "This is a copy, so a later restore will ignore its backups. If it is production now, \
+             give driftless a configuration with these addresses and the same `backup`, and then say so:",
             "backup --production",
         ),
     };

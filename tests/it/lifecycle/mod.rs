@@ -237,6 +237,30 @@ fn one_process_follows_the_cluster_there_and_back() {
 }
 
 #[test]
+fn a_cluster_that_already_runs_on_a_held_replica_is_promoted_as_it_is() {
+    let all = Installation::new("held-and-live");
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+    let earlier = moment();
+    replicates(pod, a, b, "/before");
+    all.delete_roles();
+    held(pod);
+    assert!(running.stop(PATIENCE).success());
+
+    b.put(&heartbeat("auth-b"));
+    put(b, "/written-there");
+    assert_says(&pod.run("promote", &["--at", &earlier]), 2, &["auth-b"]);
+    for options in [&["--source-lost", "--dry-run"][..], &["--source-lost"]] {
+        let refused = pod.run("promote", options);
+        assert_says(&refused, 2, &["already runs there", "--accept-risk"]);
+    }
+
+    pod.done("promote", &["--source-lost", "--accept-risk"]);
+    assert!(has(b, "/written-there"));
+    assert_eq!(gate(pod), Some(0));
+}
+
+#[test]
 fn a_time_after_the_disaster_is_refused_and_so_is_a_second_one() {
     let all = Installation::new("too-late");
     let Installation { pod, a, b, .. } = &all;

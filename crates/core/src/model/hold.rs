@@ -349,7 +349,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Writes what is held, and the two choices.
+/// Writes what is held, and the two choices. `{:#}` leaves these out.
 impl fmt::Display for Hold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let since = self.since;
@@ -362,11 +362,15 @@ impl fmt::Display for Hold {
         };
         write!(
             f,
-            "the brake holds all changes since {since:.0}, because {damage}{doubt}; "
+            "the brake holds all changes since {since:.0}, because {damage}{doubt}"
         )?;
+        if f.alternate() {
+            return Ok(());
+        }
+
         write!(
             f,
-            "to fail over to the state before that, run `driftless promote --source-lost`. "
+            "; to fail over to the state before that, run `driftless promote --source-lost`. "
         )?;
         write!(f, "Only if the source is right, run `driftless resume`")
     }
