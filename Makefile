@@ -61,7 +61,7 @@ dist: ## an archive with the program and a Debian package with its service, in t
 	@scripts/dist.sh
 
 schema: ## writes the JSON Schema of the configuration, the table of kinds, and the snapshots of messages (needs jq)
-	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib -- schema_tests catalog::tests snapshot_tests
+	DRIFTLESS_WRITE_SCHEMA=1 $(CARGO) test --locked --quiet --workspace --lib --test it -- schema_tests catalog::tests snapshot_tests their_snapshot
 	@scripts/chart.sh update
 
 images: ## makes the README's screenshot and recording

@@ -171,8 +171,13 @@ impl ObservedPeriods {
                 until: complete,
             });
         }
-        if self.backlogs.len() > Self::PAUSES {
-            self.backlogs[0].until = self.backlogs.remove(1).until;
+        Self::merge_oldest(&mut self.backlogs);
+    }
+
+    /// Keeps `periods` within [`Self::PAUSES`].
+    fn merge_oldest(periods: &mut Vec<CapturePause>) {
+        if periods.len() > Self::PAUSES {
+            periods[0].until = periods.remove(1).until;
         }
     }
 
@@ -188,9 +193,7 @@ impl ObservedPeriods {
             }
         }
 
-        if self.pauses.len() > Self::PAUSES {
-            self.pauses[0].until = self.pauses.remove(1).until;
-        }
+        Self::merge_oldest(&mut self.pauses);
 
         // A clock that was set back must not leave a time that is yet to come.
         self.complete = Some(observation.complete).max(self.complete).min(Some(now));

@@ -43,12 +43,13 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> 
         .sources()
         .filter_map(|one| Some((one.clone(), one.backup?)))
         .collect();
-    let none = "cannot find a backup: no chosen pipeline has the key `backup`; `driftless init --backup-to URI` writes it";
     if all.is_empty() {
-        Err(Error::config(none))
-    } else {
-        Ok(all)
+        return Err(
+            Error::config("cannot find a backup: no chosen pipeline has the key `backup`")
+                .with_remedy("To write a file with one, give `init`", "--backup-to URI"),
+        );
     }
+    Ok(all)
 }
 
 /// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
@@ -492,7 +493,7 @@ fn is_world_readable(file: &Path) -> bool {
     })
 }
 
-/// Saves the items of `site`, which a restore is about to replace, as a backup of their own: beside `backup`, or else
+/// Saves the items of `site`, which a restore or a rewind is about to replace, as a backup of their own: beside `backup`, or else
 /// in the folder `local`. Returns its URI.
 pub(crate) async fn save_replaced(
     config: &Config,

@@ -7,11 +7,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Layout, Slice, commit_time};
 use driftless_core::yaml::expand::read_text;
 use driftless_journal::backup::{Download, Keyring, Window};
+use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
 use crate::backup::{configured, read};
 use crate::cli::args::{ArchiveArgs, Target, TimelineArg};
+use crate::cli::message;
 use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
@@ -51,6 +53,15 @@ impl Archive {
             .zip(keys.clone())
             .map(|(uri, keys)| Backup::new(uri, keys))
             .transpose()?;
+        if let Some(file) = &args.identity {
+            let uri = args
+                .from
+                .iter()
+                .map(|uri| format!("--from {} ", shell_word(uri)));
+            let file = shell_word(&file.display().to_string());
+            message::advise_backup_with(format!("{}--identity {file}", String::from_iter(uri)));
+        }
+
         let (config, _state) = match from.is_none()
             || args.target.config.given.is_some()
             || !args.target.pipelines.is_empty()

@@ -229,8 +229,9 @@ async fn verify(
 async fn refuse_split_brain(archive: &Archive, backup: &crate::config::Backup) -> Result<()> {
     let history = BackupHistory::open(&archive.config, backup.clone(), None).await?;
     if history.timelines.ancestry().is_err() {
-        let why = "the cluster has a split brain; choose a side with `driftless promote`";
-        return Err(Error::config(why).during(format!("prune {}", backup.location)));
+        return Err(Error::config("the cluster has a split brain")
+            .with_remedy("Choose a side", "driftless promote")
+            .during(format!("prune {}", backup.location)));
     }
     Ok(())
 }

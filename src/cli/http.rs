@@ -38,6 +38,7 @@ use crate::pipeline::overview::{Overview, RecentChanges};
 use crate::pipeline::serve::serve;
 use crate::pipeline::view::{State, Views, unready};
 use crate::pitr::periods::HistoryPeriods;
+use crate::verdict::Safeguards;
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
@@ -148,11 +149,16 @@ impl Dashboard {
             let now = wall_clock();
             for entry in self.pipelines() {
                 let status = entry.status.get();
+                let safeguards = status.pending_hold().map_or_else(Safeguards::default, |_| {
+                    let config = Arc::clone(&self.roster.borrow().config);
+                    Safeguards::read(&config, &status.name)
+                });
+
                 self.histories
                     .lock()
                     .entry(status.name.clone())
                     .or_default()
-                    .note(status, now);
+                    .note(status, &safeguards, now);
             }
             tokio::time::sleep(HISTORY_INTERVAL).await;
         }

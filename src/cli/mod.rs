@@ -451,10 +451,11 @@ fn load_without_source(target: &Target) -> Result<Config> {
 /// Reads the configuration of all pipelines.
 fn read(target: &Target, load: fn(&Path) -> Result<Config>) -> Result<Config> {
     if target.config.given.is_none() && matches!(target.config.path().try_exists(), Ok(false)) {
-        return Err(Error::config(format!(
-            "cannot find {}; name your configuration with `-c FILE`, or write one: `driftless init --help`",
-            target.config.path().display()
-        )));
+        return Err(
+            Error::config(format!("cannot find {}", target.config.path().display()))
+                .with_remedy("To name your configuration, add", "-c FILE")
+                .with_remedy("Write one", "driftless init --help"),
+        );
     }
     if let Some(option) = target.config.option() {
         message::advise_with(option);

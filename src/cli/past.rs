@@ -131,10 +131,9 @@ fn stay_on_timeline(timelines: &TimelineTree, wanted: &ReplayOptions) -> Result<
         Some(Bound::Position(..)) => Ok(()),
         Some(Bound::Time(until)) if until <= end.as_microsecond() => Ok(()),
         _ => Err(Error::config(format!(
-            "cannot replay past {end}, where the cluster has left that timeline; give an earlier `--until`, \
-             or replay all of it with `--timeline {}`",
-            timelines.name(timeline)
-        ))),
+            "cannot replay past {end}, where the cluster has left that timeline; give an earlier `--until`"
+        ))
+        .with_remedy("To replay all of it, add", format!("--timeline {}", timelines.name(timeline)))),
     }
 }
 

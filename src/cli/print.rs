@@ -317,9 +317,8 @@ pub(super) fn finding_message(finding: &CheckResult) -> Message {
     };
 
     let mut message = Message::marked(colour, severity, format!("{severity}: {place}: {what}"));
-    // It may be a statement to paste.
     if !advice.is_empty() {
-        message.verbatim(format!("    {advice}"));
+        message.advice(advice);
     }
     message
 }
@@ -487,7 +486,8 @@ fn sentence(view: &View) -> String {
             }
             None => "the replica is up to date".to_owned(),
         },
-        _ => view.reasons.to_string(),
+        // The verdict above has the remedies.
+        _ => format!("{:#}", view.reasons),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::error::Remedy;
+use driftless_core::error::{Objection, Remedy};
 use driftless_teleport::cluster::Contents;
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::freeze::shell_word;
@@ -14,7 +14,7 @@ use crate::cli::print::{counted, number};
 use crate::commands::drill::Rehearsal;
 use crate::commands::resume::{Held, HoldPreview};
 use crate::verdict::span;
-use crate::{Confirmed, FailedBack, Objects, Receipt, Source, Step};
+use crate::{Confirmed, FailedBack, LostItems, Objects, Receipt, Source, Step};
 
 /// LIMIT: how many names a field shows. After a wipe, every user may be among them.
 const NAMES: usize = 20;
@@ -40,6 +40,13 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
         message.append(rewind(consequences));
     }
 
+    if let Some(replaced) = &receipt.replaced {
+        let why = "the replica has items that the history lacks, as if an auth server had run there; going back \
+                   replaces them";
+        message.alert(Colour::Yellow, "NOT IN HISTORY", why);
+        message.append(lost_items(replaced));
+    }
+
     message.append(contents(&receipt.contents));
     if !receipt.promoted && !receipt.actions.is_empty() {
         message.field("plan", receipt.actions.join("; "));
@@ -53,9 +60,19 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
         }
     }
     add_warnings(&mut message, &receipt.warnings);
-    add_problems(&mut message, &receipt.standby_errors);
-    add_problems(&mut message, &receipt.replica_errors);
-    add_problems(&mut message, &receipt.refusals);
+
+    // The refusal that follows has the remedies.
+    let problems = [
+        &receipt.standby_errors,
+        &receipt.replica_errors,
+        &receipt.refusals,
+    ];
+    for Objection { what, .. } in problems.into_iter().flatten() {
+        message.alert(Colour::Red, "PROBLEM", what);
+    }
+    if let Some(replaced) = &receipt.replaced {
+        message.remedies(create_again(replaced).as_slice());
+    }
     message
 }
 
@@ -128,12 +145,6 @@ fn rewound_to(receipt: &Receipt) -> String {
 fn add_warnings(message: &mut Message, all: &[String]) {
     for warning in all {
         message.alert(Colour::Yellow, "WARNING", warning);
-    }
-}
-
-fn add_problems(message: &mut Message, all: &[String]) {
-    for problem in all {
-        message.alert(Colour::Red, "PROBLEM", problem);
     }
 }
 
@@ -312,6 +323,14 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
             "another machine has copied too; `driftless failback` there lists what it has replaced";
         message.alert(Colour::Yellow, "NOT ALL LISTED", why);
     }
+    message.append(lost_items(lost));
+    message.remedies(create_again(lost).as_slice());
+    message
+}
+
+/// Returns the fields with what only an overwritten backend had.
+fn lost_items(lost: &LostItems) -> Message {
+    let mut message = Message::default();
     // However many there are.
     for (name, resource) in lost.only_old.iter().zip(&lost.resources) {
         if resource["kind"] == "lock" {
@@ -320,7 +339,7 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
         }
     }
 
-    if lost.file.is_some() {
+    if !lost.only_old.is_empty() {
         let names = some_of(&lost.only_old);
         message.field("only there", format!("{names}; lost, or deleted since"));
     }
@@ -331,15 +350,21 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
     }
     if !lost.unsaved.is_empty() {
         let counts = by_class(&lost.unsaved);
-        let value = format!("{counts}; replaced.jsonl has only their paths");
+        let value = match &lost.backup {
+            Some(uri) => format!("{counts}; `restore --from {uri}` has them"),
+            None => {
+                format!("{counts}; they may hold secrets, so replaced.jsonl has only their paths")
+            }
+        };
         message.field("also replaced", value);
     }
-
-    if let Some(file) = &lost.file {
-        let create = format!("tctl create {}", shell_word(&file.display().to_string()));
-        message.remedies(&[Remedy::new("Review what was only there, and then", create)]);
-    }
     message
+}
+
+fn create_again(lost: &LostItems) -> Option<Remedy> {
+    let file = lost.file.as_ref()?.display().to_string();
+    let command = format!("tctl create {}", shell_word(&file));
+    Some(Remedy::new("Review what was only there, and then", command))
 }
 
 pub(super) fn after_failback(is_reversed: bool) -> Message {
@@ -440,7 +465,9 @@ pub(super) fn drill(rehearsal: &Rehearsal) -> Message {
         Message::marked(Colour::Red, "FAILED", sentence)
     };
 
-    add_problems(&mut message, &rehearsal.problems);
+    for problem in &rehearsal.problems {
+        message.alert(Colour::Red, "PROBLEM", problem);
+    }
     if *start_seconds > 0.0 {
         message.field("auth server", format!("ready after {start_seconds:.0} s"));
     }

@@ -8,7 +8,7 @@ use driftless_core::yaml::write::printable;
 
 use crate::cli::args::Tail;
 use crate::cli::exit::Exit;
-use crate::cli::message::Colour;
+use crate::cli::message::{Colour, Style};
 use crate::cli::print::{Printer, line, stdout_style, tell, write};
 use crate::cli::signals;
 use crate::commands::tail::{ChangeFeed, ShownChange};
@@ -35,6 +35,7 @@ async fn print_changes(options: &Tail, printer: Printer) -> Result<()> {
         tell(&format!("driftless {polling}."));
     }
 
+    let style = stdout_style();
     loop {
         let batch = feed.next().await?;
         let mut lines = String::new();
@@ -45,7 +46,7 @@ async fn print_changes(options: &Tail, printer: Printer) -> Result<()> {
             lines += &if printer.json {
                 line(String::from_utf8_lossy(&feed.envelope(row, wall_clock())?))
             } else {
-                readable(row, &feed.show(row)?)
+                readable(row, &feed.show(row)?, style)
             };
         }
 
@@ -55,14 +56,14 @@ async fn print_changes(options: &Tail, printer: Printer) -> Result<()> {
     }
 }
 
-fn readable(row: Row<'_>, ShownChange { name, value }: &ShownChange) -> String {
+fn readable(row: Row<'_>, ShownChange { name, value }: &ShownChange, style: Style) -> String {
     let (colour, action) = match row.op {
         Op::Put if row.fresh => (Colour::Green, "created"),
         Op::Put | Op::Patch => (Colour::Yellow, "written"),
         Op::Delete => (Colour::Red, "deleted"),
         Op::Clear => (Colour::Red, "emptied"),
     };
-    let action = stdout_style().paint(colour, action);
+    let action = style.paint(colour, action);
     let value = match value {
         Some(value) => format!("  {}", text(value).as_str().unwrap_or_default()),
         None if row.op == Op::Put => "  (hidden without --with-secrets)".to_owned(),

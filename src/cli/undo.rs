@@ -20,7 +20,7 @@ use crate::backup::read;
 use crate::cli::archive::{Archive, window};
 use crate::cli::args::{ArchiveArgs, History, Show};
 use crate::cli::exit::Exit;
-use crate::cli::message::Colour;
+use crate::cli::message::{Colour, Style};
 use crate::cli::print::{Printer, counted, json_line, line, stdout_style, tell, write};
 use crate::cli::{block_on, require_rows};
 use crate::commands::history::show::{Deletion, Shown, live_items, undoable_items};
@@ -252,7 +252,10 @@ fn entry_text(entry: &Entry<'_>) -> String {
             ..
         } => {
             let diff = match diff {
-                Some(Diff::Lines(lines)) => lines.lines().map(diff_line).collect(),
+                Some(Diff::Lines(lines)) => {
+                    let style = stdout_style();
+                    lines.lines().map(|text| diff_line(text, style)).collect()
+                }
                 Some(Diff::Omitted(why)) => format!("  ({why})\n"),
                 None => String::new(),
             };
@@ -274,11 +277,11 @@ fn entry_text(entry: &Entry<'_>) -> String {
 }
 
 /// Returns a line of a unified diff, in the colours of `git diff`.
-fn diff_line(text: &str) -> String {
+fn diff_line(text: &str, style: Style) -> String {
     let shown = printable(text);
     let shown = match text.chars().next() {
-        Some('+') => stdout_style().paint(Colour::Green, &shown),
-        Some('-') => stdout_style().paint(Colour::Red, &shown),
+        Some('+') => style.paint(Colour::Green, &shown),
+        Some('-') => style.paint(Colour::Red, &shown),
         _ => shown,
     };
     format!("  {shown}\n")
@@ -399,18 +402,20 @@ async fn find_whole(
     }
 
     if found.items.is_empty() {
-        let similar = similar_name(&logs, what, at).filter(|_| found.deleted.is_none());
-        return Err(Error::config(match similar {
-            Some(name) if !found.is_partial => {
-                format!("cannot show the item: it was not found. Did you mean {name}?")
-            }
-            _ => absence(&found, options),
-        }));
+        let is_unknown = found.deleted.is_none() && !found.is_partial;
+        let similar = is_unknown.then(|| similar_name(&logs, what, at)).flatten();
+        return Err(match similar {
+            Some(name) => Error::config(format!(
+                "cannot show the item: it was not found. Did you mean {name}?"
+            )),
+            None => absence(&found, options),
+        });
     }
     if found.is_partial && !found.is_single {
-        return Err(Error::config(format!(
-            "cannot show all of them: {NO_SNAPSHOT}; name one that `driftless history` lists"
-        )));
+        return Err(
+            Error::config(format!("cannot show all of them: {NO_SNAPSHOT}"))
+                .with_remedy("Find one to name", "driftless history"),
+        );
     }
     Ok(found)
 }
@@ -448,9 +453,10 @@ async fn show_changed(
         .find(|one| one.is_secret && !options.with_secrets)
     {
         return Err(Error::config(format!(
-            "cannot show all that has changed: {} may hold secrets; add --with-secrets",
+            "cannot show all that has changed: {} may hold secrets",
             secret.name
-        )));
+        ))
+        .with_remedy("To see them, add", "--with-secrets"));
     }
 
     for ResourceDocument { name, value, .. } in &plan.documents {
@@ -614,11 +620,9 @@ fn print_items(all: &Shown, what: &str, printer: Printer) -> Result<()> {
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(shown: &Shown, options: &Show) -> String {
+fn absence(shown: &Shown, options: &Show) -> Error {
     let ArchiveArgs {
-        target,
-        from,
-        identity,
+        target, identity, ..
     } = &options.archive;
     let timeline = options.timeline.chosen.map(|name| name.to_string());
     let Some(Deletion {
@@ -629,59 +633,47 @@ fn absence(shown: &Shown, options: &Show) -> String {
         ..
     }) = &shown.deleted
     else {
-        return match shown.is_partial {
-            true => format!("cannot show the item: {NO_SNAPSHOT}; `driftless journal ls` lists the snapshots"),
-            false => {
-                "cannot show the item: it did not exist then; `driftless history --since 7d` lists the changes".into()
-            }
+        return if shown.is_partial {
+            Error::config(format!("cannot show the item: {NO_SNAPSHOT}"))
+                .with_remedy("List the snapshots", "driftless journal ls")
+        } else {
+            Error::config("cannot show the item: it did not exist then")
+                .with_remedy("List the changes", "driftless history --since 7d")
         };
     };
-    let remedy = last
-        .as_ref()
-        .map_or("the history lacks its last version".to_owned(), |last| {
-            // A backup has no positions, and no time lies between a write and a delete with the same commit time.
-            let is_unnamed = identity.is_some() && matches!(last, Bound::Position(..));
-            let last = if is_unnamed {
-                when(*time)
-            } else {
-                last.to_string()
-            };
-            let [config, identity] =
-                [&target.config.given, identity].map(|file| file.as_ref()?.to_str());
-            let given = [
-                ("-c", config),
-                ("--from", from.as_deref()),
-                ("--identity", identity),
-                ("--timeline", timeline.as_deref()),
-            ];
-            let mut words = match is_unnamed {
-                true => vec!["driftless", "history", name, "--diff", "--since", &last],
-                false => vec!["driftless", "show", name, "--at", &last],
-            };
-            words.extend(
-                given
-                    .into_iter()
-                    .filter_map(|(option, value)| Some([option, value?]))
-                    .flatten(),
-            );
-            words.extend(
-                target
-                    .pipelines
-                    .iter()
-                    .flat_map(|pipeline| ["-p", pipeline]),
-            );
-            words.extend((!is_public).then_some("--with-secrets"));
-            format!(
-                "for its last version, run: {}",
-                words
-                    .into_iter()
-                    .map(shell_word)
-                    .collect::<Vec<_>>()
-                    .join(" ")
-            )
-        });
-    format!(
-        "cannot show {name}: it was deleted at {}; {remedy}",
+
+    let deleted = Error::config(format!(
+        "cannot show {name}: it was deleted at {}",
         when(*time)
-    )
+    ));
+    let Some(last) = last else {
+        return deleted.with("the history lacks its last version");
+    };
+
+    // A backup has no positions, and no time lies between a write and a delete with the same commit time.
+    let is_unnamed = identity.is_some() && matches!(last, Bound::Position(..));
+    let last = if is_unnamed {
+        when(*time)
+    } else {
+        last.to_string()
+    };
+    let mut words = if is_unnamed {
+        vec!["driftless", "history", name, "--diff", "--since", &last]
+    } else {
+        vec!["driftless", "show", name, "--at", &last]
+    };
+
+    if let Some(timeline) = &timeline {
+        words.extend(["--timeline", timeline]);
+    }
+    words.extend(
+        target
+            .pipelines
+            .iter()
+            .flat_map(|pipeline| ["-p", pipeline]),
+    );
+    words.extend((!is_public).then_some("--with-secrets"));
+
+    let command = Vec::from_iter(words.into_iter().map(shell_word)).join(" ");
+    deleted.with_remedy("See its last version", command)
 }

@@ -48,9 +48,18 @@ pub(super) async fn run(
         tokio::spawn(server.serve(dashboard, over));
     }
     if options.sides.src.is_some() {
+        let has_slot = |pipeline| {
+            config
+                .open_source(pipeline)
+                .is_ok_and(|source| source.slot.is_some())
+        };
+        let wal = if config.pipelines.iter().any(has_slot) {
+            ", and the source keeps WAL for it"
+        } else {
+            ""
+        };
         tracing::info!(
-            "the pipeline outlives this process, and a PostgreSQL source keeps WAL for it; to remove it, run \
-             `driftless forget SRC DST`"
+            "the pipeline outlives this process{wal}; to remove it, run `driftless forget SRC DST`"
         );
     }
     tokio::spawn(systemd::report(controller.monitor()));

@@ -45,10 +45,6 @@ use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
-/// What to do about an old backend that does not answer.
-const ABSENT: &str =
-    "try again when it is back. If it was deleted, add `--replace-copy` to create it";
-
 /// What a failback did to one pipeline. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
 pub struct FailedBack {
@@ -168,7 +164,7 @@ impl Turn {
                 view.refresh(primary.other()).await;
             }
             view.require_answer(primary.other())
-                .map_err(|error| error.with(ABSENT))?;
+                .map_err(offer_to_create)?;
         }
 
         let actions = decide(&view, written, None).await?;
@@ -417,9 +413,13 @@ async fn complete_replicas(config: &Config, routes: &[Route]) -> Result<()> {
 }
 
 fn with_rights(error: Error) -> Error {
-    const HINT: &str = "a failback needs the rights of the other direction (for AWS: `driftless failback --print-iam`)";
     if error.fault() == Fault::Refused {
-        error.about(HINT)
+        error
+            .about("a failback needs the rights of the other direction")
+            .with_remedy(
+                "For AWS, see both directions",
+                "driftless failback --print-iam",
+            )
     } else {
         error
     }
@@ -432,11 +432,16 @@ async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
     }
     let old = Route::open(config, config.origin_of(pipeline).unwrap_or(pipeline))?;
     probe::head(&old).await.map(drop).map_err(|error| {
-        Error::transient(format!(
-            "cannot fail back to {}: {error}; {ABSENT}",
-            old.source.place
-        ))
+        let why = format!("cannot fail back to {}: {error:#}", old.source.place);
+        offer_to_create(Error::transient(why))
     })
+}
+
+/// Says what to do about an old backend that does not answer.
+fn offer_to_create(error: Error) -> Error {
+    error
+        .with("try again when it is back")
+        .with_remedy("If it was deleted, add", "--replace-copy")
 }
 
 /// Fails if `route`, which runs in the new direction, would destroy a cluster. `--replace-copy` gives up another
@@ -452,16 +457,17 @@ async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
         if config.permissions.replace_copy {
             return Ok(());
         }
-        "the old backend holds another cluster now; if nobody needs that, overwrite it with `--replace-copy`".to_owned()
+        Error::config("the old backend holds another cluster now")
+            .with_remedy("If nobody needs that, add", "--replace-copy")
     } else {
         let command = Advice::PromoteSite(route.pipeline.destination());
-        format!(
-            "the live backend {}; driftless changed nothing in the old one, which may be the last good data; to use \
-             that again, stop the live servers, and run `{command}`",
+        Error::config(format!(
+            "the live backend {}; driftless changed nothing in the old one, which may be the last good data",
             state.describe(detail.as_deref())
-        )
+        ))
+        .with_remedy("To use that again, stop the live servers, and then", command.to_string())
     };
-    Err(Error::config(why).during(format!("fail back to {}", route.sink.place)))
+    Err(why.during(format!("fail back to {}", route.sink.place)))
 }
 
 /// Makes a `check` of `route`, and repeats it for a while if that applies a topic. The lag of a

@@ -125,7 +125,12 @@ pub(crate) async fn forget(
         release(&route.sink, &route.id, ownership.owner(), None).await?;
         let topics = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         let slot = if others.is_empty() {
-            drop_slot(config, route, false).await
+            let dropped = route
+                .source
+                .slot
+                .as_ref()
+                .map(|_| "dropped its replication slot".to_owned());
+            drop_slot(config, route, false).await.or(dropped)
         } else {
             Some(format!(
                 "kept the journal and any slot of reader {} for: {}; they go when `forget` names all their pipelines",

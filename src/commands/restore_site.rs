@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{Settings, Side};
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Fault, Objection, Result};
 use driftless_core::failpoint;
 use driftless_core::guard::Guard as _;
 use driftless_core::model::{Hold, Layout, Owner, commit_time};
@@ -147,9 +147,10 @@ impl RestoreSource {
         match found.or(behind_gap) {
             Some(hold) if hold.before.is_none() => Err(offer_backup(
                 Error::config(format!(
-                    "cannot choose a time: in a gap of the journal, {}; add an `--at` from `driftless history`",
+                    "cannot choose a time: in a gap of the journal, {}",
                     hold.cause()
-                )),
+                ))
+                .with_remedy("Find one for `--at`", "driftless history"),
                 &self.reader,
             )),
             found => Ok(found),
@@ -219,7 +220,19 @@ impl RestoreSource {
         if review.questions.is_empty() {
             return Ok(review);
         }
-        Err(Error::config(review.questions.join("; and "))
+
+        // One run names all choices.
+        let sentences = Vec::from_iter(review.questions.iter().map(|one| one.what.as_str()));
+        let all = Objection {
+            what: sentences.join("; and "),
+            remedies: review
+                .questions
+                .into_iter()
+                .flat_map(|one| one.remedies)
+                .collect(),
+        };
+        Err(all
+            .into_error(Fault::Config)
             .during(format!("restore {}", self.reader.name)))
     }
 
@@ -509,10 +522,10 @@ impl<'c> SiteRestore<'c> {
         let scratch = scratch_route(config, &fill)?;
         let contents = read_authorities(&*scratch.whole_sink, &*scratch.codecs()?[1]).await?;
         if let Some(why) = contents.refusals().first() {
-            return Err(self.refusal(format!(
-                "at {at}, {why}; choose an earlier `--at` from `driftless history`, or the backup \
-             with `--identity FILE`"
-            )));
+            let error = self
+                .refusal(format!("at {at}, {why}"))
+                .with_remedy("Find an earlier time for `--at`", "driftless history");
+            return Err(offer_backup(error, &source.reader));
         }
 
         let time = match at {
@@ -520,7 +533,9 @@ impl<'c> SiteRestore<'c> {
             Bound::Position(..) => restored.last.or(restored.snapshot_ended),
             Bound::End => None,
         };
-        let reviewer = Reviewer::of_site(&scratch, &route, false).await?;
+        let reviewer = Reviewer::default()
+            .with_site(&scratch, &route, false)
+            .await?;
         let review = source
             .finish_review(config, reviewer, &time.into(), consent.choices)
             .await?;
@@ -628,15 +643,6 @@ impl<'c> SiteRestore<'c> {
         Ok((lock, Some(ownership)))
     }
 
-    /// Returns the pipeline that reads the site.
-    fn reader(&self) -> AnyPipeline {
-        Pipeline {
-            src: Arc::clone(&self.pipeline.dst),
-            ..self.pipeline.clone()
-        }
-        .with_dst(None)
-    }
-
     async fn save_replaced(
         &self,
         source: &RestoreSource,
@@ -654,7 +660,7 @@ impl<'c> SiteRestore<'c> {
         };
         let uri = Box::pin(backup::save_replaced(
             self.config,
-            &self.reader(),
+            &self.pipeline.reader_of_destination(),
             backup,
             folder,
         ))
@@ -707,12 +713,15 @@ impl<'c> SiteRestore<'c> {
         };
         let are_stopped = allowed.servers_stopped || route.overwrites;
         if !allowed.force || !(is_replica || are_stopped) {
-            return Err(self.refusal(format!(
-                "{} is {role} {}, and is not empty; choose another destination. To replace its items and make it the primary, \
-                 stop all auth servers, and add `--force --servers-stopped`",
-                route.sink.place,
-                self.pipeline.name
-            )));
+            return Err(self
+                .refusal(format!(
+                    "{} is {role} {}, and is not empty; choose another destination",
+                    route.sink.place, self.pipeline.name
+                ))
+                .with_remedy(
+                    "To replace its items and make it the primary, stop all auth servers, and add",
+                    "--force --servers-stopped",
+                ));
         }
 
         if let Some(servers) = route.heartbeats().filter(|_| !are_stopped) {
@@ -753,11 +762,13 @@ impl<'c> SiteRestore<'c> {
             && origin.host != owner::host()
             && origin.sites.first() == Some(&route.sink.place)
         {
-            return Err(self.refusal(format!(
-                "production was alive at {complete:.0} on {}, at this same address. For a \
-             rehearsal, choose another one. If production is gone, add `--servers-stopped`",
-                origin.host
-            )));
+            return Err(self
+                .refusal(format!(
+                    "production was alive at {complete:.0} on {}, at this same address. For a \
+             rehearsal, choose another one",
+                    origin.host
+                ))
+                .with_remedy("If production is gone, add", "--servers-stopped"));
         }
         Ok(())
     }
@@ -816,9 +827,10 @@ impl<'c> SiteRestore<'c> {
             .verdict(Command::Backup, CommandFacts::default())
             .await?;
         if matches!((at, backup), (Bound::End, Err(Refusal::PrimarySetBack(_)))) {
-            let why = "the journal may end with the primary's older dump; \
-                       choose an `--at` from `driftless history`";
-            return refusal(why.to_owned());
+            let error = self
+                .refusal("the journal may end with the primary's older dump".to_owned())
+                .with_remedy("Find a time for `--at`", "driftless history");
+            return Err(offer_backup(error, &source.reader));
         }
         Ok(())
     }
@@ -857,7 +869,10 @@ impl<'c> SiteRestore<'c> {
         release(&route.sink, &route.id, owner, None).await?;
 
         // A slot of the old timeline would bring the new one the disaster that was just undone.
-        if let Some(slot) = self.config.open_source(&self.reader())?.slot
+        if let Some(slot) = self
+            .config
+            .open_source(&self.pipeline.reader_of_destination())?
+            .slot
             && let Err(error) = slot.remove().await
         {
             tracing::warn!(%error, "cannot remove the slot of the earlier timeline");

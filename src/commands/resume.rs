@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::damage::ItemWeight;
-use driftless_core::error::{Error, Remedy, Result};
+use driftless_core::error::{Error, Objection, Result};
 use driftless_core::model::{
     Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, Op, Row, commit_time,
 };
@@ -185,9 +185,8 @@ pub(crate) async fn name_backlog(
     let (backlog, unread) = tokio::time::timeout(route.timing.limits.facts, surveyed)
         .await
         .unwrap_or_else(|_| {
-            Err(Error::transient(
-                "it takes long to read; at a terminal, `driftless resume` shows it and asks",
-            ))
+            Err(Error::transient("it takes long to read")
+                .with_remedy("At a terminal, this shows it and asks", "driftless resume"))
         })
         .unwrap_or_else(|error| (Backlog::default(), Some(error)));
 
@@ -198,14 +197,18 @@ pub(crate) async fn name_backlog(
     if let Some(before) = hold
         .before
         .filter(|_| is_alive && is_captured && route.is_cluster())
-        && let Ok(Ok(losses)) = tokio::time::timeout(
+        && let Ok(Ok(Some(losses))) = tokio::time::timeout(
             route.timing.limits.facts,
             Box::pin(lost_resources(config, pipeline, before)),
         )
         .await
-        && !losses.is_empty()
     {
-        view.reasons.extend([Reason::Undoable(before, losses)]);
+        let reason = if losses.is_empty() {
+            Reason::Undone
+        } else {
+            Reason::Undoable(before, losses)
+        };
+        view.reasons.extend([reason]);
     }
 
     if !backlog
@@ -221,18 +224,18 @@ pub(crate) async fn name_backlog(
 }
 
 /// Returns the resources that the brake counts, and that the cluster has lost since the time `before`. Fails, or
-/// returns none, if `show` would refuse that time.
+/// returns `None`, if `show` would refuse that time.
 async fn lost_resources(
     config: &Config,
     pipeline: &Pipeline,
     before: Timestamp,
-) -> Result<Vec<LostItems>> {
+) -> Result<Option<Vec<LostItems>>> {
     /// LIMIT: names of one class in a status.
     const NAMES: usize = 5;
 
     let log = Log::of(config, pipeline)?;
     if pause_at(config, &pipeline.to_any(), &log, before.as_microsecond()).is_some() {
-        return Ok(Vec::new());
+        return Ok(None);
     }
     let source = Arc::clone(&pipeline.src);
     let policy = damage_policy(&*source, &pipeline.brake_kinds)?;
@@ -254,6 +257,11 @@ async fn lost_resources(
                 }
             },
         )?;
+        // The history has no snapshot of that time.
+        if counted.is_empty() {
+            return Ok(None);
+        }
+
         each_item(&log, &*source, None, undo::concerns, |row| {
             if let Some((_, keys)) = policy.class(row).and_then(|class| counted.get_mut(class))
                 && policy.weight(row, false) != Some(ItemWeight::Void)
@@ -273,7 +281,7 @@ async fn lost_resources(
                 .map(|key| resource::name(key, false))
                 .collect(),
         });
-        Ok(losses.collect())
+        Ok(Some(losses.collect()))
     })
     .await
 }
@@ -565,17 +573,19 @@ impl Resumption {
         for HoldPreview { name, held, .. } in self.previews() {
             let has_replica = self.holds.iter().any(|(_, preview)| preview.name == *name);
             let refusal = |loss| {
-                let replace = Remedy::new("Only if the source is right, add", "--replace-copy");
-                if !has_replica {
-                    let why = format!(
+                let objection = if has_replica {
+                    Objection::new(format!(
+                        "the source {loss}, so the replica may be the last good data"
+                    ))
+                    .with_remedy("Fail over", "driftless promote --source-lost")
+                } else {
+                    Objection::new(format!(
                         "the source {loss}, and `restore` still gives the state before that"
-                    );
-                    return Fact::Held(why, vec![replace]);
-                }
-
-                let why = format!("the source {loss}, so the replica may be the last good data");
-                let promote = Remedy::new("Fail over", "driftless promote --source-lost");
-                Fact::Held(why, vec![promote, replace])
+                    ))
+                };
+                Fact::Held(
+                    objection.with_remedy("Only if the source is right, add", "--replace-copy"),
+                )
             };
             admit(
                 &format!("resume {name}"),

@@ -92,7 +92,9 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
         let refused =
             |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
         if one.has_topic() {
-            return refused("a topic has one direction; use `driftless failback`".to_owned());
+            return refused("a topic has one direction".to_owned()).map_err(|error| {
+                error.with_remedy("Turn it with this file", "driftless failback")
+            });
         }
         let is_other =
             |name: &&String| **name != one.name && chosen.iter().any(|other| other.name == **name);

@@ -19,6 +19,7 @@ use crate::backup::read;
 use crate::commands::history::show::each_item;
 use crate::config::{Config, Pipeline};
 use crate::pipeline::lane_writer::LaneWriter;
+use crate::pipeline::replaced::UnrecordedItems;
 use crate::pipeline::route::Route;
 use crate::pipeline::shared::Log;
 use crate::pitr::journal::Bound;
@@ -46,39 +47,55 @@ pub(crate) struct Reviewer {
     rewind: Rewind,
     /// The items of a shared destination that are neither in the earlier state nor among the later changes.
     foreign: BTreeMap<Vec<u8>, Item>,
+    /// The items of the site that going back would remove, and that no history has; `None` unless asked for.
+    pub unrecorded: Option<UnrecordedItems>,
     /// The first error that has hidden something later.
     unread: Option<Error>,
 }
 
 impl Reviewer {
+    /// Returns one that also finds [`Self::unrecorded`].
+    pub(crate) fn finding_unrecorded() -> Self {
+        Self {
+            unrecorded: Some(UnrecordedItems::default()),
+            ..Self::default()
+        }
+    }
+
     /// Begins with the earlier state in `scratch`, and the later one at the destination of `site`.
-    pub(crate) async fn of_site(
+    pub(crate) async fn with_site(
+        mut self,
         scratch: &Route,
         site: &Route,
         keeps_foreign: bool,
     ) -> Result<Self> {
-        let mut reviewer = Self::default();
         let mut earlier_keys = HashSet::new();
         let [_, of_scratch] = scratch.codecs()?;
         each_row(&*scratch.whole_sink, |row| {
             earlier_keys.extend(keeps_foreign.then(|| row.key.to_vec()));
-            reviewer.rewind.earlier(row, &**of_scratch, wall_clock());
+            self.rewind.earlier(row, &**of_scratch, wall_clock());
+            if let Some(unrecorded) = &mut self.unrecorded {
+                unrecorded.note_earlier(row, &**of_scratch);
+            }
         })
         .await?;
 
         let now = wall_clock();
         let [_, of_site] = site.codecs()?;
         each_row(&*site.sink.store, |row| {
-            reviewer.rewind.later(row, &**of_site, now);
+            self.rewind.later(row, &**of_site, now);
+            if let Some(unrecorded) = &mut self.unrecorded {
+                unrecorded.note_site(row, &**of_site, now);
+            }
             if keeps_foreign
                 && !earlier_keys.contains(row.key)
                 && let Ok(item) = of_site.item(row)
             {
-                reviewer.foreign.insert(row.key.to_vec(), item);
+                self.foreign.insert(row.key.to_vec(), item);
             }
         })
         .await?;
-        Ok(reviewer)
+        Ok(self)
     }
 
     /// Begins with the state that a history has `at` some moment.
@@ -131,6 +148,9 @@ impl Reviewer {
         let note = move |reviewer: &mut Self, batch: &Batch| {
             for row in batch.rows().filter(|row| row.at > at) {
                 reviewer.foreign.remove(row.key);
+                if let Some(unrecorded) = &mut reviewer.unrecorded {
+                    unrecorded.note_later(row, &*codec);
+                }
                 reviewer.rewind.later(row, &*codec, now);
             }
         };

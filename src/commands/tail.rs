@@ -1,8 +1,9 @@
 //! `tail`: the changes of a source as they happen. Changes nothing there, and keeps nothing here.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::convert::columns::{Description, ItemColumns};
+use driftless_core::convert::columns::{Description, ItemColumns, Type};
 use driftless_core::convert::envelope::EnvelopeWriter;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Dataset, Micros, Op, Row};
@@ -11,6 +12,7 @@ use driftless_core::store::Store;
 use driftless_teleport::filter::classes::{self, Class};
 use driftless_teleport::resource;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::commands::history::items::{Items, Selector};
 use crate::config::{self, AnyPipeline};
@@ -101,8 +103,28 @@ impl ChangeFeed {
         let name = self.items.name(row, !is_hidden)?;
         Ok(ShownChange {
             name: format!("{}{name}", String::from_utf8_lossy(prefix)),
-            value: has_value.then(|| self.items.value(row)).transpose()?,
+            value: has_value.then(|| self.readable_value(row)).transpose()?,
         })
+    }
+
+    /// Returns the value of `row`. A column of JSON stands in it as JSON, and not as a text full of backslashes.
+    fn readable_value(&self, row: Row<'_>) -> Result<Vec<u8>> {
+        let value = self.items.value(row)?;
+        let Items::Raw(columns) = &self.items else {
+            return Ok(value);
+        };
+
+        let mut all: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(&value)
+            .map_err(|_| Error::bug("cannot read the columns of a change"))?;
+        for (name, kind) in columns.describe(row.table)?.columns {
+            if let (Type::Json, Some(column)) = (kind, all.get_mut(&name))
+                && let Ok(nested) =
+                    serde_json::from_str(column.get()).and_then(RawValue::from_string)
+            {
+                *column = nested;
+            }
+        }
+        serde_json::to_vec(&all).map_err(|_| Error::bug("cannot write a change as JSON"))
     }
 
     /// Returns `row` as the JSON that a topic gets. Of a secret it has only the key, or a hash of that.

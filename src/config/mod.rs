@@ -150,9 +150,11 @@ impl Config {
             .filter(|_| config.names().is_empty())
         {
             Some(alone) => Err(Error::config(format!(
-                "cannot use pipeline {}: it has no `dst`; use `driftless restore` or `driftless backup verify`",
+                "cannot use pipeline {}: it has no `dst`",
                 alone.name
-            ))),
+            ))
+            .with_remedy("Check its backup", "driftless backup verify")
+            .with_remedy("Recover from it", "driftless restore --to URI")),
             None => Ok(config),
         }
     }

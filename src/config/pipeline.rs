@@ -274,6 +274,15 @@ fn default_name(src: &dyn Settings, dst: Option<&dyn Settings>) -> String {
 }
 
 impl Pipeline {
+    /// Returns a pipeline that reads this one's destination, and has none itself.
+    pub(crate) fn reader_of_destination(&self) -> AnyPipeline {
+        let reading = Self {
+            src: Arc::clone(&self.dst),
+            ..self.clone()
+        };
+        reading.with_dst(None)
+    }
+
     /// Whether it leaves out the heartbeats, and its destination bills each request.
     pub(crate) fn saves_on_heartbeats(&self) -> bool {
         self.rules.drop.contains(&Class::Presence) && self.dst.traits().is_billed

@@ -97,6 +97,7 @@ enum Sides {
 
 impl OpenJob {
     /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
+    /// An auth server on the replica never ends a backup (P16).
     async fn run(self, config: &Config, stops: Stops, peers: Vec<StatusHandle>) -> Result<()> {
         let name = self.status.get().name;
         let leader = self.leader.clone();
@@ -132,6 +133,7 @@ impl OpenJob {
             }
         }));
         let has_history = self.stand_in.is_some();
+        let has_backup = self.backup.is_some();
         let work = async {
             let local = StateDir::new(&config.state_dir, &name);
             let logins = self
@@ -151,16 +153,20 @@ impl OpenJob {
             report_end(&local, &self.status, &ended);
             self.ended.cancel();
 
-            let has_peer = || {
-                !term.is_cancelled() && peers.iter().any(|peer| peer.get().phase != Phase::Stopped)
+            let is_replica_in_use = ended
+                .as_ref()
+                .is_err_and(|error| error.fault() == Fault::Live);
+            let goes_on = || {
+                let has_peer = peers.iter().any(|peer| peer.get().phase != Phase::Stopped);
+                !term.is_cancelled() && (has_peer || (has_backup && is_replica_in_use))
             };
             if let Err(error) = &ended
                 && error.fault() != Fault::Fenced
                 && has_history
-                && has_peer()
+                && goes_on()
             {
                 tracing::warn!(%error, "a pipeline has stopped; the others continue, and so does its history");
-                while has_peer() {
+                while goes_on() {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }

@@ -79,9 +79,9 @@ impl StandIn {
             sleep(self.timing.periods.retry).await;
             let status = status.get();
             let gap_hold = status
-                .hold
-                .clone()
-                .filter(|hold| status.phase == Phase::Held && hold.gap_in.is_some());
+                .pending_hold()
+                .filter(|hold| hold.gap_in.is_some())
+                .cloned();
             if let Some(hold) = &gap_hold {
                 self.local
                     .note(|state| state.gap_hold = Some((self.timeline, hold.clone())));

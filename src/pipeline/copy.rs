@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::endpoint::Alignment;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Fault, Result};
 use driftless_core::model::Level;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
@@ -92,10 +92,8 @@ pub(crate) async fn copy(
         );
     }
     if let Some(what) = schema::summary(&differences, Level::Error) {
-        return Err(Error::rejected(format!(
-            "{}: the rows are copied, but {what}",
-            route.id
-        )));
+        let subject = format!("{}: only the rows are copied", route.id);
+        return Err(what.into_error(Fault::Rejected).about(subject));
     }
     Ok(Some(Copied {
         name: pipeline.name.clone(),

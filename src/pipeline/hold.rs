@@ -4,7 +4,7 @@ use driftless_core::control::ControlRecord;
 use driftless_core::error::Result;
 use driftless_core::model::Hold;
 use driftless_engine::admit::{Fact, Permissions, admit};
-use driftless_engine::status::{Phase, Status};
+use driftless_engine::status::Status;
 
 use crate::pipeline::route::Route;
 
@@ -28,11 +28,7 @@ pub(crate) async fn pending(route: &Route) -> Result<Option<Hold>> {
 
 /// Fails if a running pipeline is held. For commands that would otherwise wait for it forever.
 pub(crate) fn refuse_held(status: &Status) -> Result<()> {
-    let held = status
-        .hold
-        .iter()
-        .filter(|_| status.phase == Phase::Held)
-        .map(Fact::of_hold);
+    let held = status.pending_hold().map(Fact::of_hold);
     admit(
         &format!("update the replica of {}", status.name),
         held,

@@ -45,11 +45,13 @@ impl Serialize for Reasons {
     }
 }
 
+/// `{:#}` leaves out what the verdict says: the cause of a hold, and the remedies.
 impl fmt::Display for Reasons {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The safest remedy comes first.
         let mut all = Vec::from_iter(self.iter());
         all.sort_by_key(|reason| !matches!(reason, Reason::Undoable(..)));
+        let sentence = if f.alternate() { fact } else { sentence };
         f.write_str(&all.into_iter().map(sentence).collect::<Vec<_>>().join("; "))
     }
 }
@@ -75,6 +77,21 @@ pub(crate) fn undo_command(before: Timestamp) -> String {
     format!("driftless show --changed --at {before} --with-secrets | tctl create -f")
 }
 
+/// Returns the sentence of `reason` for a reader who has the verdict.
+fn fact(reason: &Reason) -> String {
+    match reason {
+        // The verdict lacks the doubt of a hold that only a comparison has found.
+        Reason::Held(hold) if hold.before.is_none() => format!("{hold:#}"),
+        Reason::Held(hold) => format!("the brake holds all changes since {:.0}", hold.since),
+        Reason::Tampered(alarm) => alarm.to_string(),
+        Reason::Undoable(_, losses) => {
+            let all: Vec<_> = losses.iter().map(lost_items).collect();
+            format!("the cluster has lost {}", all.join(", and "))
+        }
+        other => sentence(other),
+    }
+}
+
 fn sentence(reason: &Reason) -> String {
     match reason {
         Reason::Gap(text)
@@ -89,14 +106,12 @@ fn sentence(reason: &Reason) -> String {
         Reason::Tampered(alarm) => {
             format!("{alarm}; find out who changed the log, then run `driftless resume`")
         }
-        Reason::Undoable(before, losses) => {
-            let all: Vec<_> = losses.iter().map(lost_items).collect();
-            format!(
-                "the cluster has lost {}; to bring them back, run `{}`, and then `driftless resume`",
-                all.join(", and "),
-                undo_command(*before)
-            )
-        }
+        Reason::Undoable(before, _) => format!(
+            "{}; to bring them back, run `{}`, and then `driftless resume`",
+            fact(reason),
+            undo_command(*before)
+        ),
+        Reason::Undone => "the cluster has all of them again".into(),
         Reason::HeldDamage(damages) => {
             let all: Vec<_> = damages.iter().map(ToString::to_string).collect();
             format!("in the changes that wait, {}", all.join(", and "))
@@ -150,7 +165,7 @@ fn sentence(reason: &Reason) -> String {
         Reason::SourceFailed(error) => format!("the source did not answer: {error}"),
         Reason::Promoted(at) => {
             format!(
-                "the destination was promoted at {at:.0}: it is the live backend now, and nothing is copied"
+                "the primary was promoted or restored at {at:.0}, and nothing is copied to the other side"
             )
         }
     }

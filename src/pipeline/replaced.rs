@@ -1,13 +1,15 @@
-//! Saves items to the file `replaced.jsonl` when the first copy overwrites or removes them in a cluster's old store.
+//! Saves items to the file `replaced.jsonl` when the first copy overwrites or removes them in a cluster's old store,
+//! or a rewind in a replica on which an auth server has run.
 //!
 //! After a failover, auth servers may have kept writing to the old store for a while. driftless cannot merge these
 //! writes into the new cluster. But an operator can look them up in the file, and re-enter the important ones.
 //!
 //! The file is not encrypted. So if an item may hold credentials, the file has its key but not its value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::hash::{DefaultHasher, Hasher as _};
+use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -15,20 +17,22 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use driftless_core::convert::Codec;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Batch;
+use driftless_core::model::{Batch, Item, Micros, Op, Row};
 use driftless_engine::pipeline::Keep;
 use driftless_teleport::filter::classes::{self, Class};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::state_dir::{StateDir, unusable};
 
 /// The name of the file, in the pipeline's directory for local state.
 pub(crate) const FILE: &str = "replaced.jsonl";
-/// The file beside it that has the removed resources, in the form that `tctl create` takes.
-const RESOURCES: &str = "only-old.yaml";
+/// The file beside it that has the resources that a failback has removed, in the form that `tctl create` takes.
+const OF_FAILBACK: &str = "only-old.yaml";
+/// The same for a rewind, which a failback follows.
+const OF_REWIND: &str = "only-replica.yaml";
 
 /// Appends replaced items to a file that only its user may read.
 pub(crate) struct Replaced {
@@ -67,35 +71,136 @@ impl Keep for Replaced {
             {
                 continue;
             }
-            let mut line = line(row.key, &value.unwrap_or_default());
-            (line["removed"], line["at"]) = (source.is_none().into(), json!(Timestamp::now()));
+            let line = dated_line(row.key, &value.unwrap_or_default(), source.is_none());
             text += &format!("{line}\n");
         }
         if text.is_empty() {
             return Ok(());
         }
         let mut file = self.file.lock();
-        let path = self.local.file(FILE);
-        let failed = |error: std::io::Error| {
-            Error::transient(format!("cannot save replaced items in {}", path.display()))
-                .because(error)
-        };
         if file.is_none() {
             tracing::warn!(
-                file = %path.display(),
+                file = %self.local.file(FILE).display(),
                 "saving items of the destination before the replica replaces or removes them"
             );
-            let mut opened = self.local.open(FILE)?;
-            std::io::Seek::seek(&mut opened, std::io::SeekFrom::End(0)).map_err(failed)?;
-            *file = Some(opened);
+            *file = Some(self.local.open(FILE)?);
         }
-        let Some(file) = file.as_mut() else {
-            return Ok(());
-        };
-        file.write_all(text.as_bytes())
-            .and_then(|()| file.sync_data())
-            .map_err(failed)
+        file.iter_mut()
+            .try_for_each(|file| append(&self.local, file, &text))
     }
+}
+
+/// Adds lines to [`FILE`], durably.
+fn append(local: &StateDir, file: &mut File, text: &str) -> Result<()> {
+    let failed = |error: std::io::Error| {
+        let path = local.file(FILE);
+        Error::transient(format!("cannot save replaced items in {}", path.display())).because(error)
+    };
+
+    file.seek(SeekFrom::End(0))
+        .and_then(|_| file.write_all(text.as_bytes()))
+        .and_then(|()| file.sync_data())
+        .map_err(failed)
+}
+
+/// Finds the items of a replica that a rewind would destroy for good, because no history has them. An auth server has
+/// written them there, or the history does not reach the replica's state.
+///
+/// Pass the earlier state, then the replica, and then the later changes.
+#[derive(Default)]
+pub(crate) struct UnrecordedItems {
+    /// The hash of each earlier value, by that of its key.
+    earlier: HashMap<u64, u64>,
+    /// The replica's values, by their keys.
+    found: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl UnrecordedItems {
+    pub(crate) fn note_earlier(&mut self, row: Row<'_>, codec: &dyn Codec) {
+        if !is_passing(row.key)
+            && let Ok(Some(value)) = codec.value(row)
+        {
+            self.earlier.insert(hash(row.key), hash(&value));
+        }
+    }
+
+    pub(crate) fn note_site(&mut self, row: Row<'_>, codec: &dyn Codec, now: Micros) {
+        if !is_passing(row.key)
+            && let Ok(Some(value)) = codec.value(row)
+            && self.earlier.get(&hash(row.key)) != Some(&hash(&value))
+            && !matches!(codec.expired(row, now), Ok(true))
+        {
+            self.found.insert(row.key.to_vec(), value.into_owned());
+        }
+    }
+
+    pub(crate) fn note_later(&mut self, row: Row<'_>, codec: &dyn Codec) {
+        if row.op == Op::Put
+            && let Some(found) = self.found.get(row.key)
+            && matches!(codec.value(row), Ok(Some(value)) if *value == **found)
+        {
+            self.found.remove(row.key);
+        }
+    }
+
+    /// Leaves out what the rewind keeps.
+    pub(crate) fn spare(&mut self, kept: &BTreeMap<Vec<u8>, Item>) {
+        self.found
+            .retain(|key, value| kept.get(key).is_none_or(|item| item.value != *value));
+    }
+
+    fn lines(&self) -> impl Iterator<Item = Value> {
+        self.found.iter().map(|(key, value)| {
+            let is_removed = !self.earlier.contains_key(&hash(key));
+            dated_line(key, value, is_removed)
+        })
+    }
+
+    /// Names them, if there are any.
+    pub(crate) fn summary(&self) -> Option<LostItems> {
+        Some(LostItems::of_lines(self.lines())).filter(|lost| !lost.is_empty())
+    }
+
+    /// Saves them before a rewind to the time `at`, with the URI of their encrypted `backup`. Returns all that was saved
+    /// for that rewind, also by an interrupted command.
+    ///
+    /// # Errors
+    /// If the files cannot be written.
+    pub(crate) fn save(
+        &self,
+        local: &StateDir,
+        at: Timestamp,
+        backup: Option<&str>,
+    ) -> Result<Option<LostItems>> {
+        let mut text = String::new();
+        for mut line in self.lines() {
+            line["rewound_to"] = json!(at);
+            line["backup"] = json!(backup);
+            text += &format!("{line}\n");
+        }
+        if !text.is_empty() {
+            append(local, &mut local.open(FILE)?, &text)?;
+        }
+
+        let lines = saved_lines(local)?.filter(|line| line["rewound_to"] == json!(at));
+        let mut lost = LostItems::of_lines(lines);
+        lost.write_resources(local, OF_REWIND)?;
+        Ok(Some(lost).filter(|lost| !lost.is_empty()))
+    }
+}
+
+fn hash(bytes: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(bytes);
+    hasher.finish()
+}
+
+/// Returns the line of an item that is replaced or removed now.
+fn dated_line(key: &[u8], value: &[u8], is_removed: bool) -> Value {
+    let mut line = line(key, value);
+    line["removed"] = is_removed.into();
+    line["at"] = json!(Timestamp::now());
+    line
 }
 
 /// Returns an item as JSON.
@@ -121,8 +226,23 @@ fn may_hold_credentials(key: &[u8]) -> bool {
     !is_plain && !class.is_for_tests()
 }
 
-/// What an old backend had when it became the replica again. Heartbeats and logins are left out.
-#[derive(Clone, Debug, Default, Serialize)]
+/// Whether nobody misses the item with this key: a heartbeat, a login, or what an auth server writes when it starts.
+fn is_passing(key: &[u8]) -> bool {
+    matches!(
+        classes::of(key).map(|known| known.class),
+        Some(
+            Class::Presence
+                | Class::Logins
+                | Class::Sessions
+                | Class::Migrations
+                | Class::Cluster
+                | Class::Namespaces
+        )
+    )
+}
+
+/// What a backend had before a failback or a rewind overwrote it. Heartbeats and logins are left out.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LostItems {
     /// The resources that the live backend lacks, as `kind/name`, locks first. They were lost, or deleted since.
     pub only_old: Vec<String>,
@@ -133,7 +253,10 @@ pub struct LostItems {
     /// The resources that both had, with other contents.
     pub differed: Vec<String>,
     /// How many other items of each class were removed or replaced. Their values may be credentials, and are not saved.
-    pub unsaved: BTreeMap<&'static str, u64>,
+    pub unsaved: BTreeMap<String, u64>,
+    /// The URI of an encrypted backup that has those too. A rewind makes one, if the cluster has a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
 }
 
 /// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes [`LostItems::file`].
@@ -141,80 +264,100 @@ pub struct LostItems {
 /// # Errors
 /// If that file cannot be written.
 pub(crate) fn lost(folders: &[StateDir], since: Option<Timestamp>) -> Result<LostItems> {
-    let (mut lost, mut items) = (LostItems::default(), BTreeMap::new());
-    let files = folders
-        .iter()
-        .filter(|local| local.file(FILE).exists())
-        .map(|local| local.open(FILE));
-    for line in files
-        .collect::<Result<Vec<_>>>()?
+    let mut lines = Vec::new();
+    for local in folders {
+        let is_wanted = |line: &Value| line["at"].as_str().and_then(|at| at.parse().ok()) >= since;
+        lines.extend(saved_lines(local)?.filter(is_wanted));
+    }
+
+    let mut lost = LostItems::of_lines(lines);
+    if let Some(local) = folders.first() {
+        lost.write_resources(local, OF_FAILBACK)?;
+    }
+    Ok(lost)
+}
+
+/// Reads [`FILE`], if it exists. A crash may have cut a line, and its item is then saved again.
+fn saved_lines(local: &StateDir) -> Result<impl Iterator<Item = Value>> {
+    let file = local
+        .file(FILE)
+        .exists()
+        .then(|| local.open(FILE))
+        .transpose()?;
+    let lines = file
         .into_iter()
-        .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok))
-    {
-        // A crash may have cut a line, and its item is then saved again.
-        let Ok(item) = serde_json::from_str::<Value>(&line) else {
-            continue;
-        };
-        let key = item["key"].as_str().unwrap_or_default().to_owned();
-        let class = classes::of(key.as_bytes()).map(|known| known.class);
-        let is_passing = matches!(
-            class,
-            Some(
-                Class::Presence
-                    | Class::Logins
-                    | Class::Sessions
-                    | Class::Migrations
-                    | Class::Cluster
-                    | Class::Namespaces
-            )
+        .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+    Ok(lines.filter_map(|line| serde_json::from_str(&line).ok()))
+}
+
+impl LostItems {
+    fn of_lines(lines: impl IntoIterator<Item = Value>) -> Self {
+        let mut lost = Self::default();
+        let mut items = BTreeMap::new();
+        for item in lines {
+            // A later one is of a replica that was set back in part.
+            if lost.backup.is_none() {
+                lost.backup = item["backup"].as_str().map(str::to_owned);
+            }
+
+            let key = item["key"].as_str().unwrap_or_default().to_owned();
+            let class = classes::of(key.as_bytes()).map(|known| known.class);
+            if !is_passing(key.as_bytes()) {
+                // By key, roles come before the users who need them.
+                items.insert((class != Some(Class::Locks), key), (class, item));
+            }
+        }
+
+        for (class, item) in items.into_values() {
+            let resource: Value = serde_json::from_str(item["value"].as_str().unwrap_or_default())
+                .unwrap_or_default();
+            let name = resource["kind"]
+                .as_str()
+                .zip(resource["metadata"]["name"].as_str())
+                .map(|(kind, name)| format!("{kind}/{name}").escape_debug().to_string());
+
+            match name {
+                None => {
+                    let class = class.map_or("other", Class::name);
+                    *lost.unsaved.entry(class.to_owned()).or_default() += 1;
+                }
+                Some(name) if item["removed"] != true || class == Some(Class::Requests) => {
+                    lost.differed.push(name)
+                }
+                Some(name) => {
+                    lost.resources.push(resource);
+                    lost.only_old.push(name);
+                }
+            }
+        }
+        lost
+    }
+
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Writes the removed resources, if there are any, to the file `name`.
+    fn write_resources(&mut self, local: &StateDir, name: &str) -> Result<()> {
+        if self.only_old.is_empty() {
+            return Ok(());
+        }
+
+        let document = |(name, resource)| format!("# {name}\n{resource:#}\n");
+        let documents = Vec::from_iter(self.only_old.iter().zip(&self.resources).map(document));
+        let text = format!(
+            "# Only the old backend had these. Remove what was deleted on purpose, and give the rest to `tctl create`.\n{}",
+            documents.join("---\n")
         );
-        if !is_passing && item["at"].as_str().and_then(|at| at.parse().ok()) >= since {
-            // By key, roles come before the users who need them.
-            items.insert((class != Some(Class::Locks), key), (class, item));
-        }
-    }
-    let mut text =
-        "# Only the old backend had these. Remove what was deleted on purpose, and give the rest to `tctl create`.\n"
-            .to_owned();
-    for (class, item) in items.into_values() {
-        let resource: Value =
-            serde_json::from_str(item["value"].as_str().unwrap_or_default()).unwrap_or_default();
-        let name = resource["kind"]
-            .as_str()
-            .zip(resource["metadata"]["name"].as_str())
-            .map(|(kind, name)| format!("{kind}/{name}").escape_debug().to_string());
-        match name {
-            None => {
-                *lost
-                    .unsaved
-                    .entry(class.map_or("other", Class::name))
-                    .or_default() += 1
-            }
-            Some(name) if item["removed"] != true || class == Some(Class::Requests) => {
-                lost.differed.push(name)
-            }
-            Some(name) => {
-                text += &format!(
-                    "{}# {name}\n{resource:#}\n",
-                    if lost.only_old.is_empty() {
-                        ""
-                    } else {
-                        "---\n"
-                    }
-                );
-                lost.resources.push(resource);
-                lost.only_old.push(name);
-            }
-        }
-    }
-    if let Some(local) = folders.first().filter(|_| !lost.only_old.is_empty()) {
-        let (mut file, path) = (local.open(RESOURCES)?, local.file(RESOURCES));
+
+        let path = local.file(name);
+        let mut file = local.open(name)?;
         file.set_len(0)
             .and_then(|()| file.write_all(text.as_bytes()))
             .map_err(|error| unusable("write", &path, error))?;
-        lost.file = Some(path);
+        self.file = Some(path);
+        Ok(())
     }
-    Ok(lost)
 }
 
 #[cfg(test)]

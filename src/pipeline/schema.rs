@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use driftless_core::endpoint::{Alignment, Database};
+use driftless_core::error::Objection;
 use driftless_core::error::{Fault, Result};
 use driftless_core::model::{Finding, Level};
 use driftless_core::timing::wall_clock;
@@ -49,13 +50,13 @@ pub(crate) async fn align(
 }
 
 /// Says in one sentence what the findings of this `level` are; `None` if there are none.
-pub(crate) fn summary(found: &[Finding], level: Level) -> Option<String> {
+pub(crate) fn summary(found: &[Finding], level: Level) -> Option<Objection> {
     let mut all = found.iter().filter(|finding| finding.level == level);
     let first = &all.next()?.what;
-    Some(format!(
-        "the schemas differ or cannot be followed (objects: {}): {first}; `driftless check` prints the statements",
-        all.count() + 1
-    ))
+    let count = all.count() + 1;
+
+    let what = format!("the schemas differ or cannot be followed (objects: {count}): {first}");
+    Some(Objection::new(what).with_remedy("See the statements", "driftless check"))
 }
 
 pub(crate) fn log(route: &Route, finding: &Finding) {
@@ -96,7 +97,7 @@ pub(crate) async fn follow<T>(route: &Route, status: &StatusHandle) -> T {
             .iter()
             .filter(|finding| !logged.contains(*finding))
             .for_each(|finding| log(route, finding));
-        let problem = summary(&lasting, Level::Error);
+        let problem = summary(&lasting, Level::Error).map(String::from);
         if problem.is_some() {
             pause = (begun.elapsed() * REST).clamp(pause, pause * 20);
         }

@@ -383,10 +383,8 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
         Some(status.delay.as_secs()).filter(|seconds| *seconds >= 5 && status.silence.is_zero());
     let others = [
         status
-            .hold
-            .clone()
-            .filter(|_| status.phase == Phase::Held)
-            .map(|hold| Reason::Held(hold.into())),
+            .pending_hold()
+            .map(|hold| Reason::Held(hold.clone().into())),
         status.tamper_alarm.map(Reason::Tampered),
         delay.map(Reason::TopicBehind),
         backlog(status),

@@ -210,7 +210,7 @@ impl BackupHistory {
         match (self.last_good_point(span, newest).await, parent) {
             (Err(error), Some(parent)) if error.fault() == Fault::Corrupt => {
                 let name = self.timelines.name(parent);
-                Err(error.with(format!("`--timeline {name}` reads the timeline before")))
+                Err(error.with_remedy("For the timeline before, add", format!("--timeline {name}")))
             }
             (point, _) => point,
         }
@@ -419,7 +419,7 @@ pub(crate) async fn refuse_outrun(config: &Config, reader: &AnyPipeline, log: &L
 /// Adds to an `error` about the journal of `reader` that there is a backup, if there is one.
 pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
     if reader.backup.is_some() {
-        error.with("or read the backup with `--identity FILE`")
+        error.with_remedy("To read the backup, add", "--identity FILE")
     } else {
         error
     }

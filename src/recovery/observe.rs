@@ -344,17 +344,21 @@ impl ClusterView {
             answer => return answer,
         };
 
-        let command = |advice: Advice| format!("{advice}{}", self.sites.selector);
         if self.current_backup().is_some() {
             error = error.with_remedy(
                 "If it is lost, restore the other side",
-                command(Advice::Restore(other, None)),
+                self.command(Advice::Restore(other, None)),
             );
         }
         Err(error.with_remedy(
             "If it is lost, use the other side as it is",
-            command(Advice::PromoteSite(other)),
+            self.command(Advice::PromoteSite(other)),
         ))
+    }
+
+    /// Returns the command line that carries out `advice` for this cluster, and for no other of the file.
+    pub(crate) fn command(&self, advice: impl std::fmt::Display) -> String {
+        format!("{advice}{}", self.sites.selector)
     }
 
     /// Whether the backup has answered with an entry.

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use rules::{LOOK, OLD_BACKUP, judge};
-pub(crate) use safeguards::Safeguards;
+pub(crate) use safeguards::{DestinationRole, Safeguards};
 
 /// Whether a cluster is protected, and if not, why and what helps. No text has a key, a value or a password.
 #[derive(Clone, Debug, PartialEq, Serialize)]

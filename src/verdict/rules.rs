@@ -230,12 +230,7 @@ impl PipelineEvidence<'_> {
 
     /// The last time that is known to lie before the held damage.
     fn before_damage(&self) -> Option<Timestamp> {
-        let before = self.hold()?.before?;
-        if self.safeguards.lacks_commit_times {
-            // That is when the damage was read, which may be long after it was done.
-            return self.complete().map(|complete| complete.min(before));
-        }
-        Some(before)
+        self.safeguards.before_damage(self.hold()?, self.complete())
     }
 
     fn best_copy(&self) -> Option<RecoverableCopy> {
@@ -295,12 +290,16 @@ impl PipelineEvidence<'_> {
             }
             _ => None,
         });
-        let choices = [
+        let mut choices = [
             Remedy::new("Fail over", "driftless promote --source-lost"),
             Remedy::new("The source is right", "driftless resume"),
         ];
 
-        let what = format!("Replication is paused: {}.", hold.cause());
+        let mut what = format!("Replication is paused: {}.", hold.cause());
+        if self.has(&Reason::Undone) {
+            what += " They are back.";
+            choices.reverse();
+        }
         Some(Concern {
             detail: String::new(),
             remedies: [look()].into_iter().chain(undo).chain(choices).collect(),

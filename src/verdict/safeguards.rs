@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{Slice, commit_time};
+use driftless_core::model::{Hold, Slice, commit_time};
 use jiff::Timestamp;
 
 use crate::config::{Config, Destination, Pipeline};
@@ -39,7 +39,35 @@ pub(crate) enum DestinationRole {
     None,
 }
 
+impl DestinationRole {
+    pub(crate) fn of(pipeline: &Pipeline<impl Destination>) -> Self {
+        match pipeline.dst.settings() {
+            None => Self::None,
+            Some(dst) if dst.is_topic() => Self::Topic,
+            Some(_) if pipeline.rules.profile.is_some() => Self::TestCluster,
+            Some(_) => Self::Replica,
+        }
+    }
+}
+
 impl Safeguards {
+    /// Returns the last time that is known to lie before the damage of `hold`, for a replica that was last `complete`
+    /// then. Pure.
+    pub(crate) fn before_damage(
+        &self,
+        hold: &Hold,
+        complete: Option<Timestamp>,
+    ) -> Option<Timestamp> {
+        let before = hold.before?;
+        if self.lacks_commit_times {
+            // That is when the damage was read, which may be long after it was done.
+            return complete
+                .or(self.saved_complete)
+                .map(|complete| complete.min(before));
+        }
+        Some(before)
+    }
+
     /// Reads those of the pipeline, or the topic's partition, called `name`. Blocks on the disk.
     pub(crate) fn read(written: &Config, name: &str) -> Self {
         // After a failback, a pipeline that applies a topic has no partitions.
@@ -63,12 +91,7 @@ impl Safeguards {
     }
 
     fn of_rows(written: &Config, pipeline: &Pipeline<impl Destination>, name: &str) -> Self {
-        let destination = match pipeline.dst.settings() {
-            None => DestinationRole::None,
-            Some(dst) if dst.is_topic() => DestinationRole::Topic,
-            Some(_) if pipeline.rules.profile.is_some() => DestinationRole::TestCluster,
-            Some(_) => DestinationRole::Replica,
-        };
+        let destination = DestinationRole::of(pipeline);
         let has_standby = written.pipelines.iter().any(Pipeline::is_standby);
         let is_secondary = pipeline.leader.is_some()
             || pipeline.is_member

@@ -15,6 +15,10 @@ pub type Changes = Vec<(String, Option<String>)>;
 
 pub const GARBAGE: &str = "garbage";
 
+/// What an auth server writes on a replica. A step of its own judges these, and no comparison does.
+pub const STRAY_ROLE: &str = "/roles/stray/params";
+pub const STRAY_HEARTBEAT: &str = "/authservers/stray";
+
 /// The number of users, and of roles. The brake may let nine deletions pass, and nine more after a restart.
 const CLASS_SIZE: usize = 24;
 
@@ -122,6 +126,7 @@ pub fn difference(found: &Items, allowed: &[&Items]) -> Option<String> {
         .iter()
         .flat_map(|state| state.keys())
         .chain(found.keys())
+        .filter(|key| ![STRAY_ROLE, STRAY_HEARTBEAT].contains(&key.as_str()))
         .collect();
     let is_wrong = |key: &&String| {
         allowed

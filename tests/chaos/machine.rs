@@ -82,8 +82,8 @@ impl CommandResult {
     pub fn summary(&self) -> String {
         let last = self.text.lines().last().unwrap_or_default();
         match self.code {
-            Some(code) => format!("`{}` exits with {code}: {last:.500}", self.line),
-            None => format!("`{}` does not end: {last:.500}", self.line),
+            Some(code) => format!("`{}` exits with {code}: {last:.900}", self.line),
+            None => format!("`{}` does not end: {last:.900}", self.line),
         }
     }
 }

@@ -139,7 +139,7 @@ impl World {
         Ok(())
     }
 
-    fn try_promotion(&mut self, option: PromoteOption) -> Judged<CommandResult> {
+    pub fn try_promotion(&mut self, option: PromoteOption) -> Judged<CommandResult> {
         let target = self.standby();
         let begun = Timestamp::now();
         let mut line = "promote".to_owned();

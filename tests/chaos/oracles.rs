@@ -579,7 +579,7 @@ impl World {
                 }
                 Err(refusal) => {
                     let names = refusal
-                        .split('`')
+                        .split('"')
                         .filter(|piece| piece.starts_with("--timeline "));
                     let mut answers = names.map(|timeline| {
                         let options = format!(
@@ -662,11 +662,10 @@ impl World {
 
     /// Checks that the backup gets the audit events and recordings that the primary had at the time `now`.
     fn judge_members(&mut self, now: Timestamp) {
+        let names = self.member_names();
         let has_members = |status: &Value| {
             let members = &status["pipelines"][0]["backup"]["members"];
-            ["audit", "recordings"]
-                .iter()
-                .all(|name| time_of(&members[name]) > Some(now))
+            names.iter().all(|name| time_of(&members[name]) > Some(now))
         };
         if !within(OPTIONS.patience, || self.statuses().iter().any(has_members)) {
             return self.flag(Oracle::BackupStalled, "its events or recordings lag".into());

@@ -51,6 +51,14 @@ pub enum ReplicaLag {
     OldCopy,
 }
 
+/// An auth server that has written to a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StrayServer {
+    Running,
+    /// Its heartbeat is gone.
+    Stopped,
+}
+
 /// What happens to a server in an ordinary month.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoutineEvent {
@@ -140,6 +148,8 @@ pub enum Step {
     Spoil,
     /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
     LoseRegion(ReplicaLag),
+    /// All roles are deleted. Before the failover, somebody starts an auth server on the held replica.
+    UseReplica(StrayServer),
     Disconnect(Role, Outage),
     Reconnect,
     /// The primary is cut off for the moment of one write. Then that moment is restored into a scratch backend.
@@ -156,6 +166,8 @@ pub enum Step {
     OtherMachine,
     /// A filter that matches no item is added to the file, or removed.
     Edit,
+    /// The pipelines of audit events and recordings get other names. Then they are restored.
+    Rename,
     /// The operator's next command gets `kill -9`, and is typed again.
     Crash(CrashPoint),
     /// The next crash takes the whole machine with it.
@@ -230,6 +242,16 @@ const STEPS: &[(&str, Step, [usize; 3])] = {
             LoseRegion(ReplicaLag::AwayBetweenPods),
             [1, 0, 0],
         ),
+        (
+            "server-on-replica",
+            UseReplica(StrayServer::Running),
+            [1, 0, 0],
+        ),
+        (
+            "server-was-on-replica",
+            UseReplica(StrayServer::Stopped),
+            [1, 0, 0],
+        ),
         ("cut-primary", Disconnect(Primary, Outage::Cut), [4, 1, 1]),
         (
             "silence-primary",
@@ -250,6 +272,7 @@ const STEPS: &[(&str, Step, [usize; 3])] = {
         ("new-pod", NewPod, [6, 5, 5]),
         ("other-machine", OtherMachine, [3, 2, 3]),
         ("edit", Edit, [2, 2, 1]),
+        ("rename", Rename, [3, 0, 0]),
         ("fragile-pod", FragilePod, [0, 0, 0]),
         ("promote", Promote(Plain), [16, 24, 3]),
         ("promote-source-lost", Promote(SourceLost), [4, 6, 0]),
@@ -364,9 +387,10 @@ impl Sequence {
                 (Step::Strike(Role::Primary, _) | Step::Disconnect(Role::Primary, _), _) => {
                     Situation::Struck
                 }
-                (Step::Promote(_) | Step::Restore(_) | Step::LoseRegion(_), _) => {
-                    Situation::FailedOver
-                }
+                (
+                    Step::Promote(_) | Step::Restore(_) | Step::LoseRegion(_) | Step::UseReplica(_),
+                    _,
+                ) => Situation::FailedOver,
                 (Step::Protect, _) | (Step::Failback, Situation::FailedOver) => {
                     Situation::Protected
                 }

@@ -3,6 +3,7 @@
 //! That knowledge comes from the tester's own deeds and clients, and from exit codes. It never comes from a record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -10,12 +11,13 @@ use std::time::Duration;
 use driftless_testkit::etcd;
 use driftless_testkit::until::{until, within};
 use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
 
-use crate::cluster::{self, Changes, Class, GARBAGE, History, Items};
-use crate::machine::{CrashPoint, Machine, Transcript};
+use crate::cluster::{self, Changes, Class, GARBAGE, History, Items, STRAY_HEARTBEAT, STRAY_ROLE};
+use crate::machine::{CrashPoint, Limits, Machine, Transcript};
 use crate::oracles::{Judged, Oracle, SequenceReport};
 use crate::site::{DST, Outage, SRC, Site};
-use crate::steps::{Disaster, PromoteOption, ReplicaLag, Role, Sequence, Step};
+use crate::steps::{Disaster, PromoteOption, ReplicaLag, Role, Sequence, Step, StrayServer};
 
 /// What the site that is not the primary holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,6 +57,8 @@ pub struct World {
     recipient: String,
     pub has_logs: bool,
     has_filter: bool,
+    /// How often the pipelines of audit events and recordings were renamed.
+    renames: u32,
     serial: u64,
 
     /// The machine at which the operator types.
@@ -110,6 +114,7 @@ impl World {
             recipient: etcd::run(keygen, &[]).unwrap().trim().to_owned(),
             has_logs: sequence.has_logs,
             has_filter: false,
+            renames: 0,
             serial: 0,
             terminal: 0,
             next_crash: None,
@@ -170,6 +175,7 @@ impl World {
                 step,
                 Step::Promote(_)
                     | Step::LoseRegion(_)
+                    | Step::UseReplica(_)
                     | Step::Restore(_)
                     | Step::Failback
                     | Step::NewPod
@@ -189,7 +195,7 @@ impl World {
     fn take(&mut self, step: Step) -> Judged {
         if matches!(
             step,
-            Step::Strike(..) | Step::Disconnect(..) | Step::LoseRegion(_)
+            Step::Strike(..) | Step::Disconnect(..) | Step::LoseRegion(_) | Step::UseReplica(_)
         ) {
             self.machines
                 .iter_mut()
@@ -203,6 +209,7 @@ impl World {
             Step::Strike(Role::Replica, disaster) => self.strike_replica(disaster),
             Step::Spoil => self.spoil()?,
             Step::LoseRegion(lag) => self.lose_region(lag)?,
+            Step::UseReplica(server) => self.use_replica(server)?,
             Step::Disconnect(role, outage) => self.sites[self.site(role)].set_outage(Some(outage)),
             Step::Reconnect => self.reconnect(),
             Step::Blink => self.blink()?,
@@ -225,6 +232,7 @@ impl World {
                 world.has_filter = !world.has_filter;
                 world.configure();
             }),
+            Step::Rename => self.rename_members()?,
             Step::Crash(point) => self.next_crash = Some(point),
             Step::FragilePod => self.is_pod_fragile = true,
             Step::Promote(option) => self.promote(option)?,
@@ -267,11 +275,15 @@ impl World {
         }
         if self.has_logs {
             let mounts = [("src", src.mount.display()), ("dst", dst.mount.display())];
-            yaml += "- name: audit\n";
+            let [audit, recordings] = self.member_names();
+            yaml += &format!("- name: {audit}\n");
+            if self.renames > 0 {
+                yaml += "  snapshot: diff\n";
+            }
             for (key, mount) in &mounts {
                 yaml += &format!("  {key}: {{ type: files, layout: audit, data_dir: {mount} }}\n");
             }
-            yaml += "- name: recordings\n";
+            yaml += &format!("- name: {recordings}\n");
             for (key, mount) in &mounts {
                 yaml += &format!(
                     "  {key}: {{ type: objects, layout: recordings, uri: 'file://{mount}/recordings' }}\n"
@@ -281,6 +293,11 @@ impl World {
         self.machines
             .iter()
             .for_each(|machine| machine.configure(&yaml));
+    }
+
+    /// The names of the pipelines of audit events and recordings.
+    pub fn member_names(&self) -> [String; 2] {
+        ["audit", "recordings"].map(|kind| format!("{kind}-{}", self.renames))
     }
 
     pub fn backup_section(&self) -> String {
@@ -581,6 +598,77 @@ impl World {
                 format!("after the failover, {wrong}"),
             );
         }
+        Ok(())
+    }
+
+    /// The failover must keep what the server has written, or hand it to the operator.
+    fn use_replica(&mut self, server: StrayServer) -> Judged {
+        if !self.is_replicating() {
+            return Ok(());
+        }
+        self.protect()?;
+        self.await_backup()?;
+        self.strike_primary(Disaster::Purge(Class::Roles))?;
+
+        let role = cluster::resource("role", "stray", self.serial);
+        let expires = Timestamp::now() + SignedDuration::from_mins(10);
+        let heartbeat =
+            json!({"kind": "auth_server", "metadata": {"name": "stray", "expires": expires}});
+        let mut written = vec![(STRAY_ROLE.to_owned(), Some(role.clone()))];
+        if server == StrayServer::Running {
+            written.push((STRAY_HEARTBEAT.to_owned(), Some(heartbeat.to_string())));
+        }
+        let standby = self.standby();
+        self.sites[standby].backend.write(&written);
+
+        // A new pod would lose the file.
+        self.is_pod_fragile = false;
+        let result = self.try_promotion(PromoteOption::SourceLost)?;
+        if !result.is_success() {
+            return self.abort(Oracle::DeadEnd, result.summary());
+        }
+        self.report.count("failovers to a replica that was used");
+
+        let receipt = self.judge_promoted_site(&result, standby)?;
+        let is_kept = self.history.current().get(STRAY_ROLE) == Some(&role);
+        let is_saved = receipt["replaced"]["file"]
+            .as_str()
+            .and_then(|file| fs::read_to_string(file).ok())
+            .is_some_and(|text| text.contains("# role/stray"));
+        if !(is_kept || (is_saved && server == StrayServer::Stopped)) {
+            self.flag(
+                Oracle::ChangesLost,
+                format!("`{}` has removed {STRAY_ROLE}", result.line),
+            );
+        }
+
+        self.commit(written.into_iter().map(|(key, _)| (key, None)).collect());
+        Ok(())
+    }
+
+    /// The backup then has one log under two names.
+    fn rename_members(&mut self) -> Judged {
+        if !(self.has_logs && self.is_replicating()) {
+            return Ok(());
+        }
+        self.protect()?;
+        self.judge_shipping();
+
+        self.while_stopped(|world| {
+            let [audit, recordings] = world.member_names();
+            let line = format!("forget --yes -p {audit} -p {recordings}");
+            if world
+                .machine()
+                .command(&line, Limits::Long, None)
+                .is_success()
+            {
+                world.report.count("renamed pipelines");
+                world.renames += 1;
+                world.configure();
+            }
+        });
+        self.protect()?;
+        self.judge_shipping();
         Ok(())
     }
 

@@ -82,7 +82,7 @@ fn last_version(site: &Site, name: &str) -> Value {
     }
 
     let said = refused(site, &[name], "it was deleted at 20");
-    let command = format!("\"$0\" {}", said.split_once("run: driftless ").unwrap().1);
+    let command = format!("\"$0\" {}", said.split_once("  driftless ").unwrap().1);
     let output = Command::new("sh")
         .args(["-c", &command])
         .arg(site.command("show", &[]).get_program())
@@ -269,7 +269,7 @@ fn secrets_are_printed_only_on_request_and_never_redacted() {
                 .unwrap()
                 .contains("planted-value")
         );
-        refused(&site, &[key], "add --with-secrets");
+        refused(&site, &[key], "add    --with-secrets");
         assert_eq!(show(&site, &[name, "--with-secrets"])[0], secret);
     }
     assert_eq!(
@@ -568,7 +568,7 @@ fn one_pipe_has_all_that_was_deleted_or_changed() {
 
     source.delete("/tokens/planted-token");
     proven_now(&site);
-    refused(&site, &changed, "add --with-secrets");
+    refused(&site, &changed, "add    --with-secrets");
 }
 
 #[test]

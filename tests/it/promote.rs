@@ -54,14 +54,21 @@ fn certificate() -> (String, String) {
     (sh("base64 -w0 cert"), format!("sha256:{pin}"))
 }
 
+/// Returns the remedies that `refused` has printed below its error, and perhaps their purposes.
+pub fn advised(refused: &Finished) -> impl Iterator<Item = &str> {
+    let lines = refused.stderr.lines().filter(|line| line.starts_with("  "));
+    lines.filter_map(|line| line.rsplit("  ").next())
+}
+
 /// Types the first command that `refused` advises, with `more` options.
 #[track_caller]
 pub fn follow_advice(site: &Site, refused: &Finished, more: &[&str]) -> Finished {
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
-    let mut quoted = refused.stderr.split('`');
-    let line = quoted.find_map(|piece| piece.strip_prefix("driftless "));
+    let line = advised(refused).find_map(|command| command.strip_prefix("driftless "));
 
-    let line = line.expect(&refused.stderr).replace("FILE", "identity");
+    // `Site::run` names the file.
+    let line = line.expect(&refused.stderr).split(" -c ").next().unwrap();
+    let line = line.replace("FILE", "identity");
     let words: Vec<_> = line.split(' ').collect();
     site.run(words[0], &[&words[1..], more].concat())
 }
@@ -76,9 +83,10 @@ pub fn remedy_of(failed: &Finished, index: usize) -> String {
 /// Returns the last time that `refused` advises for `--at`.
 #[track_caller]
 pub fn advised_time(refused: &Finished) -> &str {
-    let mut quoted = refused.stderr.rsplit('`');
-    quoted
-        .find_map(|piece| piece.strip_prefix("--at "))
+    let pieces = refused.stderr.split('`').chain(advised(refused));
+    pieces
+        .filter_map(|piece| piece.strip_prefix("--at "))
+        .last()
         .expect(&refused.stderr)
 }
 

@@ -98,7 +98,7 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
     assert_eq!(program.ended(PATIENCE).code(), Some(1), "{}", site.log());
     assert!(
         site.log()
-            .contains("has written to the destination; run `driftless verify --repair`"),
+            .contains("has written to the destination\n\n  Correct the replica"),
         "{}",
         site.log()
     );

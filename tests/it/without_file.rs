@@ -233,6 +233,7 @@ fn a_dynamodb_table_is_mirrored_and_watched() {
     put("second");
     let printed = laptop.shows(&tail, "second");
     assert!(!printed.contains("first"), "{printed}");
+    assert!(!printed.contains('\\'), "{printed}");
 }
 
 #[test]

@@ -381,7 +381,7 @@ class Brake(OnDisk):
         self.home.tctl("users", "rm", "alice")
         self.home.create(lock("mallory"))
         self.home.tctl("users", "rm", ",".join(f"user-{n}" for n in range(12)))
-        advice = until("the brake holds", lambda: re.search(r"promote (--source-lost)`", self.driftless("status").output()))
+        advice = until("the brake holds", lambda: re.search(r"promote (--source-lost)", self.driftless("status").output()))
         self.which_state = advice[1]
         super().lose_region()
 

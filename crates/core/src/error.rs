@@ -4,7 +4,8 @@
 //! other code passes errors on with `?`.
 //!
 //! A message has the form `cannot <attempt>: <what is wrong>; <what to do>`. The attempt is a verb with its object,
-//! such as `read clone.yaml`. Name the stream, lane, partition and position where that helps. A message never holds a
+//! such as `read clone.yaml`. A command of driftless that helps is a [`Remedy`], and no part of the sentence.
+//! Name the stream, lane, partition and position where that helps. A message never holds a
 //! key's value, a password or a connection string.
 
 use std::fmt;
@@ -115,6 +116,66 @@ impl Remedy {
             purpose: purpose.into(),
             command: command.into(),
         }
+    }
+}
+
+/// Writes remedies behind a sentence, in the same line.
+fn write_remedies(f: &mut fmt::Formatter<'_>, all: &[Remedy]) -> fmt::Result {
+    all.iter()
+        .try_for_each(|Remedy { purpose, command }| write!(f, ". {purpose}: `{command}`"))
+}
+
+/// What speaks against a command, before it is known whether that ends it. In JSON it is one text.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(from = "String", into = "String")]
+pub struct Objection {
+    /// One lowercase sentence without a full stop.
+    pub what: String,
+    /// The commands that help, the safest first.
+    pub remedies: Vec<Remedy>,
+}
+
+impl Objection {
+    /// Creates an objection without a remedy.
+    pub fn new(what: impl Into<String>) -> Self {
+        Self {
+            what: what.into(),
+            remedies: Vec::new(),
+        }
+    }
+
+    /// Adds a command that helps. Add the safest one first.
+    #[must_use]
+    pub fn with_remedy(mut self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
+        self.remedies.push(Remedy::new(purpose, command));
+        self
+    }
+
+    /// Returns the error of a command that this ends.
+    pub fn into_error(self, fault: Fault) -> Error {
+        let mut error = Error::new(fault, self.what);
+        error.0.remedies = self.remedies;
+        error
+    }
+}
+
+impl From<String> for Objection {
+    fn from(what: String) -> Self {
+        Self::new(what)
+    }
+}
+
+impl From<Objection> for String {
+    fn from(objection: Objection) -> Self {
+        objection.to_string()
+    }
+}
+
+/// Writes one line, with the remedies.
+impl fmt::Display for Objection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)?;
+        write_remedies(f, &self.remedies)
     }
 }
 
@@ -293,12 +354,10 @@ impl fmt::Display for Error {
             write!(f, ": {error}")?;
             cause = error.source();
         }
-        if !f.alternate() {
-            for Remedy { purpose, command } in self.remedies() {
-                write!(f, ". {purpose}: `{command}`")?;
-            }
+        if f.alternate() {
+            return Ok(());
         }
-        Ok(())
+        write_remedies(f, self.remedies())
     }
 }
 

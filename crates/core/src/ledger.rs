@@ -101,10 +101,10 @@ pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> 
         return Ok(());
     }
     Err(Error::config(format!(
-        "cannot {claim}: {place} belongs to pipeline {writer}; to continue that pipeline, give this pipeline the same \
-         `name`; if it is no longer needed, run `driftless forget` with its file or its two URIs; otherwise choose \
-         another destination"
-    )))
+        "cannot {claim}: {place} belongs to pipeline {writer}; choose another destination, or end that pipeline \
+         with `forget` and its file or its two URIs"
+    ))
+    .with_remedy("To continue that pipeline, set", format!("name: {writer}")))
 }
 
 /// Fails if a process has claimed any lane of a pipeline since the caller read the record `seen`. `now` is the current

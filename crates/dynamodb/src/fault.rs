@@ -241,10 +241,7 @@ pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
         ),
         Cause::Canceled => (Fault::Transient, "DynamoDB canceled the transaction"),
         Cause::ConditionFailed => (Fault::Bug, "a condition of the request does not hold"),
-        Cause::Denied => (
-            Fault::Refused,
-            "AWS does not allow this; `driftless check --print-iam` prints the policy that driftless needs",
-        ),
+        Cause::Denied => (Fault::Refused, "AWS does not allow this"),
         Cause::BadCredentials => (
             Fault::Refused,
             "AWS rejects the credentials; check them and this machine's clock",
@@ -284,7 +281,15 @@ pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
         ),
         Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
     };
-    Error::new(fault, format!("cannot {attempt}: {what}"))
+
+    let error = Error::new(fault, format!("cannot {attempt}: {what}"));
+    match cause {
+        Cause::Denied => error.with_remedy(
+            "See the policy that it needs",
+            "driftless check --print-iam",
+        ),
+        _ => error,
+    }
 }
 
 /// Returns what the operating system says about a connection, such as refused, reset or no route.
@@ -436,11 +441,7 @@ mod tests {
             "AccessDeniedException",
             "User: arn:x is not authorized to perform: dynamodb:Scan",
         );
-        assert!(
-            fault("scan", &denied)
-                .to_string()
-                .ends_with("perform: dynamodb:Scan")
-        );
+        assert!(format!("{:#}", fault("scan", &denied)).ends_with("perform: dynamodb:Scan"));
         for code in [
             "ValidationException",
             "InternalServerError",

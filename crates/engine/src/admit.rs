@@ -4,7 +4,7 @@
 //! Callers observe [`Fact`]s and pass them to [`admit`]. They may skip a costly observation if
 //! [`Permissions::overrides`] says that its fact would not matter.
 
-use driftless_core::error::{Error, Remedy, Result};
+use driftless_core::error::{Error, Fault, Objection, Result};
 use driftless_core::model::Hold;
 
 /// What the operator allows. By default, nothing.
@@ -53,8 +53,8 @@ pub enum Fact {
     DamagedSource(String),
     /// The source has gone back in time. The text has the sign.
     RolledBack(String),
-    /// The brake holds changes. The text says why, and the remedies are the choices.
-    Held(String, Vec<Remedy>),
+    /// The brake holds changes. The remedies are the choices.
+    Held(Objection),
     /// Another program has added items to the copy since the last `clone`.
     AddedItems {
         /// Their number.
@@ -71,9 +71,9 @@ pub enum Fact {
     /// Test data would be written to the cluster that it came from, or to a replica of it.
     NoTestCluster,
     /// The copy cannot become the live store, for this reason.
-    Unfit(String),
+    Unfit(Objection),
     /// The replica may be harmed, or servers could not use it or would harm it, for this reason.
-    Risky(String),
+    Risky(Objection),
     /// A promotion cannot use its source. The text says why, and follows "the source".
     SourceUnusable(String),
     /// The source of a promotion is still written. The text says what has changed.
@@ -97,7 +97,7 @@ impl Permissions {
             | Fact::OtherCluster
             | Fact::ClusterGone
             | Fact::DamagedSource(_) => self.replace_copy,
-            Fact::RolledBack(_) | Fact::Held(..) => self.replace_copy || self.accept_held,
+            Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
             Fact::AddedItems { may_keep, .. } => {
                 self.removes_added_items() || (self.force && *may_keep)
             }
@@ -131,14 +131,13 @@ pub fn admit(
 impl Fact {
     /// Returns what `hold` has against a write into its replica.
     pub fn of_hold(hold: &Hold) -> Self {
-        let choices = vec![
-            Remedy::new(
+        let objection = Objection::new(format!("{hold:#}"))
+            .with_remedy(
                 "Fail over to before that",
                 "driftless promote --source-lost",
-            ),
-            Remedy::new("The source is right", "driftless resume"),
-        ];
-        Self::Held(format!("{hold:#}"), choices)
+            )
+            .with_remedy("The source is right", "driftless resume");
+        Self::Held(objection)
     }
 
     /// Says why a source cannot be trusted. The text follows "the source".
@@ -188,9 +187,7 @@ fn refusal(fact: Fact) -> Error {
         ))
         .with_remedy("The replica is right", "driftless promote --source-lost")
         .with_remedy("To overwrite the replica, add", "--replace-copy"),
-        Fact::Held(why, choices) => choices.into_iter().fold(Error::config(why), |error, choice| {
-            error.with_remedy(choice.purpose, choice.command)
-        }),
+        Fact::Held(why) => why.into_error(Fault::Config),
         Fact::AddedItems { count, may_keep } => {
             let keep = if may_keep {
                 "To keep them, set"
@@ -223,12 +220,13 @@ fn refusal(fact: Fact) -> Error {
             "the destination is no test cluster, but the cluster of this history or a replica of it; choose an empty \
              backend, or that of a cluster with its own authorities",
         ),
-        Fact::Unfit(why) => {
-            Error::config(why).with_remedy("See how far the replica is", "driftless status")
-        }
-        Fact::Risky(why) => {
-            Error::config(why).with_remedy("To promote the replica anyway, add", "--accept-risk")
-        }
+        Fact::Unfit(why) if why.remedies.is_empty() => why
+            .into_error(Fault::Config)
+            .with_remedy("See how far the replica is", "driftless status"),
+        Fact::Unfit(why) => why.into_error(Fault::Config),
+        Fact::Risky(why) => why
+            .into_error(Fault::Config)
+            .with_remedy("To promote the replica anyway, add", "--accept-risk"),
         Fact::SourceUnusable(why) => Error::config(format!("the source {why}"))
             .with_remedy("To promote the replica without it, add", "--source-lost"),
         Fact::SourceWritten(what) => Error::config(format!(
@@ -287,14 +285,14 @@ mod tests {
             (Fact::OwnReplica(text()), &["force"]),
             (Fact::ForeignAuthorities, &["force"]),
             (Fact::NoTestCluster, &[]),
-            (Fact::Unfit(text()), &[]),
+            (Fact::Unfit(text().into()), &[]),
             (Fact::DamagedSource(text()), &["replace-copy"]),
             (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),
             (
-                Fact::Held(text(), vec![Remedy::new("Add", "--accept-held")]),
+                Fact::Held(Objection::new("").with_remedy("Add", "--accept-held")),
                 &["accept-held", "replace-copy"],
             ),
-            (Fact::Risky(text()), &["accept-risk"]),
+            (Fact::Risky(text().into()), &["accept-risk"]),
             (Fact::SourceUnusable(text()), &["source-lost"]),
             (Fact::SourceWritten(text()), &["source-lost"]),
             (

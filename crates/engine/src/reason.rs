@@ -27,6 +27,8 @@ pub enum Reason {
     Tampered(TamperAlarm),
     /// The application lives, and could get back what it has lost since this time.
     Undoable(Timestamp, Vec<LostItems>),
+    /// The application has got back what it had lost.
+    Undone,
     /// The held changes would do this damage to the replica.
     HeldDamage(Vec<Damage>),
     /// More damage may wait than is named, because of this error.

@@ -302,8 +302,8 @@ pub fn kept(pipeline: &str, kept: u64) {
 pub(crate) fn written_over(pipeline: &str) {
     tracing::warn!(
         pipeline,
-        "the destination holds data that this pipeline did not write; driftless writes beside it, and over \
-         items with the same keys unless they are audit events"
+        "the destination holds data that this pipeline did not write; `force` is set, so driftless overwrites items \
+         with the same keys, which may include a cluster's certificate authorities"
     );
 }
 

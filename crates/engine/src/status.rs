@@ -222,6 +222,11 @@ pub struct BackupStatus {
 }
 
 impl Status {
+    /// Returns the hold that keeps the pipeline from writing, if there is one.
+    pub fn pending_hold(&self) -> Option<&Hold> {
+        self.hold.as_ref().filter(|_| self.phase == Phase::Held)
+    }
+
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
     /// does not answer, the sink may lack changes that were never received.
     pub fn is_known_consistent(&self) -> bool {

@@ -261,29 +261,29 @@ impl FromStr for TimelineName {
 impl Unresolved {
     /// Returns the error for an operator.
     fn into_error(self) -> Error {
-        Error::config(match self {
+        match self {
             Self::Abandoned {
                 branch,
                 rewound_to,
                 began,
-            } => format!(
+            } => Error::config(format!(
                 "that time is on an abandoned branch: at {began:.0}, the cluster went back to {rewound_to}; \
-                 give that time, or let `show` or `restore` read the branch with `--timeline {branch}`"
+                 give that time"
+            ))
+            .with_remedy(
+                "To let `show` or `restore` read the branch, add",
+                format!("--timeline {branch}"),
             ),
             Self::Ambiguous(names) => {
-                let options: Vec<_> = names
-                    .iter()
-                    .map(|name| format!("`--timeline {name}`"))
-                    .collect();
-                format!(
-                    "a split brain has left several histories; choose {}",
-                    options.join(" or ")
-                )
+                let mut error = Error::config("a split brain has left several histories");
+                for name in names {
+                    error = error.with_remedy("To choose one, add", format!("--timeline {name}"));
+                }
+                error
             }
-            Self::Unknown(name) => format!(
-                "timeline {name} is unknown here; `driftless history` names the abandoned ones"
-            ),
-        })
+            Self::Unknown(name) => Error::config(format!("timeline {name} is unknown here"))
+                .with_remedy("List the abandoned ones", "driftless history"),
+        }
     }
 }
 
@@ -317,9 +317,9 @@ mod tests {
         let tree = TimelineTree::new(known, chosen.map(|name| name.parse().unwrap())).unwrap();
         let answer = |time: &i64| match tree.span_at(Some(second(*time))) {
             Ok(span) => span.timeline.map_or("any".into(), |id| id.0.to_string()),
-            Err(error) => match error.to_string().split_once("branch with `--timeline ") {
-                Some((_, name)) => format!("branch-{}", name.trim_end_matches('`')),
-                None => "?".into(),
+            Err(error) => match error.remedies() {
+                [one] => one.command.replace("--timeline ", "branch-"),
+                _ => "?".into(),
             },
         };
         times.iter().map(answer).collect::<Vec<_>>().join(" ")

@@ -315,11 +315,11 @@ impl ClusterGuard {
             Fault::Live,
             format!(
                 "cannot write to the destination of {pipeline}: auth server {server} runs on it, last seen alive at \
-                 {seen}, so driftless writes nothing there; if your cluster now runs on the destination, run \
-                 `driftless promote --source-lost`; if that auth server was stopped for good, start again after \
-                 {until}"
+                 {seen}, so driftless writes nothing there. If that auth server was stopped for good, start again \
+                 after {until}"
             ),
         )
+        .with_remedy("Your cluster runs there now", "driftless promote --source-lost")
     }
 
     fn uncertain_error(&self, heartbeat: &Heartbeat) -> Error {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use driftless_core::convert::Codec;
+use driftless_core::error::Objection;
 use driftless_core::model::{Item, Micros, Op, Row};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -64,8 +65,8 @@ pub struct Review {
     pub consequences: Consequences,
     /// The later items to write over the earlier state, by their keys.
     pub kept: BTreeMap<Vec<u8>, Item>,
-    /// A sentence for each choice that the operator has yet to make.
-    pub questions: Vec<String>,
+    /// The choices that the operator has yet to make.
+    pub questions: Vec<Objection>,
 }
 
 /// Compares an earlier state with what came after it. Pass all rows of that state first.
@@ -276,7 +277,7 @@ impl Rewind {
         review
     }
 
-    fn question_of_keys(&self) -> Option<String> {
+    fn question_of_keys(&self) -> Option<Objection> {
         let mut changes = Vec::new();
         for (key, item) in &self.candidates {
             let Some(kind) = authority_type(key) else {
@@ -290,15 +291,16 @@ impl Rewind {
         }
 
         (!changes.is_empty()).then(|| {
-            format!(
-                "{}. If you did that, agents trust the later keys: add `--ca-keys later`. If an \
-         intruder did, add `--ca-keys earlier`",
-                changes.join(", and ")
-            )
+            Objection::new(changes.join(", and "))
+                .with_remedy(
+                    "If you did that, agents trust the later keys: add",
+                    "--ca-keys later",
+                )
+                .with_remedy("If an intruder did, add", "--ca-keys earlier")
         })
     }
 
-    fn question_of_locks(&self) -> Option<String> {
+    fn question_of_locks(&self) -> Option<Objection> {
         let targets: Vec<_> = self
             .candidates
             .values()
@@ -316,10 +318,11 @@ impl Rewind {
             .filter(|(_, roles)| roles.iter().any(|role| self.admin_roles.contains(role)))
             .peekable();
         (admins.peek().is_some() && admins.all(|(user, roles)| is_locked(user, roles))).then(|| {
-            "the newer locks shut out every administrator. To keep them, add `--locks later`; \
-             `tctl` on an auth server can still remove them. To drop all newer locks, add \
-             `--locks earlier`"
-                .to_owned()
+            Objection::new(
+                "the newer locks shut out every administrator; `tctl` on an auth server can still remove them",
+            )
+            .with_remedy("To keep them, add", "--locks later")
+            .with_remedy("To drop all newer locks, add", "--locks earlier")
         })
     }
 

@@ -31,6 +31,14 @@ pub(super) fn advise_with(arguments: String) {
     ARGUMENTS.get_or_init(|| arguments);
 }
 
+/// See [`Style::backup_arguments`].
+static BACKUP_ARGUMENTS: OnceLock<String> = OnceLock::new();
+
+/// Lets each advised command that reads a history end with `arguments`, which have chosen this command's backup.
+pub(super) fn advise_backup_with(arguments: String) {
+    BACKUP_ARGUMENTS.get_or_init(|| arguments);
+}
+
 /// A colour of the terminal, by its code in ECMA-48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Colour {
@@ -59,6 +67,8 @@ pub(super) struct Style {
     pub has_colour: bool,
     /// What the reader must add to a command of driftless to reach the same pipelines, such as `-c FILE`.
     pub arguments: Option<&'static str>,
+    /// The same to reach the same backup, such as `--identity FILE`.
+    pub backup_arguments: Option<&'static str>,
 }
 
 impl Style {
@@ -69,6 +79,7 @@ impl Style {
             has_colour: is_wanted && stream.is_terminal(),
             columns: terminal_width(stream).map(|width| width.min(MAX_COLUMNS)),
             arguments: ARGUMENTS.get().map(String::as_str),
+            backup_arguments: BACKUP_ARGUMENTS.get().map(String::as_str),
         }
     }
 
@@ -83,11 +94,18 @@ impl Style {
 
     /// Returns `command` as the reader must type it.
     fn complete(self, command: &str) -> String {
-        let Some(arguments) = self.arguments.filter(|_| command.starts_with("driftless ")) else {
+        const READERS: [&str; 4] = ["history", "show", "backup ls", "backup verify"];
+
+        let Some(verb) = command.strip_prefix("driftless ") else {
             return command.to_owned();
         };
+        let reads_history = READERS.iter().any(|reader| verb.starts_with(reader));
+
         let (own, pipe) = command.split_at(command.find(" | ").unwrap_or(command.len()));
-        format!("{own} {arguments}{pipe}")
+        let mut words = vec![own];
+        words.extend(self.arguments);
+        words.extend(self.backup_arguments.filter(|_| reads_history));
+        words.join(" ") + pipe
     }
 
     /// Returns the lines of `text`. The first begins with `prefix`, and the others with `indent` spaces,
@@ -132,6 +150,16 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Whether `text` may have a statement or a command outside of backticks, which a line break would spoil.
+fn has_bare_code(text: &str) -> bool {
+    let is_code = |word: &str| {
+        word.starts_with(['-', '/', '\'', '"'])
+            || word.contains("('")
+            || ["chmod", "chown", "="].contains(&word)
+    };
+    text.ends_with(';') || words(text).any(is_code)
+}
+
 /// A text for a person. Its parts may hold control characters, which are never written as such.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Message(Vec<MessagePart>);
@@ -146,6 +174,8 @@ enum MessagePart {
         value: String,
     },
     Step(usize, String),
+    /// What to do about the sentence before it.
+    Advice(String),
     /// A line that is never broken.
     Verbatim(String),
     Remedies(Vec<Remedy>),
@@ -194,6 +224,11 @@ impl Message {
             colour,
             value,
         });
+    }
+
+    /// Adds what to do about the sentence before it, in words or as a line for a shell or a database.
+    pub(super) fn advice(&mut self, text: &str) {
+        self.0.push(MessagePart::Advice(text.to_owned()));
     }
 
     /// Adds a numbered step, and the commands that carry it out.
@@ -249,6 +284,8 @@ impl MessagePart {
                 }
             }
             Self::Step(number, what) => style.wrap(&format!("{number:3}. "), 5, what),
+            Self::Advice(text) if has_bare_code(text) => format!("    {}\n", printable(text)),
+            Self::Advice(text) => style.wrap("    ", 4, text),
             Self::Verbatim(line) => printable(line) + "\n",
             Self::Remedies(all) => render_remedies(all, style),
         }
@@ -313,6 +350,7 @@ mod tests {
         columns: Some(40),
         has_colour: false,
         arguments: None,
+        backup_arguments: None,
     };
 
     #[test]
@@ -346,17 +384,44 @@ mod tests {
         let mut message = Message::default();
         message.remedies(&[
             Remedy::new("Undo", "driftless show role | tctl create -f"),
+            Remedy::new("Accept", "driftless resume"),
             Remedy::new("Or add", "--force"),
         ]);
 
         let shown = message.render(Style {
             arguments: Some("-c a.yaml"),
+            backup_arguments: Some("-i key"),
             ..Style::default()
         });
         assert_eq!(
             shown,
-            "\n  Undo      driftless show role -c a.yaml | tctl create -f\n  Or add    --force\n"
+            "\n  Undo      driftless show role -c a.yaml -i key | tctl create -f\
+             \n  Accept    driftless resume -c a.yaml\
+             \n  Or add    --force\n"
         );
+    }
+
+    #[test]
+    fn advice_is_wrapped_unless_it_can_be_pasted() {
+        for (advice, lines) in [
+            (
+                "raise the source's limit of connections, or run `driftless run --takeover`",
+                3,
+            ),
+            ("alter role driftless set log_parameter_max_length to 0;", 1),
+            (
+                "aws dynamodb update-table --table-name teleport --billing-mode PAY_PER_REQUEST",
+                1,
+            ),
+            (
+                "chmod 0600 a/relative/path/that/is/far/too/long/for/the/line",
+                1,
+            ),
+        ] {
+            let mut message = Message::default();
+            message.advice(advice);
+            assert_eq!(message.render(NARROW).lines().count(), lines, "{advice}");
+        }
     }
 
     #[test]

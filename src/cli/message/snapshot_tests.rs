@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use driftless_core::error::Error;
+use driftless_core::error::{Error, Objection};
 use driftless_core::model::{Backlog, Checkpoint, Damage, Hold, Level};
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_engine::reason::Reason;
@@ -144,7 +144,7 @@ fn attempt_of(fact: &Fact) -> &'static str {
         | Fact::ClusterGone
         | Fact::DamagedSource(_)
         | Fact::RolledBack(_)
-        | Fact::Held(..)
+        | Fact::Held(_)
         | Fact::AddedItems { .. } => "update the replica of state",
         Fact::JournalSource | Fact::OwnReplica(_) | Fact::ForeignAuthorities => "restore state",
         Fact::NoTestCluster => "replay state",
@@ -176,8 +176,8 @@ fn refusals_of_a_write() {
         Fact::OwnReplica("state".to_owned()),
         Fact::ForeignAuthorities,
         Fact::NoTestCluster,
-        Fact::Unfit("the replica is not complete".to_owned()),
-        Fact::Risky("the standby would turn off MFA".to_owned()),
+        Fact::Unfit(Objection::new("the replica is not complete")),
+        Fact::Risky(Objection::new("the standby would turn off MFA")),
         Fact::SourceUnusable(Source::Silent.describe(Some("connection refused"))),
         Fact::SourceWritten("12 rows have changed within 3 s".to_owned()),
         Fact::ServersRunning("an auth server may still write to the source: auth-1".to_owned()),
@@ -221,7 +221,7 @@ fn consequences() -> Consequences {
     }
 }
 
-fn promotions() -> [(&'static str, Receipt); 7] {
+fn promotions() -> [(&'static str, Receipt); 8] {
     let preview = Receipt {
         pipeline: "state".to_owned(),
         source_used: true,
@@ -239,7 +239,7 @@ fn promotions() -> [(&'static str, Receipt); 7] {
 
     let running = Receipt {
         servers: texts(["auth-1, last seen at 2026-04-01T13:44:10Z"]),
-        standby_errors: texts(["the standby would turn off MFA"]),
+        standby_errors: vec![Objection::new("the standby would turn off MFA")],
         ..preview.clone()
     };
     let planned = Receipt {
@@ -267,6 +267,17 @@ fn promotions() -> [(&'static str, Receipt); 7] {
         rewind: Some(consequences()),
         ..without_source.clone()
     };
+    let used = Receipt {
+        replaced: Some(LostItems {
+            only_old: texts(["role/rescue"]),
+            file: Some("/var/lib/driftless/state/only-replica.yaml".into()),
+            unsaved: BTreeMap::from([("tokens".to_owned(), 1)]),
+            backup: Some("s3://acme-backups/teleport/replaced-20260401T134541.000Z".to_owned()),
+            ..LostItems::default()
+        }),
+        rewind: Some(Consequences::default()),
+        ..rewound.clone()
+    };
     let recordings = Receipt {
         pipeline: "recordings".to_owned(),
         objects: Some(Objects::default()),
@@ -281,6 +292,10 @@ fn promotions() -> [(&'static str, Receipt); 7] {
         ("promote --source-lost, of recordings", recordings),
         ("promote, a second time", again),
         ("promote --source-lost, under a hold", rewound),
+        (
+            "the same, after an auth server has run on the replica",
+            used,
+        ),
     ]
 }
 
@@ -318,7 +333,8 @@ fn receipts_of_a_failover() {
             file: Some("/var/lib/driftless/state/only-old.yaml".into()),
             resources: vec![json!({"kind": "lock", "spec": {"target": {"user": "mallory"}}})],
             differed: texts(["user/alice"]),
-            unsaved: BTreeMap::from([("sessions", 1)]),
+            unsaved: BTreeMap::from([("sessions".to_owned(), 1)]),
+            backup: None,
         },
     };
 

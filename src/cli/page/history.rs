@@ -4,12 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use driftless_core::model::Micros;
+use driftless_core::model::{Micros, commit_time};
 use driftless_engine::status::{Phase, Status};
 
 use crate::cli::progress::left;
 use crate::pipeline::view::{has_been_consistent, is_source_silent};
 use crate::pitr::periods::Period;
+use crate::verdict::Safeguards;
 
 /// LIMIT: number of samples to keep. A sample covers one second at first. Whenever there are that many, each covers
 /// twice as much, until they span six hours.
@@ -53,18 +54,19 @@ pub(crate) struct History {
 
 /// Returns how many seconds of changes would be lost if the source failed now. Returns `None` if the copy is
 /// incomplete, or if its age is not known yet.
-pub(crate) fn risk(status: &Status, now: Micros) -> Option<f64> {
+fn risk(status: &Status, safeguards: &Safeguards, now: Micros) -> Option<f64> {
     let complete = status.complete.filter(|_| has_been_consistent(status));
     // A recovery takes the state before the damage.
-    let held = status.hold.as_ref().filter(|_| status.phase == Phase::Held);
-    let before_damage = held.and_then(|hold| hold.before);
+    let before_damage = status
+        .pending_hold()
+        .and_then(|hold| safeguards.before_damage(hold, complete.and_then(commit_time)));
     let complete = before_damage.map(|at| at.as_microsecond()).or(complete);
     complete.map(|complete| (now - complete).max(0) as f64 / 1e6)
 }
 
 impl History {
-    /// Records the current status. Call it about once a second.
-    pub(crate) fn note(&mut self, status: Status, now: Micros) {
+    /// Records the current status. Call it about once a second. Only a hold needs the pipeline's `safeguards`.
+    pub(crate) fn note(&mut self, status: Status, safeguards: &Safeguards, now: Micros) {
         if self.since.0 == 0 {
             self.open_sample = (now, status.changes, f64::NAN);
         }
@@ -80,7 +82,7 @@ impl History {
             self.since = (now, status.walk.ranges_done);
         }
         let (begun, changes, most) = &mut self.open_sample;
-        *most = most.max(risk(&status, now).unwrap_or(f64::NAN));
+        *most = most.max(risk(&status, safeguards, now).unwrap_or(f64::NAN));
         if matches!(status.phase, Phase::Snapshot | Phase::Gap) {
             // Do not count the rows of a first copy or a resync: they would dwarf the changes in the chart.
             *changes = status.changes;
@@ -145,10 +147,7 @@ impl History {
 
 /// Returns the period of the hold that `status` shows, if it lasts `until` that time.
 fn hold_until(status: &Status, until: Micros) -> Option<Period> {
-    let hold = status
-        .hold
-        .as_ref()
-        .filter(|_| status.phase == Phase::Held)?;
+    let hold = status.pending_hold()?;
     Some(Period {
         from: hold.since.as_microsecond(),
         until,
@@ -231,7 +230,7 @@ mod tests {
                 complete,
                 ..Status::default()
             };
-            history.note(status, second * 1_000_000);
+            history.note(status, &Safeguards::default(), second * 1_000_000);
         }
         assert_eq!(
             (history.period(), history.samples(|one| one.rate)),
@@ -257,7 +256,11 @@ mod tests {
             ..fine.clone()
         };
         for (second, status) in [fine, away, repaired].into_iter().enumerate() {
-            history.note(status, (second as Micros + 1) * 1_000_000);
+            history.note(
+                status,
+                &Safeguards::default(),
+                (second as Micros + 1) * 1_000_000,
+            );
         }
         let told: Vec<&str> = history.events().map(|event| event.what.as_str()).collect();
         let expected = [
@@ -277,10 +280,10 @@ mod tests {
             ..Status::default()
         };
         (status.walk.ranges, status.walk.ranges_done) = (4, 0);
-        history.note(status.clone(), 1_000_000);
+        history.note(status.clone(), &Safeguards::default(), 1_000_000);
         assert_eq!(history.seconds_left(2_000_000), None);
         status.walk.ranges_done = 2;
-        history.note(status, 11_000_000);
+        history.note(status, &Safeguards::default(), 11_000_000);
         assert_eq!(history.seconds_left(11_000_000), Some(10.0));
     }
 }

@@ -47,10 +47,7 @@ fn tiles(
     now: Micros,
 ) -> Vec<Value> {
     let aged = |at, old| aged(at, old, now);
-    let brake = match (
-        status.hold.as_ref().filter(|_| status.phase == Phase::Held),
-        pipeline.brake,
-    ) {
+    let brake = match (status.pending_hold(), pipeline.brake) {
         (Some(hold), _) => Some(tile(
             "Brake",
             ("bad", "holding".into()),

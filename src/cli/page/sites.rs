@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use crate::config::AnyPipeline;
 use crate::pipeline::view::is_source_silent;
+use crate::verdict::DestinationRole;
 
 /// One site, as the page shows it.
 #[derive(Debug, Serialize)]
@@ -65,11 +66,11 @@ fn source_role(pipeline: &AnyPipeline) -> &'static str {
 }
 
 fn destination_role(pipeline: &AnyPipeline) -> &'static str {
-    match &pipeline.dst {
-        None => "Backup",
-        Some(dst) if dst.is_topic() => "Topic",
-        Some(_) if pipeline.rules.profile.is_some() => "Test cluster",
-        Some(_) => "Replica",
+    match DestinationRole::of(pipeline) {
+        DestinationRole::None => "Backup",
+        DestinationRole::Topic => "Topic",
+        DestinationRole::TestCluster => "Test cluster",
+        DestinationRole::Replica => "Replica",
     }
 }
 

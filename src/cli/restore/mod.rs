@@ -6,7 +6,7 @@ mod rest;
 use std::sync::Arc;
 
 use driftless_core::endpoint::Settings;
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Remedy, Result};
 use driftless_core::model::{Hold, Layout, commit_time};
 use driftless_journal::backup::Download;
 use driftless_teleport::cluster::{Contents, read_authorities};
@@ -390,11 +390,13 @@ pub(super) fn before_damage(hold: &Hold, complete: Option<Timestamp>) -> Message
         MARK,
         format!("Restoring to {moment} {MARK}: {}.", hold.damage),
     );
-    message.sentence(format!(
-        "Later changes are left out, locks too. `history --since {}` lists them, with the same `--from` and \
-         `--identity`. If they were right, restore with `--at end`.",
-        to.unwrap_or(hold.since)
-    ));
+    message.sentence("Later changes are left out, locks too.");
+    let history = format!("driftless history --since {}", to.unwrap_or(hold.since));
+    message.remedies(&[
+        Remedy::new("List them", history),
+        Remedy::new("If they were right, add", "--at end"),
+    ]);
+    message.blank_line();
     message
 }
 
@@ -407,6 +409,11 @@ fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool)
         String::new()
     } else {
         format!(" ({})", done.place)
+    };
+    let at = if *at == Bound::End.to_string() {
+        "the end of the history"
+    } else {
+        at
     };
     let ended = done
         .snapshot_ended

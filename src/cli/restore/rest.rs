@@ -158,8 +158,9 @@ impl<'a> ClusterRest<'a> {
             .or(recordings.next().map(|_| "--to-recordings"))
         {
             Some(option) => Err(Error::config(format!(
-                "cannot use `{option}`: the backup has nothing to write there; `driftless backup ls` says what it has"
-            ))),
+                "cannot use `{option}`: the backup has nothing to write there"
+            ))
+            .with_remedy("See what it has", "driftless backup ls")),
             None => Ok(logs),
         }
     }
@@ -359,11 +360,13 @@ impl<'a> ClusterRest<'a> {
             return Ok(());
         };
         others.iter().for_each(|what| tracing::error!("{what}"));
-        let again = if self.options.to.is_some() {
-            "the state is restored; to finish the rest, add `--skip-state`"
+        let error = Error::transient(first.to_string());
+        Err(if self.options.to.is_some() {
+            error
+                .with("the state is restored")
+                .with_remedy("To finish the rest, add", "--skip-state")
         } else {
-            "the command may be repeated"
-        };
-        Err(Error::transient(format!("{first}; {again}")))
+            error.with("the command may be repeated")
+        })
     }
 }

@@ -156,6 +156,7 @@ pub(crate) async fn drill(
         problems: refusals
             .into_iter()
             .chain(standby_errors)
+            .map(String::from)
             .chain(
                 config
                     .standby

@@ -98,9 +98,10 @@ pub(crate) fn show(
         })?;
         let name = items.name(row, false)?;
         if !with_secrets && !items.is_public(row) {
-            return Err(Error::config(format!(
-                "cannot show {name}: it may hold secrets; add --with-secrets"
-            )));
+            return Err(
+                Error::config(format!("cannot show {name}: it may hold secrets"))
+                    .with_remedy("To see them, add", "--with-secrets"),
+            );
         }
         if matches!(&items, Items::Cluster(codec) if codec.expired(row, wall_clock())?) {
             tracing::warn!("{name} has expired by now");

@@ -465,9 +465,10 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
     let verified = Box::pin(verify::verify(config, pipeline, false, 0)).await?;
     let items = verified.missing + verified.extra + verified.different + verified.unsettled;
     if !verified.equal && items == 0 {
-        return Err(Error::config(format!(
-            "{name}: the replica may lack a part of the source; `driftless verify` says which"
-        )));
+        return Err(
+            Error::config(format!("{name}: the replica may lack a part of the source"))
+                .with_remedy("See which", "driftless verify"),
+        );
     }
     if !verified.equal {
         return Err(Error::config(format!(

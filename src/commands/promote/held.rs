@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
-use driftless_core::error::{Error, Fault, Remedy, Result};
+use driftless_core::error::{Error, Fault, Objection, Result};
 use driftless_core::guard::Guard as _;
 use driftless_core::model::{Claim, Damage, Hold, Slice};
 use driftless_engine::admit::{Fact, Permissions};
@@ -28,18 +28,38 @@ use crate::pitr::resolver::{BackupHistory, before_backlog};
 use crate::registry::damage_policy;
 use crate::state_dir::StateDir;
 
+/// Why a held replica is not set back to the moment before the damage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RewindObstacle {
+    /// An auth server runs on it.
+    ClusterRuns,
+    /// No history that was read has that time, as after a takeover.
+    NoHistory,
+}
+
 impl Replica {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
     /// be had. Otherwise the operator must choose.
-    pub(super) async fn review_hold(&mut self, config: &Config) -> Result<()> {
-        let stays_as_held = !self.options.accept_held && !self.can_rewind();
-        let receipt = &mut self.receipt;
+    pub(super) async fn review_hold(
+        &mut self,
+        config: &Config,
+        obstacle: Option<RewindObstacle>,
+    ) -> Result<()> {
         let Some((route, hold)) = first_hold(config, &self.slices).await? else {
             return Ok(());
         };
         // The stream may have brought overwrites, which the brake does not see, and deletions below its threshold.
         let is_from_stream = hold.before.is_some();
-        let held = Box::pin(resume::review(config, &route, hold, receipt.source_used)).await?;
+        let held = Box::pin(resume::review(
+            config,
+            &route,
+            hold,
+            self.receipt.source_used,
+        ))
+        .await?;
+        let stays_as_held = self.stays_as_held(&held.hold);
+
+        let receipt = &mut self.receipt;
         if let Some(loss) = held.loss.as_ref().filter(|_| receipt.source_used) {
             (receipt.source, receipt.source_detail, receipt.source_used) =
                 (Source::Damaged, Some(format!("it {loss}")), false);
@@ -47,56 +67,21 @@ impl Replica {
         let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
         receipt.held_left_out =
             receipt.recovery_point.is_some() || held.loss.is_some() || !has_changes;
-        let stays_as_held = stays_as_held && held.hold.accepted.is_none();
         receipt.held_left_out |= stays_as_held && self.options.source_lost;
 
-        let is_in_use = self.earlier.is_none()
-            && receipt.recovery_point.is_some()
-            && running_cluster(&route).await?.is_some();
-
-        let damage = &held.hold.damage;
-        if self.earlier.is_none() && *damage == Damage::Rewind {
-            receipt.refusals.insert(
-                0,
-                format!("{damage}; finish it with `driftless promote --source-lost`"),
-            );
-        } else if self.earlier.is_none() && receipt.held_left_out && is_from_stream {
-            let doubt =
-                "overwrites or deletions may have reached the replica before the brake tripped";
-            match receipt.recovery_point {
-                Some(_) if is_in_use => receipt.replica_errors.push(format!(
-                    "{doubt}, and it lacks all later locks. An auth server already runs there, so it is not set back"
-                )),
-                Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => {
-                    receipt.replica_errors.push(format!(
-                        "{doubt}, and this machine has no journal of that time; `--identity FILE` \
-                 undoes them from the backup"
-                    ))
-                }
-                Some(at) => {
-                    let nearest = nearest_backed_up(config, &route, &self.options, at);
-                    let remedy = match Box::pin(nearest).await {
-                        Some(earlier) if earlier < at => format!(
-                            "no history has that time, and `--at {earlier}` takes the backup's last state before it"
-                        ),
-                        // A state that is newer than the replica may have all of the damage.
-                        Some(first) if Some(first) <= self.applied => format!(
-                            "no history has that time; `{} --identity FILE{}` undoes all that came after the backup's \
-                             first state",
-                            Advice::PromoteWithDamage(first),
-                            self.cluster.sites.selector
-                        ),
-                        _ => "only a history of that time can undo them, so promote on the machine that ran the pipeline then".to_owned(),
-                    };
-                    receipt.replica_errors.push(format!("{doubt}; {remedy}"));
-                }
-                None if stays_as_held => receipt.replica_errors.push(doubt.to_owned()),
-                None => receipt.warn(format!(
-                    "{doubt}; before a promotion, `--at` undoes them from a journal"
-                )),
-            }
+        if self.earlier.is_none() {
+            Box::pin(self.object_to_held_state(
+                config,
+                &route,
+                &held.hold,
+                is_from_stream,
+                obstacle,
+            ))
+            .await;
         }
 
+        let receipt = &mut self.receipt;
+        let is_in_use = obstacle == Some(RewindObstacle::ClusterRuns);
         let since = held
             .hold
             .before
@@ -106,6 +91,71 @@ impl Replica {
             Box::pin(self.find_held_locks(config, &route, since)).await?;
         }
         Ok(())
+    }
+
+    /// Says what speaks against the replica as `hold` has kept it.
+    async fn object_to_held_state(
+        &mut self,
+        config: &Config,
+        route: &Route,
+        hold: &Hold,
+        is_from_stream: bool,
+        obstacle: Option<RewindObstacle>,
+    ) {
+        const DOUBT: &str =
+            "overwrites or deletions may have reached the replica before the brake tripped";
+
+        if hold.damage == Damage::Rewind {
+            let finish = self.cluster.command(Advice::PromoteBeforeDamage(None));
+            let objection =
+                Objection::new(hold.damage.to_string()).with_remedy("Finish it", finish);
+            return self.receipt.refusals.insert(0, objection);
+        }
+        if !(self.receipt.held_left_out && is_from_stream) {
+            return;
+        }
+
+        let doubt = |more: &str| Objection::new(format!("{DOUBT}{more}"));
+        let objection = match self.receipt.recovery_point {
+            Some(_) if obstacle == Some(RewindObstacle::ClusterRuns) => doubt(
+                ", and it lacks all later locks. An auth server already runs there, so it is not set back",
+            ),
+            Some(_) if route.pipeline.backup.is_some() && self.options.identity.is_none() => {
+                doubt(", and this machine has no journal of that time")
+                    .with_remedy("To undo them from the backup, add", "--identity FILE")
+            }
+            Some(at) => match Box::pin(nearest_backed_up(config, route, &self.options, at)).await {
+                Some(earlier) if earlier < at => doubt(", and no history has that time")
+                    .with_remedy(
+                        "For the backup's last state before it, add",
+                        format!("--at {earlier}"),
+                    ),
+                // A state that is newer than the replica may have all of the damage.
+                Some(first) if Some(first) <= self.applied => {
+                    let remedy = Advice::PromoteWithDamage(first);
+                    doubt(", and no history has that time").with_remedy(
+                        "Undo all that came after the backup's first state",
+                        self.cluster
+                            .command(format_args!("{remedy} --identity FILE")),
+                    )
+                }
+                _ => doubt(
+                    "; only a history of that time can undo them, so promote on the machine that ran the pipeline then",
+                ),
+            },
+            None if self.stays_as_held(hold) => doubt(""),
+            None => {
+                let warning =
+                    format!("{DOUBT}; before a promotion, `--at` undoes them from a journal");
+                return self.receipt.warn(warning);
+            }
+        };
+        self.receipt.replica_errors.push(objection);
+    }
+
+    /// Whether it can neither go back, nor get the changes of `hold`.
+    fn stays_as_held(&self, hold: &Hold) -> bool {
+        !self.options.accept_held && !self.can_rewind() && hold.accepted.is_none()
     }
 
     /// Finds what a rewind would keep of the changes after `since`. A machine that has taken over during the hold has
@@ -120,7 +170,8 @@ impl Replica {
             log: Log::of(config, &route.pipeline)?,
             source: Arc::clone(&route.pipeline.src),
         };
-        let reviewer = Reviewer::of_site(route, route, false)
+        let reviewer = Reviewer::default()
+            .with_site(route, route, false)
             .await?
             .with_later(history, since.as_microsecond(), None)
             .await?;
@@ -325,22 +376,21 @@ impl Replica {
             .as_ref()
             .filter(|_| confirmed.accept_held && self.receipt.recovery_point.is_none())
         {
-            return Some(Fact::Unfit(format!(
-                "`--accept-held` would leave no cluster, because the source {loss}"
-            )));
+            let why = format!("`--accept-held` would leave no cluster, because the source {loss}");
+            return Some(Fact::Unfit(why.into()));
         }
         let why = format!("the brake holds changes, because {}", hold.damage);
-        let choices = vec![
-            Remedy::new("For the state before that, add", "--source-lost"),
-            Remedy::new("For all changes, add", "--accept-held"),
-        ];
+        let objection = Objection::new(why)
+            .with_remedy("For the state before that, add", "--source-lost")
+            .with_remedy("For all changes, add", "--accept-held");
         let is_proposed = self.recovery_point().is_some() && self.receipt.recovery_point.is_none();
-        (self.receipt.awaits_choice() || is_proposed).then_some(Fact::Held(why, choices))
+        (self.receipt.awaits_choice() || is_proposed).then_some(Fact::Held(objection))
     }
 
     /// Does what the operator has chosen: sets the replica back, or accepts its held changes.
     pub(super) async fn carry_out(&mut self, config: &Config) -> Result<()> {
         if let Some(earlier) = self.earlier.take() {
+            self.receipt.replaced = earlier.save_replaced(config, &self.slices[0]).await?;
             return Box::pin(earlier.write(config, &self.slices[0])).await;
         }
         if !self.held_locks.is_empty() {
@@ -443,14 +493,14 @@ async fn running_cluster(route: &Route) -> Result<Option<Error>> {
     Ok(refusal.filter(|error| error.fault() == Fault::Live))
 }
 
-/// Restores the state for `--at`. Returns `None` if the replica must do as it is, although the brake has stopped it at
-/// that moment: the journal cannot help, as after a takeover, or a cluster already runs there.
+/// Restores the state for `--at`. Returns the obstacle if the replica must do as it is, although the brake has
+/// stopped it at that moment.
 pub(super) async fn earlier_state(
     config: &Config,
     slices: &[Pipeline],
     at: Timestamp,
     options: &FailoverOptions,
-) -> Result<Option<EarlierState>> {
+) -> Result<Result<EarlierState, RewindObstacle>> {
     let route = Route::open(config, &slices[0])?;
     let attempt = format!("set {} back to {at}", Slice::pipeline(&slices[0].name));
     let (running, restored) = tokio::join!(
@@ -463,23 +513,22 @@ pub(super) async fn earlier_state(
             Some((_, hold)) if hold.damage == Damage::Rewind => Err(refusal
                 .during(attempt)
                 .with("the replica is set back in part, so that server must stop")),
-            Some(_) if options.at.is_none() => Ok(None),
+            Some(_) if options.at.is_none() => Ok(Err(RewindObstacle::ClusterRuns)),
             _ => Err(refusal.during(attempt)),
         };
     }
 
     let error = match restored {
-        Ok(earlier) => return Ok(Some(earlier)),
+        Ok(earlier) => return Ok(Ok(earlier)),
         Err(error) => error.during(attempt),
     };
     let Some((route, hold)) = first_hold(config, slices).await? else {
         return Err(error);
     };
     if hold.damage == Damage::Rewind {
-        return Err(error.with(
-            "the replica is set back in part; if no journal has that time, add `--identity FILE` to use the backup, \
-             or let `driftless resume` copy the source again",
-        ));
+        return Err(error
+            .about("the replica is set back in part")
+            .with_remedy("Or copy the source again", "driftless resume"));
     }
     if error.fault().is_transient() || hold.accepted.is_some() {
         return Err(error);
@@ -489,10 +538,11 @@ pub(super) async fn earlier_state(
         .hold;
     let is_unproven = options.at.is_some() && slices[0].src.traits().lacks_commit_times;
     if hold.before != Some(at) || is_unproven {
-        return Err(
-            error.with("for the state before the damage, run `driftless promote --source-lost`")
-        );
+        return Err(error.with_remedy(
+            "For the state before the damage",
+            Advice::PromoteBeforeDamage(None).to_string(),
+        ));
     }
     tracing::warn!(%error, "using the replica as the brake has kept it");
-    Ok(None)
+    Ok(Err(RewindObstacle::NoHistory))
 }

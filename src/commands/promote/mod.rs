@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use driftless_core::endpoint::{Alignment, Side};
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, Fault, Objection, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
     Census, Claim, Damage, Dataset, Finding, Hold, Item, Level, Micros, Owner, PipelineRecord,
@@ -194,9 +194,11 @@ impl Replica {
         if let Err(error) = inspected {
             replica.receipt.source = Source::Silent;
             replica.receipt.source_detail = Some("it was not examined".to_owned());
-            obstacles.push(error.to_string());
+            obstacles.push(error.to_string().into());
         }
-        obstacles.iter().for_each(|why| replica.leave_behind(why));
+        obstacles
+            .iter()
+            .for_each(|why| replica.leave_behind(&why.what));
         Ok(replica)
     }
 
@@ -330,11 +332,18 @@ impl Replica {
         let source_lost = self.options.is_source_lost();
         let at = self.recovery_point().filter(|_| source_lost);
         let observed = async {
-            let earlier = match at {
-                Some(at) => held::earlier_state(config, slices, at, &self.options).await?,
-                None => None,
+            let (earlier, obstacle) = match at {
+                Some(at) => match held::earlier_state(config, slices, at, &self.options).await? {
+                    Ok(earlier) => (Some(earlier), None),
+                    Err(obstacle) => (None, Some(obstacle)),
+                },
+                None => (None, None),
             };
-            Result::Ok((observe(config, slices, earlier.as_ref()).await?, earlier))
+            Result::Ok((
+                observe(config, slices, earlier.as_ref()).await?,
+                earlier,
+                obstacle,
+            ))
         };
         let depth = if self.options.planned {
             Examination::Servers
@@ -343,7 +352,7 @@ impl Replica {
         };
         let probed = source::probe(config, slices, source_lost, depth);
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
-        let ((mut receipt, observed), earlier) = observed?;
+        let ((mut receipt, observed), earlier, obstacle) = observed?;
         let probed = probed?;
 
         receipt.recovery_point = at;
@@ -370,11 +379,11 @@ impl Replica {
             .rewound_from(to)
             .filter(|_| at.is_none() && !self.is_follower())
         {
-            receipt.replica_errors.push(format!(
-                "the cluster left this side for its state of {good}, so it may have the damage from after that; \
-                 `{}` gives it the newest good state",
-                Advice::Restore(to, None)
-            ));
+            let objection = Objection::new(format!(
+                "the cluster left this side for its state of {good}, so it may have the damage from after that"
+            ))
+            .with_remedy("Give it the newest good state", self.cluster.command(Advice::Restore(to, None)));
+            receipt.replica_errors.push(objection);
         }
         for follower in config.unselected.iter().filter(|one| {
             one.leader.is_some() && one.cluster_name() == Slice::pipeline(&slices[0].name)
@@ -393,7 +402,7 @@ impl Replica {
         self.consent = record.and_then(|record| plan::last_consent(&record.frontier()));
         let applied = complete_until(&observed).await?;
         self.applied = applied.0.and_then(commit_time);
-        self.review_hold(config).await?;
+        self.review_hold(config, obstacle).await?;
         self.judge_unapplied().await?;
         Box::pin(self.judge_backed_up(config)).await?;
         objections::check_contents(&route, self.options.choices, &mut self.receipt);
@@ -544,7 +553,10 @@ pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Rece
     let (mut receipt, observed) = Box::pin(observe(config, slices, None)).await?;
     if observed.iter().any(|one| one.view.state == State::Promoted) {
         receipt.refusals.push(
-            "that side is the primary, and has no replica; run `driftless failback`".to_owned(),
+            Objection::new("that side is the primary, and has no replica").with_remedy(
+                "Make the other side its replica",
+                Advice::Failback.to_string(),
+            ),
         );
         return Ok(receipt);
     }
@@ -555,10 +567,10 @@ pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Rece
     if let Some((_, hold)) = held::first_hold(config, slices).await?
         && hold.accepted.is_none()
     {
-        receipt.refusals.push(format!(
-            "the brake holds all changes, because {}; see `driftless check`",
-            hold.damage
-        ));
+        let why = format!("the brake holds all changes, because {}", hold.damage);
+        receipt
+            .refusals
+            .push(Objection::new(why).with_remedy("See the choices", "driftless status"));
     }
     Ok(receipt)
 }
@@ -591,12 +603,13 @@ async fn observe(
     };
     if let Some(earlier) = earlier {
         receipt.rewind = Some(earlier.consequences.clone());
+        receipt.replaced = earlier.unrecorded.summary();
         receipt.warnings.extend(earlier.warning.clone());
         receipt.refusals.extend(earlier.questions.clone());
     }
     if route.is_cluster() {
         let remedy =
-            |why| format!("{why}; if it was whole earlier, `--at TIME` brings that state back");
+            |why| Objection::new(why).with_remedy("If it was whole earlier, add", "--at TIME");
         receipt
             .refusals
             .extend(receipt.contents.refusals().into_iter().map(remedy));
@@ -607,7 +620,8 @@ async fn observe(
                 .sink
                 .inspector
                 .client_obstacle(&record.frontier())
-                .await?,
+                .await?
+                .map(Objection::new),
         );
     }
     for Finding {
@@ -620,18 +634,18 @@ async fn observe(
         .into_iter()
         .filter(|finding| finding.level >= Level::Warning)
     {
+        let sentence = format!("{what}; {advice}");
         if level == Level::Error {
-            &mut receipt.standby_errors
+            receipt.standby_errors.push(sentence.into());
         } else {
-            &mut receipt.warnings
+            receipt.warnings.push(sentence);
         }
-        .push(format!("{what}; {advice}"));
     }
     Ok((receipt, observed))
 }
 
 impl Observed {
-    fn why_incomplete(&self) -> String {
+    fn why_incomplete(&self) -> Objection {
         let why: Reasons = self
             .view
             .reasons
@@ -640,11 +654,11 @@ impl Observed {
             .cloned()
             .collect();
         let colon = if why.is_empty() { "" } else { ": " };
-        format!("the replica is not complete{colon}{why}")
+        Objection::new(format!("the replica is not complete{colon}{why}"))
     }
 
     /// Returns the objection to a replica whose source can no longer finish its resync, with the way to a whole state.
-    async fn why_mixed(&self, config: &Config, record: &PipelineRecord) -> String {
+    async fn why_mixed(&self, config: &Config, record: &PipelineRecord) -> Objection {
         let Route {
             pipeline, local, ..
         } = &self.route;
@@ -653,25 +667,30 @@ impl Observed {
             None => Ok(None),
         };
 
-        let remedy = match whole {
-            Ok(Some(at)) if rewind::is_possible(pipeline) => format!(
-                "`{}` brings back its last whole state",
-                Advice::PromoteBeforeDamage(Some(at))
-            ),
-            Ok(Some(at)) => format!(
-                "`driftless restore --at {at}` writes its last whole state into an empty destination"
-            ),
-            Ok(None) | Err(_) if pipeline.backup.is_some() => format!(
-                "`{}` gives it the backup's newest good state",
-                Advice::Restore(pipeline.destination(), None)
-            ),
-            Err(error) => format!("only the journal has an earlier state: {error}"),
-            Ok(None) => format!(
-                "only a journal has an earlier state, and the pipeline last ran on {}",
-                record.owner.host()
-            ),
+        let mixed = |more: &str| {
+            Objection::new(format!(
+                "a resync is not finished, so some items are newer than others{more}"
+            ))
         };
-        format!("a resync is not finished, so some items are newer than others; {remedy}")
+        match whole {
+            Ok(Some(at)) if rewind::is_possible(pipeline) => mixed("").with_remedy(
+                "Bring back its last whole state",
+                Advice::PromoteBeforeDamage(Some(at)).to_string(),
+            ),
+            Ok(Some(at)) => mixed("").with_remedy(
+                "Write its last whole state into an empty destination",
+                format!("driftless restore --at {at}"),
+            ),
+            Ok(None) | Err(_) if pipeline.backup.is_some() => mixed("").with_remedy(
+                "Give it the backup's newest good state",
+                Advice::Restore(pipeline.destination(), None).to_string(),
+            ),
+            Err(error) => mixed(&format!("; only the journal has an earlier state: {error}")),
+            Ok(None) => mixed(&format!(
+                "; only a journal has an earlier state, and the pipeline last ran on {}",
+                record.owner.host()
+            )),
+        }
     }
 
     /// Adds to `receipt` the left-out changes that no comparison will count, and the stale tables that the promotion
@@ -706,7 +725,7 @@ impl Observed {
                 .replica_errors
                 .push(lacking_changes(stale.into_iter()));
         } else if !is_lost && !stopped.is_empty() {
-            receipt.refusals.push(stopped.to_string());
+            receipt.refusals.push(stopped.to_string().into());
         }
     }
 
@@ -731,12 +750,15 @@ impl Observed {
             // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
             Some(_) if receipt.rewind.is_some() => {}
             None if receipt.rewind.is_some() => refusals.push(
-                "the destination is not this pipeline's replica; fill an empty one with `restore --at`".to_owned(),
+                Objection::new("the destination is not this pipeline's replica")
+                    .with_remedy("Fill an empty one", "driftless restore --at TIME"),
             ),
             // This side has been the primary since. Its record may have come back with a dump, and says nothing about
             // its items.
             Some(record)
-                if is_lost && role == Some(Role::Demoted) && !probe::is_rejoining(route, record) =>
+                if is_lost
+                    && role == Some(Role::Demoted)
+                    && !probe::is_rejoining(route, record) =>
             {
                 receipt.warn(STALE)
             }
@@ -752,12 +774,14 @@ impl Observed {
             Some(record) if is_lost && probe::is_rejoining(route, record) => {
                 match plan::generation(&record.checkpoints()) {
                     0 => receipt.warn(STALE),
-                    _ => receipt.replica_errors.push(HALF_FAILED_BACK.to_owned()),
+                    _ => receipt
+                        .replica_errors
+                        .push(Objection::new(HALF_FAILED_BACK)),
                 }
             }
-            Some(record) if is_lost && probe::resyncs_after_restart(record) => {
-                receipt.replica_errors.push(self.why_mixed(config, record).await)
-            }
+            Some(record) if is_lost && probe::resyncs_after_restart(record) => receipt
+                .replica_errors
+                .push(self.why_mixed(config, record).await),
             Some(record) if is_lost && plan::generation(&record.checkpoints()) > 1 => {
                 refusals.push(self.why_mixed(config, record).await)
             }
@@ -765,8 +789,10 @@ impl Observed {
                 receipt.warn(STALE);
                 refusals.extend(other_writer(route).await?);
             }
-            None if route.pipeline.is_reversed() => refusals
-                .push("nothing was copied back yet; run `driftless failback` first".to_owned()),
+            None if route.pipeline.is_reversed() => refusals.push(
+                Objection::new("nothing was copied back yet")
+                    .with_remedy("First", Advice::Failback.to_string()),
+            ),
             _ => refusals.push(self.why_incomplete()),
         }
         if route.pipeline.src.dataset() == Dataset::Raw {
@@ -790,7 +816,7 @@ impl Observed {
                 let host = record.owner.host();
                 refusals.push(format!(
                     "a driftless process on another machine runs this pipeline; run `promote` there, on {host}"
-                ));
+                ).into());
             }
             let frontier = seen
                 .record
@@ -802,7 +828,7 @@ impl Observed {
                     "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to \
                      apply its changes, or rename that folder to do without them",
                     folder.display()
-                ));
+                ).into());
             }
             receipt.warnings.extend(
                 route
@@ -821,11 +847,11 @@ impl Observed {
 }
 
 /// Returns the objection to a replica with these `stale` tables.
-fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> String {
-    format!(
+fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> Objection {
+    Objection::new(format!(
         "these tables lack changes that the others have: {}",
         stale.collect::<Vec<_>>().join(", ")
-    )
+    ))
 }
 
 /// Whether a destination without a record may be promoted: `restore` has filled it, or it was live before.
@@ -839,15 +865,15 @@ async fn holds_older_state(route: &Route) -> Result<bool> {
 }
 
 /// Returns a refusal if a backend that no pipeline has filled holds another cluster than the timeline's.
-fn other_cluster(cluster: &ClusterView, receipt: &Receipt) -> Option<String> {
+fn other_cluster(cluster: &ClusterView, receipt: &Receipt) -> Option<Objection> {
     let expected = cluster.topology.timeline().fork()?.cluster.as_ref()?;
     (*expected != receipt.contents.id?.to_string())
-        .then(|| "this backend holds another cluster than the promoted one".to_owned())
+        .then(|| Objection::new("this backend holds another cluster than the promoted one"))
 }
 
 /// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is
 /// complete.
-async fn other_writer(route: &Route) -> Result<Option<String>> {
+async fn other_writer(route: &Route) -> Result<Option<Objection>> {
     let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("promote".into()));
     let (pipeline, scope) = (route.id.clone(), route.scope.clone());
     let claim = Claim {
@@ -867,7 +893,7 @@ async fn other_writer(route: &Route) -> Result<Option<String>> {
             .map(|finding| finding.what),
     };
     Ok(refused
-        .map(|why| format!("the destination may be incomplete; if a `restore` was interrupted, run it again ({why})")))
+        .map(|why| format!("the destination may be incomplete; if a `restore` was interrupted, run it again ({why})").into()))
 }
 
 /// Returns a summary of the cluster in the destination. For `layout: raw`, reads nothing and returns an empty summary:

@@ -1,5 +1,6 @@
 //! What speaks against the items of a replica.
 
+use driftless_core::error::Objection;
 use driftless_teleport::filter::classes::Class;
 use driftless_teleport::filter::rules::Rules;
 use driftless_teleport::rewind::RewindChoices;
@@ -18,11 +19,12 @@ pub(super) fn check_contents(route: &Route, choices: RewindChoices, receipt: &mu
     let mut replaced = receipt.contents.replaced_since(&known);
     replaced.retain(|kind| NEEDED.contains(kind));
     if !replaced.is_empty() {
-        receipt.replica_errors.push(format!(
-            "the replica has other keys than this pipeline first saw, and no rotation explains it: {}; \
-             `promote --at` takes them from the journal",
+        let objection = Objection::new(format!(
+            "the replica has other keys than this pipeline first saw, and no rotation explains it: {}",
             replaced.join(", ")
-        ));
+        ))
+        .with_remedy("Take them from the journal", "driftless promote --at TIME");
+        receipt.replica_errors.push(objection);
     }
     let is_checked = !receipt.catches_up() && receipt.contents.items.is_some();
     let is_after_damage =
@@ -59,7 +61,7 @@ pub(super) fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
     } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
         let what = "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
-        receipt.refusals.push(what.to_owned());
+        receipt.refusals.push(Objection::new(what));
     }
     if !include.is_empty()
         || !exclude.is_empty()

@@ -1,7 +1,7 @@
 //! Finds a replica that is older than the journal or the backup: it was away, or its name has moved to an older copy.
 //! `run` mends that from the source, so it matters only if the source is lost too.
 
-use driftless_core::error::Result;
+use driftless_core::error::{Objection, Result};
 use driftless_core::model::{Checkpoint, Micros, PipelineRecord, commit_time};
 use driftless_engine::admit::{Fact, Permissions, admit};
 use driftless_journal::Reader;
@@ -92,12 +92,12 @@ impl Replica {
         }
     }
 
-    fn admit_risk(&self, why: String, confirmed: Permissions) -> Result<()> {
+    fn admit_risk(&self, why: Objection, confirmed: Permissions) -> Result<()> {
         let attempt = format!("promote {}", self.receipt.pipeline);
         admit(&attempt, [Fact::Risky(why)], confirmed)
     }
 
-    async fn why_outdated(&self, config: &Config, catch_up: CatchUp) -> Result<Option<String>> {
+    async fn why_outdated(&self, config: &Config, catch_up: CatchUp) -> Result<Option<Objection>> {
         if self.receipt.source_used || !self.can_rewind() || !self.catches_up() {
             return Ok(None);
         }
@@ -142,7 +142,7 @@ impl Replica {
         &self,
         route: &Route,
         record: Option<&PipelineRecord>,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<Objection>> {
         let Some(entry) = self.cluster.current_backup() else {
             return Ok(None);
         };
@@ -166,10 +166,13 @@ impl Replica {
             Some(_) => Advice::PromoteBeforeDamage(Some(at)),
             None => Advice::Restore(route.pipeline.destination(), None),
         };
-        Ok(Some(format!(
-            "the replica may be older than the backup of {at:.0}; `{remedy} --identity FILE{}` gives it that state",
-            self.cluster.sites.selector
-        )))
+        let why = format!("the replica may be older than the backup of {at:.0}");
+        let command = self
+            .cluster
+            .command(format_args!("{remedy} --identity FILE"));
+        Ok(Some(
+            Objection::new(why).with_remedy("Give it that state", command),
+        ))
     }
 
     /// Returns the objection to a replica that this machine has `seen` beyond its `frontier`.
@@ -178,20 +181,26 @@ impl Replica {
         log: &Log,
         frontier: &Checkpoint,
         seen: Timestamp,
-    ) -> Option<String> {
+    ) -> Option<Objection> {
         let then = point_at(log, seen.as_microsecond()).await.ok()??;
 
         then.at.is_ahead_of(frontier).then(|| {
-            format!(
-                "the replica has lost changes that it had at {seen:.0}; `{}{}` brings them back",
-                Advice::PromoteBeforeDamage(Some(seen)),
-                self.cluster.sites.selector
-            )
+            let command = self
+                .cluster
+                .command(Advice::PromoteBeforeDamage(Some(seen)));
+            Objection::new(format!(
+                "the replica has lost changes that it had at {seen:.0}"
+            ))
+            .with_remedy("Bring them back", command)
         })
     }
 
     /// Returns the objection to a replica that has not `reached` the backup's last good change.
-    async fn behind_backup(&self, route: &Route, reached: &Checkpoint) -> Result<Option<String>> {
+    async fn behind_backup(
+        &self,
+        route: &Route,
+        reached: &Checkpoint,
+    ) -> Result<Option<Objection>> {
         let Some(entry) = self.cluster.current_backup() else {
             return Ok(None);
         };
@@ -208,12 +217,15 @@ impl Replica {
             None => is_missing_by_heartbeat(change, route.last_heartbeat().await?),
         };
         Ok(is_missing.then(|| {
-            format!(
-                "the replica lacks changes that the backup has, the last of {:.0}; `{} --identity FILE{}` brings them",
-                change.time,
-                Advice::PromoteBeforeDamage(Some(at)),
-                self.cluster.sites.selector
-            )
+            let why = format!(
+                "the replica lacks changes that the backup has, the last of {:.0}",
+                change.time
+            );
+            let remedy = Advice::PromoteBeforeDamage(Some(at));
+            let command = self
+                .cluster
+                .command(format_args!("{remedy} --identity FILE"));
+            Objection::new(why).with_remedy("Bring them", command)
         }))
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use driftless_core::error::Objection;
 use driftless_core::model::{Micros, Slice, time};
 use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster::Contents;
@@ -12,6 +13,7 @@ use serde_json::Value;
 
 use crate::commands::resume::Held;
 use crate::config::Pipeline;
+use crate::pipeline::replaced::LostItems;
 use crate::pipeline::source_health::Source;
 use crate::recovery::observe::ClusterView;
 
@@ -56,6 +58,9 @@ pub struct Receipt {
     /// What it means to go back to `last_change`; set only by `--at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Consequences>,
+    /// What the replica has, going back removes, and the history lacks: an auth server may have run there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<LostItems>,
     /// What the copy holds.
     #[serde(flatten)]
     pub contents: Contents,
@@ -65,17 +70,17 @@ pub struct Receipt {
     /// The keys of `storage:` that auth servers must change to use the replica, or null. Contains no password.
     pub storage: Value,
     /// What would stop the standby's auth servers or other clients, or make them harm the cluster.
-    pub standby_errors: Vec<String>,
+    pub standby_errors: Vec<Objection>,
     /// Why the replica may be harmed. `--accept-risk` overrides these too.
     #[serde(default)]
-    pub replica_errors: Vec<String>,
+    pub replica_errors: Vec<Objection>,
     /// The heartbeats of auth servers in the replica at its promotion, each with its expiry in microseconds.
     pub heartbeats: BTreeMap<String, Micros>,
     /// The steps of the promotion, in order and in a few words each.
     #[serde(default)]
     pub actions: Vec<String>,
     /// Why the copy cannot be promoted, in one sentence each.
-    pub refusals: Vec<String>,
+    pub refusals: Vec<Objection>,
     /// Auth servers of the source whose last heartbeat is still valid.
     pub servers: Vec<String>,
     /// What the operator should know, in one sentence each.
@@ -142,12 +147,16 @@ impl Receipt {
         /// LIMIT: names in each list.
         const NAMES: usize = 100;
         let mut short = self.clone();
-        for list in short
-            .rewind
-            .iter_mut()
-            .flat_map(|all| [&mut all.revived, &mut all.kept_locks, &mut all.bots])
-            .filter(|list| list.len() > NAMES)
-        {
+        let mut lists = Vec::new();
+        if let Some(all) = &mut short.rewind {
+            lists.extend([&mut all.revived, &mut all.kept_locks, &mut all.bots]);
+        }
+        if let Some(all) = &mut short.replaced {
+            all.resources.clear();
+            lists.extend([&mut all.only_old, &mut all.differed]);
+        }
+
+        for list in lists.into_iter().filter(|list| list.len() > NAMES) {
             short.warnings.push(format!(
                 "a list had {} names, and only the first `promote` has printed all",
                 list.len()

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Result};
+use driftless_core::error::{Error, Objection, Result};
 use driftless_core::model::{Damage, Hold, Layout};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::plan;
@@ -17,11 +17,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::backup::read;
+use crate::backup::{read, save_replaced};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::review::{EncodedLog, Reviewer, add_kept, scratch_route};
 use crate::config::{Backup, Config, Pipeline};
 use crate::daemon::command_lock::own;
+use crate::pipeline::replaced::{LostItems, UnrecordedItems};
 use crate::pipeline::route::Route;
 use crate::pipeline::scratch::Scratch;
 use crate::pipeline::shared::Log;
@@ -29,6 +30,7 @@ use crate::pipeline::{copy, hold, probe, work};
 use crate::pitr::journal::Bound;
 use crate::pitr::resolver::{BackupHistory, TimeOrigin, offer_backup, own_journal};
 use crate::pitr::restore::{WriteOptions, restore};
+use crate::state_dir::StateDir;
 
 /// Whether the replica of `pipeline` can be set to another state.
 pub(super) fn is_possible(pipeline: &Pipeline) -> bool {
@@ -42,7 +44,9 @@ pub(super) struct EarlierState {
     pub consequences: Consequences,
     pub warning: Option<String>,
     /// The choices that the operator has yet to make.
-    pub questions: Vec<String>,
+    pub questions: Vec<Objection>,
+    /// What the replica has, and neither this state nor its history.
+    pub unrecorded: UnrecordedItems,
     /// Its destination is the scratch backend.
     pub scratch: Route,
     /// The history that it came from.
@@ -142,21 +146,46 @@ impl EarlierState {
             log: log.clone(),
             source: Arc::clone(&fill.src),
         };
-        let reviewer = Reviewer::of_site(&scratch, route, keeps_foreign).await?;
-        let reviewer = reviewer
+        let reviewer = Reviewer::finding_unrecorded()
+            .with_site(&scratch, route, keeps_foreign)
+            .await?;
+        let mut reviewer = reviewer
             .with_later(history, at.as_microsecond(), newest)
             .await?;
+        let mut unrecorded = reviewer.unrecorded.take().unwrap_or_default();
         let (review, warning) = reviewer.decide(options.choices);
+        unrecorded.spare(&review.kept);
         add_kept(&scratch, &review).await?;
         Ok(Self {
             at,
             consequences: review.consequences,
             warning,
             questions: review.questions,
+            unrecorded,
             scratch,
             log,
             _folder: folder,
         })
+    }
+
+    /// Saves what no history could bring back. Returns that, with what an interrupted command has saved.
+    pub(super) async fn save_replaced(
+        &self,
+        config: &Config,
+        pipeline: &Pipeline,
+    ) -> Result<Option<LostItems>> {
+        let local = StateDir::new(&config.state_dir, &pipeline.name);
+        let has_secrets = self
+            .unrecorded
+            .summary()
+            .is_some_and(|lost| !lost.unsaved.is_empty());
+
+        let mut uri = None;
+        if let Some(backup) = pipeline.backup.as_ref().filter(|_| has_secrets) {
+            let replica = pipeline.reader_of_destination();
+            uri = Some(Box::pin(save_replaced(config, &replica, backup, local.dir())).await?);
+        }
+        self.unrecorded.save(&local, self.at, uri.as_deref())
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.

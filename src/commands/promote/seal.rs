@@ -188,9 +188,10 @@ fn refuse_resync(
         if !is_forced && !probe::is_copied_once(record) && !was_consistent(&record.frontier()) {
             // The source came back in the meantime, and a resync has begun.
             return Err(Error::transient(format!(
-                "{name}: a resync is correcting the replica; wait until it is complete, or use `--at TIME` with a time \
-                 from `driftless history`"
-            )));
+                "{name}: a resync is correcting the replica; wait until it is complete"
+            ))
+            .with_remedy("Or find an earlier time", "driftless history")
+            .with_remedy("And add", "--at TIME"));
         }
     }
     Ok(())
@@ -215,10 +216,10 @@ async fn check_contents(route: &Route, has_run: bool, receipt: &mut Receipt) -> 
     };
     (receipt.contents, receipt.heartbeats) = tokio::try_join!(contents, guard.sink_servers())?;
     if let Some(why) = receipt.contents.refusals().first() {
-        return Err(Error::config(format!(
-            "{name}: after the source's last changes, {why}; with a journal, `driftless promote --at` brings back an \
-             earlier state"
-        )));
+        return Err(
+            Error::config(format!("{name}: after the source's last changes, {why}"))
+                .with_remedy("With a journal, go back", "driftless promote --at TIME"),
+        );
     }
     Ok(())
 }

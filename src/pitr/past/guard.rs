@@ -66,9 +66,9 @@ impl PastRun<'_> {
         self.refuse_live(route).await?;
         if begins && !self.may_hold_data && pages::any_row(&*route.whole_sink, |_| Ok(true)).await?
         {
-            return Err(
-                self.refusal("the destination is not empty; choose another one, or add `--force`")
-            );
+            return Err(self
+                .refusal("the destination is not empty; choose another one")
+                .with_remedy("To write over it, add", "--force"));
         }
         Ok(())
     }

@@ -135,6 +135,8 @@ impl<'c> PastRun<'c> {
     /// # Errors
     /// Config, if a different request is unfinished, or if it used other filters.
     pub(crate) async fn unfinished(&self, request: &str) -> Result<Option<HistoryRange>> {
+        const GIVE_UP: &str = "To give it up, add";
+
         let side = self.config.open_sink(self.configured)?;
         if let Some(database) = &side.database
             && !database.exists().await?
@@ -169,20 +171,22 @@ impl<'c> PastRun<'c> {
         }
         let Some((covers, under)) = covered else {
             return Err(Error::corrupt(format!(
-                "cannot {attempt}: the destination's record of an unfinished {verb} is unreadable; to give up that \
-                 {verb}, add `--force`"
-            )));
+                "cannot {attempt}: the destination's record of an unfinished {verb} is unreadable"
+            ))
+            .with_remedy(GIVE_UP, "--force"));
         };
         if covers.request != request {
-            return Err(self.refusal(format!(
-                "`{}` is not finished at this destination; run it again to finish it, or give it up with `--force`",
-                covers.request
-            )));
+            return Err(self
+                .refusal(format!(
+                    "`{}` is not finished at this destination; run it again to finish it",
+                    covers.request
+                ))
+                .with_remedy(GIVE_UP, "--force"));
         }
         if under != filter {
-            return Err(self.refusal(
-                "the unfinished run used other filters; finish it with those filters, or give it up with `--force`",
-            ));
+            return Err(self
+                .refusal("the unfinished run used other filters; finish it with those filters")
+                .with_remedy(GIVE_UP, "--force"));
         }
         Ok(Some(covers))
     }
@@ -304,10 +308,10 @@ impl<'c> PastRun<'c> {
             return error.during(self.attempt());
         }
         Error::corrupt(format!(
-            "cannot {}: the destination does not hold the state at `--since`; create that state first with \
-             `driftless restore --at` ({error})",
+            "cannot {}: the destination does not hold the state at `--since` ({error:#})",
             self.attempt()
         ))
+        .with_remedy("Create that state first", "driftless restore --at TIME")
     }
 
     /// Registers the pipeline as a reader of the journal, so that retention keeps the segments that the pipeline needs.

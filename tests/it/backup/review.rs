@@ -45,7 +45,7 @@ fn going_back_names_revived_users_keeps_locks_and_asks_about_a_rotation() {
     assert_says(
         &case.restore(&["--at", &at]).0,
         2,
-        &["host authority", "`--ca-keys later`"],
+        &["host authority", "  --ca-keys later"],
     );
     let dry = case
         .restore(&["--at", &at, "--ca-keys", "later", "--dry-run"])

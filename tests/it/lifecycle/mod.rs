@@ -1,6 +1,7 @@
 //! The life cycle with the real program: each transition once, and what follows the first failover.
 
 mod page;
+mod refusals;
 mod timelines;
 
 use std::path::Path;
@@ -258,6 +259,107 @@ fn a_cluster_that_already_runs_on_a_held_replica_is_promoted_as_it_is() {
     pod.done("promote", &["--source-lost", "--accept-risk"]);
     assert!(has(b, "/written-there"));
     assert_eq!(gate(pod), Some(0));
+}
+
+#[test]
+fn an_auth_server_on_the_replica_stops_no_backup() {
+    let all = Installation::new("stray-server").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.timing("retry=200ms");
+    let running = all.run();
+
+    b.put(&heartbeat("auth-b"));
+    pod.wait("the server is noticed", PATIENCE, || {
+        pod.log().contains("runs on it")
+    });
+    put(a, "/meanwhile");
+    pod.wait("the backup goes on", PATIENCE, || {
+        all.backup_has("/meanwhile")
+    });
+    assert!(!has(b, "/meanwhile"));
+    assert_says(&pod.run("status", &["--check"]), 1, &["auth-b"]);
+
+    b.delete("/authservers/auth-b");
+    pod.wait("replication goes on", PATIENCE, || has(b, "/meanwhile"));
+    assert!(running.stop(PATIENCE).success(), "{}", pod.log());
+}
+
+#[test]
+fn a_rewind_names_and_saves_what_only_the_replica_had() {
+    let resource = |kind: &str, name: &str, spec: &str| json!({"kind": kind, "metadata": {"name": name}, "spec": spec});
+    let write = |db: &SqliteDb, name: &str, spec: &str| {
+        db.put(&item(
+            &format!("/roles/{name}/params"),
+            &resource("role", name, spec),
+        ));
+    };
+
+    for is_held in [true, false] {
+        let all = Installation::new("used-replica").with_backup();
+        let Installation { pod, a, b, .. } = &all;
+        write(a, "wiki", "first");
+        let running = all.run();
+        let earlier = proven_now(pod);
+
+        // The history has these, so nothing needs to be said of them.
+        write(a, "wiki", "second");
+        write(a, "later", "first");
+        replicates(pod, a, b, "/last");
+        if is_held {
+            all.delete_roles();
+            held(pod);
+        }
+        assert!(running.stop(PATIENCE).success());
+
+        // An auth server has run there, and its heartbeat is long gone.
+        write(b, "rescue", "first");
+        write(b, "wiki", "third");
+        b.put(&item(
+            "/tokens/planted-token",
+            &resource("token", "planted-token", ""),
+        ));
+
+        let options = if is_held {
+            &["--source-lost"][..]
+        } else {
+            &["--at", &earlier]
+        };
+        let named = ["NOT IN HISTORY", "role/rescue;", "role/wiki;", "1 token"];
+        let preview = pod.run("promote", &[options, &["--dry-run"]].concat());
+        assert_says(&preview, 0, &named);
+        assert!(!preview.stdout.contains("role/later"), "{}", preview.stdout);
+
+        let file = pod.folder().join("state/state/only-replica.yaml");
+        assert!(!file.exists());
+        let done = pod.run("promote", options);
+        assert_says(&done, 0, &named);
+        assert_says(&done, 0, &[&format!("tctl create {}", file.display())]);
+        assert!(!has(b, "/roles/rescue/params") && !done.stdout.contains("planted-token"));
+
+        let saved = std::fs::read_to_string(&file).unwrap();
+        let (_, document) = saved.split_once("# role/rescue\n").unwrap();
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(document).unwrap(),
+            resource("role", "rescue", "first")
+        );
+        let versions = std::fs::read_to_string(file.with_file_name("replaced.jsonl")).unwrap();
+        assert!(versions.contains("third"), "{versions}");
+
+        assert_says(&pod.run("promote", &[]), 0, &named);
+        let receipt = pod.run("promote", &["--json"]).stdout;
+        let receipt: serde_json::Value =
+            serde_json::from_str(receipt.lines().next().unwrap()).unwrap();
+        let backup = receipt["replaced"]["backup"].as_str().unwrap();
+
+        let copy = SqliteDb::at(pod.folder().join("copy"));
+        let to = format!("sqlite://{}", copy.folder.display());
+        let restored = pod.run_alone(
+            "restore",
+            &["--from", backup, "--identity", "identity", "--to", &to],
+        );
+        assert_says(&restored, 0, &[]);
+        assert!(has(&copy, "/tokens/planted-token"));
+    }
 }
 
 #[test]

@@ -89,7 +89,7 @@ fn an_abandoned_branch_is_listed_and_read_only_by_its_name() {
             assert_answer(machine, &[options, history].concat(), expected)
         };
         ask(&["--at", &good], Ok("nobody"));
-        ask(&["--at", &bad], Err("`--timeline 1`"));
+        ask(&["--at", &bad], Err("  --timeline 1\n"));
         ask(&["--at", &bad, "--timeline", "1"], Ok("root"));
         ask(&["--at", &bad, "--timeline", "7"], Err("unknown"));
 
@@ -112,7 +112,7 @@ fn an_abandoned_branch_is_listed_and_read_only_by_its_name() {
             "--timeline",
             "1",
         ];
-        assert_says(&run("replay", &replay[..5]), 2, &["`--timeline 1`"]);
+        assert_says(&run("replay", &replay[..5]), 2, &["  --timeline 1\n"]);
         assert_says(&run("replay", &replay), 0, &["2 changes"]);
     }
 
@@ -166,9 +166,11 @@ fn no_clock_chooses_between_the_histories_of_a_split_brain() {
     assert_answer(&other, &["-i", &identity], Ok("on-b"));
 
     let refused = other.run("show", &["role/dev", "-i", &identity, "--timeline", "2"]);
-    let shows_a = ["choose `--timeline ", "or `--timeline "].map(|lead| {
-        let name = word_after(&refused, lead);
-        let shown = other.run("show", &["role/dev", "-i", &identity, "--timeline", &name]);
+    let names =
+        crate::promote::advised(&refused).filter_map(|option| option.strip_prefix("--timeline "));
+    let names: [&str; 2] = Vec::from_iter(names).try_into().expect(&refused.stderr);
+    let shows_a = names.map(|name| {
+        let shown = other.run("show", &["role/dev", "-i", &identity, "--timeline", name]);
         shown.stdout.contains("on-a")
     });
     assert_ne!(shows_a[0], shows_a[1]);
@@ -229,7 +231,7 @@ fn a_pod_that_has_missed_a_rewind_does_not_undo_it() {
         .done("promote", &["--at", &good, "-i", &all.identity()]);
 
     let refused = pod.run("restore", &[&IN_PLACE[..], &["--at", &bad]].concat());
-    assert_says(&refused, 2, &["`--timeline 1`"]);
+    assert_says(&refused, 2, &["  --timeline 1\n"]);
     assert!(!has(b, "/rejected"));
 }
 
@@ -258,7 +260,7 @@ fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
         std::fs::rename(snapshot, away).unwrap();
     }
     let copy = SqliteDb::at(pod.folder().join("copy"));
-    assert_says(&all.restore(&copy), 1, &["`--timeline 1`"]);
+    assert_says(&all.restore(&copy), 1, &["  --timeline 1\n"]);
     assert_answer(pod, &["-i", "identity", "--timeline", "1"], Ok("on-a"));
     for (snapshot, away) in &snapshots {
         std::fs::rename(away, snapshot).unwrap();
@@ -274,7 +276,7 @@ fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
         "--timeline",
         "2",
     ];
-    assert_answer(pod, &options[..4], Err("`--timeline 2`"));
+    assert_answer(pod, &options[..4], Err("  --timeline 2\n"));
     assert_answer(pod, &options, Ok("on-b"));
 }
 

@@ -157,7 +157,8 @@ pub(crate) fn refuse_unfollowed(claimed: &ClaimedLanes<'_>) -> Result<()> {
 }
 
 fn unfollowed() -> Error {
-    Error::position_lost("the source sends no changes for that; `driftless check` says why")
+    Error::position_lost("the source sends no changes for that")
+        .with_remedy("See why", "driftless check")
 }
 
 /// Fails if the source cannot be trusted. All tables of a wiped source look new, and the replica's are not stale for that.

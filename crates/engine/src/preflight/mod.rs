@@ -47,7 +47,11 @@ pub async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
         ));
     }
     admitted?;
-    report::written_over(settings.id.as_str());
+
+    // An audit log keeps the events that it has.
+    if pipeline.append_only.is_none() {
+        report::written_over(settings.id.as_str());
+    }
     Ok(true)
 }
 

@@ -266,7 +266,6 @@ impl<'r> Search<'r> {
 
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
     async fn plan(&self) -> Result<Plan<'_>> {
-        const DAMAGED: &str = "objects are missing or damaged, as `driftless backup verify` shows";
         let last = self.catalog.entries.values().next_back();
         let is_end_needed = last.is_some_and(|last| {
             self.window
@@ -295,9 +294,12 @@ impl<'r> Search<'r> {
                 let proven = last
                     .complete
                     .map_or(snapshot.time, |complete| complete.max(snapshot.time));
-                Error::corrupt(format!(
-                    "{DAMAGED}; for the last moment before that, restore with `--at {proven}`"
-                ))
+                Error::corrupt("objects are missing or damaged")
+                    .with_remedy("See which", "driftless backup verify")
+                    .with_remedy(
+                        "For the last moment before that, add",
+                        format!("--at {proven}"),
+                    )
             }
             (None, Some(earliest)) if self.window.since.is_some_and(|since| since < earliest) => {
                 Error::config(format!(
@@ -312,13 +314,11 @@ impl<'r> Search<'r> {
                         .values()
                         .any(|entry| entry.snapshot.is_some()) =>
             {
-                Error::config(
-                    "it has no snapshot of that timeline up to then; `driftless backup ls` lists the snapshots, and `--timeline` reads an earlier one",
-                )
+                Error::config("it has no snapshot of that timeline up to then")
+                    .with_remedy("List the snapshots", "driftless backup ls")
             }
-            (None, _) => {
-                Error::corrupt("it has no whole snapshot; `driftless backup verify` says more")
-            }
+            (None, _) => Error::corrupt("it has no whole snapshot")
+                .with_remedy("See more", "driftless backup verify"),
         };
 
         let parts = self

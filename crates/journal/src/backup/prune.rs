@@ -136,9 +136,8 @@ impl Repository {
 
     async fn verified_horizon(&self, since: Timestamp) -> Result<Horizon> {
         if !self.keys.can_read() {
-            return Err(Error::config(
-                "only an identity can verify what is kept; give `--identity FILE`",
-            ));
+            return Err(Error::config("only an identity can verify what is kept")
+                .with_remedy("To verify it, add", "--identity FILE"));
         }
         let newest = self.last_good_time().await?;
         let earlier = self.horizon().await?;
@@ -174,9 +173,10 @@ impl Repository {
             .map(String::as_str)
             .or(is_headless.then_some("the first entry to keep is missing"));
         if let Some(damage) = damage {
-            return Err(Error::corrupt(format!(
-                "{damage}; nothing was removed; run `driftless backup`, and keep only what follows the damage"
-            )));
+            let why = format!(
+                "{damage}; nothing was removed, and only what follows the damage can be kept"
+            );
+            return Err(Error::corrupt(why).with_remedy("Add a whole snapshot", "driftless backup"));
         }
 
         // The verification may have taken long.
@@ -188,18 +188,18 @@ impl Repository {
     async fn last_good_time(&self) -> Result<Timestamp> {
         let head = self.head().await?.ok_or_else(|| self.empty())?;
         if let Some(hold) = &head.brake.hold {
-            return Err(Error::config(format!(
-                "{}; recover first, or accept that with `driftless resume`",
-                hold.cause()
-            )));
+            return Err(Error::config(format!("{}; recover first", hold.cause()))
+                .with_remedy("The source is right", "driftless resume"));
         }
         if !head.rivals.is_empty() {
-            return Err(Error::config(
-                "it has timelines of which none supersedes the others; choose one with `driftless promote`",
-            ));
+            return Err(
+                Error::config("it has timelines of which none supersedes the others")
+                    .with_remedy("Choose one", "driftless promote"),
+            );
         }
         head.complete.ok_or_else(|| {
-            Error::config("its newest state has no snapshot yet; run `driftless backup`")
+            Error::config("its newest state has no snapshot yet")
+                .with_remedy("Add one", "driftless backup")
         })
     }
 

@@ -44,6 +44,8 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
     let code = element(body, "Code")
         .filter(|code| code.len() < 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
     let code = code.unwrap_or_default();
+    const DENIED: &str =
+        "a permission is missing, or the bucket has another owner than `expected_bucket_owner`";
     let (fault, what) = match (status, code) {
         (_, NO_BUCKET | "ContainerNotFound") => {
             return Error::refused("the bucket does not exist; check `uri`")
@@ -75,11 +77,7 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
             )
         }
         (_, "RequestTimeTooSkewed") => (Fault::Transient, "this machine's clock is wrong; set it"),
-        (403, _) => (
-            Fault::Refused,
-            "a permission is missing, or the bucket has another owner than `expected_bucket_owner`; \
-             for AWS, `driftless check --print-iam` prints the policy",
-        ),
+        (403, _) => (Fault::Refused, DENIED),
         (404 | 412, _) => (
             Fault::PositionLost,
             "the object has changed or is gone, or its upload is gone",
@@ -96,11 +94,13 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
     {
         response += &format!(": {:.600}", reason.replace("&quot;", "\""));
     }
-    Error::new(
-        fault,
-        format!("cannot {attempt}: {what} ({})", response.trim_end()),
-    )
-    .with_code(code)
+
+    let sentence = format!("cannot {attempt}: {what} ({})", response.trim_end());
+    let error = Error::new(fault, sentence).with_code(code);
+    if what == DENIED {
+        return error.with_remedy("For AWS, see the policy", "driftless check --print-iam");
+    }
+    error
 }
 
 #[cfg(test)]

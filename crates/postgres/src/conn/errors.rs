@@ -96,11 +96,15 @@ impl ServerError {
 
     /// Returns the error for the user. `attempt` says what failed, such as "read the catalog".
     pub fn during(&self, attempt: impl std::fmt::Display) -> Error {
-        Error::new(
-            self.fault(),
-            format!("cannot {attempt}: {}", self.sentence()),
-        )
-        .with_code(&self.code)
+        let sentence = format!("cannot {attempt}: {}", self.sentence());
+        let error = Error::new(self.fault(), sentence).with_code(&self.code);
+
+        match self.code.as_str() {
+            _ if self.message.is_empty() => error,
+            "42501" => error.with_remedy("See the statements", "driftless check"),
+            "08P01" => error.with_remedy("Find the cause", "driftless check"),
+            _ => error,
+        }
     }
 
     fn sentence(&self) -> String {
@@ -172,12 +176,10 @@ fn advice(code: &str, routine: &str) -> Option<&'static str> {
         "42501" if ["check_enable_rls", "ExecWithCheckOptions"].contains(&routine) => {
             "run `alter role … bypassrls` for driftless's role"
         }
-        "42501" => "grant the missing privilege; `driftless check` says how",
+        "42501" => "grant the missing privilege",
         "53300" => "raise max_connections or max_wal_senders, or lower `parallel`",
         "53100" => "free up space on the server's disk",
-        "08P01" if routine.starts_with("pq_") => {
-            "the types of a column may differ; run `driftless check`"
-        }
+        "08P01" if routine.starts_with("pq_") => "the types of a column may differ",
         "08P01" => "connect to the server itself and not through a connection pooler",
         "25006" => {
             "this server is read-only; name the primary, or add target_session_attrs=read-write"

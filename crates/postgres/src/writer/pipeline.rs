@@ -123,10 +123,11 @@ impl Failure {
             }
             Self::MissingRow => Error::corrupt(
                 "cannot write to the destination: a row that the source updated is missing, because another program \
-                 has written to the destination; run `driftless verify --repair`",
-            ),
+                 has written to the destination",
+            )
+            .with_remedy("Correct the replica", "driftless verify --repair"),
             Self::Conflict(error) => {
-                error.with("otherwise another row there has the same value, which `driftless verify --repair` removes")
+                error.with("otherwise another row there has the same value").with_remedy("Remove that row", "driftless verify --repair")
             }
             Self::Locked(error, _)
             | Self::InvalidValue(error)
