@@ -32,7 +32,6 @@ mod user;
 mod watch;
 mod work;
 
-use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -107,7 +106,7 @@ fn start_logs(output: Output) {
     telemetry::start_logs(
         output.verbose,
         format,
-        std::io::stderr().is_terminal(),
+        message::Style::of(std::io::stderr()).has_colour,
         || progress::Stderr,
     );
 }

@@ -45,6 +45,9 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
                    replaces them";
         message.alert(Colour::Yellow, "NOT IN HISTORY", why);
         message.append(lost_items(replaced));
+        if !receipt.promoted && !replaced.unsaved.is_empty() {
+            message.field("", "a pipeline with a `backup` saves those too, encrypted");
+        }
     }
 
     message.append(contents(&receipt.contents));
@@ -71,7 +74,7 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
         message.alert(Colour::Red, "PROBLEM", what);
     }
     if let Some(replaced) = &receipt.replaced {
-        message.remedies(create_again(replaced).as_slice());
+        message.remedies(&get_back(replaced));
     }
     message
 }
@@ -324,7 +327,7 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
         message.alert(Colour::Yellow, "NOT ALL LISTED", why);
     }
     message.append(lost_items(lost));
-    message.remedies(create_again(lost).as_slice());
+    message.remedies(&get_back(lost));
     message
 }
 
@@ -351,7 +354,7 @@ fn lost_items(lost: &LostItems) -> Message {
     if !lost.unsaved.is_empty() {
         let counts = by_class(&lost.unsaved);
         let value = match &lost.backup {
-            Some(uri) => format!("{counts}; `restore --from {uri}` has them"),
+            Some(_) => format!("{counts}; they may hold secrets, and are saved encrypted"),
             None => {
                 format!("{counts}; they may hold secrets, so replaced.jsonl has only their paths")
             }
@@ -361,10 +364,24 @@ fn lost_items(lost: &LostItems) -> Message {
     message
 }
 
-fn create_again(lost: &LostItems) -> Option<Remedy> {
-    let file = lost.file.as_ref()?.display().to_string();
-    let command = format!("tctl create {}", shell_word(&file));
-    Some(Remedy::new("Review what was only there, and then", command))
+/// Returns the commands that bring back what was saved. None of them overwrites the cluster.
+fn get_back(lost: &LostItems) -> Vec<Remedy> {
+    let mut all = Vec::new();
+    if let Some(file) = &lost.file {
+        let command = format!("tctl create {}", shell_word(&file.display().to_string()));
+        all.push(Remedy::new("Review what was only there, and then", command));
+    }
+    if let Some(uri) = &lost.backup {
+        let command = format!(
+            "driftless show KIND --with-secrets --from {} --identity FILE",
+            shell_word(uri)
+        );
+        all.push(Remedy::new(
+            "Read the others, such as `user` or `token`",
+            command,
+        ));
+    }
+    all
 }
 
 pub(super) fn after_failback(is_reversed: bool) -> Message {

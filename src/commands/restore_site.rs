@@ -860,7 +860,7 @@ impl<'c> SiteRestore<'c> {
             takeover: true,
             ..Permissions::default()
         };
-        work.replaced = work::replaced(route);
+        work.replaced = work::replaced(route, true, &work.status);
         if copy::once(work, route).await?.is_none() {
             return Ok(false);
         }

@@ -201,6 +201,12 @@ pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) ->
             (_, Some(reported)) => reported,
         }
         .clone();
+        // A process whose held pipeline has stopped goes on with the backup.
+        if let (State::Held, Some(reported)) = (view.state, reported) {
+            let others = view.reasons.iter().filter(|one| **one != Reason::NoProcess);
+            view.reasons = others.cloned().collect();
+            view.backup = view.backup.or_else(|| reported.backup.clone());
+        }
         if view.state == State::Promoted && reported.is_none() && view.host.is_none() {
             view.reasons.extend([Reason::NoProcess]);
         }

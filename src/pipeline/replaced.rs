@@ -1,5 +1,5 @@
 //! Saves items to the file `replaced.jsonl` when the first copy overwrites or removes them in a cluster's old store,
-//! or a rewind in a replica on which an auth server has run.
+//! and when a rewind or a repair does so in a replica on which an auth server has run.
 //!
 //! After a failover, auth servers may have kept writing to the old store for a while. driftless cannot merge these
 //! writes into the new cluster. But an operator can look them up in the file, and re-enter the important ones.
@@ -19,6 +19,7 @@ use driftless_core::convert::Codec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Batch, Item, Micros, Op, Row};
 use driftless_engine::pipeline::Keep;
+use driftless_engine::status::StatusHandle;
 use driftless_teleport::filter::classes::{self, Class};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -34,29 +35,49 @@ const OF_FAILBACK: &str = "only-old.yaml";
 /// The same for a rewind, which a failback follows.
 const OF_REWIND: &str = "only-replica.yaml";
 
+/// When a destination may have items that its source never had.
+pub(crate) struct SaveOccasion {
+    /// Whether its first copy begins with an older state.
+    pub is_seeded: bool,
+    /// Says whether others have written to it since.
+    pub status: StatusHandle,
+}
+
 /// Appends replaced items to a file that only its user may read.
 pub(crate) struct Replaced {
     local: StateDir,
     bodies: [Arc<dyn Codec>; 2],
+    occasion: SaveOccasion,
     file: Mutex<Option<File>>,
 }
 
 impl Replaced {
     /// Returns a writer that creates its file when the first item arrives. `bodies` decode the items of source and
     /// destination.
-    pub(crate) fn new(local: &StateDir, bodies: [Arc<dyn Codec>; 2]) -> Self {
+    pub(crate) fn new(
+        local: &StateDir,
+        bodies: [Arc<dyn Codec>; 2],
+        occasion: SaveOccasion,
+    ) -> Self {
         Self {
             local: local.clone(),
             bodies,
+            occasion,
             file: Mutex::default(),
         }
+    }
+
+    /// Any other resync replaces only older items of the source.
+    fn is_needed(&self) -> bool {
+        let SaveOccasion { is_seeded, status } = &self.occasion;
+        (*is_seeded && self.local.complete().is_none())
+            || status.update(|status| status.difference.is_some())
     }
 }
 
 impl Keep for Replaced {
     fn keep(&self, rows: &Batch, indices: &[usize], source: Option<&Batch>) -> Result<()> {
-        // After the first complete copy, the destination has only items of the source, so there is nothing to save.
-        if indices.is_empty() || self.local.complete().is_some() {
+        if indices.is_empty() || !self.is_needed() {
             return Ok(());
         }
         let mut text = String::new();
@@ -346,7 +367,7 @@ impl LostItems {
         let document = |(name, resource)| format!("# {name}\n{resource:#}\n");
         let documents = Vec::from_iter(self.only_old.iter().zip(&self.resources).map(document));
         let text = format!(
-            "# Only the old backend had these. Remove what was deleted on purpose, and give the rest to `tctl create`.\n{}",
+            "# Only the overwritten backend had these. Remove what was deleted on purpose, and give the rest to `tctl create`.\n{}",
             documents.join("---\n")
         );
 

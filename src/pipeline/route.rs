@@ -508,8 +508,8 @@ impl Route {
             let twins = if self.source.place == self.sink.place {
                 ""
             } else {
-                ". If they are two servers that report one id, give the destination its own, as etcd's \
-                 `--initial-cluster-token` does"
+                ". If they are two servers that report one id, give the destination its own: start etcd \
+                 with `--initial-cluster-token NAME` and an empty data directory"
             };
             return Err(Error::config(format!(
                 "cannot open {}: `src` and `dst` are the same database; choose another destination{twins}",

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Snapshot};
 use crate::owner::{self, Ownership};
-use crate::pipeline::replaced::Replaced;
+use crate::pipeline::replaced::{Replaced, SaveOccasion};
 use crate::pipeline::route::Route;
 use crate::state_dir::StateDir;
 
@@ -100,7 +100,7 @@ pub(crate) fn pipeline(
             .enrollment()
             .map(|enrollment| Arc::new(enrollment) as _),
         control: route.sink.control.clone(),
-        replaced: replaced(route).filter(|_| starts_with_diff),
+        replaced: replaced(route, starts_with_diff, &status),
         clock: Arc::new(RealClock::default()),
         host: Arc::new(ThreadHost::new(tokio::runtime::Handle::current())),
         status,
@@ -120,10 +120,20 @@ pub(crate) fn observer(route: &Route, config: &Config) -> Pipeline {
     )
 }
 
-/// Returns the writer of `replaced.jsonl`, which saves the items that the first copy overwrites or removes. Only a
-/// pipeline with the Teleport layout saves them. For other pipelines, returns `None`.
-pub(crate) fn replaced(route: &Route) -> Option<Arc<dyn Keep>> {
-    Some(Arc::new(Replaced::new(&route.local, route.codecs.clone()?)))
+/// Returns the writer of `replaced.jsonl`, which saves the items that a repair overwrites or removes, or the first copy
+/// if that `is_seeded`. Only a pipeline with the Teleport layout saves them; others get `None`.
+pub(crate) fn replaced(
+    route: &Route,
+    is_seeded: bool,
+    status: &StatusHandle,
+) -> Option<Arc<dyn Keep>> {
+    let status = status.clone();
+    let occasion = SaveOccasion { is_seeded, status };
+    Some(Arc::new(Replaced::new(
+        &route.local,
+        route.codecs.clone()?,
+        occasion,
+    )))
 }
 
 /// Makes this process the owner of a pipeline. If another process of this machine is the owner, says so in `status` and

@@ -305,8 +305,8 @@ impl ClusterGuard {
             return Error::new(
                 Fault::Live,
                 format!(
-                    "cannot write to the destination of {pipeline}: two clusters are running: stop {server} on the old \
-                     backend, with `systemctl disable --now teleport`; it was last alive at {seen}, so try again after \
+                    "cannot write to the destination of {pipeline}: two clusters are running: stop {server} there, \
+                     with `systemctl disable --now teleport`; it was last alive at {seen}, so try again after \
                      {until}"
                 ),
             );

@@ -265,22 +265,42 @@ fn a_cluster_that_already_runs_on_a_held_replica_is_promoted_as_it_is() {
 fn an_auth_server_on_the_replica_stops_no_backup() {
     let all = Installation::new("stray-server").with_backup();
     let Installation { pod, a, b, .. } = &all;
-    pod.timing("retry=200ms");
+    pod.timing("retry=200ms,first_verify=200ms");
+    // The brake would not let a repair remove the last role.
+    put(a, &role(ROLES));
     let running = all.run();
+    all.delete_roles();
+    held(pod);
 
     b.put(&heartbeat("auth-b"));
+    b.put(&item(
+        "/roles/rescue/params",
+        &json!({"kind": "role", "spec": "by auth-b"}),
+    ));
     pod.wait("the server is noticed", PATIENCE, || {
         pod.log().contains("runs on it")
     });
     put(a, "/meanwhile");
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    let to = format!("sqlite://{}", copy.folder.display());
     pod.wait("the backup goes on", PATIENCE, || {
-        all.backup_has("/meanwhile")
+        let options = ["-i", "identity", "--at", "end", "--force", "--to", &to];
+        pod.run("restore", &options).code == Some(0) && has(&copy, "/meanwhile")
     });
     assert!(!has(b, "/meanwhile"));
-    assert_says(&pod.run("status", &["--check"]), 1, &["auth-b"]);
+
+    let status = pod.run("status", &["--check", "--json"]);
+    assert_says(&status, 1, &["auth-b"]);
+    let verdict = &status.json()["verdict"];
+    assert!(!verdict.to_string().contains("no_process"), "{verdict}");
 
     b.delete("/authservers/auth-b");
-    pod.wait("replication goes on", PATIENCE, || has(b, "/meanwhile"));
+    pod.done("resume", &[]);
+    pod.wait("the replica is repaired", PATIENCE, || {
+        has(b, "/meanwhile") && !has(b, "/roles/rescue/params")
+    });
+    let saved = std::fs::read_to_string(pod.folder().join("state/state/replaced.jsonl"));
+    assert!(saved.unwrap().contains("by auth-b"));
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
 
@@ -351,14 +371,22 @@ fn a_rewind_names_and_saves_what_only_the_replica_had() {
             serde_json::from_str(receipt.lines().next().unwrap()).unwrap();
         let backup = receipt["replaced"]["backup"].as_str().unwrap();
 
-        let copy = SqliteDb::at(pod.folder().join("copy"));
-        let to = format!("sqlite://{}", copy.folder.display());
-        let restored = pod.run_alone(
-            "restore",
-            &["--from", backup, "--identity", "identity", "--to", &to],
+        assert_says(
+            &done,
+            0,
+            &[&format!(
+                "driftless show KIND --with-secrets --from {backup} --identity FILE"
+            )],
         );
-        assert_says(&restored, 0, &[]);
-        assert!(has(&copy, "/tokens/planted-token"));
+        let options = [
+            "token",
+            "--with-secrets",
+            "--from",
+            backup,
+            "--identity",
+            "identity",
+        ];
+        assert_says(&pod.run("show", &options), 0, &["planted-token"]);
     }
 }
 
