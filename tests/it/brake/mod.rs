@@ -202,6 +202,10 @@ fn survives(backends: [&str; 2], damage: &str) {
                 .call("delete_table", &json!({"TableName": db.table}));
             db.server.teleport(&db.table);
             db.stream(true);
+            // The hold may be recorded a moment before the stream is found to be lost.
+            site.wait("the hold has its gap", PATIENCE, || {
+                !held(site)["gap_in"].is_null()
+            });
         }
         ("slow", _) => case.delete_slowly(),
         ("overwrite", _) => source
