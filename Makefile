@@ -12,8 +12,8 @@ SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
 
 CARGO ?= cargo
-# The demo needs one backend, which builds in half of the time.
-DEMO := --locked --package driftless --no-default-features --features sqlite
+# The demo needs one backend, which builds in half of the time. With log files, its program can also `init`.
+DEMO := --locked --package driftless --no-default-features --features sqlite,files
 # How many seeds `make sim` runs.
 SEEDS ?= 1000
 
