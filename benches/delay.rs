@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 mod parts;
 
-use driftless_testkit::pg::Pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::pg::PostgresServer;
+use driftless_testkit::program::TestSite;
 use parts::{at, fsync_ms};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ fn main() {
 }
 
 /// A table of PostgreSQL whose rows have rising numbers.
-struct Layout {
+struct CounterTable {
     name: &'static str,
     /// More keys of `src` and of `dst`.
     keys: [&'static str; 2],
@@ -43,7 +43,7 @@ struct Layout {
     newest: &'static str,
 }
 
-const RAW: Layout = Layout {
+const RAW: CounterTable = CounterTable {
     name: "postgresql → postgresql",
     keys: [", layout: raw, tables: [\"public.*\"]", ", layout: raw"],
     create: "create table t (id bigint primary key, payload text)",
@@ -51,7 +51,7 @@ const RAW: Layout = Layout {
     newest: "select coalesce(max(id), 0) from t",
 };
 
-const CLUSTER: Layout = Layout {
+const CLUSTER: CounterTable = CounterTable {
     name: "postgresql → postgresql, a cluster with its journal and brake",
     keys: [""; 2],
     create:
@@ -63,22 +63,22 @@ const CLUSTER: Layout = Layout {
 
 fn postgresql(
     seconds: u64,
-    &Layout {
+    &CounterTable {
         name,
         keys: [src, dst],
         create,
         insert,
         newest,
-    }: &Layout,
+    }: &CounterTable,
 ) {
     let settings = ["fsync=on", "shared_buffers=256MB"];
     let (source, sink) = (
-        Pg::start("delay-source", &settings),
-        Pg::start("delay-sink", &settings),
+        PostgresServer::start("delay-source", &settings),
+        PostgresServer::start("delay-sink", &settings),
     );
     let (from, to) = (source.database("delay"), sink.database("delay"));
     source.psql(&from, create);
-    let site = Site::new(
+    let site = TestSite::new(
         "delay",
         &format!(
             "src: {{ type: postgresql, conn_string: {:?}{src} }}\n\
@@ -155,7 +155,7 @@ fn sqlite(seconds: u64) {
             path.display().to_string()
         )
     };
-    let site = Site::new(
+    let site = TestSite::new(
         "delay",
         &format!("src: {}\ndst: {}", side(&from), side(&to)),
     );

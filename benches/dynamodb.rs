@@ -32,16 +32,16 @@ use aws_sdk_dynamodb::types::{
     ScalarAttributeType, StreamSpecification, StreamViewType, TransactWriteItem,
 };
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
-use driftless_core::model::Batch;
-use driftless_journal::{Disk, Fetched, Folder, Keys, Reader};
+use driftless_core::model::ChangeBatch;
+use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, LocalDisk, ReadOutcome};
 use driftless_testkit::bench::setting;
 use serde_json::json;
 
 mod parts;
 
-use driftless_testkit::boto::{Dynamo, DynamoDb, fresh, name};
+use driftless_testkit::boto::{DynamoDb, DynamoServer, fresh, name};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use parts::at;
 
@@ -71,7 +71,7 @@ fn value(n: usize) -> Vec<u8> {
 
 fn write(items: usize, repeat: usize) {
     let (few, all) = (filled(100), filled(items));
-    let mut written = Pairs::default();
+    let mut written = PairedRates::default();
     for _ in 0..repeat {
         let (server, table) = (warm(&few), name("bare"));
         let by_hand = by_hand(server, &table, items);
@@ -102,7 +102,7 @@ fn filled(items: usize) -> PgDb {
 
 /// Starts a server that does some work of both sorts and then holds almost no data. Stream records would
 /// outlive their table.
-fn warm(few: &PgDb) -> &'static Dynamo {
+fn warm(few: &PgDb) -> &'static DynamoServer {
     let server = fresh();
     server.teleport("warm");
     blocking(put(&server.service.tables(), transactions("warm", 5_000)));
@@ -112,7 +112,7 @@ fn warm(few: &PgDb) -> &'static Dynamo {
 }
 
 /// How many seconds a simple loop needs to create a table as driftless does, and to put the items.
-fn by_hand(server: &Dynamo, table: &str, items: usize) -> f64 {
+fn by_hand(server: &DynamoServer, table: &str, items: usize) -> f64 {
     let all = transactions(table, items);
     blocking(async {
         let begun = Instant::now();
@@ -200,13 +200,13 @@ async fn put(client: &Client, all: Vec<Vec<TransactWriteItem>>) {
 }
 
 /// How many seconds driftless needs for a copy.
-fn by_driftless(source: &PgDb, server: &'static Dynamo, table: &str) -> f64 {
+fn by_driftless(source: &PgDb, server: &'static DynamoServer, table: &str) -> f64 {
     let sink = DynamoDb {
         table: table.to_owned(),
         server,
     };
     let source = format!("{{ type: postgresql, conn_string: {:?} }}", source.url());
-    let site = Site::new(
+    let site = TestSite::new(
         "bench-dynamodb",
         &format!("src: {source}\ndst: {}\n", sink.yaml()),
     );
@@ -217,7 +217,7 @@ fn by_driftless(source: &PgDb, server: &'static Dynamo, table: &str) -> f64 {
 
 fn read(items: usize, repeat: usize) {
     let folder = tempfile::tempdir().unwrap();
-    let (mut read, mut copied) = (Pairs::default(), Pairs::default());
+    let (mut read, mut copied) = (PairedRates::default(), PairedRates::default());
     let source = DynamoDb::create_at(fresh(), "read", &driftless_testkit::teleport::items(20));
     let stream = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
     source.server.call(
@@ -229,10 +229,10 @@ fn read(items: usize, repeat: usize) {
         .replace("reader_budget: 20", "reader_budget: 10000");
     // As many copies as there will be rounds, all started before the puts.
     let followers: Vec<_> = (0..repeat)
-        .map(|n| Follower::begun(&from, folder.path().join(format!("dst-{n}"))))
+        .map(|n| StoppedFollower::begun(&from, folder.path().join(format!("dst-{n}"))))
         .collect();
     let captures: Vec<_> = (0..repeat)
-        .map(|n| Capture::begun(&from, &folder.path().join(format!("none-{n}"))))
+        .map(|n| StoppedCapture::begun(&from, &folder.path().join(format!("none-{n}"))))
         .collect();
     blocking(put(
         &source.server.service.tables(),
@@ -243,7 +243,7 @@ fn read(items: usize, repeat: usize) {
             read_by_hand(source.server, &source.table, items, drop),
             capture.go_on(items),
         );
-        let mut copier = Copier::new(&folder.path().join(format!("copy-{n}")));
+        let mut copier = BareCopier::new(&folder.path().join(format!("copy-{n}")));
         let by_hand = read_by_hand(source.server, &source.table, items, |page| {
             copier.take(page)
         });
@@ -262,9 +262,9 @@ fn read(items: usize, repeat: usize) {
 
 /// The rates of two programs that took turns, per second: the simple loop first, then driftless.
 #[derive(Default)]
-struct Pairs(Vec<(f64, f64)>);
+struct PairedRates(Vec<(f64, f64)>);
 
-impl Pairs {
+impl PairedRates {
     fn push(&mut self, bare: f64, ours: f64) {
         self.0.push((bare, ours));
     }
@@ -287,9 +287,9 @@ impl Pairs {
 
 /// Measures a rate, from the first visible items on.
 #[derive(Default)]
-struct Meter(Option<(Instant, usize)>);
+struct VisibleRateMeter(Option<(Instant, usize)>);
 
-impl Meter {
+impl VisibleRateMeter {
     /// Tells the meter how many items are visible now.
     fn see(&mut self, count: usize) {
         if count > 0 {
@@ -305,15 +305,15 @@ impl Meter {
 }
 
 /// `driftless run` into SQLite, caught up and stopped.
-struct Follower {
-    site: Site,
+struct StoppedFollower {
+    site: TestSite,
     sink: SqliteDb,
 }
 
-impl Follower {
+impl StoppedFollower {
     fn begun(src: &str, file: PathBuf) -> Self {
         let sink = SqliteDb::at(file);
-        let site = Site::new(
+        let site = TestSite::new(
             "bench-dynamodb-read",
             &format!("src: {src}\ndst: {}\n", sink.yaml()),
         );
@@ -325,7 +325,7 @@ impl Follower {
 
     /// Continues until this many items are visible, and returns the rate per second.
     fn go_on(self, items: usize) -> f64 {
-        let (mut meter, begun) = (Meter::default(), Instant::now());
+        let (mut meter, begun) = (VisibleRateMeter::default(), Instant::now());
         let running = self.site.start("run", &[]);
         // The items arrive in the order of their keys.
         let seen = || {
@@ -357,20 +357,20 @@ impl Follower {
 }
 
 /// A pipeline without a destination, stopped, and its journal.
-struct Capture {
-    site: Site,
-    disk: Arc<dyn Disk>,
+struct StoppedCapture {
+    site: TestSite,
+    disk: Arc<dyn JournalDisk>,
 }
 
-impl Capture {
+impl StoppedCapture {
     /// Starts and stops a capture. Nothing exists at `dst`.
     fn begun(src: &str, dst: &Path) -> Self {
         let yaml = format!(
             "name: read\nsrc: {src}\ndst: {{ type: sqlite, path: {dst:?} }}\njournal: {{ snapshot_every: never }}\n"
         );
-        let site = Site::new("bench-dynamodb-capture", &yaml);
+        let site = TestSite::new("bench-dynamodb-capture", &yaml);
         let journal = site.folder().join("state/read/journal");
-        let disk: Arc<dyn Disk> = Arc::new(Folder::at(&journal));
+        let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&journal));
         let running = site.capture();
         // Without a snapshot, the next start would take one, and the puts would never come from the stream.
         site.wait("the capture has begun", PATIENCE, || {
@@ -382,20 +382,21 @@ impl Capture {
 
     /// Continues until this many items are captured, and returns the rate per second.
     fn go_on(self, items: usize) -> f64 {
-        let mut reader = Reader::at_beginning(Arc::clone(&self.disk), Keys::default()).unwrap();
-        let (mut meter, begun) = (Meter::default(), Instant::now());
+        let mut reader =
+            JournalReader::at_beginning(Arc::clone(&self.disk), JournalKeyring::default()).unwrap();
+        let (mut meter, begun) = (VisibleRateMeter::default(), Instant::now());
         let running = self.site.capture();
         let mut seen = 0;
         while seen < items {
             assert!(begun.elapsed() < PATIENCE, "{}", self.site.log());
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match reader
-                .next(&mut batch, 1 << 20, Reader::settled(&*self.disk))
+                .next(&mut batch, 1 << 20, JournalReader::settled(&*self.disk))
                 .unwrap()
             {
-                Fetched::Run => seen += batch.len(),
-                Fetched::Page(_) | Fetched::Note(_) => {}
-                Fetched::End | Fetched::Torn(_) => {
+                ReadOutcome::Run => seen += batch.len(),
+                ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
+                ReadOutcome::End | ReadOutcome::Torn(_) => {
                     meter.see(seen);
                     std::thread::sleep(Duration::from_millis(20));
                 }
@@ -408,9 +409,9 @@ impl Capture {
 }
 
 /// A copy without anything else: it writes the values of each page in one transaction.
-struct Copier(rusqlite::Connection);
+struct BareCopier(rusqlite::Connection);
 
-impl Copier {
+impl BareCopier {
     fn new(file: &Path) -> Self {
         let file = rusqlite::Connection::open(file).unwrap();
         file.execute_batch(
@@ -444,7 +445,7 @@ impl Copier {
 /// How many records a second a simple loop reads from a table's stream, from the oldest one on. It only calls
 /// `take` for each page.
 fn read_by_hand(
-    server: &Dynamo,
+    server: &DynamoServer,
     table: &str,
     items: usize,
     mut take: impl FnMut(Vec<Record>),
@@ -466,7 +467,7 @@ fn read_by_hand(
             .unwrap()
             .stream_description
             .unwrap();
-        let (mut seen, mut meter) = (0, Meter::default());
+        let (mut seen, mut meter) = (0, VisibleRateMeter::default());
         for shard in described.shards() {
             let iterator = client
                 .get_shard_iterator()
@@ -498,7 +499,7 @@ fn read_by_hand(
 }
 
 /// Fails unless all items exist, and then ends the server.
-fn finish(server: &Dynamo, table: &str, items: usize) {
+fn finish(server: &DynamoServer, table: &str, items: usize) {
     assert_eq!(server.items(table).len(), items, "{table}");
     server.service.end();
 }

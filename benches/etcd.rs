@@ -28,8 +28,8 @@ use etcd_client::{Client, EventType, GetOptions, Txn, TxnOp, WatchOptions};
 mod parts;
 
 use driftless_testkit::bench::Measurement;
-use driftless_testkit::etcd::{Etcd, Release, Setup};
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::etcd::{EtcdRelease, EtcdServer, EtcdSetup};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use parts::{at, fsync_ms};
 
 const PATIENCE: Duration = Duration::from_secs(900);
@@ -45,16 +45,16 @@ fn main() {
         fsync_ms()
     );
     let start = |name: &str| {
-        Etcd::start(
+        EtcdServer::start(
             name,
-            Release::New,
-            &Setup {
+            EtcdRelease::New,
+            &EtcdSetup {
                 durable: true,
-                ..Setup::default()
+                ..EtcdSetup::default()
             },
         )
     };
-    let servers = Servers {
+    let servers = EtcdPair {
         source: start("bench-source"),
         sink: start("bench-sink"),
     };
@@ -74,18 +74,18 @@ fn main() {
     }
 }
 
-struct Servers {
-    source: Etcd,
-    sink: Etcd,
+struct EtcdPair {
+    source: EtcdServer,
+    sink: EtcdServer,
 }
 
 /// A program that follows a prefix.
-enum Follower {
+enum PrefixFollower {
     Mirror(Child),
-    Ours(Running, Box<Site>),
+    Ours(RunningProgram, Box<TestSite>),
 }
 
-impl Follower {
+impl PrefixFollower {
     /// Sends SIGSTOP or SIGCONT.
     fn signal(&self, name: &str) {
         match self {
@@ -107,9 +107,9 @@ impl Follower {
     }
 }
 
-impl Servers {
-    fn site(&self, from: &str, to: &str) -> Site {
-        Site::new(
+impl EtcdPair {
+    fn site(&self, from: &str, to: &str) -> TestSite {
+        TestSite::new(
             "bench-etcd",
             &format!(
                 "name: bench{}\nsrc: {{ type: etcd, peers: [{:?}], prefix: {from:?}, layout: raw }}\n\
@@ -138,17 +138,17 @@ impl Servers {
     }
 
     /// Starts to follow. Later puts do not belong to a first copy.
-    fn follow(&self, peer: usize, from: &str, to: &str) -> Follower {
+    fn follow(&self, peer: usize, from: &str, to: &str) -> PrefixFollower {
         let follower = match peer {
-            0 => Follower::Mirror(self.mirror(from, to)),
+            0 => PrefixFollower::Mirror(self.mirror(from, to)),
             _ => {
                 let site = self.site(from, to);
-                Follower::Ours(site.start("run", &[]), Box::new(site))
+                PrefixFollower::Ours(site.start("run", &[]), Box::new(site))
             }
         };
         self.source.put(&format!("{from}ready"), "1");
         on_runtime(async { arrived(&mut client(&self.sink).await, to, 1).await });
-        if let Follower::Ours(_, site) = &follower {
+        if let PrefixFollower::Ours(_, site) = &follower {
             site.until_caught_up(PATIENCE);
         }
         follower
@@ -182,7 +182,7 @@ impl Servers {
     }
 }
 
-fn first_copy(servers: &Servers, keys: u64, repeat: u64) {
+fn first_copy(servers: &EtcdPair, keys: u64, repeat: u64) {
     on_runtime(fill(&servers.source, "/bench/", keys));
     let mut times = [Vec::new(), Vec::new()];
     let mut there = Vec::new();
@@ -190,7 +190,7 @@ fn first_copy(servers: &Servers, keys: u64, repeat: u64) {
         let to = format!("/{name}/");
         let begun = Instant::now();
         if peer == 0 {
-            let mirror = Follower::Mirror(servers.mirror("/bench/", &to));
+            let mirror = PrefixFollower::Mirror(servers.mirror("/bench/", &to));
             on_runtime(async { arrived(&mut client(&servers.sink).await, &to, keys).await });
             times[peer].push(begun.elapsed().as_secs_f64());
             mirror.end();
@@ -212,7 +212,7 @@ fn first_copy(servers: &Servers, keys: u64, repeat: u64) {
     table("initial snapshot", keys, &times);
 }
 
-fn burst(servers: &Servers, count: u64, repeat: u64) {
+fn burst(servers: &EtcdPair, count: u64, repeat: u64) {
     let (mut times, mut taken) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for (peer, name) in in_turns("burst", repeat) {
         let (from, to) = (format!("/{name}/"), format!("/follow-{name}/"));
@@ -238,7 +238,7 @@ fn burst(servers: &Servers, count: u64, repeat: u64) {
     table("burst of single puts", count, &times);
 }
 
-fn backlog(servers: &Servers, count: u64, repeat: u64) {
+fn backlog(servers: &EtcdPair, count: u64, repeat: u64) {
     let mut times = [Vec::new(), Vec::new()];
     for (peer, name) in in_turns("backlog", repeat) {
         let (from, to) = (format!("/{name}/"), format!("/follow-{name}/"));
@@ -282,7 +282,7 @@ fn send(pid: u32, signal: &str) {
     );
 }
 
-fn delay(servers: &Servers, peer: usize, seconds: u64) {
+fn delay(servers: &EtcdPair, peer: usize, seconds: u64) {
     let (from, to) = (format!("/delay-{peer}/"), format!("/delayed-{peer}/"));
     let follower = servers.follow(peer, &from, &to);
     let count = seconds * 1_000;
@@ -350,7 +350,7 @@ fn on_runtime<T>(work: impl Future<Output = T>) -> T {
         .block_on(work)
 }
 
-async fn client(server: &Etcd) -> Client {
+async fn client(server: &EtcdServer) -> Client {
     Client::connect([server.url()], None).await.unwrap()
 }
 
@@ -369,7 +369,7 @@ fn key(prefix: &str, n: u64) -> String {
     format!("{prefix}{n:08}")
 }
 
-async fn fill(server: &Etcd, prefix: &str, count: u64) {
+async fn fill(server: &EtcdServer, prefix: &str, count: u64) {
     let mut client = client(server).await;
     for first in (0..count).step_by(100) {
         let puts: Vec<_> = (first..count.min(first + 100))
@@ -380,7 +380,7 @@ async fn fill(server: &Etcd, prefix: &str, count: u64) {
 }
 
 /// Puts each key once, many at the same time. Returns how long the cluster needed to accept them.
-async fn puts(server: &Etcd, prefix: &str, count: u64) -> Duration {
+async fn puts(server: &EtcdServer, prefix: &str, count: u64) -> Duration {
     let (begun, at_once) = (Instant::now(), setting("WRITERS", 128));
     let client = client(server).await;
     let writers = (0..at_once).map(|writer| {
@@ -398,7 +398,7 @@ async fn puts(server: &Etcd, prefix: &str, count: u64) -> Duration {
 }
 
 /// Puts each key once, one every millisecond, without waiting for earlier puts. Returns the time of each response.
-async fn paced(server: &Etcd, prefix: &str, count: u64) -> Vec<Instant> {
+async fn paced(server: &EtcdServer, prefix: &str, count: u64) -> Vec<Instant> {
     let client = client(server).await;
     let (begun, mut puts) = (Instant::now(), Vec::new());
     let prefix: Arc<str> = prefix.into();
@@ -461,7 +461,7 @@ async fn arrived(client: &mut Client, prefix: &str, count: u64) {
 }
 
 /// Everything under a prefix.
-async fn all(server: &Etcd, prefix: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
+async fn all(server: &EtcdServer, prefix: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut client = client(server).await.kv_client();
     let mut found = BTreeMap::new();
     let (mut from, mut more) = (prefix.as_bytes().to_vec(), true);

@@ -24,25 +24,29 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::damage::RawPolicy;
 use driftless_core::error::Error;
 use driftless_core::model::{
-    Batch, Checkpoint, Op, Owner, PartitionId, PipelineId, Position, Scope, Steps, Table,
+    ChangeBatch, ChangeOp, Checkpoint, OwnerId, PartitionId, PipelineId, PipelineScope, Position,
+    PositionStepping, SourceTable,
 };
-use driftless_core::pool::Pool;
-use driftless_core::sink::Limits;
-use driftless_core::source::{Fut, Source, Tail};
-use driftless_core::timing::Timing;
-use driftless_engine::admit::Permissions;
+use driftless_core::pool::BatchPool;
+use driftless_core::sink::CommitLimits;
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
+use driftless_core::timing::TimingSettings;
+use driftless_engine::admit::Overrides;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
-use driftless_engine::mode::Mode;
-use driftless_engine::pipeline::{Pipeline, Settings};
+use driftless_engine::mode::ReplicationMode;
+use driftless_engine::pipeline::{EnginePipeline, EngineSettings};
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{EmptyStore, Past, Span, Speed};
-use driftless_journal::relay::{Ack, Relay, RelaySettings};
-use driftless_journal::{Disk, DiskFile, Eviction, Folder, KEY, Key, Keys, Options, Retention};
+use driftless_journal::past::{EmptyStore, ReplaySource, ReplaySpan, ReplaySpeed};
+use driftless_journal::relay::{AckPolicy, JournalRelay, RelaySettings};
+use driftless_journal::{
+    DiskFile, EvictionPolicy, JournalDisk, JournalKey, JournalKeyring, JournalOptions,
+    JournalRetention, KEY, LocalDisk,
+};
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, SinkMode};
 use tokio::sync::watch;
@@ -80,7 +84,7 @@ fn main() {
             ("bodies that do not pack", true),
             ("bodies that pack", false),
         ] {
-            let supply = Supply::new(mib * MIB, size, noise);
+            let supply = CheapSource::new(mib * MIB, size, noise);
             for (how, key) in [("", false), (", encrypted", true)] {
                 let case = format!("{size} B, {text}{how}");
                 if !case.contains(&only) {
@@ -96,13 +100,13 @@ fn main() {
     }
 }
 
-fn key() -> Keys {
-    Keys::new(Key::new(&[7; KEY]))
+fn key() -> JournalKeyring {
+    JournalKeyring::new(JournalKey::new(&[7; KEY]))
 }
 
 /// A source that costs little more than a copy: it takes bodies from a table, in batches from the pool.
 #[derive(Clone)]
-struct Supply {
+struct CheapSource {
     /// Bodies, one after the other.
     bodies: Arc<Vec<u8>>,
     body: usize,
@@ -111,7 +115,7 @@ struct Supply {
     released: Arc<watch::Sender<Position>>,
 }
 
-impl Supply {
+impl CheapSource {
     /// This many bytes in changes of `size` bytes each, keys included.
     fn new(bytes: usize, size: usize, noise: bool) -> Self {
         let body = size - KEY_BYTES;
@@ -173,16 +177,20 @@ fn place(n: usize) -> Position {
     }
 }
 
-impl Source for Supply {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+impl Source for CheapSource {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async { Ok(Self::checkpoint(self.end())) })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async { Ok(Self::checkpoint(Position::Start)) })
     }
 
-    fn tail<'a>(&'a self, _: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        _: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         let key = *b"/nodes/default/0000000000000000000000000";
         let tail = SupplyTail {
             supply: self.clone(),
@@ -191,17 +199,17 @@ impl Source for Supply {
             key,
             table: Arc::default(),
         };
-        Box::pin(async { Ok(Box::new(tail) as Box<dyn Tail>) })
+        Box::pin(async { Ok(Box::new(tail) as Box<dyn ChangeStream>) })
     }
 }
 
 struct SupplyTail {
-    supply: Supply,
-    pool: Pool,
+    supply: CheapSource,
+    pool: BatchPool,
     given: usize,
     /// The key of the next change.
     key: [u8; KEY_BYTES],
-    table: Arc<Table>,
+    table: Arc<SourceTable>,
 }
 
 /// Adds one to the decimal number at the end of a key.
@@ -216,20 +224,24 @@ fn count_up(key: &mut [u8]) {
 }
 
 impl SupplyTail {
-    fn fill(&mut self, batch: &mut Batch) {
-        let Supply {
+    fn fill(&mut self, batch: &mut ChangeBatch) {
+        let CheapSource {
             bodies,
             body,
             total,
             ..
         } = &self.supply;
-        batch.begin(&Supply::partition(), place(self.given), Steps::Ordinal);
+        batch.begin(
+            &CheapSource::partition(),
+            place(self.given),
+            PositionStepping::Ordinal,
+        );
         let table = batch.table(&self.table);
         while batch.bytes() < self.pool.batch_bytes() && self.given < *total {
             for n in self.given..self.given + TRANSACTION {
                 let at = n * body % (bodies.len() - body);
                 batch.push(
-                    Op::Put,
+                    ChangeOp::Put,
                     false,
                     table,
                     &self.key,
@@ -244,8 +256,8 @@ impl SupplyTail {
     }
 }
 
-impl Tail for SupplyTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for SupplyTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async move {
             if self.given >= self.supply.total {
                 std::future::pending::<()>().await;
@@ -256,17 +268,17 @@ impl Tail for SupplyTail {
         })
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         self.supply
             .released
-            .send_replace(upto.get(&Supply::partition()).clone());
+            .send_replace(upto.get(&CheapSource::partition()).clone());
         Box::pin(async { Ok(()) })
     }
 }
 
 /// What a capture requested from the disk, in order.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
+enum DiskRequest {
     File,
     Write(u64, usize),
     Sync,
@@ -274,19 +286,19 @@ enum Asked {
 }
 
 /// A folder that records the requests.
-struct Noted {
-    folder: Folder,
-    asked: Arc<Mutex<Vec<Asked>>>,
+struct RecordingDisk {
+    folder: LocalDisk,
+    asked: Arc<Mutex<Vec<DiskRequest>>>,
 }
 
 struct NotedFile {
     file: Box<dyn DiskFile>,
     /// `None` for the mark and the readers' positions, which do not count.
-    asked: Option<Arc<Mutex<Vec<Asked>>>>,
+    asked: Option<Arc<Mutex<Vec<DiskRequest>>>>,
 }
 
-impl Noted {
-    fn note(&self, name: &str, asked: Asked) -> Option<Arc<Mutex<Vec<Asked>>>> {
+impl RecordingDisk {
+    fn note(&self, name: &str, asked: DiskRequest) -> Option<Arc<Mutex<Vec<DiskRequest>>>> {
         let counts = name.contains(".segment");
         counts.then(|| {
             self.asked.lock().unwrap().push(asked);
@@ -295,13 +307,13 @@ impl Noted {
     }
 }
 
-impl Disk for Noted {
+impl JournalDisk for RecordingDisk {
     fn names(&self) -> io::Result<Vec<String>> {
         self.folder.names()
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let asked = self.note(name, Asked::File);
+        let asked = self.note(name, DiskRequest::File);
         Ok(Box::new(NotedFile {
             file: self.folder.create(name)?,
             asked,
@@ -313,7 +325,7 @@ impl Disk for Noted {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.note(from, Asked::SyncNames);
+        self.note(from, DiskRequest::SyncNames);
         self.folder.rename(from, to)
     }
 
@@ -327,7 +339,7 @@ impl Disk for Noted {
 }
 
 impl NotedFile {
-    fn note(&self, asked: Asked) {
+    fn note(&self, asked: DiskRequest) {
         if let Some(all) = &self.asked {
             all.lock().unwrap().push(asked);
         }
@@ -344,7 +356,7 @@ impl DiskFile for NotedFile {
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.note(Asked::Write(at, bytes.len()));
+        self.note(DiskRequest::Write(at, bytes.len()));
         self.file.write(at, bytes)
     }
 
@@ -353,46 +365,54 @@ impl DiskFile for NotedFile {
     }
 
     fn sync(&mut self) -> io::Result<()> {
-        self.note(Asked::Sync);
+        self.note(DiskRequest::Sync);
         self.file.sync()
     }
 }
 
 /// Captures a whole supply. Returns the time until everything was durable, and the requests to the disk.
-async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, Vec<Asked>) {
+async fn capture(
+    folder: &Path,
+    supply: &CheapSource,
+    encrypted: bool,
+) -> (Duration, Vec<DiskRequest>) {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let (path, notes) = (folder.to_owned(), Arc::clone(&asked));
-    let keys = if encrypted { key() } else { Keys::default() };
+    let keys = if encrypted {
+        key()
+    } else {
+        JournalKeyring::default()
+    };
     let own = keys.clone();
     supply.released.send_replace(Position::Start);
     let mut released = supply.released.subscribe();
-    let relay = Relay::new(
+    let relay = JournalRelay::new(
         Arc::new(supply.clone()),
         RelaySettings {
             isolates_tables: false,
             observations: None,
             name: "bench".into(),
             names: Vec::new(),
-            ack: Ack::Journal,
+            ack: AckPolicy::Journal,
             memory: MEMORY,
-            periods: Timing::default().periods,
+            periods: TimingSettings::default().periods,
             disk: Box::new(move || {
-                let noted = Noted {
-                    folder: Folder::own(&path)?,
+                let noted = RecordingDisk {
+                    folder: LocalDisk::own(&path)?,
                     asked: Arc::clone(&notes),
                 };
-                Ok(Arc::new(noted) as Arc<dyn Disk>)
+                Ok(Arc::new(noted) as Arc<dyn JournalDisk>)
             }),
-            options: Box::new(move || Options {
+            options: Box::new(move || JournalOptions {
                 keys: own.clone(),
                 waiting_bytes: MEMORY / 4,
-                ..Options::new("bench")
+                ..JournalOptions::new("bench")
             }),
             keys,
-            retention: Retention {
+            retention: JournalRetention {
                 bytes: 1 << 40,
                 age: i64::MAX,
-                outrun: Eviction::Nothing,
+                outrun: EvictionPolicy::Nothing,
             },
             snapshots: None,
             now: || 1_700_000_000_000_000,
@@ -414,7 +434,7 @@ async fn capture(folder: &Path, supply: &Supply, encrypted: bool) -> (Duration, 
 fn beside(
     place: &Path,
     case: &str,
-    supply: &Supply,
+    supply: &CheapSource,
     encrypted: bool,
     runtime: &tokio::runtime::Runtime,
 ) {
@@ -427,7 +447,10 @@ fn beside(
         }
         let (took, asked) = runtime.block_on(capture(&folder, supply, encrypted));
         let written = bytes_in(&folder);
-        syncs = asked.iter().filter(|asked| **asked == Asked::Sync).count();
+        syncs = asked
+            .iter()
+            .filter(|asked| **asked == DiskRequest::Sync)
+            .count();
         let rate = |took: Duration| written as f64 / took.as_secs_f64() / 1e6;
         ours.push(rate(took));
         changes.push(supply.raw_bytes() / took.as_secs_f64() / 1e6);
@@ -459,12 +482,12 @@ fn bytes_in(folder: &Path) -> u64 {
 }
 
 /// Bytes that no disk can compress, aligned so that the kernel can pass them to the disk directly.
-struct Filling {
+struct IncompressibleBytes {
     bytes: Vec<u8>,
     begin: usize,
 }
 
-impl Filling {
+impl IncompressibleBytes {
     fn new(length: usize) -> Self {
         let bytes: Vec<u8> = (0..(length / 4 + 2048) as u32)
             .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
@@ -480,7 +503,7 @@ impl Filling {
 
 /// Writes this many bytes as `dd` would. `None` if files here cannot be written past the page cache.
 fn write_plain(path: &Path, bytes: u64, direct: bool) -> Option<Duration> {
-    let filling = Filling::new(MIB);
+    let filling = IncompressibleBytes::new(MIB);
     let mut options = OpenOptions::new();
     options.create(true).truncate(true).write(true);
     if direct {
@@ -501,11 +524,11 @@ fn write_plain(path: &Path, bytes: u64, direct: bool) -> Option<Duration> {
 }
 
 /// Repeats the requests of a capture, one after the other.
-fn write_as_asked(folder: &Path, asked: &[Asked]) -> Duration {
+fn write_as_asked(folder: &Path, asked: &[DiskRequest]) -> Duration {
     let most = asked
         .iter()
         .map(|asked| {
-            if let Asked::Write(_, length) = asked {
+            if let DiskRequest::Write(_, length) = asked {
                 *length
             } else {
                 0
@@ -513,23 +536,23 @@ fn write_as_asked(folder: &Path, asked: &[Asked]) -> Duration {
         })
         .max()
         .unwrap();
-    let filling = Filling::new(most);
+    let filling = IncompressibleBytes::new(most);
     std::fs::create_dir(folder).unwrap();
     let names = File::open(folder).unwrap();
     let (began, mut count, mut file) = (Instant::now(), 0, None);
     for asked in asked {
         match asked {
-            Asked::File => {
+            DiskRequest::File => {
                 count += 1;
                 file = Some(File::create(folder.join(count.to_string())).unwrap());
             }
-            Asked::Write(at, length) => file
+            DiskRequest::Write(at, length) => file
                 .as_ref()
                 .unwrap()
                 .write_all_at(filling.get(*length), *at)
                 .unwrap(),
-            Asked::Sync => file.as_ref().unwrap().sync_data().unwrap(),
-            Asked::SyncNames => names.sync_all().unwrap(),
+            DiskRequest::Sync => file.as_ref().unwrap().sync_data().unwrap(),
+            DiskRequest::SyncNames => names.sync_all().unwrap(),
         }
     }
     let took = began.elapsed();
@@ -538,17 +561,17 @@ fn write_as_asked(folder: &Path, asked: &[Asked]) -> Duration {
 }
 
 /// Replays everything that was captured through the engine, into a sink that counts.
-fn replay(place: &Path, case: &str, supply: &Supply, runtime: &tokio::runtime::Runtime) {
-    let disk: Arc<dyn Disk> = Arc::new(Folder::at(&place.join("journal")));
+fn replay(place: &Path, case: &str, supply: &CheapSource, runtime: &tokio::runtime::Runtime) {
+    let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&place.join("journal")));
     let rates = (0..ROUNDS).map(|_| {
-        let span = Span {
+        let span = ReplaySpan {
             disk: Arc::clone(&disk),
             keys: key(),
             through: u64::MAX,
-            begin: Supply::checkpoint(Position::Start),
+            begin: CheapSource::checkpoint(Position::Start),
             frame: 1,
-            whole: Supply::checkpoint(Position::Start),
-            end: Supply::checkpoint(supply.end()),
+            whole: CheapSource::checkpoint(Position::Start),
+            end: CheapSource::checkpoint(supply.end()),
         };
         let took = runtime.block_on(engine(span, supply.total as u64));
         supply.total as f64 / took.as_secs_f64() / 1e6
@@ -559,11 +582,11 @@ fn replay(place: &Path, case: &str, supply: &Supply, runtime: &tokio::runtime::R
     );
 }
 
-async fn engine(span: Span, total: u64) -> Duration {
-    let past = Past::new(span, Speed::Max);
+async fn engine(span: ReplaySpan, total: u64) -> Duration {
+    let past = ReplaySource::new(span, ReplaySpeed::Max);
     let sink = BenchSink::new(
         SinkMode::Count,
-        Limits {
+        CommitLimits {
             changes: 10_000,
             bytes: 8 << 20,
             stage: true,
@@ -571,13 +594,13 @@ async fn engine(span: Span, total: u64) -> Duration {
         },
     );
     let stop = CancellationToken::new();
-    let converter: Arc<dyn Converter> = Arc::from(memory::converter());
-    let pipeline = Pipeline {
+    let converter: Arc<dyn RowConverter> = Arc::from(memory::converter());
+    let pipeline = EnginePipeline {
         append_only: None,
-        settings: Settings {
+        settings: EngineSettings {
             id: PipelineId::new("bench"),
-            owner: Owner("bench".into()),
-            scope: Scope {
+            owner: OwnerId("bench".into()),
+            scope: PipelineScope {
                 layout: "memory".into(),
                 extent: String::new(),
                 lanes: 1,
@@ -585,16 +608,16 @@ async fn engine(span: Span, total: u64) -> Duration {
             },
             memory: 256 * MIB,
             parallel: 1,
-            mode: Mode::Mirror,
+            mode: ReplicationMode::Mirror,
             brake: None,
             complete: None,
             isolates_tables: false,
             seldom_stored: None,
-            permissions: Permissions {
+            permissions: Overrides {
                 force: true,
-                ..Permissions::default()
+                ..Overrides::default()
             },
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         },
         source: Arc::clone(&past) as Arc<dyn Source>,
         source_store: Arc::new(EmptyStore),

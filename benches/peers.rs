@@ -16,13 +16,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use driftless_testkit::bench::{Measurement, setting};
-use driftless_testkit::pg::{PASSWORD, Pg};
-use driftless_testkit::program::Site;
+use driftless_testkit::pg::{PASSWORD, PostgresServer};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PG_SCHEMA;
 
 const PATIENCE: Duration = Duration::from_secs(900);
 
-/// The builds of driftless that are measured: a name, and [`Site::program`].
+/// The builds of driftless that are measured: a name, and [`TestSite::program`].
 fn builds() -> impl Iterator<Item = (&'static str, Option<String>)> {
     let baseline = std::env::var("DRIFTLESS_BENCH_BASELINE").map(|path| ("baseline", Some(path)));
     [("driftless", None)].into_iter().chain(baseline)
@@ -38,12 +38,12 @@ fn no_results(peers: &[&'static str]) -> Vec<(&'static str, Vec<f64>)> {
         .collect()
 }
 
-struct Servers {
-    source: Pg,
-    sink: Pg,
+struct PostgresPair {
+    source: PostgresServer,
+    sink: PostgresServer,
 }
 
-impl Servers {
+impl PostgresPair {
     /// Finishes all pending writes, so that no program starts with work left by others.
     fn settle(&self) {
         for server in [&self.source, &self.sink] {
@@ -54,7 +54,7 @@ impl Servers {
 }
 
 /// A table that is replicated.
-struct Table {
+struct BenchTable {
     name: &'static str,
     columns: &'static str,
     /// The expressions that a new row selects; `i` is its number.
@@ -67,7 +67,7 @@ struct Table {
 }
 
 /// Keys that grow, as those of most applications do.
-const GROWING: Table = Table {
+const GROWING: BenchTable = BenchTable {
     name: "t",
     columns: "id bigint primary key, a uuid not null, b timestamptz not null, payload bytea not null",
     row: "i, gen_random_uuid(), now(), decode(repeat(md5(i::text), 32), 'hex')",
@@ -77,7 +77,7 @@ const GROWING: Table = Table {
 };
 
 /// Teleport's own table, whose keys end in random identifiers.
-const RANDOM: Table = Table {
+const RANDOM: BenchTable = BenchTable {
     name: "kv",
     columns: "key bytea primary key, value bytea not null, expires timestamptz, revision uuid not null",
     row: "convert_to('/nodes/default/' || gen_random_uuid(), 'UTF8'), decode(repeat(md5(i::text), 32), 'hex'), null, \
@@ -87,12 +87,12 @@ const RANDOM: Table = Table {
     is_cluster: false,
 };
 
-const CLUSTER: Table = Table {
+const CLUSTER: BenchTable = BenchTable {
     is_cluster: true,
     ..RANDOM
 };
 
-impl Table {
+impl BenchTable {
     /// Returns the statements that create it. A peer gets the same indexes as a replica of driftless.
     fn schema(&self) -> String {
         if self.is_cluster {
@@ -111,9 +111,9 @@ const RANDOM_INSERTS: &str = "do $$ begin for n in 0..{rows}/100-1 loop
     insert into kv select {row} from generate_series(n*100+1, n*100+100) i; commit; end loop; end $$";
 
 /// A backlog that is written while no program reads.
-struct Work {
+struct BacklogWorkload {
     name: &'static str,
-    table: &'static Table,
+    table: &'static BenchTable,
     rows: u64,
     /// The statement that writes everything. The bench replaces `{rows}`.
     sql: &'static str,
@@ -134,12 +134,12 @@ fn main() {
     ];
     // By default, the server starts one subscription every five seconds, which says nothing about its speed.
     let sink = [&settings[..], &["wal_retrieve_retry_interval=50ms"]].concat();
-    let servers = Servers {
-        source: Pg::start("bench-source", &settings),
-        sink: Pg::start("bench-sink", &sink),
+    let servers = PostgresPair {
+        source: PostgresServer::start("bench-source", &settings),
+        sink: PostgresServer::start("bench-sink", &sink),
     };
-    let works = [ Work { name: "a cluster's backlog of nodes with random keys", table: &CLUSTER, rows, sql: RANDOM_INSERTS, seed: 0, full: false },
-        Work {
+    let works = [ BacklogWorkload { name: "a cluster's backlog of nodes with random keys", table: &CLUSTER, rows, sql: RANDOM_INSERTS, seed: 0, full: false },
+        BacklogWorkload {
             name: "inserts, 100 rows a transaction",
             table: &GROWING,
             rows,
@@ -148,7 +148,7 @@ fn main() {
             seed: 0,
             full: false,
         },
-        Work {
+        BacklogWorkload {
             name: "inserts, 10 000 rows a transaction",
             table: &GROWING,
             rows,
@@ -157,7 +157,7 @@ fn main() {
             seed: 0,
             full: false,
         },
-        Work {
+        BacklogWorkload {
             name: "inserts with random keys, 100 rows a transaction",
             table: &RANDOM,
             rows,
@@ -165,7 +165,7 @@ fn main() {
             seed: 0,
             full: false,
         },
-        Work {
+        BacklogWorkload {
             name: "inserts, 1 row a transaction",
             table: &GROWING,
             rows: rows / 4,
@@ -174,7 +174,7 @@ fn main() {
             seed: 0,
             full: false,
         },
-        Work {
+        BacklogWorkload {
             name: "updates of 10 000 hot rows, replica identity full",
             table: &GROWING,
             rows: rows / 2,
@@ -227,13 +227,13 @@ fn table(name: &str, rows: u64, results: &[(&str, Vec<f64>)]) {
     }
 }
 
-fn drain(servers: &Servers, work: &Work, repeat: u64) {
+fn drain(servers: &PostgresPair, work: &BacklogWorkload, repeat: u64) {
     let mut results = no_results(&["native", "native binary", "pg_recvlogical"]);
     let mut written = vec![0.0; results.len()];
     for round in 0..repeat {
         let source = servers.source.database("drain");
         let run = |sql: &str| servers.source.psql(&source, sql);
-        let Table {
+        let BenchTable {
             name,
             row,
             key,
@@ -352,7 +352,7 @@ fn drain(servers: &Servers, work: &Work, repeat: u64) {
 }
 
 /// How many rows were inserted and updated so far, as the server counts them.
-fn written_rows(server: &Pg, database: &str, table: &str) -> f64 {
+fn written_rows(server: &PostgresServer, database: &str, table: &str) -> f64 {
     let sql = format!(
         "select coalesce(sum(n_tup_ins + n_tup_upd), 0) from pg_stat_user_tables where relname = '{table}'"
     );
@@ -363,13 +363,13 @@ fn written_rows(server: &Pg, database: &str, table: &str) -> f64 {
 
 /// Returns a new database, and the site from which a `program` fills it.
 fn replica(
-    servers: &Servers,
+    servers: &PostgresPair,
     source: &str,
-    table: &Table,
+    table: &BenchTable,
     program: Option<String>,
-) -> (String, Site) {
+) -> (String, TestSite) {
     let sink = servers.sink.database("ours");
-    let mut site = Site::new("peers", "");
+    let mut site = TestSite::new("peers", "");
     let src = format!(
         "type: postgresql, conn_string: {:?}",
         servers.source.url(source)
@@ -389,7 +389,7 @@ format!("name: {sink}\nsrc: {{ {src}, layout: raw, tables: [\"public.*\"] }}\nds
 }
 
 /// A database with the existing rows and a disabled subscription.
-fn subscriber(servers: &Servers, source: &str, table: &Table, hint: &str) -> String {
+fn subscriber(servers: &PostgresPair, source: &str, table: &BenchTable, hint: &str) -> String {
     let database = servers.sink.database(&format!("sub_{hint}"));
     servers.sink.psql(&database, &table.schema());
     let count = format!("select count(*) from {}", table.name);
@@ -414,7 +414,7 @@ fn subscriber(servers: &Servers, source: &str, table: &Table, hint: &str) -> Str
     database
 }
 
-fn wait(server: &Pg, database: &str, sql: &str) {
+fn wait(server: &PostgresServer, database: &str, sql: &str) {
     let deadline = Instant::now() + PATIENCE;
     while server.psql(database, sql).is_empty() {
         assert!(Instant::now() < deadline, "this query found nothing: {sql}");
@@ -424,7 +424,7 @@ fn wait(server: &Pg, database: &str, sql: &str) {
 
 /// Waits until a query finds the last change. One session asks by key every 10 ms. A new client or a table scan for
 /// each look would take much of the machine from the measured program.
-fn arrived(server: &Pg, database: &str, last: &str) {
+fn arrived(server: &PostgresServer, database: &str, last: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -452,7 +452,7 @@ fn arrived(server: &Pg, database: &str, last: &str) {
 }
 
 /// How long the server's decoding alone takes.
-fn recvlogical(servers: &Servers, source: &str) -> Duration {
+fn recvlogical(servers: &PostgresPair, source: &str) -> Duration {
     let end = servers
         .source
         .psql(source, "select pg_current_wal_flush_lsn()");
@@ -487,9 +487,9 @@ fn recvlogical(servers: &Servers, source: &str) -> Duration {
     begun.elapsed()
 }
 
-fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
+fn first_copy(servers: &PostgresPair, rows: u64, repeat: u64) {
     let source = servers.source.database("copy");
-    let Table { columns, row, .. } = GROWING;
+    let BenchTable { columns, row, .. } = GROWING;
     servers
         .source
         .psql(&source, &format!("create table t ({columns})"));
@@ -506,7 +506,7 @@ fn first_copy(servers: &Servers, rows: u64, repeat: u64) {
         let database = servers.sink.database("copy_dump");
         servers.settle();
         let begun = Instant::now();
-        let dump = |server: &Pg, name: &str| {
+        let dump = |server: &PostgresServer, name: &str| {
             format!(
                 "{}/{name} -h 127.0.0.1 -p {} -U postgres",
                 server.bin.display(),

@@ -7,17 +7,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::damage::RawPolicy;
-use driftless_core::model::{Owner, PipelineId, Scope};
-use driftless_core::sink::{Limits, Sink as _};
+use driftless_core::model::{OwnerId, PipelineId, PipelineScope};
+use driftless_core::sink::{CommitLimits, Sink as _};
 use driftless_core::source::Source;
-use driftless_core::timing::Timing;
-use driftless_engine::admit::Permissions;
+use driftless_core::timing::TimingSettings;
+use driftless_engine::admit::Overrides;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
-use driftless_engine::mode::Mode;
-use driftless_engine::pipeline::{Pipeline, Settings};
+use driftless_engine::mode::ReplicationMode;
+use driftless_engine::pipeline::{EnginePipeline, EngineSettings};
 use driftless_engine::status::StatusHandle;
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, BenchSource, SinkMode};
@@ -69,13 +69,13 @@ async fn engine(keys: usize, mode: SinkMode, lanes: u16, seconds: f64) -> f64 {
     run.per_core / 1e6
 }
 
-struct Rate {
+struct Throughput {
     per_second: f64,
     per_core: f64,
 }
 
-async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
-    let limits = Limits {
+async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Throughput {
+    let limits = CommitLimits {
         changes: 10_000,
         bytes: 8 << 20,
         stage: true,
@@ -86,13 +86,13 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let sink = BenchSink::new(mode, limits);
     let stop = CancellationToken::new();
     let status = StatusHandle::new("bench");
-    let converter: Arc<dyn Converter> = Arc::from(memory::converter());
-    let pipeline = Pipeline {
+    let converter: Arc<dyn RowConverter> = Arc::from(memory::converter());
+    let pipeline = EnginePipeline {
         append_only: None,
-        settings: Settings {
+        settings: EngineSettings {
             id: PipelineId::new("bench"),
-            owner: Owner("bench".into()),
-            scope: Scope {
+            owner: OwnerId("bench".into()),
+            scope: PipelineScope {
                 layout: "memory".into(),
                 extent: String::new(),
                 lanes,
@@ -100,16 +100,16 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
             },
             memory: 64 << 20,
             parallel: 1,
-            mode: Mode::Mirror,
+            mode: ReplicationMode::Mirror,
             brake: None,
             complete: None,
             isolates_tables: false,
             seldom_stored: None,
-            permissions: Permissions {
+            permissions: Overrides {
                 force: true,
-                ..Permissions::default()
+                ..Overrides::default()
             },
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         },
         source: Arc::clone(&source) as Arc<dyn Source>,
         source_store: source as _,
@@ -147,7 +147,7 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Rate {
     let (result, (wall, cpu)) = tokio::join!(pipeline.run(&mut repairs), watch);
     result.unwrap();
     let per_second = total as f64 / wall;
-    Rate {
+    Throughput {
         per_second,
         per_core: total as f64 / cpu.max(wall),
     }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use driftless::{CancellationToken, Config, Error, Pipeline, Replicator, Result, sqlite};
+use driftless::{CancellationToken, Config, Error, PipelineConfig, Replicator, Result, sqlite};
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let [_, from, to] = &std::env::args().collect::<Vec<_>>()[..] else {
         return Err(Error::config("name two folders"));
     };
-    let [src, dst] = [from, to].map(|path| Arc::new(sqlite::Options::new(path)));
-    let replicator = Replicator::new(Config::new([Pipeline::new("cluster", src, dst)]))?;
+    let [src, dst] = [from, to].map(|path| Arc::new(sqlite::SqliteOptions::new(path)));
+    let replicator = Replicator::new(Config::new([PipelineConfig::new("cluster", src, dst)]))?;
 
     let stop = CancellationToken::new();
     let stops = stop.clone();

@@ -29,36 +29,37 @@ mod replicator;
 mod state_dir;
 mod verdict;
 
-pub use driftless_core::endpoint::Side;
-pub use driftless_core::error::{Error, Fault, Remedy, Result};
-pub use driftless_core::model::{Consent, Level};
-pub use driftless_engine::admit::Permissions;
-pub use driftless_engine::reason::Reason;
+pub use driftless_core::endpoint::PipelineSide;
+pub use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result};
+pub use driftless_core::model::{ConsentScope, FindingSeverity};
+pub use driftless_engine::admit::Overrides;
+pub use driftless_engine::reason::StatusReason;
 pub use driftless_engine::status::BackupStatus;
 pub use driftless_lifecycle::TimelineName;
-pub use driftless_teleport::rewind::{Choice, Consequences, RewindChoices};
+pub use driftless_teleport::rewind::{RewindChoices, RewindConsequences, VersionChoice};
 pub use tokio_util::sync::CancellationToken;
 
-pub use self::backup::BackedUp;
+pub use self::backup::OnDemandBackup;
 pub use self::commands::failback::FailedBack;
-pub use self::commands::failover::Failover;
-pub use self::commands::gate::Gate;
-pub use self::commands::job::{Job, VerifyOptions};
+pub use self::commands::failover::PreparedFailover;
+pub use self::commands::gate::GateDecision;
+pub use self::commands::job::{PipelineJob, VerifyOptions};
 pub use self::commands::promote::{
-    Confirmed, FailoverOptions, Objects, Promoted, Receipt, Step, StopServers,
+    FailoverOptions, OperatorStep, PromotedDestinations, PromotedObjects, PromotionReceipt,
+    RunningClusterEvidence, StopServers,
 };
 pub use self::commands::restore_site::{RestoreOptions, RestoredSite};
-pub use self::commands::resume::{Held, HoldPreview, Resumption};
-pub use self::config::{Config, Pipeline};
-pub use self::pipeline::outcome::{CheckResult, Copied, Restored, Verified};
-pub use self::pipeline::reasons::Reasons;
-pub use self::pipeline::replaced::LostItems;
-pub use self::pipeline::source_health::Source;
-pub use self::pipeline::view::{State, View};
-pub use self::registry::Registry;
+pub use self::commands::resume::{HeldChanges, HoldPreview, PreparedResume};
+pub use self::config::{Config, PipelineConfig};
+pub use self::pipeline::outcome::{CheckResult, CloneReport, RestoreReport, VerifyReport};
+pub use self::pipeline::reasons::StatusReasons;
+pub use self::pipeline::replaced::OverwrittenItems;
+pub use self::pipeline::source_health::SourceHealth;
+pub use self::pipeline::view::{PipelineState, PipelineStatus};
+pub use self::registry::BackendRegistry;
 pub use self::replicator::Replicator;
 pub use self::verdict::{
-    Concern, ConcernKind, CopyKind, ProtectionLevel, ProtectionVerdict, RecoverableCopy,
+    ConcernKind, CopyKind, ProtectionConcern, ProtectionLevel, ProtectionVerdict, RecoverableCopy,
 };
 
 #[cfg(feature = "dynamodb")]

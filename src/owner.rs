@@ -10,7 +10,7 @@ use std::fs::{File, TryLockError};
 use std::io::{Read as _, Seek as _, Write as _};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Owner;
+use driftless_core::model::OwnerId;
 use rustix::fs::Access;
 use rustix::io::Errno;
 use uuid::Uuid;
@@ -19,15 +19,15 @@ use crate::state_dir::{StateDir, unusable};
 
 /// The right to act as the owner of a pipeline. It ends when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Ownership {
-    owner: Owner,
+pub(crate) struct PipelineOwnership {
+    owner: OwnerId,
     /// Holds the lock. Dropping the file releases it.
     _lock: File,
 }
 
-impl Ownership {
+impl PipelineOwnership {
     /// Returns the owner's id.
-    pub(crate) fn owner(&self) -> &Owner {
+    pub(crate) fn owner(&self) -> &OwnerId {
         &self.owner
     }
 }
@@ -37,7 +37,7 @@ impl Ownership {
 ///
 /// # Errors
 /// Config, if the directory cannot be used.
-pub(crate) fn acquire(local: &StateDir) -> Result<Option<Ownership>> {
+pub(crate) fn acquire(local: &StateDir) -> Result<Option<PipelineOwnership>> {
     local.make()?;
     let mut lock = local.open("owner")?;
     let path = local.file("owner");
@@ -65,7 +65,7 @@ pub(crate) fn acquire(local: &StateDir) -> Result<Option<Ownership>> {
         }
         text => parse(local, text)?,
     };
-    Ok(Some(Ownership {
+    Ok(Some(PipelineOwnership {
         owner: named(id),
         _lock: lock,
     }))
@@ -102,7 +102,7 @@ fn parse(local: &StateDir, text: &str) -> Result<Uuid> {
 ///
 /// # Errors
 /// Config, if another process of this machine is the owner, or if the directory cannot be used.
-pub(crate) fn acquire_or_fail(local: &StateDir, attempt: &str) -> Result<Ownership> {
+pub(crate) fn acquire_or_fail(local: &StateDir, attempt: &str) -> Result<PipelineOwnership> {
     let why = || {
         format!(
             "another process of this machine runs a pipeline of this name; {}",
@@ -116,7 +116,7 @@ pub(crate) fn acquire_or_fail(local: &StateDir, attempt: &str) -> Result<Ownersh
 ///
 /// # Errors
 /// Those of [`acquire`].
-pub(crate) fn identify(local: &StateDir) -> Result<Owner> {
+pub(crate) fn identify(local: &StateDir) -> Result<OwnerId> {
     match peek(local) {
         Some(owner) => Ok(owner),
         None => Ok(acquire_or_fail(local, "name this machine")?.owner),
@@ -125,23 +125,23 @@ pub(crate) fn identify(local: &StateDir) -> Result<Owner> {
 
 /// Returns the current or last owner of the directory `local`. Claims nothing. Returns `None` if there never was an
 /// owner.
-pub(crate) fn peek(local: &StateDir) -> Option<Owner> {
+pub(crate) fn peek(local: &StateDir) -> Option<OwnerId> {
     let text = local.read("owner")?;
     text.trim().parse().ok().map(named)
 }
 
 /// Whether `owner` has worked with the directory `local`, perhaps before a reboot or under another host name.
-pub(crate) fn is_this_folder(local: &StateDir, owner: &Owner) -> bool {
+pub(crate) fn is_this_folder(local: &StateDir, owner: &OwnerId) -> bool {
     let id = local
         .read("owner")
         .and_then(|text| text.trim().parse::<Uuid>().ok());
     id.is_some_and(|id| owner.0.starts_with(&id.to_string()))
 }
 
-fn named(id: Uuid) -> Owner {
+fn named(id: Uuid) -> OwnerId {
     // Empty if the system has no boot id.
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    Owner(format!("{id}@{} {}", boot.trim(), host()))
+    OwnerId(format!("{id}@{} {}", boot.trim(), host()))
 }
 
 /// Returns the name of this host. In Kubernetes, that is the name of the pod.

@@ -4,32 +4,32 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::append_only::TamperAlarm;
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Consent, Slice};
-use driftless_engine::reason::Reason;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::{ConsentScope, TopicPartition};
+use driftless_engine::reason::StatusReason;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::Standing;
-use driftless_lifecycle::Command;
+use driftless_journal::backup::ProductionClaim;
+use driftless_lifecycle::LifecycleCommand;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::{self, BackedUp};
+use crate::backup::{self, OnDemandBackup};
 use crate::commands::failback::{self, FailedBack};
-use crate::commands::failover::Failover;
-use crate::commands::gate::{self, Gate};
-use crate::commands::job::{Job, VerifyOptions};
+use crate::commands::failover::PreparedFailover;
+use crate::commands::gate::{self, GateDecision};
+use crate::commands::job::{PipelineJob, VerifyOptions};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
-use crate::commands::resume::{Held, Resumption};
+use crate::commands::resume::{HeldChanges, PreparedResume};
 use crate::commands::{check, forget, status};
 use crate::config::Config;
-use crate::daemon::controller::Controller;
-use crate::daemon::pipelines::Pipelines;
+use crate::daemon::controller::DaemonController;
+use crate::daemon::pipelines::OpenedPipelines;
 use crate::daemon::{monitor, protect};
-use crate::pipeline::outcome::{CheckResult, Copied, Verified};
-use crate::pipeline::view::{State, View, Views};
+use crate::pipeline::outcome::{CheckResult, CloneReport, VerifyReport};
+use crate::pipeline::view::{PipelineState, PipelineStatus, ProcessStatus};
 use crate::pipeline::{control, shared};
-use crate::recovery::direction::{self, Directions};
+use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
 use crate::verdict::ProtectionVerdict;
@@ -97,7 +97,7 @@ impl Replicator {
             })
         }))
         .await;
-        let directions = Directions::from_iter(directions);
+        let directions = ClusterDirections::from_iter(directions);
 
         Ok(Self {
             written: Arc::clone(&self.written),
@@ -111,15 +111,15 @@ impl Replicator {
     }
 
     /// Returns the pipelines, to work on them one by one.
-    pub fn jobs(&self) -> Vec<Job<'_>> {
-        Job::all(&self.config)
+    pub fn jobs(&self) -> Vec<PipelineJob<'_>> {
+        PipelineJob::all(&self.config)
     }
 
     /// Returns the pipelines that have a replica, and not only a backup.
     ///
     /// # Errors
     /// Config, if there is none.
-    pub fn replicas(&self) -> Result<Vec<Job<'_>>> {
+    pub fn replicas(&self) -> Result<Vec<PipelineJob<'_>>> {
         let config = self.config.with_replicas()?;
         Ok(self
             .jobs()
@@ -132,10 +132,12 @@ impl Replicator {
     pub async fn check(&self) -> Vec<CheckResult> {
         let (jobs, mut all) = (self.jobs(), Vec::new());
         let pipelines: Vec<_> = jobs
-            .chunk_by(|one, next| Slice::are_siblings(one.name(), next.name()))
+            .chunk_by(|one, next| TopicPartition::are_siblings(one.name(), next.name()))
             .collect();
         for slices in pipelines {
-            all.extend(check::merged(join_all(slices.iter().map(Job::check)).await));
+            all.extend(check::merged(
+                join_all(slices.iter().map(PipelineJob::check)).await,
+            ));
         }
         all.extend(check::unreadable_notify(&self.written));
         all
@@ -144,8 +146,8 @@ impl Replicator {
     /// Copies each source to its replica once, one after the other.
     ///
     /// # Errors
-    /// The first of [`Job::copy`].
-    pub async fn copy(&self, stop: &CancellationToken) -> Result<Vec<Copied>> {
+    /// The first of [`PipelineJob::copy`].
+    pub async fn copy(&self, stop: &CancellationToken) -> Result<Vec<CloneReport>> {
         let mut all = Vec::new();
         for job in self.oriented_to_write().await?.replicas()? {
             all.push(job.copy(stop).await?);
@@ -163,15 +165,15 @@ impl Replicator {
         self.control(self.controller()?, stop).await
     }
 
-    pub(crate) fn controller(&self) -> Result<Controller> {
+    pub(crate) fn controller(&self) -> Result<DaemonController> {
         self.written.notify.require_readable()?;
-        Controller::open(&self.written)
+        DaemonController::open(&self.written)
     }
 
     /// Runs `controller`, and its monitor beside it.
     pub(crate) async fn control(
         &self,
-        controller: Controller,
+        controller: DaemonController,
         stop: &CancellationToken,
     ) -> Result<()> {
         let monitor = controller.monitor();
@@ -190,7 +192,7 @@ impl Replicator {
     /// A controller overwrites no primary, so a copy does that first, if the operator allows it.
     async fn overwrite_and_run(
         &self,
-        controller: Controller,
+        controller: DaemonController,
         stop: &CancellationToken,
     ) -> Result<()> {
         if self.written.permissions.overwrite_live_cluster {
@@ -201,9 +203,9 @@ impl Replicator {
                     .await;
                 view.remember()?;
                 if view
-                    .decide(Command::Follow(pipeline.destination()))
+                    .decide(LifecycleCommand::Follow(pipeline.destination()))
                     .await
-                    .is_err_and(|error| error.fault() == Fault::Live)
+                    .is_err_and(|error| error.fault() == ErrorKind::Live)
                 {
                     job.copy(stop).await?;
                 }
@@ -213,8 +215,8 @@ impl Replicator {
     }
 
     /// Returns the status of each of [`Replicator::jobs`], whichever process runs it.
-    pub async fn status(&self) -> Vec<Result<View>> {
-        join_all(self.jobs().iter().map(Job::status)).await
+    pub async fn status(&self) -> Vec<Result<PipelineStatus>> {
+        join_all(self.jobs().iter().map(PipelineJob::status)).await
     }
 
     /// Says whether the cluster is protected, as far as this machine can tell.
@@ -224,23 +226,27 @@ impl Replicator {
 
     /// Returns the verdict, and the status of every pipeline. If a status cannot be read, it shows the error. The first
     /// such error is also returned.
-    pub(crate) async fn report(&self) -> (Views, Result<()>) {
+    pub(crate) async fn report(&self) -> (ProcessStatus, Result<()>) {
         // A failback may turn the pipelines between two looks.
         let oriented = self.oriented().await;
         let oriented = oriented.as_ref().unwrap_or(self);
         let (results, in_processes) =
             tokio::join!(oriented.status(), monitor::ask_processes(&self.written));
 
-        let row = |(name, result): (&str, &Result<View>)| match result {
+        let row = |(name, result): (&str, &Result<PipelineStatus>)| match result {
             Ok(view) => view.clone(),
-            Err(error) => View::new(name, State::Unknown, [Reason::Failed(error.to_string())]),
+            Err(error) => PipelineStatus::new(
+                name,
+                PipelineState::Unknown,
+                [StatusReason::Failed(error.to_string())],
+            ),
         };
         let names = oriented.config.names();
         let rows: Vec<_> = names.into_iter().zip(&results).map(row).collect();
 
-        let views = Views {
+        let views = ProcessStatus {
             verdict: status::verdict(&self.written, &rows, &in_processes),
-            pipelines: View::totals(&rows),
+            pipelines: PipelineStatus::totals(&rows),
         };
         let known = results.into_iter().try_for_each(|result| result.map(drop));
         (views, known)
@@ -255,8 +261,8 @@ impl Replicator {
     /// Compares each replica with its source.
     ///
     /// # Errors
-    /// The first of [`Job::verify`].
-    pub async fn verify(&self, options: VerifyOptions) -> Result<Vec<Verified>> {
+    /// The first of [`PipelineJob::verify`].
+    pub async fn verify(&self, options: VerifyOptions) -> Result<Vec<VerifyReport>> {
         let mut all = Vec::new();
         for job in self.replicas()? {
             all.push(job.verify(options).await?);
@@ -264,17 +270,17 @@ impl Replicator {
         Ok(all)
     }
 
-    /// Finds out what a promotion of all replicas would do. [`Failover::promote`] then does it.
+    /// Finds out what a promotion of all replicas would do. [`PreparedFailover::promote`] then does it.
     ///
     /// # Errors
     /// If a replica does not answer. Config, if a cluster would get two live backends, or if the journal lacks the
     /// state.
-    pub async fn prepare_failover(&self, options: FailoverOptions) -> Result<Failover> {
+    pub async fn prepare_failover(&self, options: FailoverOptions) -> Result<PreparedFailover> {
         tracing::info!(
             "asking both sides; a silent source takes {} s",
             self.config.timing.limits.answer.as_secs_f64()
         );
-        Box::pin(Failover::prepare(&self.written, options)).await
+        Box::pin(PreparedFailover::prepare(&self.written, options)).await
     }
 
     /// Clears the alarms about changed or removed audit events, and returns them by pipeline. The events stay.
@@ -289,8 +295,11 @@ impl Replicator {
     ///
     /// # Errors
     /// If a replica does not answer.
-    pub async fn prepare_resume(&self) -> Result<Resumption> {
-        Box::pin(Resumption::prepare(self.with_readers_of_primaries().await?)).await
+    pub async fn prepare_resume(&self) -> Result<PreparedResume> {
+        Box::pin(PreparedResume::prepare(
+            self.with_readers_of_primaries().await?,
+        ))
+        .await
     }
 
     /// Accepts the damage that the holds name. Returns the name of each held pipeline, and what was held. A backup
@@ -299,8 +308,11 @@ impl Replicator {
     /// # Errors
     /// If a replica does not answer. Config, if the changes leave no cluster, without
     /// [`crate::Permissions::replace_copy`].
-    pub async fn resume(&self) -> Result<Vec<(String, Held)>> {
-        self.prepare_resume().await?.accept(Consent::Named).await
+    pub async fn resume(&self) -> Result<Vec<(String, HeldChanges)>> {
+        self.prepare_resume()
+            .await?
+            .accept(ConsentScope::Named)
+            .await
     }
 
     /// After a promotion, turns the pipelines around, and makes the old backends a complete replica. The next promotion
@@ -316,7 +328,7 @@ impl Replicator {
     ///
     /// # Errors
     /// If `dst` does not answer. Config, if it is the primary and has lost the cluster.
-    pub async fn gate(&self) -> Result<Gate> {
+    pub async fn gate(&self) -> Result<GateDecision> {
         Box::pin(gate::gate(&self.written)).await
     }
 
@@ -324,7 +336,7 @@ impl Replicator {
     ///
     /// # Errors
     /// Config, if no pipeline has a backup. Live, in a split brain. Those of the primary and of the bucket.
-    pub async fn back_up(&self) -> Result<Vec<BackedUp>> {
+    pub async fn back_up(&self) -> Result<Vec<OnDemandBackup>> {
         let mut all = Vec::new();
         for (pipeline, backup) in backup::configured(&self.written)? {
             all.push(
@@ -332,7 +344,7 @@ impl Replicator {
                     &self.written,
                     &pipeline,
                     &backup,
-                    Standing::Unknown,
+                    ProductionClaim::Unknown,
                 ))
                 .await?,
             );
@@ -367,7 +379,7 @@ impl Replicator {
 
     /// Returns the pipelines as they point now, and those that read a primary without a replica.
     async fn with_readers_of_primaries(&self) -> Result<Config> {
-        let mut directions = Directions::new();
+        let mut directions = ClusterDirections::new();
         let mut readers = Vec::new();
         for sites in ClusterSites::all(&self.written)? {
             let view = sites.observe_briefly().await;
@@ -395,7 +407,7 @@ impl Replicator {
     }
 
     /// Opens all pipelines, ready to run.
-    pub(crate) fn open(&self) -> Result<Pipelines> {
-        Pipelines::open(&self.config, &[], &mut StatusHandle::new)
+    pub(crate) fn open(&self) -> Result<OpenedPipelines> {
+        OpenedPipelines::open(&self.config, &[], &mut StatusHandle::new)
     }
 }

@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Census, Checkpoint, Dataset, Hold, Micros, document};
+use driftless_core::model::{BrakeHold, Checkpoint, DatasetKind, ItemCensus, UnixMicros, document};
 use driftless_core::timing::wall_clock;
 use driftless_engine::plan;
 use driftless_engine::status::ObjectStatus;
-use driftless_journal::relay::{CapturePause, Observation};
-use driftless_lifecycle::{Direction, PrimaryClaim, SitePair, TimelineId};
-use driftless_teleport::cluster::Contents;
+use driftless_journal::relay::{CapturePause, HeadObservation};
+use driftless_lifecycle::{PrimaryClaim, ReplicationDirection, SitePair, TimelineId};
+use driftless_teleport::cluster::ClusterSummary;
 use jiff::Timestamp;
 use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
@@ -35,7 +35,7 @@ use crate::verdict::{CopyKind, ProtectionLevel};
 /// The file of the [`CachedState`].
 pub(crate) const STATE: &str = "state.json";
 
-/// The file of the [`Progress`].
+/// The file of the [`SavedProgress`].
 const PROGRESS: &str = "progress.json";
 
 /// The folder of the journal of timeline 1. That of a later one ends with its id.
@@ -54,7 +54,7 @@ pub(crate) struct CachedState {
     /// The `type` of `src`, in whose encoding the journal is.
     pub src_backend: String,
     /// The layout of `src`, once `run` has connected to both sides. A pipeline without a file goes on with it.
-    pub copied_dataset: Option<Dataset>,
+    pub copied_dataset: Option<DatasetKind>,
     /// The error that ended the pipeline's last process.
     ended: String,
     /// How two sides differed at the last `verify`. Another file may compare others under this name.
@@ -64,21 +64,21 @@ pub(crate) struct CachedState {
     /// What the last copy could not take of its source, in one sentence each.
     pub unseen: Vec<String>,
     /// When a comparison last found no difference.
-    pub verified: Option<Micros>,
+    pub verified: Option<UnixMicros>,
     /// When a drill last passed.
-    pub drilled: Option<Micros>,
+    pub drilled: Option<UnixMicros>,
     /// The last drill of each copy, if it has failed.
     pub failed_drills: Vec<FailedDrill>,
     /// For a process's first pipeline: what its webhook was last told, unless another process has spoken since.
     pub notified: Option<ProtectionLevel>,
     /// The authorities that the pipeline first saw. Their pins are public.
-    pub first_authorities: Option<Contents>,
+    pub first_authorities: Option<ClusterSummary>,
     /// The same as the replica has them now, if `run` watches it.
-    pub authorities: Option<Contents>,
+    pub authorities: Option<ClusterSummary>,
     /// Up to when an operator has accepted the changes of a primary without a replica.
     pub resumed: Option<Timestamp>,
     /// The hold of the replica, while the capture goes on behind its gap.
-    pub gap_hold: Option<(TimelineId, Hold)>,
+    pub gap_hold: Option<(TimelineId, BrakeHold)>,
     /// When `backup verify` found damage, until the writer has shipped everything again.
     pub backup_damaged: Option<Timestamp>,
     /// The timeline whose failback began here, unless another machine has gone on with its copy.
@@ -100,7 +100,7 @@ pub(crate) struct FailedDrill {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopologyCache {
     pub pair: SitePair,
-    pub direction: Direction,
+    pub direction: ReplicationDirection,
     /// By their numbers.
     pub timelines: Vec<PrimaryClaim>,
 }
@@ -108,28 +108,28 @@ pub(crate) struct TopologyCache {
 /// What changes every second. Each change is atomic, but no pipeline waits until it is durable.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Progress {
+pub(crate) struct SavedProgress {
     /// The time up to which the copy is complete.
-    pub complete: Option<Micros>,
+    pub complete: Option<UnixMicros>,
     /// See [`plan::last_consent`].
-    pub consent: Option<Census>,
+    pub consent: Option<ItemCensus>,
     /// For the journal of each timeline.
     observed: Vec<(TimelineId, ObservedPeriods)>,
     /// The last object that a listing has processed.
     cursor: String,
     /// What the clock has last shown.
-    pub clock: Micros,
+    pub clock: UnixMicros,
 }
 
 /// What the writer of a history has seen of its source.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct ObservedPeriods {
     /// The history has every change up to this time.
-    pub complete: Option<Micros>,
+    pub complete: Option<UnixMicros>,
     /// The oldest first.
     pub pauses: Vec<CapturePause>,
     /// The beginning of a pause, if the capture has not caught up since.
-    pub paused_since: Option<Micros>,
+    pub paused_since: Option<UnixMicros>,
     /// When a source that merges its backlog was not followed, the oldest first. Only the page reads this: a command
     /// finds such a backlog in the journal itself.
     #[serde(default)]
@@ -144,8 +144,8 @@ impl ObservedPeriods {
     ///
     /// The capture may have read changes after its last observation. It was still following then, unless they came
     /// more than the `usual_delay` later.
-    fn note_pause(&mut self, latest: Micros, usual_delay: Micros) {
-        let followed_until = |complete: Micros| {
+    fn note_pause(&mut self, latest: UnixMicros, usual_delay: UnixMicros) {
+        let followed_until = |complete: UnixMicros| {
             if latest - complete <= usual_delay {
                 complete.max(latest)
             } else {
@@ -158,13 +158,13 @@ impl ObservedPeriods {
     }
 
     /// Whether the time `at` lies in a pause, also in one that has not ended.
-    pub(crate) fn is_paused_at(&self, at: Micros) -> bool {
+    pub(crate) fn is_paused_at(&self, at: UnixMicros) -> bool {
         self.paused_since.is_some_and(|since| since < at)
             || self.pauses.iter().any(|pause| pause.contains(at))
     }
 
     /// Notes a backlog if the next observation, `complete`, follows the last by more than the `usual_delay`. Pure.
-    fn note_backlog(&mut self, complete: Micros, usual_delay: Micros) {
+    fn note_backlog(&mut self, complete: UnixMicros, usual_delay: UnixMicros) {
         if let Some(from) = self.complete.filter(|last| complete - last > usual_delay) {
             self.backlogs.push(CapturePause {
                 from,
@@ -182,7 +182,7 @@ impl ObservedPeriods {
     }
 
     /// Adds an observation that was made at `now`. Pure.
-    fn note(&mut self, observation: Observation, now: Micros) {
+    fn note(&mut self, observation: HeadObservation, now: UnixMicros) {
         if observation.ends_pause
             && let Some(from) = self.paused_since.take().or(self.complete)
         {
@@ -348,12 +348,12 @@ impl StateDir {
         }
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> SavedProgress {
         self.decode(PROGRESS)
     }
 
     /// Changes the progress. If that fails, an older one stays, which claims less.
-    pub(crate) fn note_progress(&self, edit: impl FnOnce(&mut Progress)) {
+    pub(crate) fn note_progress(&self, edit: impl FnOnce(&mut SavedProgress)) {
         if let Err(error) = self.replace(PROGRESS, |_| Ok(()), edit) {
             tracing::debug!(%error, "cannot save the progress");
         }
@@ -439,7 +439,7 @@ impl StateDir {
     }
 
     /// Saves the time up to which the copy with this `frontier` is complete.
-    pub(crate) fn save_complete(&self, at: Micros, frontier: &Checkpoint) {
+    pub(crate) fn save_complete(&self, at: UnixMicros, frontier: &Checkpoint) {
         self.note_progress(|progress| {
             progress.complete = Some(at);
             progress.consent = plan::last_consent(frontier).or(progress.consent.take());
@@ -447,12 +447,12 @@ impl StateDir {
     }
 
     /// Returns the time that [`StateDir::save_complete`] saved last.
-    pub(crate) fn complete(&self) -> Option<Micros> {
+    pub(crate) fn complete(&self) -> Option<UnixMicros> {
         self.progress().complete
     }
 
     /// Takes back a saved time that is later than `at`.
-    pub(crate) fn limit_complete(&self, at: Micros) {
+    pub(crate) fn limit_complete(&self, at: UnixMicros) {
         self.note_progress(|progress| progress.complete = progress.complete.min(Some(at)));
     }
 
@@ -468,9 +468,9 @@ impl StateDir {
     pub(crate) fn save_observed(
         &self,
         timeline: TimelineId,
-        observation: Observation,
-        began: Option<Micros>,
-        backlog_after: Option<Micros>,
+        observation: HeadObservation,
+        began: Option<UnixMicros>,
+        backlog_after: Option<UnixMicros>,
     ) {
         self.note_progress(|progress| {
             let mut all = BTreeMap::from_iter(std::mem::take(&mut progress.observed));
@@ -487,7 +487,12 @@ impl StateDir {
     }
 
     /// Saves that a pause has begun in the journal of `timeline`, whose last change was read at `latest`.
-    pub(crate) fn save_pause(&self, timeline: TimelineId, latest: Micros, usual_delay: Micros) {
+    pub(crate) fn save_pause(
+        &self,
+        timeline: TimelineId,
+        latest: UnixMicros,
+        usual_delay: UnixMicros,
+    ) {
         self.note_progress(|progress| {
             if let Some((_, periods)) = progress.observed.iter_mut().find(|(id, _)| *id == timeline)
             {
@@ -610,8 +615,8 @@ mod tests {
     }
 
     /// Returns where the pause begins if the last observation was at 100, and captures start after `latest` changes.
-    fn pause_after_starts(latest: &[Micros]) -> Micros {
-        let observation = |complete| Observation {
+    fn pause_after_starts(latest: &[UnixMicros]) -> UnixMicros {
+        let observation = |complete| HeadObservation {
             complete,
             ends_pause: true,
         };
@@ -638,7 +643,7 @@ mod tests {
     fn pauses_that_overlap_are_one() {
         let mut periods = ObservedPeriods::default();
         for (complete, now) in [(100, 101), (200, 300), (310, 400)] {
-            let observation = Observation {
+            let observation = HeadObservation {
                 complete,
                 ends_pause: true,
             };

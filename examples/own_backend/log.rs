@@ -1,9 +1,11 @@
 //! A source in memory: a log of all changes. A position is the number of changes before it.
 
 use driftless_core::error::Error;
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use tokio::sync::watch;
 
 use crate::map::table;
@@ -38,7 +40,7 @@ fn position(count: usize) -> Position {
 }
 
 impl Source for Log {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             Ok([(
                 self.partition.clone(),
@@ -50,11 +52,15 @@ impl Source for Log {
     }
 
     /// This log forgets nothing, so any head will do.
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.head()
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async {
             let next = from
                 .get(&self.partition)
@@ -69,19 +75,19 @@ impl Source for Log {
                 log: self.clone(),
                 pool: pool.clone(),
                 next,
-            }) as Box<dyn Tail>)
+            }) as Box<dyn ChangeStream>)
         })
     }
 }
 
 struct LogTail {
     log: Log,
-    pool: Pool,
+    pool: BatchPool,
     next: usize,
 }
 
-impl Tail for LogTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for LogTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             drop(
                 self.log
@@ -92,10 +98,18 @@ impl Tail for LogTail {
             );
             let mut batch = self.pool.take().await;
             // Nothing waits from here on, so a dropped call loses nothing.
-            batch.begin(&self.log.partition, position(self.next), Steps::Ordinal);
+            batch.begin(
+                &self.log.partition,
+                position(self.next),
+                PositionStepping::Ordinal,
+            );
             let table = batch.table(&table());
             for (key, body) in &self.log.changes.borrow()[self.next..] {
-                let op = if body.is_some() { Op::Put } else { Op::Delete };
+                let op = if body.is_some() {
+                    ChangeOp::Put
+                } else {
+                    ChangeOp::Delete
+                };
                 batch.push(
                     op,
                     false,
@@ -114,7 +128,7 @@ impl Tail for LogTail {
         })
     }
 
-    fn release<'a>(&'a mut self, _: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, _: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }

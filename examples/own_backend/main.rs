@@ -8,22 +8,22 @@ mod map;
 use std::sync::{Arc, LazyLock};
 
 use driftless::{
-    CancellationToken, Error, Registry, Replicator, Result, VerifyOptions, config, sqlite,
+    BackendRegistry, CancellationToken, Error, Replicator, Result, VerifyOptions, config, sqlite,
 };
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint,
+    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
 };
-use driftless_core::model::{Backend, Layout};
-use driftless_core::yaml::Process;
+use driftless_core::model::{BackendName, DataLayout};
+use driftless_core::yaml::ProcessEnvironment;
 
 use crate::log::Log;
 use crate::map::Map;
 
-const MEMORY: Registration = Registration {
-    backend: Backend("memory"),
+const MEMORY: BackendRegistration = BackendRegistration {
+    backend: BackendName("memory"),
     aliases: &[],
     read: |keys, _, _| keys.finish().map(|()| Arc::new(Memory) as _),
-    // This store takes any bytes. One with an encoding of its own implements `Codec`.
+    // This store takes any bytes. One with an encoding of its own implements `ItemCodec`.
     codec: sqlite::REGISTRATION.codec,
     raw: None,
     events: None,
@@ -44,20 +44,20 @@ fn server() -> (Arc<Map>, Arc<Log>) {
 #[derive(Debug)]
 struct Memory;
 
-impl Settings for Memory {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for Memory {
+    fn registration(&self) -> &'static BackendRegistration {
         &MEMORY
     }
 
-    fn layout(&self) -> Layout {
-        Layout::Cluster
+    fn layout(&self) -> DataLayout {
+        DataLayout::Cluster
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         other.backend() == self.backend()
     }
 
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         self.equals(other).then_some("memory")
     }
 
@@ -84,10 +84,10 @@ async fn copy_through_memory(from: &str, to: &str) -> Result<bool> {
           - {{ name: out, src: {{ type: memory }}, dst: {{ type: sqlite, path: {to:?} }} }}"
     );
     let mut config = config::parse_with(
-        &Registry::default().with(&MEMORY),
+        &BackendRegistry::default().with(&MEMORY),
         "the example",
         &yaml,
-        &Process,
+        &ProcessEnvironment,
     )?;
     config.state_dir = format!("{to}-state").into();
     let replicator = Replicator::new(config)?;
@@ -110,19 +110,19 @@ async fn main() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_testkit::conformance::{Rig, Write, pipeline};
+    use driftless_testkit::conformance::{ConformanceRig, SourceWrite, pipeline};
     use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 
     use super::*;
 
-    async fn rig() -> Rig {
+    async fn rig() -> ConformanceRig {
         let ((store, source), (sink, _)) = (server(), server());
         let written = Arc::clone(&store);
-        let write = move |all: &[Write]| {
+        let write = move |all: &[SourceWrite]| {
             all.iter()
                 .for_each(|(key, body)| written.0.lock().write(key, body.as_deref()))
         };
-        Rig {
+        ConformanceRig {
             source,
             store,
             control: None,

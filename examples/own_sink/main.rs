@@ -4,16 +4,16 @@ mod map;
 
 use std::sync::Arc;
 
-use driftless::{CancellationToken, Config, Error, Pipeline, Replicator, Result, sqlite};
+use driftless::{CancellationToken, Config, Error, PipelineConfig, Replicator, Result, sqlite};
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint,
+    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
 };
-use driftless_core::model::{Backend, Layout, shown};
+use driftless_core::model::{BackendName, DataLayout, shown};
 
 use crate::map::Map;
 
-const PRINTER: Registration = Registration {
-    backend: Backend("printer"),
+const PRINTER: BackendRegistration = BackendRegistration {
+    backend: BackendName("printer"),
     aliases: &[],
     read: |keys, _, _| keys.finish().map(|()| Arc::new(Printer) as _),
     // Any codec will do. With this one, bodies arrive as SQLite stores them, whatever the source is.
@@ -25,20 +25,20 @@ const PRINTER: Registration = Registration {
 #[derive(Debug)]
 struct Printer;
 
-impl Settings for Printer {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for Printer {
+    fn registration(&self) -> &'static BackendRegistration {
         &PRINTER
     }
 
-    fn layout(&self) -> Layout {
-        Layout::Cluster
+    fn layout(&self) -> DataLayout {
+        DataLayout::Cluster
     }
 
-    fn equals(&self, _: &dyn Settings) -> bool {
+    fn equals(&self, _: &dyn EndpointSettings) -> bool {
         false
     }
 
-    fn same_store(&self, _: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, _: &dyn EndpointSettings) -> Option<&'static str> {
         None
     }
 
@@ -68,13 +68,13 @@ async fn main() -> Result<()> {
     let from = std::env::args()
         .nth(1)
         .ok_or_else(|| Error::config("name the folder of a backend"))?;
-    let mut pipeline = Pipeline::new(
+    let mut pipeline = PipelineConfig::new(
         "printed",
-        Arc::new(sqlite::Options::new(from)),
+        Arc::new(sqlite::SqliteOptions::new(from)),
         Arc::new(Printer),
     );
     // The map begins empty at each start, so a journal would be of no use.
-    pipeline.journal.enabled = driftless::config::Enabled::Off;
+    pipeline.journal.enabled = driftless::config::JournalSwitch::Off;
     Replicator::new(Config::new([pipeline]))?
         .run(&CancellationToken::new())
         .await

@@ -5,13 +5,14 @@ use std::future::ready;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{self, CommitState, Takeover};
+use driftless_core::ledger::{self, CommitState, LaneTakeover};
 use driftless_core::model::{
-    Batch, Changes, Claim, Commit, LaneRecord, Op, PipelineId, PipelineRecord, Position, Table,
+    ChangeBatch, ChangeOp, ChangeSelection, LaneClaim, LaneCommit, LaneRecord, PipelineId,
+    PipelineRecord, Position, SourceTable,
 };
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 /// Takes the key of each change, and its body unless it is a delete.
@@ -36,7 +37,7 @@ impl Data {
     }
 
     /// The ledger decides who may claim a lane. A sink only stores its decision.
-    fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
+    fn claim(&mut self, claim: &LaneClaim) -> Result<LaneRecord> {
         let known = self.records.get(&claim.pipeline);
         if known.is_none() {
             ledger::refuse_neighbours(
@@ -45,7 +46,7 @@ impl Data {
                 self.records.keys().map(PipelineId::as_str),
             )?;
         }
-        let Takeover { record, lane, .. } = Takeover::of(claim, "", known, false)?;
+        let LaneTakeover { record, lane, .. } = LaneTakeover::of(claim, "", known, false)?;
         self.records.insert(claim.pipeline.clone(), record);
         Ok(lane)
     }
@@ -62,8 +63,8 @@ impl Map {
 }
 
 impl Sink for Map {
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> CommitLimits {
+        CommitLimits {
             changes: 10_000,
             bytes: 4 << 20,
             stage: false,
@@ -71,11 +72,14 @@ impl Sink for Map {
         }
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         Box::pin(async { Ok(self.0.lock().records.get(pipeline).cloned()) })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         Box::pin(async {
             let lane = self.0.lock().claim(claim)?;
             let writer = MapWriter {
@@ -84,11 +88,15 @@ impl Sink for Map {
                 epoch: lane.epoch,
                 sent: lane.number,
             };
-            Ok((lane, Box::new(writer) as Box<dyn Writer>))
+            Ok((lane, Box::new(writer) as Box<dyn SinkWriter>))
         })
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             let mut data = self.0.lock();
             if let Some(now) = data.records.get(pipeline) {
@@ -102,13 +110,13 @@ impl Sink for Map {
 
 struct MapWriter {
     map: Map,
-    claim: Claim,
+    claim: LaneClaim,
     epoch: u64,
     sent: u64,
 }
 
 impl MapWriter {
-    fn apply(&self, commit: &Commit) -> Result<()> {
+    fn apply(&self, commit: &LaneCommit) -> Result<()> {
         let mut data = self.map.0.lock();
         let record = data.records.get_mut(&self.claim.pipeline);
         let lane = record.and_then(|record| record.lanes.get_mut(usize::from(self.claim.lane)));
@@ -118,7 +126,7 @@ impl MapWriter {
         if CommitState::of(lane.number, commit.number, self.sent)? == CommitState::Landed {
             return Ok(());
         }
-        if commit.changes.iter().any(|row| row.op == Op::Patch) {
+        if commit.changes.iter().any(|row| row.op == ChangeOp::Patch) {
             return Err(Error::rejected(
                 "cannot apply a part of a row, as PostgreSQL sends for large values",
             ));
@@ -129,49 +137,49 @@ impl MapWriter {
         lane.checkpoint.merge(&commit.upto);
         for row in commit.changes.iter() {
             match row.op {
-                Op::Clear => std::mem::take(&mut data.rows)
+                ChangeOp::Clear => std::mem::take(&mut data.rows)
                     .keys()
                     .for_each(|key| data.write(key, None)),
-                op => data.write(row.key, (op == Op::Put).then_some(row.body)),
+                op => data.write(row.key, (op == ChangeOp::Put).then_some(row.body)),
             }
         }
         Ok(())
     }
 }
 
-impl Writer for MapWriter {
-    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl SinkWriter for MapWriter {
+    fn stage<'a>(&'a mut self, _: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(ready(Err(Error::bug(
             "cannot stage changes: `limits` says so",
         ))))
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         self.sent = self.sent.max(commit.number);
         Box::pin(ready(self.apply(&commit)))
     }
 }
 
 /// The one table of a key-value store.
-pub fn table() -> Arc<Table> {
-    Arc::new(Table {
+pub fn table() -> Arc<SourceTable> {
+    Arc::new(SourceTable {
         name: String::new(),
         shape: Vec::new(),
     })
 }
 
 /// With these reads, driftless verifies the sink, and repairs it after a gap.
-impl Store for Map {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for Map {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(ready(Ok(vec![table()])))
     }
 
-    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async { Ok(vec![self.range("all").await?]) })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        Box::pin(ready(Ok(Range {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
+        Box::pin(ready(Ok(ScanRange {
             name: name.to_owned(),
             table: table(),
         })))
@@ -179,18 +187,18 @@ impl Store for Map {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        mut page: Batch,
+        mut page: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (data, table, mut end) = (self.0.lock(), page.table(&range.table), Position::End);
         for (key, body) in after
             .boundary()
             .into_iter()
             .flat_map(|after| data.rows.range([after, &[0]].concat()..))
         {
-            page.push(Op::Put, false, table, key, body, 0);
+            page.push(ChangeOp::Put, false, table, key, body, 0);
             if page.bytes() >= fill_bytes {
                 end = Position::at(key);
                 break;
@@ -202,13 +210,13 @@ impl Store for Map {
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut rows: Batch,
-    ) -> Fut<'a, Batch> {
+        mut rows: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (data, table) = (self.0.lock(), rows.table(table));
         for (key, body) in keys.iter().filter_map(|key| data.rows.get_key_value(*key)) {
-            rows.push(Op::Put, false, table, key, body, 0);
+            rows.push(ChangeOp::Put, false, table, key, body, 0);
         }
         Box::pin(ready(Ok(rows)))
     }

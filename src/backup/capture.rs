@@ -5,16 +5,16 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Fault, Result};
-use driftless_engine::reason::Reason;
-use driftless_engine::retry::{self, Reaction};
-use driftless_engine::status::{Phase, StatusHandle};
-use driftless_journal::relay::Relay;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_engine::reason::StatusReason;
+use driftless_engine::retry::{self, ErrorReaction};
+use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_journal::relay::JournalRelay;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::pipeline::control::{self, Process, Server};
-use crate::pipeline::view::{State, View};
+use crate::pipeline::control::{self, ControlSocketServer, LocalProcessState};
+use crate::pipeline::view::{PipelineState, PipelineStatus};
 use crate::pipeline::work;
 use crate::state_dir::StateDir;
 
@@ -27,7 +27,7 @@ const STEADY: Duration = Duration::from_secs(60);
 /// An error that a retry cannot help.
 pub(crate) async fn run(
     config: &Config,
-    reader: &Arc<Relay>,
+    reader: &Arc<JournalRelay>,
     [source, backup]: &[String; 2],
     status: &StatusHandle,
     stop: CancellationToken,
@@ -35,7 +35,7 @@ pub(crate) async fn run(
     let local = StateDir::new(&config.state_dir, &status.get().name);
     let phase = status.get().phase;
     let _ownership = match work::own(&local, status, &stop).await {
-        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
     status.update(|status| status.phase = phase);
@@ -56,15 +56,15 @@ pub(crate) async fn run(
             never = report_lag(reader, status, config.timing.periods.backup) => match never {},
         }
     };
-    let ended = Server::bind(&local)?
+    let ended = ControlSocketServer::bind(&local)?
         .during(control::router(status.clone()), capturing)
         .await;
     ended.transpose().and(reader.stop().await)
 }
 
 /// Shows how far the journal is behind, for a pipeline whose events go into another one's backup.
-async fn report_lag(reader: &Relay, status: &StatusHandle, every: Duration) -> Infallible {
-    if status.update(|status| status.backup.is_some() || status.phase == Phase::Promoted) {
+async fn report_lag(reader: &JournalRelay, status: &StatusHandle, every: Duration) -> Infallible {
+    if status.update(|status| status.backup.is_some() || status.phase == PipelinePhase::Promoted) {
         return std::future::pending().await;
     }
 
@@ -76,7 +76,7 @@ async fn report_lag(reader: &Relay, status: &StatusHandle, every: Duration) -> I
         }
         if let Some(complete) = complete {
             status.update(|status| {
-                status.phase = Phase::Following;
+                status.phase = PipelinePhase::Following;
                 status.consistent = true;
                 status.lag = Some(complete.elapsed());
             });
@@ -87,7 +87,7 @@ async fn report_lag(reader: &Relay, status: &StatusHandle, every: Duration) -> I
 
 /// Captures, and retries after temporary errors. `longest` caps the pause between two attempts.
 async fn capture(
-    reader: &Arc<Relay>,
+    reader: &Arc<JournalRelay>,
     status: &StatusHandle,
     longest: Duration,
     is_member: bool,
@@ -111,31 +111,35 @@ async fn capture(
         failures += 1;
         let pause = match retry::of_attempt(error.fault(), failures, status.has_worked(), longest) {
             // Teleport may not have created its audit log yet, and no exit would restart this.
-            Reaction::Stop if is_member => longest,
-            Reaction::Stop => return Err(error.during(format!("capture {pipeline}"))),
+            ErrorReaction::Stop if is_member => longest,
+            ErrorReaction::Stop => return Err(error.during(format!("capture {pipeline}"))),
             // The journal records the gap, and the capture continues after it.
-            Reaction::Resync => retry::pause(failures, longest),
-            Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
+            ErrorReaction::Resync => retry::pause(failures, longest),
+            ErrorReaction::Retry(pause) | ErrorReaction::Restart(pause) => pause,
         };
         tracing::warn!(pipeline, %error, ?pause, "capturing failed; retrying after a pause");
-        status.update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+        status.update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Asks the process of this machine that runs the pipeline `name`.
-pub(crate) async fn status(config: &Config, name: &str) -> Result<View> {
+pub(crate) async fn status(config: &Config, name: &str) -> Result<PipelineStatus> {
     let local = StateDir::new(&config.state_dir, name);
     Ok(
         match control::status(&local, config.timing.limits.status).await? {
-            Process::Answers(view) => *view,
-            Process::Unresponsive => View::new(name, State::Unresponsive, [Reason::Unresponsive]),
-            Process::Absent => View::new(
+            LocalProcessState::Answers(view) => *view,
+            LocalProcessState::Unresponsive => PipelineStatus::new(
                 name,
-                State::Stopped,
-                [Reason::NoProcess]
+                PipelineState::Unresponsive,
+                [StatusReason::Unresponsive],
+            ),
+            LocalProcessState::Absent => PipelineStatus::new(
+                name,
+                PipelineState::Stopped,
+                [StatusReason::NoProcess]
                     .into_iter()
-                    .chain(local.end_reason().map(Reason::Ended)),
+                    .chain(local.end_reason().map(StatusReason::Ended)),
             ),
         },
     )

@@ -4,22 +4,22 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{Damage, Hold, commit_time};
+use driftless_core::model::{BrakeHold, DetectedDamage, commit_time};
 use driftless_engine::plan;
-use driftless_engine::status::Status;
+use driftless_engine::status::EngineStatus;
 use driftless_journal::backup::BrakeState;
 use jiff::Timestamp;
 
-use super::judge::{ReplicaConsent, Verdict, merged};
+use super::judge::{DamageReport, ReplicaConsent, merged};
 
 /// Commit times may be rounded down by this much.
 const ROUNDING: Duration = Duration::from_secs(1);
 
 /// Who knows of damage, besides the journal.
-pub(super) enum Witness {
+pub(super) enum DamageWitness {
     Replica(ReplicaBrake),
     /// The record of a promoted primary without a replica. Has a hold if it shows an older dump.
-    Record(Option<Hold>),
+    Record(Option<BrakeHold>),
     /// There is such a record, and it could not be read.
     SilentRecord,
     None,
@@ -28,11 +28,11 @@ pub(super) enum Witness {
 /// What the brake of a replica has done. One that is starting knows nothing.
 pub(super) struct ReplicaBrake {
     consent: ReplicaConsent,
-    hold: Option<Hold>,
+    hold: Option<BrakeHold>,
 }
 
 impl ReplicaBrake {
-    pub(super) fn of(replica: Status) -> Self {
+    pub(super) fn of(replica: EngineStatus) -> Self {
         let is_held = replica
             .hold
             .as_ref()
@@ -63,8 +63,8 @@ impl PassedChanges {
     pub(super) fn decide(
         &mut self,
         brake: &mut BrakeState,
-        verdict: &Verdict,
-        witness: &Witness,
+        verdict: &DamageReport,
+        witness: &DamageWitness,
         resumed: Option<Timestamp>,
         complete: Option<Timestamp>,
     ) {
@@ -73,7 +73,7 @@ impl PassedChanges {
         }
         self.until = self.until.max(resumed);
         // A consent that the replica gets after the damage is for other damage.
-        if let Witness::Replica(replica) = witness
+        if let DamageWitness::Replica(replica) = witness
             && !brake.is_in_replica
         {
             self.until = self.until.max(replica.consent.given_at());
@@ -81,13 +81,13 @@ impl PassedChanges {
         verdict.record(brake, self.until, complete);
         brake.is_in_replica &= brake.hold.is_some();
 
-        let Witness::Replica(replica) = witness else {
-            if let Witness::Record(set_back) = witness {
+        let DamageWitness::Replica(replica) = witness else {
+            if let DamageWitness::Record(set_back) = witness {
                 note_set_back(set_back.clone(), brake);
             }
             let is_good = verdict.is_settled()
                 && brake.hold.is_none()
-                && !matches!(witness, Witness::SilentRecord);
+                && !matches!(witness, DamageWitness::SilentRecord);
             brake.accepted = complete.filter(|_| is_good).or(brake.accepted).max(resumed);
             return;
         };
@@ -105,7 +105,7 @@ impl PassedChanges {
     fn apply_consent(
         &mut self,
         brake: &mut BrakeState,
-        verdict: &Verdict,
+        verdict: &DamageReport,
         replica: &ReplicaBrake,
         complete: Option<Timestamp>,
     ) {
@@ -128,16 +128,16 @@ impl PassedChanges {
 }
 
 /// Makes a restore stop at the last accepted moment, for as long as the primary is `set_back`. Pure.
-fn note_set_back(set_back: Option<Hold>, brake: &mut BrakeState) {
+fn note_set_back(set_back: Option<BrakeHold>, brake: &mut BrakeState) {
     match set_back {
         Some(hold) => {
             let before = brake.accepted;
-            brake.hold.get_or_insert(Hold { before, ..hold });
+            brake.hold.get_or_insert(BrakeHold { before, ..hold });
         }
         None => {
             brake
                 .hold
-                .take_if(|hold| hold.damage == Damage::LostPromotion);
+                .take_if(|hold| hold.damage == DetectedDamage::LostPromotion);
         }
     }
 }
@@ -158,17 +158,17 @@ mod tests {
         for &(now, roles, given, is_held, resumed) in
             [(10, 100, None, false, None)].iter().chain(rounds)
         {
-            let purge = Damage::Deletions {
+            let purge = DetectedDamage::Deletions {
                 class: "roles".to_owned(),
                 deleted: 50,
                 of: 100,
             };
-            let replica = Witness::Replica(ReplicaBrake {
+            let replica = DamageWitness::Replica(ReplicaBrake {
                 consent: ReplicaConsent {
                     given: given.map(|(second, roles)| census(second, roles)),
                     applied: Some(at(if is_held { now - 3 } else { now })),
                 },
-                hold: is_held.then(|| Hold::new(purge, at(now))),
+                hold: is_held.then(|| BrakeHold::new(purge, at(now))),
             });
 
             if restarts {
@@ -239,10 +239,10 @@ mod tests {
 
     #[test]
     fn a_sound_record_ends_no_hold_of_a_replica() {
-        let of_replica = Damage::RolledBack("its log is older".to_owned());
-        for (damage, stays) in [(of_replica, true), (Damage::LostPromotion, false)] {
+        let of_replica = DetectedDamage::RolledBack("its log is older".to_owned());
+        for (damage, stays) in [(of_replica, true), (DetectedDamage::LostPromotion, false)] {
             let mut brake = BrakeState {
-                hold: Some(Hold::new(damage, Timestamp::UNIX_EPOCH)),
+                hold: Some(BrakeHold::new(damage, Timestamp::UNIX_EPOCH)),
                 ..BrakeState::default()
             };
             note_set_back(None, &mut brake);

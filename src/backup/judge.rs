@@ -4,17 +4,22 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Backlog, Batch, Census, Damage, Hold, Micros, Position, commit_time};
-use driftless_core::transform::Transform;
-use driftless_engine::brake::{Brake, BrakeRules, Threshold, WINDOW};
+use driftless_core::model::{
+    BrakeHold, ChangeBatch, DetectedDamage, HeldBacklog, ItemCensus, Position, UnixMicros,
+    commit_time,
+};
+use driftless_core::transform::RowTransform;
+use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake, WINDOW};
 use driftless_journal::backup::BrakeState;
 use driftless_journal::relay::blocking;
-use driftless_journal::{Disk, Fetched, Keys, Note, Reader, snapshots};
+use driftless_journal::{
+    JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome, snapshots,
+};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use crate::config::AnyPipeline;
-use crate::pipeline::shared::Log;
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::registry::damage_policy;
 
 /// LIMIT: further kinds of damage that a manifest names.
@@ -22,23 +27,23 @@ const RECORDED_DAMAGES: usize = 16;
 
 /// What the brake has found in a journal, or in one snapshot.
 #[derive(Clone)]
-pub(super) struct Verdict {
+pub(super) struct DamageReport {
     rules: BrakeRules,
     /// The disasters in their order. The `since` of each is the time of its last change.
-    trips: Vec<Hold>,
+    trips: Vec<BrakeHold>,
     /// When each damage of the `trips` first went too far.
-    onsets: Vec<(Timestamp, Damage)>,
+    onsets: Vec<(Timestamp, DetectedDamage)>,
     /// The last snapshot to which no changes lead.
-    first_sight: Option<Census>,
+    first_sight: Option<ItemCensus>,
     /// The newest state; `None` from a gap until the next snapshot.
-    newest: Option<Census>,
+    newest: Option<ItemCensus>,
 }
 
 /// What an operator has accepted for a replica.
 #[derive(Default)]
 pub(crate) struct ReplicaConsent {
     /// What the replica had when it last caught up with accepted changes.
-    pub given: Option<Census>,
+    pub given: Option<ItemCensus>,
     /// Up to when its brake has let the changes pass. That alone is no consent: a first copy passes no brake, and a
     /// replica that has lost the same items sees no damage.
     pub applied: Option<Timestamp>,
@@ -50,10 +55,10 @@ impl ReplicaConsent {
     }
 }
 
-impl Verdict {
+impl DamageReport {
     /// Whether `consent` was given for the damage of `hold`, although that seems to end later: its gap was closed
     /// later, or single deletions have added to an accepted purge. What was lost since must be no disaster itself.
-    pub(super) fn is_covered(&self, hold: &Hold, consent: &ReplicaConsent) -> bool {
+    pub(super) fn is_covered(&self, hold: &BrakeHold, consent: &ReplicaConsent) -> bool {
         let Some(given) = &consent.given else {
             return false;
         };
@@ -62,13 +67,13 @@ impl Verdict {
             .as_ref()
             .filter(|seen| hold.since <= seen.at);
         let began = hold.before.unwrap_or(hold.since);
-        let had_tripped = |damage: &Damage| {
+        let had_tripped = |damage: &DetectedDamage| {
             self.onsets
                 .iter()
                 .any(|(at, known)| (began..=given.at).contains(at) && known.is_same_kind(damage))
         };
-        let is_accepted = |damage: &Damage| match damage {
-            Damage::Deletions { class, deleted, of } => match given.classes.get(class) {
+        let is_accepted = |damage: &DetectedDamage| match damage {
+            DetectedDamage::Deletions { class, deleted, of } => match given.classes.get(class) {
                 Some(had) => self
                     .shrinkage(
                         class,
@@ -87,7 +92,13 @@ impl Verdict {
     }
 
     /// Returns the damage, if `class` must not go from `had` items to `left`, beside the `others`.
-    fn shrinkage(&self, class: &str, had: u64, left: u64, others: &Census) -> Option<Damage> {
+    fn shrinkage(
+        &self,
+        class: &str,
+        had: u64,
+        left: u64,
+        others: &ItemCensus,
+    ) -> Option<DetectedDamage> {
         let has_items = |name: &str| name != class && others.classes.get(name) > Some(&0);
         self.rules
             .judge(class, had.saturating_sub(left), had, has_items)
@@ -104,7 +115,7 @@ impl Verdict {
     }
 
     /// Returns one hold for the disasters that went on after the time `passed`.
-    fn hold(&self, passed: Option<Timestamp>) -> Option<Hold> {
+    fn hold(&self, passed: Option<Timestamp>) -> Option<BrakeHold> {
         self.trips
             .iter()
             .filter(|trip| Some(trip.since) > passed)
@@ -151,7 +162,7 @@ impl Verdict {
     }
 
     /// Judges what happened between an earlier writer's `baseline` and this one's first sight of the source.
-    fn loss_since(&self, baseline: &Census) -> Option<Hold> {
+    fn loss_since(&self, baseline: &ItemCensus) -> Option<BrakeHold> {
         let seen = self
             .first_sight
             .as_ref()
@@ -159,7 +170,7 @@ impl Verdict {
 
         let mut damages = Vec::new();
         if seen.vital < baseline.vital {
-            damages.push(Damage::Source(
+            damages.push(DetectedDamage::Source(
                 "has lost the cluster's name or private keys".to_owned(),
             ));
         }
@@ -171,17 +182,21 @@ impl Verdict {
     }
 }
 
-fn dated(mut damages: Vec<Damage>, before: Option<Timestamp>, since: Timestamp) -> Option<Hold> {
+fn dated(
+    mut damages: Vec<DetectedDamage>,
+    before: Option<Timestamp>,
+    since: Timestamp,
+) -> Option<BrakeHold> {
     damages.truncate(RECORDED_DAMAGES);
-    Some(Hold {
+    Some(BrakeHold {
         before,
-        ..Hold::naming(damages, since)?
+        ..BrakeHold::naming(damages, since)?
     })
 }
 
 /// Returns one hold that names the damage of both, from the earlier beginning to the later end.
-pub(super) fn merged(first: Hold, next: Hold) -> Hold {
-    let mut all = Backlog::default();
+pub(super) fn merged(first: BrakeHold, next: BrakeHold) -> BrakeHold {
+    let mut all = HeldBacklog::default();
     first
         .named()
         .chain(next.named())
@@ -190,28 +205,28 @@ pub(super) fn merged(first: Hold, next: Hold) -> Hold {
     let before = first.before.into_iter().chain(next.before).min();
     let hold =
         dated(all.damages, before, first.since.max(next.since)).expect("a hold names some damage");
-    Hold {
+    BrakeHold {
         gap_in: first.gap_in.or(next.gap_in),
         ..hold
     }
 }
 
 /// Returns the rules for the changes that `pipeline` captures.
-pub(crate) fn rules_of(pipeline: &AnyPipeline, threshold: Threshold) -> Result<BrakeRules> {
+pub(crate) fn rules_of(pipeline: &AnyPipeline, threshold: BrakeThreshold) -> Result<BrakeRules> {
     let policy = damage_policy(&*pipeline.src, &pipeline.brake_kinds)?;
     Ok(BrakeRules { policy, threshold })
 }
 
 /// Returns the armed brake of an empty source.
-fn armed_brake(rules: &BrakeRules) -> Brake {
-    let mut brake = Brake::new(rules.clone());
+fn armed_brake(rules: &BrakeRules) -> DamageBrake {
+    let mut brake = DamageBrake::new(rules.clone());
     brake.is_armed = true;
     brake
 }
 
 /// Takes the census of a store while a snapshot reads it.
 pub(super) struct SnapshotCensus {
-    brake: Mutex<Brake>,
+    brake: Mutex<DamageBrake>,
     rules: BrakeRules,
 }
 
@@ -223,9 +238,9 @@ impl SnapshotCensus {
         })
     }
 
-    pub(super) fn verdict(&self, at: Timestamp) -> Verdict {
+    pub(super) fn verdict(&self, at: Timestamp) -> DamageReport {
         let seen = Some(self.brake.lock().census(at));
-        Verdict {
+        DamageReport {
             rules: self.rules.clone(),
             trips: Vec::new(),
             onsets: Vec::new(),
@@ -235,8 +250,8 @@ impl SnapshotCensus {
     }
 }
 
-impl Transform for SnapshotCensus {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for SnapshotCensus {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         let mut brake = self.brake.lock();
         batch.rows().for_each(|row| brake.note(row, false));
         Ok(())
@@ -244,26 +259,26 @@ impl Transform for SnapshotCensus {
 }
 
 /// Reads a journal, and notes each disaster in it. Blocks on the disk.
-pub(super) struct Judge {
-    disk: Arc<dyn Disk>,
-    keys: Keys,
-    reader: Reader,
-    empty: Brake,
+pub(super) struct JournalDamageScanner {
+    disk: Arc<dyn JournalDisk>,
+    keys: JournalKeyring,
+    reader: JournalReader,
+    empty: DamageBrake,
     /// The census up to the reader's place, or up to the last gap.
-    brake: Brake,
+    brake: DamageBrake,
     /// The last time at which the source is known to have had that state.
-    judged_until: Micros,
+    judged_until: UnixMicros,
     /// While the journal has a gap without a snapshot after it: the census of the snapshot under way, and what that
     /// has not shown yet of `brake`.
-    resync: Option<[Brake; 2]>,
-    verdict: Verdict,
+    resync: Option<[DamageBrake; 2]>,
+    verdict: DamageReport,
 }
 
-impl Judge {
+impl JournalDamageScanner {
     /// Begins early enough to find every disaster that went on after the time `passed`.
     pub(super) fn open(
-        disk: Arc<dyn Disk>,
-        keys: Keys,
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
         rules: BrakeRules,
         passed: Option<Timestamp>,
     ) -> Result<Self> {
@@ -273,10 +288,10 @@ impl Judge {
         });
         let reader = match earlier
             .last()
-            .map(|last| Reader::at_sequence(Arc::clone(&disk), keys.clone(), last.began))
+            .map(|last| JournalReader::at_sequence(Arc::clone(&disk), keys.clone(), last.began))
         {
             Some(Ok(reader)) => reader,
-            _ => Reader::at_beginning(Arc::clone(&disk), keys.clone())?,
+            _ => JournalReader::at_beginning(Arc::clone(&disk), keys.clone())?,
         };
 
         let empty = armed_brake(&rules);
@@ -288,7 +303,7 @@ impl Judge {
             judged_until: 0,
             resync: Some([empty.clone(), empty.clone()]),
             empty,
-            verdict: Verdict {
+            verdict: DamageReport {
                 rules,
                 trips: Vec::new(),
                 onsets: Vec::new(),
@@ -306,7 +321,11 @@ impl Judge {
                 .filter(|snapshot| snapshot.began > self.reader.needs());
             self.reader = later
                 .flat_map(|snapshot| {
-                    Reader::at_sequence(Arc::clone(&self.disk), self.keys.clone(), snapshot.began)
+                    JournalReader::at_sequence(
+                        Arc::clone(&self.disk),
+                        self.keys.clone(),
+                        snapshot.began,
+                    )
                 })
                 .next()
                 .ok_or(error)?;
@@ -320,9 +339,9 @@ impl Judge {
         self.reader.needs()
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
+    pub(super) fn verdict(&self) -> DamageReport {
         let at = commit_time(self.judged_until).filter(|_| self.resync.is_none());
-        Verdict {
+        DamageReport {
             newest: at.map(|at| self.brake.census(at)),
             ..self.verdict.clone()
         }
@@ -333,7 +352,7 @@ impl Judge {
     }
 
     fn read_undamaged(&mut self, through: u64) -> Result<()> {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         loop {
             if let Some(skipped) = self
                 .reader
@@ -347,32 +366,32 @@ impl Judge {
                 self.reader.next(&mut batch, 1 << 20, through)?,
                 &mut self.resync,
             ) {
-                (Fetched::End | Fetched::Torn(_), _) => return Ok(()),
-                (Fetched::Run, None) => self.judge(&batch),
-                (Fetched::Run, Some([next, _])) => {
+                (ReadOutcome::End | ReadOutcome::Torn(_), _) => return Ok(()),
+                (ReadOutcome::Run, None) => self.judge(&batch),
+                (ReadOutcome::Run, Some([next, _])) => {
                     batch.rows().for_each(|row| next.note(row, false))
                 }
-                (Fetched::Page(_), Some([next, removed])) => batch.rows().for_each(|row| {
+                (ReadOutcome::Page(_), Some([next, removed])) => batch.rows().for_each(|row| {
                     next.note(row, false);
                     removed.strike(row);
                 }),
-                (Fetched::Note(Note::Observed(until)), None) => {
+                (ReadOutcome::Note(JournalNote::Observed(until)), None) => {
                     self.judged_until = self.judged_until.max(until)
                 }
-                (Fetched::Note(Note::Gap { .. }), _)
-                | (Fetched::Note(Note::Began { .. }), Some(_)) => self.begin_resync(),
+                (ReadOutcome::Note(JournalNote::Gap { .. }), _)
+                | (ReadOutcome::Note(JournalNote::Began { .. }), Some(_)) => self.begin_resync(),
                 (
-                    Fetched::Note(Note::Ended {
+                    ReadOutcome::Note(JournalNote::Ended {
                         whole: true, at, ..
                     }),
                     Some(_),
                 ) => self.judge_snapshot(at),
-                (Fetched::Page(_) | Fetched::Note(_), _) => {}
+                (ReadOutcome::Page(_) | ReadOutcome::Note(_), _) => {}
             }
         }
     }
 
-    fn judge_snapshot(&mut self, ended: Micros) {
+    fn judge_snapshot(&mut self, ended: UnixMicros) {
         let (Some([next, removed]), Some(at)) = (self.resync.take(), commit_time(ended)) else {
             return;
         };
@@ -390,20 +409,20 @@ impl Judge {
         self.judged_until = ended;
     }
 
-    fn judge(&mut self, batch: &Batch) {
+    fn judge(&mut self, batch: &ChangeBatch) {
         let latest = batch.rows().map(|row| row.at).max().unwrap_or(0);
         self.judged_until = self.judged_until.max(latest);
 
-        let mut judged = Batch::unpooled();
+        let mut judged = ChangeBatch::unpooled();
         judged.copy_from(batch);
         let Some(trip) = self.brake.judge(&mut judged, latest) else {
             return;
         };
 
         // The brake has stopped at the first damage.
-        let mut all = Backlog {
+        let mut all = HeldBacklog {
             damages: trip.named().cloned().collect(),
-            ..Backlog::default()
+            ..HeldBacklog::default()
         };
         self.brake.survey(batch, &Position::Start, &mut all);
 
@@ -413,7 +432,7 @@ impl Judge {
         for damage in &all.damages {
             if !begun
                 .iter()
-                .flat_map(Hold::named)
+                .flat_map(BrakeHold::named)
                 .any(|known| known.is_same_kind(damage))
             {
                 self.verdict.onsets.push((trip.since, damage.clone()));
@@ -430,11 +449,11 @@ impl Judge {
 
 /// Returns one hold for all [`disasters`].
 pub(crate) async fn first_hold(
-    log: Log,
+    log: ReadOnlyJournal,
     rules: BrakeRules,
     passed: Option<Timestamp>,
     consent: ReplicaConsent,
-) -> Result<Option<Hold>> {
+) -> Result<Option<BrakeHold>> {
     let found = disasters(log, rules, passed, consent).await?;
     Ok(found.into_iter().reduce(merged))
 }
@@ -444,15 +463,15 @@ pub(crate) async fn first_hold(
 /// # Errors
 /// If the journal cannot be read to its end, and shows none before that.
 pub(crate) async fn disasters(
-    Log { disk, keys, .. }: Log,
+    ReadOnlyJournal { disk, keys, .. }: ReadOnlyJournal,
     rules: BrakeRules,
     passed: Option<Timestamp>,
     consent: ReplicaConsent,
-) -> Result<Vec<Hold>> {
+) -> Result<Vec<BrakeHold>> {
     let passed = passed.max(consent.given_at());
     blocking("read the history", move || {
-        let through = Reader::settled(&*disk);
-        let mut judge = Judge::open(disk, keys, rules, passed)?;
+        let through = JournalReader::settled(&*disk);
+        let mut judge = JournalDamageScanner::open(disk, keys, rules, passed)?;
         let read = judge.read(through);
 
         let mut found = judge.verdict.trips.clone();
@@ -477,20 +496,20 @@ pub(super) mod tests {
         Timestamp::from_second(second).unwrap()
     }
 
-    pub(in crate::backup) fn census(second: i64, roles: u64) -> Census {
-        Census {
+    pub(in crate::backup) fn census(second: i64, roles: u64) -> ItemCensus {
+        ItemCensus {
             at: at(second),
             classes: [("roles".to_owned(), roles)].into(),
             vital: 3,
         }
     }
 
-    pub(in crate::backup) fn sight(second: i64, roles: u64) -> Verdict {
+    pub(in crate::backup) fn sight(second: i64, roles: u64) -> DamageReport {
         let seen = Some(census(second, roles));
-        Verdict {
+        DamageReport {
             rules: BrakeRules {
                 policy: Arc::new(EveryRow),
-                threshold: Threshold::default(),
+                threshold: BrakeThreshold::default(),
             },
             trips: Vec::new(),
             onsets: Vec::new(),
@@ -501,7 +520,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_consent_that_counts_none_of_a_class_covers_only_what_had_tripped() {
-        let purge = Damage::Deletions {
+        let purge = DetectedDamage::Deletions {
             class: "users".to_owned(),
             deleted: 30,
             of: 30,
@@ -513,7 +532,7 @@ pub(super) mod tests {
         };
 
         for (onset, is_covered) in [(15, false), (25, true), (40, false)] {
-            let verdict = Verdict {
+            let verdict = DamageReport {
                 onsets: vec![(at(onset), purge.clone())],
                 ..sight(10, 100)
             };

@@ -5,30 +5,32 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::commit_time;
-use driftless_core::store::Store;
-use driftless_journal::backup::{EventShipper, MemberKind, ObjectShipper, Origin, Repository};
-use driftless_lifecycle::Direction;
-use driftless_objects::store::Objects;
+use driftless_core::store::RowStore;
+use driftless_journal::backup::{
+    BackupOrigin, BackupRepository, EventShipper, MemberKind, ObjectShipper,
+};
+use driftless_lifecycle::ReplicationDirection;
+use driftless_objects::store::ObjectStorage;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::config::{AnyPipeline, Config, Member};
-use crate::pipeline::shared::{self, Log};
+use crate::config::{AnyPipeline, BackupMemberConfig, Config};
+use crate::pipeline::shared::{self, ReadOnlyJournal};
 use crate::recovery::direction;
 use crate::registry::events;
 
-/// LIMIT: after so many `Periods::backup`, an hour, a shipper looks for holes. It also compares an audit log whose
+/// LIMIT: after so many `TaskPeriods::backup`, an hour, a shipper looks for holes. It also compares an audit log whose
 /// journal has not advanced.
 const SESSION_ROUNDS: u32 = 360;
-/// LIMIT: `Periods::backup` between two entries of audit events, a minute. They are never pruned.
+/// LIMIT: `TaskPeriods::backup` between two entries of audit events, a minute. They are never pruned.
 const EVENT_ROUNDS: u32 = 6;
 
 /// Where the state is being shipped.
 #[derive(Clone)]
 pub(super) struct ShippingTarget {
-    pub repository: Repository,
+    pub repository: BackupRepository,
     /// When `backup verify` last found damage.
     pub damaged: Option<Timestamp>,
     /// How often the bucket has lost a part of the state. It may have lost the members too.
@@ -52,15 +54,15 @@ pub(super) struct MemberShipping {
 }
 
 enum MemberSource {
-    Events(Box<AnyPipeline>, Arc<dyn Store>),
-    Objects(Arc<dyn Objects>),
+    Events(Box<AnyPipeline>, Arc<dyn RowStore>),
+    Objects(Arc<dyn ObjectStorage>),
 }
 
 /// Returns the pipeline that reads the audit events of the `written` one while its cluster points in `direction`.
 pub(crate) fn reader_of(
     config: &Config,
     written: &AnyPipeline,
-    direction: Direction,
+    direction: ReplicationDirection,
 ) -> AnyPipeline {
     match (&written.dst, &written.leader) {
         (Some(dst), Some(_)) => direction::reader_of(
@@ -74,12 +76,16 @@ pub(crate) fn reader_of(
 
 impl MemberShipping {
     /// Opens the side of `member` that belongs to the source of `direction`. Connects to nothing.
-    pub(super) fn open(config: &Config, member: &Member, direction: Direction) -> Result<Self> {
+    pub(super) fn open(
+        config: &Config,
+        member: &BackupMemberConfig,
+        direction: ReplicationDirection,
+    ) -> Result<Self> {
         let source = match member {
-            Member::Objects(sides) => {
+            BackupMemberConfig::Objects(sides) => {
                 MemberSource::Objects(driftless_objects::open(sides.at(direction.source))?)
             }
-            Member::Events(written) => {
+            BackupMemberConfig::Events(written) => {
                 let reader = reader_of(config, written, direction);
                 let store = config.open_source(&reader)?.store;
                 MemberSource::Events(reader.into(), store)
@@ -95,7 +101,11 @@ impl MemberShipping {
     }
 
     /// Ships all that the source has now. Needs no journal.
-    pub(super) async fn ship_once(&self, backup: &Repository, is_suspect: bool) -> Result<()> {
+    pub(super) async fn ship_once(
+        &self,
+        backup: &BackupRepository,
+        is_suspect: bool,
+    ) -> Result<()> {
         let repository = backup.member(&self.name, self.kind)?;
         match &self.source {
             MemberSource::Events(reader, store) => {
@@ -164,7 +174,7 @@ impl MemberShipping {
         }
     }
 
-    async fn session(&self, backup: &Repository, is_suspect: bool) -> Result<()> {
+    async fn session(&self, backup: &BackupRepository, is_suspect: bool) -> Result<()> {
         let periods = self.config.timing.periods;
         let repository = backup.member(&self.name, self.kind)?;
         let end = Instant::now() + periods.backup * SESSION_ROUNDS;
@@ -205,7 +215,7 @@ impl MemberShipping {
         &self,
         mut shipper: EventShipper,
         reader: &AnyPipeline,
-        store: &dyn Store,
+        store: &dyn RowStore,
         end: Instant,
     ) -> Result<()> {
         let periods = self.config.timing.periods;
@@ -218,7 +228,8 @@ impl MemberShipping {
                 .and_then(commit_time)
                 .filter(|at| *at > begun);
             let mut pause = periods.tick;
-            if let (Some(complete), Ok(log)) = (observed, Log::of(&self.config, reader)) {
+            if let (Some(complete), Ok(log)) = (observed, ReadOnlyJournal::of(&self.config, reader))
+            {
                 shipper.follow(&log.disk, &log.keys, store).await?;
                 self.note_complete(complete);
                 pause = periods.backup * EVENT_ROUNDS;
@@ -244,15 +255,15 @@ impl MemberShipping {
 }
 
 async fn connect(
-    repository: Repository,
+    repository: BackupRepository,
     reader: &AnyPipeline,
     is_suspect: bool,
 ) -> Result<EventShipper> {
-    let origin = Origin {
+    let origin = BackupOrigin {
         pipeline: reader.name.clone(),
         backend: reader.src.backend().to_string(),
         dataset: reader.src.dataset(),
-        ..Origin::default()
+        ..BackupOrigin::default()
     };
     Box::pin(EventShipper::connect(
         repository,

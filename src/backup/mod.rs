@@ -15,19 +15,21 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::PipelineId;
-use driftless_core::model::{Finding, Hold, Layout, Slice};
+use driftless_core::model::{BrakeHold, CheckFinding, DataLayout, TopicPartition};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{BrakeState, MemberKind, Origin, SnapshotInfo, Standing, Uploader};
-use driftless_lifecycle::{PrimaryClaim, Site};
-use driftless_objects::layout::Layout as ObjectLayout;
+use driftless_journal::backup::{
+    BackupOrigin, BackupUploader, BrakeState, MemberKind, ProductionClaim, SnapshotInfo,
+};
+use driftless_lifecycle::{PrimaryClaim, SiteName};
+use driftless_objects::layout::ObjectLayout;
 use driftless_teleport::cluster::derived_id;
 use driftless_teleport::init::SavedConfig;
 use jiff::Timestamp;
 
 use crate::backup::judge::SnapshotCensus;
 use crate::backup::members::MemberShipping;
-use crate::config::{AnyPipeline, Backup, Config, Member, Threshold};
-use crate::pipeline::shared::{self, Log};
+use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, BrakeThreshold, Config};
+use crate::pipeline::shared::{self, ReadOnlyJournal};
 use crate::pitr::past;
 use crate::recovery::direction;
 use crate::recovery::observe::ClusterView;
@@ -38,7 +40,7 @@ use crate::state_dir::{StateDir, unusable};
 ///
 /// # Errors
 /// Config, if there is none.
-pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> {
+pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, BackupConfig)>> {
     let all: Vec<_> = config
         .sources()
         .filter_map(|one| Some((one.clone(), one.backup?)))
@@ -53,15 +55,17 @@ pub(crate) fn configured(config: &Config) -> Result<Vec<(AnyPipeline, Backup)>> 
 }
 
 /// Returns the threshold with which a backup judges the changes itself, because the pipeline has no replica.
-fn own_brake(pipeline: &AnyPipeline) -> Option<Threshold> {
+fn own_brake(pipeline: &AnyPipeline) -> Option<BrakeThreshold> {
     match &pipeline.dst {
         None => pipeline.brake,
-        Some(dst) => (dst.is_topic() && dst.layout() == Layout::Cluster).then(Threshold::default),
+        Some(dst) => {
+            (dst.is_topic() && dst.layout() == DataLayout::Cluster).then(BrakeThreshold::default)
+        }
     }
 }
 
 /// Returns the threshold with which the changes are judged before they are shipped.
-fn threshold(pipeline: &AnyPipeline) -> Option<Threshold> {
+fn threshold(pipeline: &AnyPipeline) -> Option<BrakeThreshold> {
     own_brake(pipeline).or(pipeline.brake)
 }
 
@@ -73,8 +77,8 @@ fn resumed(local: &StateDir) -> Option<Timestamp> {
 pub(crate) async fn pending(
     config: &Config,
     pipeline: &AnyPipeline,
-    log: &Log,
-) -> Result<Option<Hold>> {
+    log: &ReadOnlyJournal,
+) -> Result<Option<BrakeHold>> {
     let Some(threshold) = pipeline.backup.as_ref().and(own_brake(pipeline)) else {
         return Ok(None);
     };
@@ -92,7 +96,10 @@ pub(crate) async fn pending(
 ///
 /// # Errors
 /// If the bucket does not answer, or the journal is damaged.
-pub(crate) async fn unaccepted(config: &Config, pipeline: &AnyPipeline) -> Result<Option<Hold>> {
+pub(crate) async fn unaccepted(
+    config: &Config,
+    pipeline: &AnyPipeline,
+) -> Result<Option<BrakeHold>> {
     let (Some(backup), Some(_)) = (&pipeline.backup, own_brake(pipeline)) else {
         return Ok(None);
     };
@@ -107,7 +114,7 @@ pub(crate) async fn unaccepted(config: &Config, pipeline: &AnyPipeline) -> Resul
                 .and_then(|head| head.brake.hold),
         );
     }
-    if let Ok(log) = Log::of(config, pipeline) {
+    if let Ok(log) = ReadOnlyJournal::of(config, pipeline) {
         holds.extend(pending(config, pipeline, &log).await?);
     }
     Ok(holds
@@ -142,7 +149,7 @@ pub(crate) async fn record_acceptance(config: &Config, name: &str) -> Result<()>
     if let Some((backup, pipeline)) = backup.filter(|(_, one)| config.replica_of(one).is_none())
         && let Some(_ownership) = crate::owner::acquire(&local)?
     {
-        back_up(config, &pipeline, &backup, Standing::Unknown).await?;
+        back_up(config, &pipeline, &backup, ProductionClaim::Unknown).await?;
     }
     Ok(())
 }
@@ -159,12 +166,12 @@ fn site_addresses(config: &Config, pipeline: &AnyPipeline) -> Result<Vec<String>
 
 fn uploader(
     pipeline: &AnyPipeline,
-    backup: &Backup,
+    backup: &BackupConfig,
     sites: Vec<String>,
     timeline: Option<PrimaryClaim>,
-) -> Result<Uploader> {
+) -> Result<BackupUploader> {
     let src = &*pipeline.src;
-    let origin = Origin {
+    let origin = BackupOrigin {
         pipeline: pipeline.name.clone(),
         timeline: timeline.map(Box::new),
         backend: src.backend().to_string(),
@@ -180,11 +187,11 @@ fn uploader(
             .collect(),
     };
     let items = shared::items(src)?;
-    Ok(Uploader::new(backup.open()?, origin, items))
+    Ok(BackupUploader::new(backup.open()?, origin, items))
 }
 
 /// Says that a source is backed up as a branch, if it is.
-fn branch_notice(uploader: &Uploader) -> Option<String> {
+fn branch_notice(uploader: &BackupUploader) -> Option<String> {
     Some(format!(
         "this is a copy of the cluster in {}, so it is backed up as a branch, which a plain \
          restore does not take; to make it production, run `driftless backup --production`",
@@ -192,7 +199,7 @@ fn branch_notice(uploader: &Uploader) -> Option<String> {
     ))
 }
 
-fn hold_notice(hold: &Hold) -> String {
+fn hold_notice(hold: &BrakeHold) -> String {
     format!(
         "a restore stops early, because {}; only if the source is right, run `driftless resume`",
         hold.damage
@@ -200,7 +207,7 @@ fn hold_notice(hold: &Hold) -> String {
 }
 
 /// A backup that was made on demand.
-pub struct BackedUp {
+pub struct OnDemandBackup {
     /// The backend that was read.
     pub source: String,
     /// What was written.
@@ -220,13 +227,13 @@ pub struct BackedUp {
 /// Backs up the primary of a pipeline of the written file, as it is now. Needs no change stream, and no running process.
 ///
 /// # Errors
-/// Those of the source, and of [`Uploader::back_up`].
+/// Those of the source, and of [`BackupUploader::back_up`].
 pub(crate) async fn back_up(
     config: &Config,
     pipeline: &AnyPipeline,
-    backup: &Backup,
-    standing: Standing,
-) -> Result<BackedUp> {
+    backup: &BackupConfig,
+    standing: ProductionClaim,
+) -> Result<OnDemandBackup> {
     // A snapshot of an abandoned source would be the newest one, so a restore would undo all since the failover.
     let (primary, timeline) = direction::primary_of(config, pipeline)
         .await
@@ -274,7 +281,7 @@ pub(crate) fn restore_id(pipeline: &str) -> PipelineId {
 
 /// Fails if a restore into the source of a cluster without a replica was interrupted. With one, its record says so.
 async fn refuse_half_restored(config: &Config, pipeline: &AnyPipeline) -> Result<()> {
-    if pipeline.src.layout() != Layout::Cluster || config.replica_of(pipeline).is_some() {
+    if pipeline.src.layout() != DataLayout::Cluster || config.replica_of(pipeline).is_some() {
         return Ok(());
     }
 
@@ -296,9 +303,9 @@ async fn refuse_half_restored(config: &Config, pipeline: &AnyPipeline) -> Result
 async fn take_snapshot(
     config: &Config,
     primary: &AnyPipeline,
-    backup: &Backup,
-    uploader: &mut Uploader,
-) -> Result<BackedUp> {
+    backup: &BackupConfig,
+    uploader: &mut BackupUploader,
+) -> Result<OnDemandBackup> {
     let mut source = config.open_source(primary)?;
     let census = threshold(primary)
         .map(|threshold| judge::rules_of(primary, threshold).map(SnapshotCensus::new))
@@ -331,7 +338,7 @@ async fn take_snapshot(
         drop(local.make());
     }
 
-    Ok(BackedUp {
+    Ok(OnDemandBackup {
         source: source.place,
         snapshot,
         files: files.len(),
@@ -351,16 +358,16 @@ async fn take_snapshot(
 pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
     let replica = config
         .all_pipelines()
-        .find(|one| Slice::pipeline(&one.name) == view.sites.name());
+        .find(|one| TopicPartition::pipeline(&one.name) == view.sites.name());
     let (Some(replica), Some(site)) = (replica, view.topology.primary()) else {
         return;
     };
 
     // The pipeline may point either way.
     let side = if site == replica.destination() {
-        Site::Dst
+        SiteName::Dst
     } else {
-        Site::Src
+        SiteName::Src
     };
     let primary = direction::reader_of(config, replica, view.topology.direction_from(side));
     let Some(backup) = &primary.backup else {
@@ -376,7 +383,7 @@ pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
             .open()?
             .announce(claim, sites.clone(), is_foreign)
             .await?;
-        if is_new && primary.src.layout() == Layout::Cluster {
+        if is_new && primary.src.layout() == DataLayout::Cluster {
             failpoint::reach("timeline-announced");
             let mut uploader = uploader(&primary, backup, sites, Some(claim.clone()))?;
             Box::pin(take_snapshot(config, &primary, backup, &mut uploader)).await?;
@@ -394,9 +401,9 @@ pub(crate) async fn begin_timeline(config: &Config, view: &ClusterView) {
 }
 
 /// Returns the pipelines that write to `backup`.
-pub(crate) fn writers(config: &Config, backup: &Backup) -> Vec<AnyPipeline> {
+pub(crate) fn writers(config: &Config, backup: &BackupConfig) -> Vec<AnyPipeline> {
     let uri = backup.location.to_string();
-    let is_it = |own: &Backup| own.location.to_string() == uri;
+    let is_it = |own: &BackupConfig| own.location.to_string() == uri;
     config
         .sources()
         .filter(|one| one.backup.as_ref().is_some_and(is_it))
@@ -404,7 +411,7 @@ pub(crate) fn writers(config: &Config, backup: &Backup) -> Vec<AnyPipeline> {
 }
 
 /// Tells this machine's writer of `backup` to ship everything again.
-pub(crate) fn report_damage(config: &Config, backup: &Backup) {
+pub(crate) fn report_damage(config: &Config, backup: &BackupConfig) {
     for writer in writers(config, backup) {
         let local = StateDir::new(&config.state_dir, &writer.name);
         if local.make().is_ok() {
@@ -414,16 +421,20 @@ pub(crate) fn report_damage(config: &Config, backup: &Backup) {
 }
 
 /// Checks a backup's bucket and files. Changes nothing.
-pub(crate) async fn findings(backup: &Backup, layout: Layout) -> Vec<Finding> {
+pub(crate) async fn findings(backup: &BackupConfig, layout: DataLayout) -> Vec<CheckFinding> {
     let (files, unread) = files::read(&backup.files).await;
-    let mut found: Vec<_> = unread.iter().map(Finding::of_error).collect();
-    if layout == Layout::Cluster {
+    let mut found: Vec<_> = unread.iter().map(CheckFinding::of_error).collect();
+    if layout == DataLayout::Cluster {
         let teleport = files
             .iter()
             .find_map(|file| SavedConfig::parse(&file.contents));
-        let kinds: Vec<_> = backup.members.iter().map(Member::kind).collect();
+        let kinds: Vec<_> = backup
+            .members
+            .iter()
+            .map(BackupMemberConfig::kind)
+            .collect();
         for part in uncovered(&kinds, teleport.is_some()) {
-            found.push(Finding::warning(
+            found.push(CheckFinding::warning(
                 format!("the backup lacks {part}"),
                 "`driftless init --backup-to` writes a file that has all of a cluster",
             ));
@@ -431,7 +442,7 @@ pub(crate) async fn findings(backup: &Backup, layout: Layout) -> Vec<Finding> {
 
         let named = teleport.iter().flat_map(SavedConfig::files);
         for file in named.filter(|file| file.is_file() && !backup.files.contains(file)) {
-            found.push(Finding::warning(
+            found.push(CheckFinding::warning(
                 format!(
                     "the backup lacks {}, which the cluster uses",
                     file.display()
@@ -447,7 +458,7 @@ pub(crate) async fn findings(backup: &Backup, layout: Layout) -> Vec<Finding> {
         .find(|file| is_world_readable(file))
     {
         let file = file.display();
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             format!("every user can read the recipient in {file}, and can forge a backup with it"),
             format!("chmod o-r {file}"),
         ));
@@ -461,7 +472,7 @@ pub(crate) async fn findings(backup: &Backup, layout: Layout) -> Vec<Finding> {
         repository.store.findings().await
     };
     let asked = waiting(format!("{} to answer", backup.location), asked).await;
-    found.extend(asked.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
+    found.extend(asked.unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]));
     found
 }
 
@@ -498,7 +509,7 @@ fn is_world_readable(file: &Path) -> bool {
 pub(crate) async fn save_replaced(
     config: &Config,
     site: &AnyPipeline,
-    backup: &Backup,
+    backup: &BackupConfig,
     local: &Path,
 ) -> Result<String> {
     let name = format!(
@@ -506,8 +517,8 @@ pub(crate) async fn save_replaced(
         Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")
     );
     let source = config.open_source(site)?;
-    let save = async |parent: &Backup| {
-        let own = Backup {
+    let save = async |parent: &BackupConfig| {
+        let own = BackupConfig {
             location: parent.location.child(&name, ObjectLayout::Backup),
             members: Vec::new(),
             ..parent.clone()
@@ -528,7 +539,7 @@ pub(crate) async fn save_replaced(
     }
     let folder = std::path::absolute(local)
         .map_err(|error| Error::config("cannot find the current folder").because(error))?;
-    save(&Backup::new(
+    save(&BackupConfig::new(
         &format!("file://{}/", folder.display()),
         backup.keys.clone(),
     )?)
@@ -539,7 +550,7 @@ pub(crate) async fn save_replaced(
 pub(crate) async fn begin_after_restore(
     config: &Config,
     pipeline: &AnyPipeline,
-    backup: &Backup,
+    backup: &BackupConfig,
 ) -> Result<()> {
     // It would bring back the undone changes. The backup has the earlier times.
     let journal = shared::folder(config, pipeline);
@@ -552,7 +563,7 @@ pub(crate) async fn begin_after_restore(
     )?;
 
     let mut uploader = uploader(pipeline, backup, site_addresses(config, pipeline)?, None)?;
-    uploader.standing = Standing::Restored;
+    uploader.standing = ProductionClaim::Restored;
 
     Box::pin(take_snapshot(config, pipeline, backup, &mut uploader))
         .await

@@ -3,26 +3,26 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint,
+    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Dataset, Hold, Layout};
+use driftless_core::model::{BrakeHold, DataLayout, DatasetKind};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Download, Origin, Window, WindowFit};
+use driftless_journal::backup::{BackupOrigin, DownloadedJournal, RestoreWindow, WindowFit};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
-use crate::config::Backup;
-use crate::pipeline::shared::Log;
-use crate::registry::Registry;
+use crate::config::BackupConfig;
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::registry::BackendRegistry;
 
-/// Downloads a period of a backup; see [`driftless_journal::backup::Repository::download`].
+/// Downloads a period of a backup; see [`driftless_journal::backup::BackupRepository::download`].
 pub(crate) async fn download(
-    backup: &Backup,
+    backup: &BackupConfig,
     timeline: Option<TimelineId>,
-    window: Window,
+    window: RestoreWindow,
     fit: WindowFit,
-) -> Result<Arc<Download>> {
+) -> Result<Arc<DownloadedJournal>> {
     let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
     waiting(what, Box::pin(repository.download(timeline, window, fit)))
         .await
@@ -31,11 +31,11 @@ pub(crate) async fn download(
 
 /// Downloads the last state of a `timeline` before the damage of `hold`. The changes up to `accepted` are good.
 pub(crate) async fn download_before(
-    backup: &Backup,
+    backup: &BackupConfig,
     timeline: Option<TimelineId>,
-    hold: &Hold,
+    hold: &BrakeHold,
     accepted: Option<Timestamp>,
-) -> Result<Arc<Download>> {
+) -> Result<Arc<DownloadedJournal>> {
     // What the replica has found behind a gap lies somewhere after its last change.
     let is_undated = hold.gap_in.is_some() || hold.before.is_none();
     let good = hold
@@ -43,7 +43,7 @@ pub(crate) async fn download_before(
         .into_iter()
         .chain(accepted.filter(|_| is_undated))
         .min();
-    let window = Window {
+    let window = RestoreWindow {
         since: good.or(Some(Timestamp::UNIX_EPOCH)),
         until: hold.before,
     };
@@ -61,9 +61,9 @@ pub(crate) async fn download_before(
     Ok(download)
 }
 
-impl From<Arc<Download>> for Log {
-    fn from(download: Arc<Download>) -> Self {
-        let Download {
+impl From<Arc<DownloadedJournal>> for ReadOnlyJournal {
+    fn from(download: Arc<DownloadedJournal>) -> Self {
+        let DownloadedJournal {
             folder,
             disk,
             keys,
@@ -87,10 +87,10 @@ impl From<Arc<Download>> for Log {
 /// # Errors
 /// Config, if this build lacks its backend.
 pub(crate) fn source(
-    origin: &Origin,
-    configured: Option<&Arc<dyn Settings>>,
-) -> Result<Arc<dyn Settings>> {
-    let Origin {
+    origin: &BackupOrigin,
+    configured: Option<&Arc<dyn EndpointSettings>>,
+) -> Result<Arc<dyn EndpointSettings>> {
+    let BackupOrigin {
         backend, dataset, ..
     } = origin;
     if let Some(same) =
@@ -104,13 +104,15 @@ pub(crate) fn source(
         ))
     };
     Ok(Arc::new(BackedUpSource {
-        registration: Registry::default().find(backend).ok_or_else(unknown)?,
+        registration: BackendRegistry::default()
+            .find(backend)
+            .ok_or_else(unknown)?,
         dataset: *dataset,
     }))
 }
 
 /// Returns a source with the encoding of `src`, and no address: a history may go back to where it came from.
-pub(crate) fn encoding_of(src: &dyn Settings) -> Arc<dyn Settings> {
+pub(crate) fn encoding_of(src: &dyn EndpointSettings) -> Arc<dyn EndpointSettings> {
     Arc::new(BackedUpSource {
         registration: src.registration(),
         dataset: src.dataset(),
@@ -120,31 +122,31 @@ pub(crate) fn encoding_of(src: &dyn Settings) -> Arc<dyn Settings> {
 /// A source that is known only by its backup: it has an encoding, and no address.
 #[derive(Debug)]
 struct BackedUpSource {
-    registration: &'static Registration,
-    dataset: Dataset,
+    registration: &'static BackendRegistration,
+    dataset: DatasetKind,
 }
 
 const NO_ADDRESS: &str =
     "cannot open the source of the backup: it is of another type than `src`; use `restore`";
 
-impl Settings for BackedUpSource {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for BackedUpSource {
+    fn registration(&self) -> &'static BackendRegistration {
         self.registration
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.dataset.layout()
     }
 
     fn is_audit(&self) -> bool {
-        self.dataset == Dataset::Audit
+        self.dataset == DatasetKind::Audit
     }
 
-    fn equals(&self, _: &dyn Settings) -> bool {
+    fn equals(&self, _: &dyn EndpointSettings) -> bool {
         false
     }
 
-    fn same_store(&self, _: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, _: &dyn EndpointSettings) -> Option<&'static str> {
         None
     }
 

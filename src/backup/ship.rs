@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::commit_time;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::{names, timestamp_seconds};
-use driftless_core::timing::Timing;
-use driftless_engine::status::{BackupStatus, Phase, Status, StatusHandle};
-use driftless_journal::Reader;
-use driftless_journal::backup::{BrakeState, Round, Shipped, Shipper, Standing};
-use driftless_journal::relay::{Relay, blocking};
-use driftless_lifecycle::Site;
+use driftless_core::timing::TimingSettings;
+use driftless_engine::status::{BackupStatus, EngineStatus, PipelinePhase, StatusHandle};
+use driftless_journal::JournalReader;
+use driftless_journal::backup::{
+    BrakeState, JournalShipper, ProductionClaim, ShipRound, ShippedPeriod,
+};
+use driftless_journal::relay::{JournalRelay, blocking};
+use driftless_lifecycle::SiteName;
 use futures_util::future::{join, join_all};
 use jiff::Timestamp;
 use metrics::gauge;
@@ -22,29 +24,29 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::decision::{PassedChanges, ReplicaBrake, Witness};
-use super::judge::{Judge, Verdict, rules_of};
+use super::decision::{DamageWitness, PassedChanges, ReplicaBrake};
+use super::judge::{DamageReport, JournalDamageScanner, rules_of};
 use super::members::{MemberShipping, ShippingTarget};
 use super::{
     branch_notice, files, hold_notice, own_brake, resumed, site_addresses, threshold, uploader,
 };
-use crate::config::{AnyPipeline, Backup, Config};
+use crate::config::{AnyPipeline, BackupConfig, Config};
 use crate::recovery::direction::timeline_read;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::StateDir;
 
 /// The backup of a running pipeline.
-pub(crate) struct Shipping {
-    shipper: Shipper,
-    backup: Backup,
-    relay: Arc<Relay>,
+pub(crate) struct ContinuousBackup {
+    shipper: JournalShipper,
+    backup: BackupConfig,
+    relay: Arc<JournalRelay>,
     status: StatusHandle,
     pipeline: AnyPipeline,
     local: StateDir,
     /// The folder that has the journal.
     reader_dir: StateDir,
-    judge: Arc<Mutex<Option<Judge>>>,
+    judge: Arc<Mutex<Option<JournalDamageScanner>>>,
     /// Set if the pipeline reads a promoted primary that has no replica.
     sites: Option<ClusterSites>,
     /// The last report of damage on which the shipper has begun anew.
@@ -55,21 +57,21 @@ pub(crate) struct Shipping {
     members: Arc<[MemberShipping]>,
     /// Set while this process ships the state.
     target: watch::Sender<Option<ShippingTarget>>,
-    timing: Timing,
+    timing: TimingSettings,
 }
 
-impl Shipping {
+impl ContinuousBackup {
     /// Opens the backup of a pipeline, if it has one. Connects to nothing.
     pub(crate) fn open(
         config: &Config,
         pipeline: &AnyPipeline,
-        relay: Option<&Arc<Relay>>,
+        relay: Option<&Arc<JournalRelay>>,
         status: &StatusHandle,
     ) -> Result<Option<Box<Self>>> {
         let Some((backup, relay)) = pipeline.backup.clone().zip(relay.cloned()) else {
             return Ok(None);
         };
-        let shipper = Shipper::new(
+        let shipper = JournalShipper::new(
             uploader(
                 pipeline,
                 &backup,
@@ -149,7 +151,7 @@ impl Shipping {
 
     async fn rounds(&mut self) -> Infallible {
         let periods = self.timing.periods;
-        let mut proof: Option<Fut<'static, Timestamp>> = None;
+        let mut proof: Option<BoxedFuture<'static, Timestamp>> = None;
         loop {
             let begun = Instant::now();
             // Do not wait for a slow or silent source. Its answer counts in a later round.
@@ -170,7 +172,7 @@ impl Shipping {
     }
 
     /// Waits until the journal has all that the source has now, and returns that time.
-    fn prove(&self) -> Fut<'static, Timestamp> {
+    fn prove(&self) -> BoxedFuture<'static, Timestamp> {
         let relay = Arc::clone(&self.relay);
         let reader_dir = self.reader_dir.clone();
         let timeline = self.pipeline.direction.timeline;
@@ -195,7 +197,7 @@ impl Shipping {
     }
 
     /// Judges the journal's new changes, unless the brake is off. Those up to `passed` are accepted.
-    fn judge(&self, passed: Option<Timestamp>) -> Fut<'static, Option<Judgement>> {
+    fn judge(&self, passed: Option<Timestamp>) -> BoxedFuture<'static, Option<DamageCheckResult>> {
         let Some((threshold, (disk, keys))) = threshold(&self.pipeline).zip(self.relay.journal())
         else {
             return Box::pin(async { Ok(None) });
@@ -205,15 +207,16 @@ impl Shipping {
         let rules = rules_of(&self.pipeline, threshold);
         Box::pin(blocking("read the journal", move || {
             let mut kept = kept.lock();
-            let settled = Reader::settled(&*disk);
-            let judge = kept
-                .take()
-                .map_or_else(|| Judge::open(disk, keys, rules?, passed), Ok)?;
+            let settled = JournalReader::settled(&*disk);
+            let judge = kept.take().map_or_else(
+                || JournalDamageScanner::open(disk, keys, rules?, passed),
+                Ok,
+            )?;
             let judge = kept.insert(judge);
 
             // The shipper meets the same damage, and reports it.
             let is_whole = judge.read(settled).is_ok();
-            let judgement = Judgement {
+            let judgement = DamageCheckResult {
                 verdict: judge.verdict(),
                 through: if is_whole { settled } else { judge.needs() },
                 is_whole,
@@ -258,7 +261,7 @@ impl Shipping {
         &mut self,
         complete: Option<Timestamp>,
         problems: &mut Vec<String>,
-    ) -> Result<Option<Shipped>> {
+    ) -> Result<Option<ShippedPeriod>> {
         let (files, unread) = files::read(&self.backup.files).await;
         problems.extend(unread.first().map(Error::to_string));
 
@@ -267,7 +270,7 @@ impl Shipping {
             .then(|| self.status.get());
         if replica
             .as_ref()
-            .is_some_and(|replica| replica.phase == Phase::Held)
+            .is_some_and(|replica| replica.phase == PipelinePhase::Held)
         {
             // The source may be gone, and the backup must learn of the hold.
             self.relay.open_folder()?;
@@ -282,9 +285,9 @@ impl Shipping {
 
         let is_followed = self.pipeline.dst.is_some() && self.status.get().consistent;
         self.shipper.uploader.standing = if is_followed {
-            Standing::Followed
+            ProductionClaim::Followed
         } else {
-            Standing::Unknown
+            ProductionClaim::Unknown
         };
 
         let resumed = resumed(&self.local);
@@ -307,27 +310,27 @@ impl Shipping {
             None => None,
         };
         let witness = match (replica, primary) {
-            (Some(replica), _) => Witness::Replica(ReplicaBrake::of(replica)),
-            (None, Some(view)) => Witness::Record(view.set_back()),
-            (None, None) if self.sites.is_some() => Witness::SilentRecord,
-            (None, None) => Witness::None,
+            (Some(replica), _) => DamageWitness::Replica(ReplicaBrake::of(replica)),
+            (None, Some(view)) => DamageWitness::Record(view.set_back()),
+            (None, None) if self.sites.is_some() => DamageWitness::SilentRecord,
+            (None, None) => DamageWitness::None,
         };
 
         let mut held = None;
         let decide = |brake: &mut BrakeState| {
             match &judgement {
-                Some(Judgement { verdict, .. }) => self
+                Some(DamageCheckResult { verdict, .. }) => self
                     .passed
                     .decide(brake, verdict, &witness, resumed, complete),
                 None => *brake = BrakeState::default(),
             }
 
             // A replica reports its own hold.
-            let is_own = brake.is_in_replica || !matches!(witness, Witness::Replica(_));
+            let is_own = brake.is_in_replica || !matches!(witness, DamageWitness::Replica(_));
             held = brake.hold.as_ref().filter(|_| is_own).map(hold_notice);
         };
 
-        let round = Round {
+        let round = ShipRound {
             through: judgement.as_ref().map(|judgement| judgement.through),
             complete,
             pauses: &self
@@ -342,9 +345,13 @@ impl Shipping {
     }
 
     /// Lets the members follow the state into its backup, or into a branch of that.
-    fn direct_members(&self, shipped: &Result<Option<Shipped>>) {
+    fn direct_members(&self, shipped: &Result<Option<ShippedPeriod>>) {
         let target = match shipped {
-            _ if self.status.get().phase == Phase::Passive && !self.relay.is_capturing() => None,
+            _ if self.status.get().phase == PipelinePhase::Passive
+                && !self.relay.is_capturing() =>
+            {
+                None
+            }
             Ok(Some(_)) => Some(ShippingTarget {
                 repository: self.shipper.uploader.repository().clone(),
                 damaged: self.healed,
@@ -365,8 +372,8 @@ impl Shipping {
         }
     }
 
-    fn publish(&self, shipped: Option<Shipped>, mut problems: Vec<String>) {
-        let Status {
+    fn publish(&self, shipped: Option<ShippedPeriod>, mut problems: Vec<String>) {
+        let EngineStatus {
             name: pipeline,
             backup,
             ..
@@ -379,7 +386,7 @@ impl Shipping {
             after.members.insert(name.clone(), progress.complete);
             problems.extend(progress.error.map(|error| format!("{name}: {error}")));
         }
-        if let Some(Shipped { earliest, complete }) = shipped {
+        if let Some(ShippedPeriod { earliest, complete }) = shipped {
             after.earliest = Some(earliest);
             after.complete = Some(complete);
         }
@@ -400,8 +407,8 @@ impl Shipping {
 }
 
 /// A verdict on the journal up to the frame `through`.
-struct Judgement {
-    verdict: Verdict,
+struct DamageCheckResult {
+    verdict: DamageReport,
     through: u64,
     /// Whether that is its end. If not, that frame is damaged.
     is_whole: bool,
@@ -410,7 +417,7 @@ struct Judgement {
 /// Asks only `primary`. Returns `None` unless it answers within `limit`.
 async fn observe_primary(
     sites: &ClusterSites,
-    primary: Site,
+    primary: SiteName,
     limit: Duration,
 ) -> Option<ClusterView> {
     let view = timeout(limit, Box::pin(sites.observe_only(&[primary])))
@@ -439,11 +446,16 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
                 .set(timestamp_seconds(complete.map(Timestamp::as_microsecond)));
             gauge!(names::BACKUP_FAILING, "pipeline" => status.name.clone())
                 .set(u8::from(error.is_some()));
-            if !has_replica && !matches!(status.phase, Phase::Passive | Phase::Promoted) {
+            if !has_replica
+                && !matches!(
+                    status.phase,
+                    PipelinePhase::Passive | PipelinePhase::Promoted
+                )
+            {
                 status.phase = if age.is_some() {
-                    Phase::Following
+                    PipelinePhase::Following
                 } else {
-                    Phase::Starting
+                    PipelinePhase::Starting
                 };
                 (status.consistent, status.lag, status.problem) = (age.is_some(), age, error);
                 status.complete = complete.map(Timestamp::as_microsecond);

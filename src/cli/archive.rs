@@ -4,54 +4,55 @@ use std::path::Path;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Slice, commit_time};
+use driftless_core::model::{DataLayout, TopicPartition, commit_time};
 use driftless_core::yaml::expand::read_text;
-use driftless_journal::backup::{Download, Keyring, Window};
+use driftless_journal::backup::{BackupKeyring, DownloadedJournal, RestoreWindow};
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
 use crate::backup::{configured, read};
-use crate::cli::args::{ArchiveArgs, Target, TimelineArg};
+use crate::cli::args::{ArchiveArgs, ConfigArgs, TimelineArg};
 use crate::cli::message;
-use crate::config::{self, AnyPipeline, Backup, Config, Pipeline};
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::Bound;
+use crate::config::{self, AnyPipeline, BackupConfig, Config, PipelineConfig};
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, JournalHistory, TimeOrigin, point_at};
 
 /// What the options of such a command name.
-pub(super) struct Archive {
+pub(super) struct HistoryArchive {
     /// Without a file, it has no pipeline.
     pub config: Config,
     /// The backup of `--from`.
-    from: Option<Backup>,
-    identity: Option<Keyring>,
+    from: Option<BackupConfig>,
+    identity: Option<BackupKeyring>,
     /// Without a file, this is `state_dir`.
     _state: Option<TempDir>,
 }
 
 /// Reads the file of `--identity`. Call it before the process changes its user.
-pub(super) fn identity(file: Option<&Path>) -> Result<Option<Keyring>> {
+pub(super) fn identity(file: Option<&Path>) -> Result<Option<BackupKeyring>> {
     let Some(file) = file else { return Ok(None) };
     // The user may have given the key itself, so the error does not repeat the argument.
     let failed = |why: &str| Error::config(format!("cannot read the file of `--identity`: {why}"));
-    let keys = Keyring::of_identities(&read_text(file).map_err(|why| failed(&why.to_string()))?);
+    let keys =
+        BackupKeyring::of_identities(&read_text(file).map_err(|why| failed(&why.to_string()))?);
     keys.map(Some)
         .ok_or_else(|| failed("it has no line with a valid key, AGE-SECRET-KEY-1…"))
 }
 
-impl Archive {
+impl HistoryArchive {
     /// Reads the identity, and the configuration with `load`.
     pub(super) fn load(
         args: &ArchiveArgs,
-        load: impl FnOnce(&Target) -> Result<Config>,
+        load: impl FnOnce(&ConfigArgs) -> Result<Config>,
     ) -> Result<Self> {
         let keys = identity(args.identity.as_deref())?;
         let from = args
             .from
             .as_ref()
             .zip(keys.clone())
-            .map(|(uri, keys)| Backup::new(uri, keys))
+            .map(|(uri, keys)| BackupConfig::new(uri, keys))
             .transpose()?;
         if let Some(file) = &args.identity {
             let uri = args
@@ -93,7 +94,7 @@ impl Archive {
     }
 
     /// Returns the backup of `--from`, or those of the configuration.
-    pub(super) fn backups(&self) -> Result<Vec<Backup>> {
+    pub(super) fn backups(&self) -> Result<Vec<BackupConfig>> {
         Ok(match &self.from {
             Some(backup) => vec![backup.clone()],
             None => configured(&self.config)?
@@ -104,7 +105,7 @@ impl Archive {
     }
 
     /// Returns the one backup to read; `None` if the command reads journals.
-    pub(super) fn backup(&self) -> Result<Option<Backup>> {
+    pub(super) fn backup(&self) -> Result<Option<BackupConfig>> {
         if self.from.is_some() || self.identity.is_none() {
             return Ok(self.from.clone());
         }
@@ -166,9 +167,9 @@ impl Archive {
     /// the journal has that time.
     pub(super) async fn download_at(
         &self,
-        at: Option<&Bound>,
+        at: Option<&HistoryBound>,
         timeline: TimelineArg,
-    ) -> Result<Option<(BackupHistory, Arc<Download>)>> {
+    ) -> Result<Option<(BackupHistory, Arc<DownloadedJournal>)>> {
         let downloading = async {
             let Some(history) = self.backup_history(timeline).await? else {
                 return Ok(None);
@@ -177,7 +178,9 @@ impl Archive {
             Ok::<_, Error>(Some((history, download)))
         };
         match Box::pin(downloading).await {
-            Err(error) if Box::pin(self.journal_has(at.and_then(Bound::time), timeline)).await => {
+            Err(error)
+                if Box::pin(self.journal_has(at.and_then(HistoryBound::time), timeline)).await =>
+            {
                 tracing::warn!(%error, "reading this machine's journal instead");
                 Ok(None)
             }
@@ -185,8 +188,8 @@ impl Archive {
         }
     }
 
-    fn unlocked(&self, backup: Backup) -> Backup {
-        Backup {
+    fn unlocked(&self, backup: BackupConfig) -> BackupConfig {
+        BackupConfig {
             keys: self.identity.clone().unwrap_or(backup.keys),
             ..backup
         }
@@ -198,7 +201,7 @@ impl Archive {
         let rank = |one: &AnyPipeline| {
             (
                 self.identity.is_some() && one.backup.is_some(),
-                one.src.layout() == Layout::Cluster,
+                one.src.layout() == DataLayout::Cluster,
                 one.is_journaled(),
             )
         };
@@ -212,7 +215,7 @@ impl Archive {
         chosen.dedup_by(|one, other| one.reader == other.reader);
         let mut names: Vec<_> = chosen
             .iter()
-            .map(|one| Slice::pipeline(&one.name))
+            .map(|one| TopicPartition::pipeline(&one.name))
             .collect();
         names.dedup();
         if names.len() > 1 {
@@ -225,25 +228,32 @@ impl Archive {
     }
 
     /// Returns the pipeline that reads `download`, with the destination and the filters of the configuration.
-    pub(super) fn reader_of(&self, download: Arc<Download>) -> Result<(AnyPipeline, Log)> {
+    pub(super) fn reader_of(
+        &self,
+        download: Arc<DownloadedJournal>,
+    ) -> Result<(AnyPipeline, ReadOnlyJournal)> {
         let (origin, configured) = (&download.last.origin, self.one_source()?.pop());
         let src = read::source(origin, configured.as_ref().map(|one| &one.src))?;
-        let pipeline = configured
-            .unwrap_or_else(|| Pipeline::with_defaults(&origin.pipeline, Arc::clone(&src), None));
-        Ok((Pipeline { src, ..pipeline }, download.into()))
+        let pipeline = configured.unwrap_or_else(|| {
+            PipelineConfig::with_defaults(&origin.pipeline, Arc::clone(&src), None)
+        });
+        Ok((PipelineConfig { src, ..pipeline }, download.into()))
     }
 }
 
 /// Returns the period of a backup that two bounds need.
-pub(super) fn window(since: Option<&Bound>, until: Option<&Bound>) -> Result<Window> {
-    let time = |bound: Option<&Bound>| match bound {
-        None | Some(Bound::End) => Ok(None),
-        Some(Bound::Time(time)) => Ok(commit_time(*time).or(Some(Timestamp::UNIX_EPOCH))),
-        Some(Bound::Position(..)) => Err(Error::config(
+pub(super) fn window(
+    since: Option<&HistoryBound>,
+    until: Option<&HistoryBound>,
+) -> Result<RestoreWindow> {
+    let time = |bound: Option<&HistoryBound>| match bound {
+        None | Some(HistoryBound::End) => Ok(None),
+        Some(HistoryBound::Time(time)) => Ok(commit_time(*time).or(Some(Timestamp::UNIX_EPOCH))),
+        Some(HistoryBound::Position(..)) => Err(Error::config(
             "cannot find a position in a backup; give a time",
         )),
     };
-    Ok(Window {
+    Ok(RestoreWindow {
         since: time(since)?,
         until: time(until)?,
     })

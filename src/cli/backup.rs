@@ -4,23 +4,25 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Entry, Report, Repository, SnapshotInfo, Standing};
+use driftless_journal::backup::{
+    BackupRepository, BackupVerifyReport, LogEntryManifest, ProductionClaim, SnapshotInfo,
+};
 use driftless_teleport::freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::Replicator;
-use crate::backup::{self, BackedUp};
-use crate::cli::archive::{Archive, window};
-use crate::cli::args::{Backup, BackupCommand};
-use crate::cli::exit::Exit;
-use crate::cli::message::{Colour, Message};
-use crate::cli::print::{Printer, columns, number, reach, size};
+use crate::backup::{self, OnDemandBackup};
+use crate::cli::archive::{HistoryArchive, window};
+use crate::cli::args::{BackupArgs, BackupCommand};
+use crate::cli::exit::ProgramExit;
+use crate::cli::message::{TerminalColour, UserMessage};
+use crate::cli::print::{ResultPrinter, columns, number, reach, size};
 use crate::cli::{block_on, load};
-use crate::pitr::journal::Bound;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::BackupHistory;
 
-pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
+pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<ProgramExit> {
     let Some(
         command @ (BackupCommand::Ls(args)
         | BackupCommand::Verify { archive: args, .. }
@@ -30,14 +32,14 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
         return block_on(Box::pin(now(
             &Replicator::new(load(&options.target)?)?,
             if options.production {
-                Standing::Declared
+                ProductionClaim::Declared
             } else {
-                Standing::Unknown
+                ProductionClaim::Unknown
             },
             printer,
         )));
     };
-    let archive = Archive::load(args, load)?;
+    let archive = HistoryArchive::load(args, load)?;
     block_on(async {
         let mut is_sound = true;
         for backup in archive.backups()? {
@@ -67,18 +69,22 @@ pub(super) fn run(options: &Backup, printer: Printer) -> Result<Exit> {
             }
         }
         Ok(if is_sound {
-            Exit::Done
+            ProgramExit::Done
         } else {
-            Exit::Different
+            ProgramExit::Different
         })
     })
 }
 
-async fn now(replicator: &Replicator, standing: Standing, printer: Printer) -> Result<Exit> {
-    let mut exit = Exit::Done;
+async fn now(
+    replicator: &Replicator,
+    standing: ProductionClaim,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
+    let mut exit = ProgramExit::Done;
     for (pipeline, backup) in backup::configured(replicator.config())? {
         let begun = Instant::now();
-        let BackedUp {
+        let OnDemandBackup {
             source,
             snapshot,
             files,
@@ -103,7 +109,7 @@ async fn now(replicator: &Replicator, standing: Standing, printer: Printer) -> R
             "{name}: backed up {items} items of {source} and {files} files to {uri} ({bytes}) in {seconds:.1} s; restore \
              this state with `--at {time}`"
         );
-        printer.report("done", &value, &Message::of(text))?;
+        printer.report("done", &value, &UserMessage::of(text))?;
         for member in members {
             tracing::info!("the backup also has all of {member}");
         }
@@ -112,13 +118,13 @@ async fn now(replicator: &Replicator, standing: Standing, printer: Printer) -> R
         }
         for error in unread {
             tracing::error!("{error}");
-            exit = Exit::Failed;
+            exit = ProgramExit::Failed;
         }
     }
     Ok(exit)
 }
 
-async fn list(repository: &Repository, printer: Printer) -> Result<()> {
+async fn list(repository: &BackupRepository, printer: ResultPrinter) -> Result<()> {
     let ((newest, snapshots), uri) = (repository.list().await?, repository.settings.to_string());
     let (name, backend, hold) = (
         &newest.origin.pipeline,
@@ -128,7 +134,7 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
     let rows = snapshots
         .iter()
         .map(|one| [one.time.to_string(), size(one.bytes), one.name.clone()]);
-    let mut message = Message::default();
+    let mut message = UserMessage::default();
     for row in columns(["SNAPSHOT", "SIZE", "FOLDER"], rows).lines() {
         message.verbatim(row);
     }
@@ -145,7 +151,7 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
             "{name}: HELD since {:.0}, because {}",
             hold.since, hold.damage
         );
-        message.append(Message::marked(Colour::Red, "HELD", held));
+        message.append(UserMessage::marked(TerminalColour::Red, "HELD", held));
     }
 
     let members = &newest.origin.members;
@@ -169,12 +175,12 @@ async fn list(repository: &Repository, printer: Printer) -> Result<()> {
 }
 
 async fn verify(
-    repository: &Repository,
+    repository: &BackupRepository,
     since: Option<Timestamp>,
-    printer: Printer,
+    printer: ResultPrinter,
 ) -> Result<bool> {
     let report = repository.verify(since).await?;
-    let Report {
+    let BackupVerifyReport {
         entries,
         snapshots,
         members,
@@ -184,25 +190,29 @@ async fn verify(
         warnings,
     } = &report;
 
-    let mut message = Message::default();
+    let mut message = UserMessage::default();
     for (colour, level, all) in [
-        (Colour::Yellow, "warning", warnings),
-        (Colour::Red, "error", damage),
+        (TerminalColour::Yellow, "warning", warnings),
+        (TerminalColour::Red, "error", damage),
     ] {
         for what in all {
-            message.append(Message::marked(colour, level, format!("{level}: {what}")));
+            message.append(UserMessage::marked(
+                colour,
+                level,
+                format!("{level}: {what}"),
+            ));
         }
     }
 
     let (colour, verdict, advice) = match (damage.is_empty(), decrypted) {
         (false, _) => (
-            Colour::Red,
+            TerminalColour::Red,
             "DAMAGED",
             " (`driftless backup` adds a whole snapshot, and `--since` skips older damage)",
         ),
-        (true, true) => (Colour::Green, "sound", ""),
+        (true, true) => (TerminalColour::Green, "sound", ""),
         (true, false) => (
-            Colour::Green,
+            TerminalColour::Green,
             "complete",
             " (`--identity` also checks the contents)",
         ),
@@ -212,7 +222,7 @@ async fn verify(
         repository.settings,
         number(*entries)
     );
-    message.append(Message::marked(colour, verdict, summary));
+    message.append(UserMessage::marked(colour, verdict, summary));
 
     for (name, count) in members {
         message.sentence(format!("{name}: {} objects", number(*count)));
@@ -226,7 +236,10 @@ async fn verify(
 }
 
 /// This machine may know a timeline that has not reached the backup.
-async fn refuse_split_brain(archive: &Archive, backup: &crate::config::Backup) -> Result<()> {
+async fn refuse_split_brain(
+    archive: &HistoryArchive,
+    backup: &crate::config::BackupConfig,
+) -> Result<()> {
     let history = BackupHistory::open(&archive.config, backup.clone(), None).await?;
     if history.timelines.ancestry().is_err() {
         return Err(Error::config("the cluster has a split brain")
@@ -237,13 +250,13 @@ async fn refuse_split_brain(archive: &Archive, backup: &crate::config::Backup) -
 }
 
 async fn prune(
-    repository: &Repository,
+    repository: &BackupRepository,
     keep_within: &str,
     is_dry_run: bool,
-    printer: Printer,
+    printer: ResultPrinter,
 ) -> Result<()> {
     let since = keep_within
-        .parse::<Bound>()
+        .parse::<HistoryBound>()
         .ok()
         .and_then(|bound| bound.time());
     let Some(since) = since.filter(|since| *since <= Timestamp::now()) else {
@@ -266,12 +279,12 @@ async fn prune(
         size(pruned.bytes),
         pruned.horizon
     );
-    printer.result(&pruned, &Message::of(text))
+    printer.result(&pruned, &UserMessage::of(text))
 }
 
 /// Names the backup of a copy of the cluster.
-pub(super) fn about_branch((branch, newest): &(Repository, Entry)) -> Message {
-    Message::of(format!(
+pub(super) fn about_branch((branch, newest): &(BackupRepository, LogEntryManifest)) -> UserMessage {
+    UserMessage::of(format!(
         "a copy of the cluster in {} has its own branch, which {}; `--from {}` reads it",
         newest.origin.sites.join(" and "),
         reach(newest.complete),

@@ -8,15 +8,15 @@ use std::io::Write as _;
 use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use driftless_core::error::{Error, Fault, Remedy};
+use driftless_core::error::{Error, ErrorKind, RemedyCommand};
 use driftless_core::yaml::write::printable;
 
 use crate::cli::args::version;
-use crate::cli::message::{self, Style};
+use crate::cli::message::{self, TerminalStyle};
 
 /// The exit codes of the program. Never change them, because scripts depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum ProgramExit {
     /// The command has done its work.
     Done = 0,
     /// The command has failed.
@@ -29,47 +29,47 @@ pub enum Exit {
     Different = 4,
 }
 
-impl From<Exit> for std::process::ExitCode {
-    fn from(exit: Exit) -> Self {
+impl From<ProgramExit> for std::process::ExitCode {
+    fn from(exit: ProgramExit) -> Self {
         Self::from(exit as u8)
     }
 }
 
-impl From<&Error> for Exit {
+impl From<&Error> for ProgramExit {
     fn from(error: &Error) -> Self {
         match error.fault() {
-            Fault::Stopped => Self::Done,
-            Fault::Config | Fault::Refused | Fault::Live => Self::Usage,
-            Fault::Fenced => Self::Fenced,
-            Fault::Transient
-            | Fault::Throttled(_)
-            | Fault::StageLost
-            | Fault::PositionLost
-            | Fault::Rejected
-            | Fault::Corrupt
-            | Fault::NeedsRestart
-            | Fault::Bug => Self::Failed,
+            ErrorKind::Stopped => Self::Done,
+            ErrorKind::Config | ErrorKind::Refused | ErrorKind::Live => Self::Usage,
+            ErrorKind::Fenced => Self::Fenced,
+            ErrorKind::Transient
+            | ErrorKind::Throttled(_)
+            | ErrorKind::StageLost
+            | ErrorKind::PositionLost
+            | ErrorKind::Rejected
+            | ErrorKind::Corrupt
+            | ErrorKind::NeedsRestart
+            | ErrorKind::Bug => Self::Failed,
         }
     }
 }
 
 /// Writes an error to stderr as the last output, with a line for each remedy, and returns the exit code.
-pub(crate) fn report(error: &Error, json: bool) -> Exit {
-    let exit = Exit::from(error);
-    if exit != Exit::Done {
+pub(crate) fn report(error: &Error, json: bool) -> ProgramExit {
+    let exit = ProgramExit::from(error);
+    if exit != ProgramExit::Done {
         write_line(&format!("{error:#}"), error.remedies(), exit, json);
     }
     exit
 }
 
-fn write_line(sentence: &str, remedies: &[Remedy], exit: Exit, json: bool) {
+fn write_line(sentence: &str, remedies: &[RemedyCommand], exit: ProgramExit, json: bool) {
     // A server's message may contain line breaks, but one error must stay one line.
     let sentence = sentence.split_whitespace().collect::<Vec<_>>().join(" ");
     let text = if json {
         let event = serde_json::json!({ "event": "error", "exit": exit as u8, "message": sentence, "remedies": remedies });
         printable(&event.to_string()) + "\n"
     } else {
-        message::refusal(&sentence, remedies).render(Style::of(std::io::stderr()))
+        message::refusal(&sentence, remedies).render(TerminalStyle::of(std::io::stderr()))
     };
 
     // If stderr is closed, only the exit code can still report the error.
@@ -90,8 +90,8 @@ pub(crate) fn install_panic_hook(json: bool) {
         {
             std::thread::park();
         }
-        write_line(&describe(info), &[], Exit::Failed, json);
-        std::process::exit(i32::from(Exit::Failed as u8));
+        write_line(&describe(info), &[], ProgramExit::Failed, json);
+        std::process::exit(i32::from(ProgramExit::Failed as u8));
     }));
 }
 

@@ -8,35 +8,35 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Consent;
+use driftless_core::model::ConsentScope;
 use serde_json::json;
 
-use crate::cli::args::{Gate, Promote};
-use crate::cli::exit::Exit;
-use crate::cli::message::{Colour, Message};
-use crate::cli::print::{Printer, line};
+use crate::cli::args::{GateArgs, PromoteArgs};
+use crate::cli::exit::ProgramExit;
+use crate::cli::message::{TerminalColour, UserMessage};
+use crate::cli::print::{ResultPrinter, line};
 use crate::cli::question::{AnswerSource, ask};
 use crate::cli::{receipt, signals};
 use crate::commands::gate;
-use crate::commands::promote::Receipt;
-use crate::config::{Config, Keyring};
-use crate::pipeline::source_health::Source;
+use crate::commands::promote::PromotionReceipt;
+use crate::config::{BackupKeyring, Config};
+use crate::pipeline::source_health::SourceHealth;
 use crate::recovery::direction;
-use crate::{Failover, FailoverOptions, Permissions, Replicator};
+use crate::{FailoverOptions, Overrides, PreparedFailover, Replicator};
 
 #[cfg(feature = "sqlite")]
-use crate::cli::args::Drill;
+use crate::cli::args::DrillArgs;
 #[cfg(feature = "sqlite")]
-use crate::commands::drill::{self, DrillBackend, Program, Rehearsal};
+use crate::commands::drill::{self, AuthServerProgram, DrillBackend, DrillReport};
 
 /// Promotes all pipelines of `replicator`, or shows what that would do.
 pub(super) async fn promote(
     replicator: &Replicator,
-    options: &Promote,
-    identity: Option<Keyring>,
-    printer: Printer,
-) -> Result<Exit> {
-    let Promote {
+    options: &PromoteArgs,
+    identity: Option<BackupKeyring>,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
+    let PromoteArgs {
         to,
         at,
         planned,
@@ -46,12 +46,12 @@ pub(super) async fn promote(
     } = *options;
     let servers_stopped = options.servers_stopped || planned;
     let source_lost = options.source_lost || at.is_some();
-    let mut given = Permissions {
+    let mut given = Overrides {
         source_lost,
         servers_stopped,
         accept_risk,
         accept_held,
-        ..Permissions::default()
+        ..Overrides::default()
     };
     let wanted = FailoverOptions {
         to,
@@ -83,15 +83,15 @@ pub(super) async fn promote(
         .await?;
         given = confirm(&failover, given, &mut dialogue)?;
     }
-    let print = |receipt: &Receipt| dialogue.print(receipt);
+    let print = |receipt: &PromotionReceipt| dialogue.print(receipt);
 
     if options.dry_run {
         failover.previews().try_for_each(print)?;
         failover.dry_run(given).await?;
-        printer.say(&Message::of(
+        printer.say(&UserMessage::of(
             "Dry run: nothing speaks against this promotion, and nothing was changed.",
         ))?;
-        return Ok(Exit::Done);
+        return Ok(ProgramExit::Done);
     }
     let promoted = if planned {
         let servers: Vec<_> = failover
@@ -135,25 +135,25 @@ pub(super) async fn promote(
             .iter()
             .try_for_each(|one| printer.report("confirmed", one, &receipt::confirmed(one)))?;
     }
-    hook.map(|()| Exit::Done)
+    hook.map(|()| ProgramExit::Done)
 }
 
 /// Shows the previews of a promotion, asks about them, and prints its receipts.
 struct PromotionDialogue {
     answers: AnswerSource,
-    printer: Printer,
+    printer: ResultPrinter,
     /// The last preview of each pipeline, if it is on the screen that the receipt goes to.
-    shown: BTreeMap<String, Message>,
+    shown: BTreeMap<String, UserMessage>,
 }
 
 impl PromotionDialogue {
     /// Returns whether the answer to `question` about `previews` is yes.
-    fn agrees(&mut self, previews: &[&Receipt], question: &str) -> Result<bool> {
+    fn agrees(&mut self, previews: &[&PromotionReceipt], question: &str) -> Result<bool> {
         let is_one_screen = self.answers.can_answer()
             && std::io::stdout().is_terminal()
             && std::io::stderr().is_terminal();
 
-        let mut subject = Message::default();
+        let mut subject = UserMessage::default();
         for preview in previews {
             let message = receipt::promotion(preview);
             if is_one_screen {
@@ -166,7 +166,7 @@ impl PromotionDialogue {
     }
 
     /// Prints a receipt, without what its preview has just said.
-    fn print(&self, receipt: &Receipt) -> Result<()> {
+    fn print(&self, receipt: &PromotionReceipt) -> Result<()> {
         let mut message = receipt::promotion(receipt);
         if let Some(preview) = self.shown.get(&receipt.pipeline) {
             message.drop_fields_of(preview);
@@ -180,14 +180,14 @@ async fn ask_to_stop(
     who: &str,
     servers: &[String],
     is_written: bool,
-    printer: Printer,
+    printer: ResultPrinter,
 ) -> Result<()> {
     let news = if is_written {
         "The source is STILL WRITTEN."
     } else {
         "Both sides are compared."
     };
-    let mut message = Message::of(format!(
+    let mut message = UserMessage::of(format!(
         "{news} Now stop the {who} of the source for good, and then answer yes."
     ));
     for server in servers {
@@ -222,10 +222,10 @@ async fn ask_to_stop(
 /// Asks what becomes of held changes, and shows an earlier state. If nobody can answer, prints what is held.
 async fn choose_state(
     replicator: &Replicator,
-    options: &Promote,
+    options: &PromoteArgs,
     wanted: FailoverOptions,
-    failover: &mut Failover,
-    given: &mut Permissions,
+    failover: &mut PreparedFailover,
+    given: &mut Overrides,
     dialogue: &mut PromotionDialogue,
 ) -> Result<()> {
     let answers = dialogue.answers;
@@ -280,20 +280,20 @@ async fn choose_state(
 /// Asks the operator to confirm that the sources are lost, and that the auth servers are stopped. Asks nothing that an
 /// option has answered, and nothing at all if no answer would help.
 fn confirm(
-    failover: &Failover,
-    mut given: Permissions,
+    failover: &PreparedFailover,
+    mut given: Overrides,
     dialogue: &mut PromotionDialogue,
-) -> Result<Permissions> {
+) -> Result<Overrides> {
     let open = || {
         failover
             .previews()
             .filter(|receipt| !receipt.promoted && receipt.objects.is_none())
     };
-    let is_written = open().any(|receipt| receipt.source == Source::Written);
+    let is_written = open().any(|receipt| receipt.source == SourceHealth::Written);
     if given.source_lost
         || is_written
         || failover
-            .admit(Permissions {
+            .admit(Overrides {
                 source_lost: true,
                 servers_stopped: true,
                 ..given
@@ -321,8 +321,8 @@ fn confirm(
 pub(super) async fn resume(
     replicator: &Replicator,
     answers: AnswerSource,
-    printer: Printer,
-) -> Result<Exit> {
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let replicator = replicator.oriented().await?;
     let resumption = replicator.prepare_resume().await?;
     for preview in resumption.previews() {
@@ -330,26 +330,26 @@ pub(super) async fn resume(
     }
     resumption.admit()?;
 
-    let mut consent = Consent::Named;
+    let mut consent = ConsentScope::Named;
     if answers.can_answer() && resumption.previews().next().is_some() {
         if !answers.agrees("Apply all of this to the replica?")? {
             return Err(Error::config(
                 "nothing was accepted, because the answer was no",
             ));
         }
-        consent = Consent::Shown;
+        consent = ConsentScope::Shown;
     }
 
     let all = resumption.accept(consent).await?;
     for (name, held) in &all {
         let preview = resumption.previews().find(|preview| preview.name == *name);
         let text = match preview.map_or(consent, |preview| preview.consent(consent)) {
-            Consent::Shown => format!("{name}: accepted; `driftless run` applies the changes"),
-            Consent::Named => format!(
+            ConsentScope::Shown => format!("{name}: accepted; `driftless run` applies the changes"),
+            ConsentScope::Named => format!(
                 "{name}: accepted what HELD names; `driftless run` applies it, and holds again for any other damage"
             ),
         };
-        let message = Message::marked(Colour::Green, "accepted", text);
+        let message = UserMessage::marked(TerminalColour::Green, "accepted", text);
         printer.report("resumed", &json!({ "name": name, "held": held }), &message)?;
     }
     let alarms = replicator.clear_alarms().await?;
@@ -357,50 +357,50 @@ pub(super) async fn resume(
         printer.report(
             "alarm_cleared",
             &json!({ "name": name, "alarm": alarm }),
-            &Message::of(format!("{name}: alarm cleared; {alarm}")),
+            &UserMessage::of(format!("{name}: alarm cleared; {alarm}")),
         )?;
     }
     if all.is_empty() && alarms.is_empty() {
-        printer.say(&Message::of("The brake holds nothing."))?;
+        printer.say(&UserMessage::of("The brake holds nothing."))?;
     }
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }
 
 pub(super) async fn failback(
     replicator: &Replicator,
     print_iam: bool,
-    printer: Printer,
-) -> Result<Exit> {
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     if print_iam {
         let config = replicator.config();
 
         crate::commands::iam::policies(&[config, &direction::all_reversed(config)?])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
-        return Ok(Exit::Done);
+        return Ok(ProgramExit::Done);
     }
     let all = replicator.failback().await?;
     all.iter()
         .try_for_each(|one| printer.report("failback", one, &receipt::failed_back(one)))?;
     printer.say(&receipt::after_failback(all.iter().any(|one| one.reversed)))?;
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }
 
 #[cfg(feature = "sqlite")]
 pub(super) async fn drill(
-    archive: &super::Archive,
-    options: &Drill,
-    printer: Printer,
-) -> Result<Exit> {
+    archive: &super::HistoryArchive,
+    options: &DrillArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
-    let program = Program {
+    let program = AuthServerProgram {
         teleport: &options.teleport,
         license: options.license.as_deref(),
     };
-    let mut exit = Exit::Done;
-    let mut report = |rehearsal: Rehearsal| {
+    let mut exit = ProgramExit::Done;
+    let mut report = |rehearsal: DrillReport| {
         if !rehearsal.passed {
-            exit = Exit::Failed;
+            exit = ProgramExit::Failed;
         }
         printer.report("drill", &rehearsal, &receipt::drill(&rehearsal))
     };
@@ -464,11 +464,15 @@ pub(super) async fn drill(
 }
 
 /// Says whether the `dst` of the file is live, whichever way the pipelines run: the standby's servers ask.
-pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> Result<Exit> {
+pub(super) async fn gate(
+    config: &Config,
+    options: &GateArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let mut has_logged = false;
     loop {
         match Box::pin(gate::gate(config)).await {
-            Ok(gate::Gate::Open { is_confirmed }) => {
+            Ok(gate::GateDecision::Open { is_confirmed }) => {
                 let state = if is_confirmed {
                     "open"
                 } else {
@@ -479,23 +483,26 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
                     &json!({ "open": true, "confirmed": is_confirmed }),
                     &line(format!("{state}: an auth server may start here")),
                 )?;
-                return Ok(Exit::Done);
+                return Ok(ProgramExit::Done);
             }
-            Ok(gate::Gate::Closed { pipeline, reason }) if !options.wait => {
+            Ok(gate::GateDecision::Closed { pipeline, reason }) if !options.wait => {
                 let value = json!({
                     "open": false,
                     "pipeline": pipeline,
                     "reason": format!("{reason:#}"),
                     "remedies": reason.remedies(),
                 });
-                let mut message =
-                    Message::marked(Colour::Red, "closed", format!("closed: {reason:#}"));
+                let mut message = UserMessage::marked(
+                    TerminalColour::Red,
+                    "closed",
+                    format!("closed: {reason:#}"),
+                );
                 message.remedies(reason.remedies());
                 printer.report("gate", &value, &message)?;
-                return Ok(Exit::Failed);
+                return Ok(ProgramExit::Failed);
             }
             Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
-            Ok(gate::Gate::Closed { reason, .. }) | Err(reason) => {
+            Ok(gate::GateDecision::Closed { reason, .. }) | Err(reason) => {
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::info!(
                         "waiting until `driftless promote` has made this the live backend: {reason:#}"
@@ -508,11 +515,11 @@ pub(super) async fn gate(config: &Config, options: &Gate, printer: Printer) -> R
 }
 
 /// Fails unless every destination is the live backend.
-pub(super) async fn refuse_replicas(config: &Config) -> Result<Exit> {
+pub(super) async fn refuse_replicas(config: &Config) -> Result<ProgramExit> {
     // Until the promotion, the source is the live store. A reversed pipeline would overwrite it.
     match Box::pin(gate::gate(config)).await? {
-        gate::Gate::Open { .. } => Ok(Exit::Done),
-        gate::Gate::Closed { pipeline, reason } => {
+        gate::GateDecision::Open { .. } => Ok(ProgramExit::Done),
+        gate::GateDecision::Closed { pipeline, reason } => {
             Err(reason.during(format!("reverse {pipeline}")))
         }
     }
@@ -524,7 +531,7 @@ pub(super) fn write_like(
     original: &Path,
     output: Option<&Path>,
     text: &str,
-    printer: Printer,
+    printer: ResultPrinter,
 ) -> Result<()> {
     if let Some(output) = output {
         return crate::commands::init::save(output, text).map(|file| protect_like(original, &file));
@@ -551,10 +558,10 @@ fn protect_like(original: &Path, output: &File) {
 pub(super) async fn forget(
     replicator: &Replicator,
     answers: AnswerSource,
-    printer: Printer,
-) -> Result<Exit> {
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let confirm = |journals: &[std::path::PathBuf]| {
-        let mut listed = Message::default();
+        let mut listed = UserMessage::default();
         for folder in journals {
             listed.verbatim(format!("  {}", folder.display()));
         }
@@ -572,8 +579,8 @@ pub(super) async fn forget(
         printer.report(
             "forgotten",
             &json!({ "name": name, "what": what }),
-            &Message::of(format!("{name}: {what}")),
+            &UserMessage::of(format!("{name}: {what}")),
         )?;
     }
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }

@@ -6,7 +6,7 @@
 //! loopback address by default.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{Html, Response};
 use axum::routing::get;
 use axum::{Json, Router, middleware};
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 use driftless_journal::relay::blocking;
@@ -29,16 +29,16 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::page::history::History;
+use crate::cli::page::history::PageHistory;
 use crate::cli::page::{PipelineInfo, page};
 use crate::config::AnyPipeline;
 use crate::daemon::monitor::ProtectionMonitor;
-use crate::daemon::pipelines::{Roster, RosterEntry};
-use crate::pipeline::overview::{Overview, RecentChanges};
+use crate::daemon::pipelines::{PipelineRoster, RosterEntry};
+use crate::pipeline::overview::{ProtectionOverview, RecentChangeFollower};
 use crate::pipeline::serve::serve;
-use crate::pipeline::view::{State, Views, unready};
+use crate::pipeline::view::{PipelineState, ProcessStatus, unready};
 use crate::pitr::periods::HistoryPeriods;
-use crate::verdict::Safeguards;
+use crate::verdict::PipelineSafeguards;
 
 /// How often the server records each pipeline's status in its history.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,25 +50,25 @@ const REST: u32 = 20;
 const POLICY: &str = "default-src 'none'; connect-src 'self'; img-src data:; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
 /// The data that the server shows.
-pub(crate) struct Dashboard {
+pub(crate) struct DashboardData {
     /// The pipelines of the current term.
-    roster: watch::Receiver<Roster>,
+    roster: watch::Receiver<PipelineRoster>,
     monitor: Arc<ProtectionMonitor>,
     /// The recorded metrics.
     pub metrics: PrometheusHandle,
     /// What each pipeline did in the last hours.
-    histories: Mutex<BTreeMap<String, History>>,
-    overviews: Mutex<Vec<Overview>>,
+    histories: Mutex<BTreeMap<String, PageHistory>>,
+    overviews: Mutex<Vec<ProtectionOverview>>,
     /// What the journals of each pipeline can restore, while somebody looks at the page.
     periods: Mutex<BTreeMap<String, HistoryPeriods>>,
     /// When the page was last requested.
     viewed: Mutex<Option<Instant>>,
 }
 
-impl Dashboard {
+impl DashboardData {
     /// Creates the dashboard, with an empty history for each pipeline.
     pub(crate) fn new(
-        roster: watch::Receiver<Roster>,
+        roster: watch::Receiver<PipelineRoster>,
         monitor: Arc<ProtectionMonitor>,
         metrics: PrometheusHandle,
     ) -> Self {
@@ -76,7 +76,7 @@ impl Dashboard {
         let overviews = Mutex::new(
             config
                 .sources()
-                .map(|one| Overview::read(&config, one))
+                .map(|one| ProtectionOverview::read(&config, one))
                 .collect(),
         );
         Self {
@@ -114,7 +114,7 @@ impl Dashboard {
         let (histories, overviews) = (self.histories.lock(), self.overviews.lock());
         let periods = self.periods.lock();
         let entries = self.pipelines();
-        let none = History::default();
+        let none = PageHistory::default();
         let shown = entries.iter().map(
             |RosterEntry {
                  status,
@@ -149,10 +149,13 @@ impl Dashboard {
             let now = wall_clock();
             for entry in self.pipelines() {
                 let status = entry.status.get();
-                let safeguards = status.pending_hold().map_or_else(Safeguards::default, |_| {
-                    let config = Arc::clone(&self.roster.borrow().config);
-                    Safeguards::read(&config, &status.name)
-                });
+                let safeguards =
+                    status
+                        .pending_hold()
+                        .map_or_else(PipelineSafeguards::default, |_| {
+                            let config = Arc::clone(&self.roster.borrow().config);
+                            PipelineSafeguards::read(&config, &status.name)
+                        });
 
                 self.histories
                     .lock()
@@ -166,7 +169,7 @@ impl Dashboard {
 
     /// Keeps the overviews current, on a thread where a slow disk delays no request.
     async fn read_overviews(self: &Arc<Self>) -> Result<()> {
-        let mut journals: Vec<Option<RecentChanges>> = Vec::new();
+        let mut journals: Vec<Option<RecentChangeFollower>> = Vec::new();
         let mut roster = self.roster.clone();
         roster.mark_changed();
         loop {
@@ -182,16 +185,18 @@ impl Dashboard {
             journals = blocking("read the local state", move || {
                 let config = &*config;
                 let is_viewed = own.is_viewed();
-                let read = |(pipeline, known): (_, Option<RecentChanges>)| {
-                    let open =
-                        || known.or_else(|| RecentChanges::open(config, &pipeline, wall_clock()));
+                let read = |(pipeline, known): (_, Option<RecentChangeFollower>)| {
+                    let open = || {
+                        known
+                            .or_else(|| RecentChangeFollower::open(config, &pipeline, wall_clock()))
+                    };
                     let mut journal = is_viewed.then(open).flatten();
                     let changes = journal.as_mut().and_then(|journal| journal.read().ok());
                     (
                         journal.filter(|_| changes.is_some()),
-                        Overview {
+                        ProtectionOverview {
                             changes,
-                            ..Overview::read(config, pipeline)
+                            ..ProtectionOverview::read(config, pipeline)
                         },
                     )
                 };
@@ -204,7 +209,7 @@ impl Dashboard {
                 let resting = written
                     .sources()
                     .filter(|one| !replicating.contains(&&*one.name));
-                overviews.extend(resting.map(|one| Overview::read(written, one)));
+                overviews.extend(resting.map(|one| ProtectionOverview::read(written, one)));
                 *own.overviews.lock() = overviews;
                 Ok(journals)
             })
@@ -243,7 +248,7 @@ impl Dashboard {
             let is_ready = unready(&status, entry.lag_budget).is_none();
             telemetry::pipeline(
                 &status.name,
-                &State::from(&status).to_string(),
+                &PipelineState::from(&status).to_string(),
                 status.lag_changes,
                 is_ready,
             );
@@ -255,11 +260,11 @@ impl Dashboard {
 
 /// The listening socket of the status server.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct StatusServer {
     listener: TcpListener,
 }
 
-impl Server {
+impl StatusServer {
     /// Listens on `address`.
     ///
     /// # Errors
@@ -268,13 +273,13 @@ impl Server {
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind(address).await.map_err(|error| {
             let (fault, why) = match error.kind() {
-                ErrorKind::AddrInUse => (
-                    Fault::Transient,
+                io::ErrorKind::AddrInUse => (
+                    ErrorKind::Transient,
                     "the port is in use, perhaps by another driftless; set `listen` to a free one"
                         .to_owned(),
                 ),
-                ErrorKind::AddrNotAvailable => (
-                    Fault::Transient,
+                io::ErrorKind::AddrNotAvailable => (
+                    ErrorKind::Transient,
                     "this machine does not have that address; change `listen`".to_owned(),
                 ),
                 _ => {
@@ -293,7 +298,7 @@ impl Server {
     /// configurations may run on one machine.
     ///
     /// # Errors
-    /// Those of [`Server::bind`].
+    /// Those of [`StatusServer::bind`].
     pub(crate) async fn bind_default(address: SocketAddr) -> Result<Self> {
         let taken = match Self::bind(address).await {
             Ok(server) => return Ok(server),
@@ -314,7 +319,7 @@ impl Server {
     }
 
     /// Answers requests until `stop` is cancelled, and then closes all open connections.
-    pub(crate) async fn serve(self, dashboard: Arc<Dashboard>, stop: CancellationToken) {
+    pub(crate) async fn serve(self, dashboard: Arc<DashboardData>, stop: CancellationToken) {
         let mut router = router(Arc::clone(&dashboard));
         if self
             .address()
@@ -332,8 +337,8 @@ impl Server {
     }
 }
 
-fn router(dashboard: Arc<Dashboard>) -> Router {
-    type Data = extract::State<Arc<Dashboard>>;
+fn router(dashboard: Arc<DashboardData>) -> Router {
+    type Data = extract::State<Arc<DashboardData>>;
     let ready = |data: Data| async move {
         match data.unready() {
             lines if lines.is_empty() => (StatusCode::OK, "ok\n".to_owned()),
@@ -351,7 +356,7 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
     };
     let status = |data: Data| async move {
         let pipelines = data.monitor.views();
-        Json(Views {
+        Json(ProcessStatus {
             verdict: data.monitor.judge(pipelines.clone(), Timestamp::now()),
             pipelines,
         })
@@ -410,11 +415,11 @@ async fn refuse_other_hosts(request: Request) -> Result<Request, (StatusCode, &'
 mod tests {
     use std::io::{Read as _, Write as _};
 
-    use driftless_engine::status::{Phase, StatusHandle};
+    use driftless_engine::status::{PipelinePhase, StatusHandle};
 
     use super::*;
 
-    fn dashboard(state: Phase, consistent: bool) -> Arc<Dashboard> {
+    fn dashboard(state: PipelinePhase, consistent: bool) -> Arc<DashboardData> {
         let shared = StatusHandle::new("cluster-state");
         shared.update(|status| {
             status.phase = state;
@@ -429,14 +434,14 @@ mod tests {
             lag_budget: Duration::from_secs(5),
             sides,
         }];
-        let roster = Roster {
+        let roster = PipelineRoster {
             config: Arc::new(crate::Config::new([])),
             entries,
         };
         let config = Arc::clone(&roster.config);
         let roster = watch::channel(roster).1;
         let monitor = ProtectionMonitor::new(&config, roster.clone());
-        Arc::new(Dashboard::new(roster, monitor, metrics))
+        Arc::new(DashboardData::new(roster, monitor, metrics))
     }
 
     fn get(address: SocketAddr, request: &str) -> String {
@@ -451,8 +456,10 @@ mod tests {
         answer
     }
 
-    async fn ask(dashboard: Arc<Dashboard>, requests: &'static [&'static str]) -> Vec<String> {
-        let server = Server::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    async fn ask(dashboard: Arc<DashboardData>, requests: &'static [&'static str]) -> Vec<String> {
+        let server = StatusServer::bind("127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
         let address = server.address().unwrap();
         let stop = CancellationToken::new();
         let serving = tokio::spawn(server.serve(dashboard, stop.clone()));
@@ -475,7 +482,7 @@ mod tests {
             "POST /metrics",
             "GET /",
         ];
-        let answers = ask(dashboard(Phase::Following, true), requests).await;
+        let answers = ask(dashboard(PipelinePhase::Following, true), requests).await;
         for (answer, line) in answers.iter().zip([
             "200 OK",
             "200 OK",
@@ -511,7 +518,11 @@ mod tests {
 
     #[tokio::test]
     async fn readyz_returns_503_and_names_the_gap() {
-        let answers = ask(dashboard(Phase::Gap, false), &["GET /readyz", "GET /livez"]).await;
+        let answers = ask(
+            dashboard(PipelinePhase::Gap, false),
+            &["GET /readyz", "GET /livez"],
+        )
+        .await;
         assert!(answers[0].starts_with("HTTP/1.1 503"), "{}", answers[0]);
         assert!(
             answers[0].ends_with("\r\n\r\ncluster-state: resyncing after a gap\n"),
@@ -523,9 +534,13 @@ mod tests {
 
     #[tokio::test]
     async fn port_in_use_is_a_transient_error() {
-        let first = Server::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-        let error = Server::bind(first.address().unwrap()).await.unwrap_err();
-        assert_eq!(error.fault(), Fault::Transient);
+        let first = StatusServer::bind("127.0.0.1:0".parse().unwrap())
+            .await
+            .unwrap();
+        let error = StatusServer::bind(first.address().unwrap())
+            .await
+            .unwrap_err();
+        assert_eq!(error.fault(), ErrorKind::Transient);
         assert!(error.to_string().contains("the port is in use"), "{error}");
     }
 }

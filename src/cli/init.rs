@@ -3,13 +3,13 @@
 use std::io::Write as _;
 
 use driftless_core::error::{Error, Result};
-use driftless_journal::backup::Keyring;
-use driftless_teleport::init::{BackupRequest, Input, Request};
+use driftless_journal::backup::BackupKeyring;
+use driftless_teleport::init::{BackupRequest, ClusterFileFormat, InitRequest};
 use serde_json::json;
 
-use crate::cli::args::Init;
-use crate::cli::message::Message;
-use crate::cli::print::Printer;
+use crate::cli::args::InitArgs;
+use crate::cli::message::UserMessage;
+use crate::cli::print::ResultPrinter;
 use crate::cli::question::AnswerSource;
 use crate::commands::init;
 
@@ -17,10 +17,10 @@ const ABOUT_STREAMS: &str = "\
 driftless follows audit events through the stream of their DynamoDB table, which Teleport does not turn on. AWS bills \
 the requests that read it.";
 
-pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
+pub(super) fn run(options: &InitArgs, printer: ResultPrinter) -> Result<()> {
     let input = match (&options.teleport_config, &options.helm_values) {
-        (Some(file), _) => (Input::TeleportConfig, file.as_path()),
-        (None, Some(file)) => (Input::HelmValues, file.as_path()),
+        (Some(file), _) => (ClusterFileFormat::TeleportConfig, file.as_path()),
+        (None, Some(file)) => (ClusterFileFormat::HelmValues, file.as_path()),
         (None, None) => {
             return Err(Error::bug(
                 "cannot run `init`: the command line names no cluster",
@@ -30,9 +30,9 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
     let backup = options
         .backup_to
         .as_deref()
-        .map(|uri| (uri, Keyring::generate()));
+        .map(|uri| (uri, BackupKeyring::generate()));
     let journal_key = driftless_journal::generate_key()?;
-    let request = Request {
+    let request = InitRequest {
         backup: backup.as_ref().map(|(uri, (_, recipient))| BackupRequest {
             uri,
             recipient: recipient.reveal(),
@@ -51,7 +51,7 @@ pub(super) fn run(options: &Init, printer: Printer) -> Result<()> {
             return Ok(true);
         }
         let question = "May `driftless run` turn on the stream?";
-        AnswerSource::from(options.assume).agrees_to(Message::of(ABOUT_STREAMS), question)
+        AnswerSource::from(options.assume).agrees_to(UserMessage::of(ABOUT_STREAMS), question)
     })?;
     for warning in &written.warnings {
         tracing::warn!("{warning}");
@@ -114,7 +114,7 @@ fn hand_over(
     uri: &str,
     identity: &str,
     files: &[std::path::PathBuf],
-    printer: Option<Printer>,
+    printer: Option<ResultPrinter>,
 ) -> Result<()> {
     let files: Vec<_> = files
         .iter()

@@ -2,22 +2,22 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::commit_time;
-use driftless_journal::{Cursor, SegmentInfo, Snapshot};
+use driftless_journal::{JournalSnapshot, ReaderCursor, SegmentInfo};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::cli::args::{Journal, Target};
-use crate::cli::exit::Exit;
+use crate::cli::args::{ConfigArgs, JournalCommand};
+use crate::cli::exit::ProgramExit;
 use crate::cli::load;
-use crate::cli::print::{Printer, columns, line, number, size};
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::{self, Checked, Listing};
+use crate::cli::print::{ResultPrinter, columns, line, number, size};
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::{self, JournalCheckReport, JournalListing};
 
 /// Runs one of the commands of `journal`. It may block on local files, because the process has nothing else to do.
-pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
-    let mut exit = Exit::Done;
+pub(super) fn run(what: &JournalCommand, printer: ResultPrinter) -> Result<ProgramExit> {
+    let mut exit = ProgramExit::Done;
     match what {
-        Journal::Ls(target) => {
+        JournalCommand::Ls(target) => {
             let logs = match target.pipelines.is_empty() {
                 true => journal::journals_and_unread(&load(target)?)?,
                 false => logs(target)?,
@@ -27,11 +27,11 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
                 printer.either(&listing_value(&listing), &listing_text(&listing))?;
             }
         }
-        Journal::Verify(target) => {
+        JournalCommand::Verify(target) => {
             for log in logs(target)? {
                 let checked = journal::verify(&log)?;
                 if !checked.sound {
-                    exit = Exit::Different;
+                    exit = ProgramExit::Different;
                 }
                 printer.either(&checked, &checked_text(&checked))?;
             }
@@ -40,7 +40,7 @@ pub(super) fn run(what: &Journal, printer: Printer) -> Result<Exit> {
     Ok(exit)
 }
 
-fn logs(target: &Target) -> Result<Vec<Log>> {
+fn logs(target: &ConfigArgs) -> Result<Vec<ReadOnlyJournal>> {
     journal::journals(
         &super::require_rows(load(target)?)?,
         !target.pipelines.is_empty(),
@@ -48,7 +48,7 @@ fn logs(target: &Target) -> Result<Vec<Log>> {
 }
 
 /// Returns the totals of all segments: frames, bytes, unpacked bytes, earliest time and latest time.
-fn totals(listing: &Listing) -> (u64, u64, u64, Option<Timestamp>, Option<Timestamp>) {
+fn totals(listing: &JournalListing) -> (u64, u64, u64, Option<Timestamp>, Option<Timestamp>) {
     let all = &listing.segments;
     let earliest = all.iter().filter_map(|s| s.earliest).min();
     (
@@ -60,7 +60,7 @@ fn totals(listing: &Listing) -> (u64, u64, u64, Option<Timestamp>, Option<Timest
     )
 }
 
-fn listing_value(listing: &Listing) -> Value {
+fn listing_value(listing: &JournalListing) -> Value {
     let (frames, bytes, unpacked, earliest, latest) = totals(listing);
     let segment = |s: &SegmentInfo| {
         json!({
@@ -69,13 +69,13 @@ fn listing_value(listing: &Listing) -> Value {
             "encrypted": s.key.is_some(), "damage": s.damage,
         })
     };
-    let reader = |(reader, bytes): &(Cursor, u64)| {
+    let reader = |(reader, bytes): &(ReaderCursor, u64)| {
         json!({
             "name": reader.name, "needs": reader.sequence, "bytes": bytes, "moved": commit_time(reader.moved),
             "outrun": reader.outrun,
         })
     };
-    let snapshot = |s: &Snapshot| {
+    let snapshot = |s: &JournalSnapshot| {
         json!({
             "number": s.id, "first": s.began, "last": s.ended,
             "begun": commit_time(s.began_at), "ended": commit_time(s.ended_at),
@@ -95,10 +95,10 @@ fn listing_value(listing: &Listing) -> Value {
     })
 }
 
-fn listing_text(listing: &Listing) -> String {
+fn listing_text(listing: &JournalListing) -> String {
     let shown = |at: Option<Timestamp>| at.map_or_else(|| "unknown".into(), |at| at.to_string());
     let (frames, bytes, unpacked, earliest, latest) = totals(listing);
-    let Listing {
+    let JournalListing {
         name,
         folder,
         pipelines,
@@ -188,8 +188,8 @@ fn listing_text(listing: &Listing) -> String {
     )
 }
 
-fn checked_text(checked: &Checked) -> String {
-    let Checked {
+fn checked_text(checked: &JournalCheckReport) -> String {
+    let JournalCheckReport {
         name,
         sound,
         segments,

@@ -7,10 +7,10 @@ use clap_complete::Shell;
 use driftless_core::error::{Error, Result};
 
 use crate::cli::args::Cli;
-use crate::cli::print::Printer;
+use crate::cli::print::ResultPrinter;
 
 /// Prints the script with which `shell` completes commands and options.
-pub(crate) fn completions(shell: Shell, printer: Printer) -> Result<()> {
+pub(crate) fn completions(shell: Shell, printer: ResultPrinter) -> Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "driftless", &mut script);
     printer.text(&String::from_utf8_lossy(&script))

@@ -36,33 +36,33 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use archive::Archive;
+use archive::HistoryArchive;
 use args::{
-    ArchiveArgs, Check, Cli, Command, Follow, Init, LogFormat, Output, Overwrite, Sides, Status,
-    Target,
+    ArchiveArgs, CheckArgs, Cli, CliCommand, ConfigArgs, FollowArgs, InitArgs, LogFormat,
+    OutputArgs, OverwriteArgs, SidesArgs, StatusArgs,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Level;
+use driftless_core::model::FindingSeverity;
 use driftless_core::telemetry::waits;
-use driftless_engine::admit::Permissions;
-use print::Printer;
+use driftless_engine::admit::Overrides;
+use print::ResultPrinter;
 use rustix::process::geteuid;
-use watch::Screen;
+use watch::WatchScreen;
 
-use self::telemetry::Format;
+use self::telemetry::LogLineFormat;
 use crate::config::{self, Config};
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
 use crate::{CheckResult, ProtectionLevel, Replicator};
 
-pub use exit::Exit;
+pub use exit::ProgramExit;
 
 /// LIMIT: how long a finished command waits for calls that nothing needs any more, and that cannot be cancelled: the
 /// lookup of a name in a lost region, or a read from its file system.
 const SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Runs the program: parses the command line, does the work, reports an error, and returns the exit code.
-pub fn main() -> Exit {
+pub fn main() -> ProgramExit {
     let Cli {
         command, output, ..
     } = match Cli::read() {
@@ -71,9 +71,9 @@ pub fn main() -> Exit {
         Err(error) => {
             drop(error.print());
             return if error.use_stderr() {
-                Exit::Usage
+                ProgramExit::Usage
             } else {
-                Exit::Done
+                ProgramExit::Done
             };
         }
     };
@@ -83,12 +83,12 @@ pub fn main() -> Exit {
     let started_as = geteuid();
     let done = run(
         &command,
-        Printer {
+        ResultPrinter {
             json: output.json,
             verbose: output.verbose > 0,
         },
     );
-    if geteuid() != started_as && !matches!(done, Ok(Exit::Done)) {
+    if geteuid() != started_as && !matches!(done, Ok(ProgramExit::Done)) {
         tracing::info!(
             "this command ran as {}, who owns `state_dir` or its folder",
             user::name(geteuid().as_raw())
@@ -97,17 +97,17 @@ pub fn main() -> Exit {
     done.unwrap_or_else(|error| exit::report(&error, output.json))
 }
 
-fn start_logs(output: Output) {
+fn start_logs(output: OutputArgs) {
     let format = if output.log_format == LogFormat::Json {
-        Format::Json
+        LogLineFormat::Json
     } else {
-        Format::Text
+        LogLineFormat::Text
     };
     telemetry::start_logs(
         output.verbose,
         format,
-        message::Style::of(std::io::stderr()).has_colour,
-        || progress::Stderr,
+        message::TerminalStyle::of(std::io::stderr()).has_colour,
+        || progress::ProgressAwareStderr,
     );
 }
 
@@ -150,8 +150,8 @@ fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Runs a command. [`load`] may change the user, so it must come before [`block_on`].
-fn run(command: &Command, printer: Printer) -> Result<Exit> {
-    let to_write = |options: &Follow| {
+fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
+    let to_write = |options: &FollowArgs| {
         load_to_write(
             &options.sides,
             options.overwrite,
@@ -160,17 +160,17 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
         )
     };
     match command {
-        Command::Init(options) if options.reverse => reverse(options, printer),
-        Command::Init(options) => init::run(options, printer).map(|()| Exit::Done),
-        Command::Status(options) => {
+        CliCommand::Init(options) if options.reverse => reverse(options, printer),
+        CliCommand::Init(options) => init::run(options, printer).map(|()| ProgramExit::Done),
+        CliCommand::Status(options) => {
             block_on(status(&as_the_service(&options.sides)?, options, printer))
         }
-        Command::Check(options) => block_on(check(
+        CliCommand::Check(options) => block_on(check(
             &Replicator::new(load_sides(&options.sides)?)?,
             options,
             printer,
         )),
-        Command::Promote(options) => {
+        CliCommand::Promote(options) => {
             let keys = archive::identity(options.identity.as_deref())?;
             let sides = &options.sides;
             let mut config = match options.source_lost || options.at.is_some() {
@@ -188,61 +188,61 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
                 printer,
             )))
         }
-        Command::Resume(options) => block_on(failover::resume(
+        CliCommand::Resume(options) => block_on(failover::resume(
             &replacing(&options.sides, options.replace_copy)?,
             options.assume.into(),
             printer,
         )),
-        Command::Failback(options) => block_on(failover::failback(
+        CliCommand::Failback(options) => block_on(failover::failback(
             &replacing(&options.sides, options.replace_copy)?,
             options.print_iam,
             printer,
         )),
         #[cfg(feature = "sqlite")]
-        Command::Drill(options) => block_on(Box::pin(failover::drill(
-            &Archive::load(&options.archive, load)?,
+        CliCommand::Drill(options) => block_on(Box::pin(failover::drill(
+            &HistoryArchive::load(&options.archive, load)?,
             options,
             printer,
         ))),
         #[cfg(not(feature = "sqlite"))]
-        Command::Drill(_) => Err(Error::config(
+        CliCommand::Drill(_) => Err(Error::config(
             "cannot run a drill: this build lacks the feature `sqlite`",
         )),
-        Command::Gate(options) => block_on(failover::gate(
+        CliCommand::Gate(options) => block_on(failover::gate(
             &require_rows(load_without_source(&options.target)?.without_captures()?)?,
             options,
             printer,
         )),
-        Command::Forget(options) if options.slot_only => block_on(drop_slot(
+        CliCommand::Forget(options) if options.slot_only => block_on(drop_slot(
             &require_rows(direction::as_cached(&load_sides(&options.sides)?)?)?,
             &options.sides.target,
             printer,
         )),
-        Command::Forget(options) => block_on(failover::forget(
+        CliCommand::Forget(options) => block_on(failover::forget(
             &Replicator::new(load_sides(&options.sides)?)?,
             options.assume.into(),
             printer,
         )),
-        Command::Backup(options) => backup::run(options, printer),
-        Command::Run(options) => block_on(work::run(
+        CliCommand::Backup(options) => backup::run(options, printer),
+        CliCommand::Run(options) => block_on(work::run(
             &Replicator::new(to_write(options)?)?,
             options,
             printer,
         )),
-        Command::Clone(options) => {
+        CliCommand::Clone(options) => {
             block_on(work::clone(&Replicator::new(to_write(options)?)?, printer))
         }
-        Command::Replay(options) => block_on(Box::pin(past::replay(
+        CliCommand::Replay(options) => block_on(Box::pin(past::replay(
             load_for_history(&options.archive, options.overwrite)?,
             options,
             printer,
         ))),
-        Command::Restore(options) => block_on(Box::pin(restore::run(
+        CliCommand::Restore(options) => block_on(Box::pin(restore::run(
             load_for_history(&options.archive, options.overwrite)?,
             options,
             printer,
         ))),
-        Command::Verify(options) => {
+        CliCommand::Verify(options) => {
             let config = load_to_write(
                 &options.sides,
                 options.overwrite,
@@ -251,26 +251,28 @@ fn run(command: &Command, printer: Printer) -> Result<Exit> {
             )?;
             block_on(work::compare(&Replicator::new(config)?, options, printer))
         }
-        Command::Tail(options) => block_on(tail::run(options, printer)),
-        Command::History(options) => undo::history(options, printer),
-        Command::Show(options) => undo::show(options, printer),
-        Command::Journal(what) => journal::run(what, printer),
-        Command::Schema => printer
+        CliCommand::Tail(options) => block_on(tail::run(options, printer)),
+        CliCommand::History(options) => undo::history(options, printer),
+        CliCommand::Show(options) => undo::show(options, printer),
+        CliCommand::Journal(what) => journal::run(what, printer),
+        CliCommand::Schema => printer
             .text(include_str!("../../packaging/clone.schema.json"))
-            .map(|()| Exit::Done),
-        Command::Completions { shell } => manual::completions(*shell, printer).map(|()| Exit::Done),
-        Command::Man { dir } => manual::pages(dir).map(|()| Exit::Done),
+            .map(|()| ProgramExit::Done),
+        CliCommand::Completions { shell } => {
+            manual::completions(*shell, printer).map(|()| ProgramExit::Done)
+        }
+        CliCommand::Man { dir } => manual::pages(dir).map(|()| ProgramExit::Done),
         #[cfg(feature = "sqlite")]
-        Command::Demo(options) => block_on(demo::run(options, printer)),
+        CliCommand::Demo(options) => block_on(demo::run(options, printer)),
         #[cfg(not(feature = "sqlite"))]
-        Command::Demo(_) => Err(Error::config(
+        CliCommand::Demo(_) => Err(Error::config(
             "cannot run the demo: this build lacks the feature `sqlite`",
         )),
     }
 }
 
-fn reverse(options: &Init, printer: Printer) -> Result<Exit> {
-    let target = &Target {
+fn reverse(options: &InitArgs, printer: ResultPrinter) -> Result<ProgramExit> {
+    let target = &ConfigArgs {
         config: options.config.clone(),
         pipelines: options.pipelines.clone(),
     };
@@ -287,29 +289,37 @@ fn reverse(options: &Init, printer: Printer) -> Result<Exit> {
         &text?,
         printer,
     )
-    .map(|()| Exit::Done)
+    .map(|()| ProgramExit::Done)
 }
 
-async fn drop_slot(config: &Config, target: &Target, printer: Printer) -> Result<Exit> {
+async fn drop_slot(
+    config: &Config,
+    target: &ConfigArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let dropped =
         crate::commands::drop_slot::drop_slot(config, !target.pipelines.is_empty()).await?;
     dropped
         .iter()
         .try_for_each(|dropped| printer.dropped(dropped))?;
     Ok(if dropped.iter().any(|dropped| dropped.stays) {
-        Exit::Failed
+        ProgramExit::Failed
     } else {
-        Exit::Done
+        ProgramExit::Done
     })
 }
 
 /// Prints the findings of `check`. With `print_iam`, prints only the IAM policies.
-async fn check(replicator: &Replicator, options: &Check, printer: Printer) -> Result<Exit> {
+async fn check(
+    replicator: &Replicator,
+    options: &CheckArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     if options.print_iam {
         crate::commands::iam::policies(&[replicator.config()])?
             .iter()
             .try_for_each(|policy| printer.policy(policy))?;
-        return Ok(Exit::Done);
+        return Ok(ProgramExit::Done);
     }
     let mut findings = replicator.oriented().await?.check().await;
     if options.test_notify {
@@ -328,55 +338,69 @@ async fn check(replicator: &Replicator, options: &Check, printer: Printer) -> Re
 
     let wrong = findings
         .iter()
-        .any(|finding| finding.severity == Level::Error);
+        .any(|finding| finding.severity == FindingSeverity::Error);
     printer.findings(findings)?;
-    Ok(if wrong { Exit::Failed } else { Exit::Done })
+    Ok(if wrong {
+        ProgramExit::Failed
+    } else {
+        ProgramExit::Done
+    })
 }
 
 /// Shows the verdict and the status of every pipeline: once, or every second until stopped.
-async fn status(replicator: &Replicator, options: &Status, printer: Printer) -> Result<Exit> {
+async fn status(
+    replicator: &Replicator,
+    options: &StatusArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     if !options.watch {
         let (views, known) = Box::pin(replicator.report()).await;
         printer.status(&views)?;
 
         let is_wanting = options.check && views.verdict.level != ProtectionLevel::Protected;
-        return known.map(|()| if is_wanting { Exit::Failed } else { Exit::Done });
+        return known.map(|()| {
+            if is_wanting {
+                ProgramExit::Failed
+            } else {
+                ProgramExit::Done
+            }
+        });
     }
 
     let stop = signals::listen_quietly()?;
-    let mut screen = Screen::default();
+    let mut screen = WatchScreen::default();
     loop {
         // Ignore the error: the table marks the status as unknown, and the next refresh tries again.
         let (views, _) = tokio::select! {
             biased;
-            () = stop.cancelled() => return Ok(Exit::Done),
+            () = stop.cancelled() => return Ok(ProgramExit::Done),
             looked = Box::pin(replicator.report()) => looked,
         };
         if !printer.draw(&views, &mut screen)? {
-            return Ok(Exit::Done);
+            return Ok(ProgramExit::Done);
         }
         let pause = tokio::time::timeout(Duration::from_secs(1), stop.cancelled());
         if pause.await.is_ok() {
-            return Ok(Exit::Done);
+            return Ok(ProgramExit::Done);
         }
     }
 }
 
 /// Reads the configuration like [`load`], and adds what the command line allows.
 fn load_to_write(
-    sides: &Sides,
-    overwrite: Overwrite,
+    sides: &SidesArgs,
+    overwrite: OverwriteArgs,
     replace_copy: bool,
     takeover: bool,
 ) -> Result<Config> {
-    let Overwrite {
+    let OverwriteArgs {
         overwrite_live_cluster,
     } = overwrite;
-    let permissions = Permissions {
+    let permissions = Overrides {
         overwrite_live_cluster,
         replace_copy,
         takeover,
-        ..Permissions::default()
+        ..Overrides::default()
     };
     Ok(Config {
         permissions,
@@ -385,10 +409,10 @@ fn load_to_write(
 }
 
 /// Opens the pipelines for a command whose only permission is `--replace-copy`.
-fn replacing(sides: &Sides, replace_copy: bool) -> Result<Replicator> {
-    let permissions = Permissions {
+fn replacing(sides: &SidesArgs, replace_copy: bool) -> Result<Replicator> {
+    let permissions = Overrides {
         replace_copy,
-        ..Permissions::default()
+        ..Overrides::default()
     };
     Replicator::new(Config {
         permissions,
@@ -397,8 +421,8 @@ fn replacing(sides: &Sides, replace_copy: bool) -> Result<Replicator> {
 }
 
 /// Reads the configuration of `restore` or `replay`.
-fn load_for_history(args: &ArchiveArgs, overwrite: Overwrite) -> Result<Archive> {
-    let mut archive = Archive::load(args, |target| require_rows(load(target)?))?;
+fn load_for_history(args: &ArchiveArgs, overwrite: OverwriteArgs) -> Result<HistoryArchive> {
+    let mut archive = HistoryArchive::load(args, |target| require_rows(load(target)?))?;
     archive.config.permissions.overwrite_live_cluster = overwrite.overwrite_live_cluster;
     Ok(archive)
 }
@@ -416,7 +440,7 @@ fn require_rows(config: Config) -> Result<Config> {
 }
 
 /// Opens the pipelines for a command that tells an operator why the service does not run.
-fn as_the_service(sides: &Sides) -> Result<Replicator> {
+fn as_the_service(sides: &SidesArgs) -> Result<Replicator> {
     let config = load_sides(sides)?;
     for finding in user::unreadable_files(sides.target.config.path(), &config.referenced_files) {
         tracing::warn!("{}: {}", finding.what, finding.advice);
@@ -425,7 +449,7 @@ fn as_the_service(sides: &Sides) -> Result<Replicator> {
 }
 
 /// Like [`load`], unless two URIs stand in for the file.
-fn load_sides(Sides { target, src, dst }: &Sides) -> Result<Config> {
+fn load_sides(SidesArgs { target, src, dst }: &SidesArgs) -> Result<Config> {
     let (Some(src), Some(dst)) = (src, dst) else {
         return load(target);
     };
@@ -438,17 +462,17 @@ fn load_sides(Sides { target, src, dst }: &Sides) -> Result<Config> {
 }
 
 /// Calls [`read`] and [`enter`].
-fn load(target: &Target) -> Result<Config> {
+fn load(target: &ConfigArgs) -> Result<Config> {
     enter(read(target, config::load)?, target)
 }
 
 /// The same for a command that must work when `src` has lost its secrets.
-fn load_without_source(target: &Target) -> Result<Config> {
+fn load_without_source(target: &ConfigArgs) -> Result<Config> {
     enter(read(target, config::load_without_source)?, target)
 }
 
 /// Reads the configuration of all pipelines.
-fn read(target: &Target, load: fn(&Path) -> Result<Config>) -> Result<Config> {
+fn read(target: &ConfigArgs, load: fn(&Path) -> Result<Config>) -> Result<Config> {
     if target.config.given.is_none() && matches!(target.config.path().try_exists(), Ok(false)) {
         return Err(
             Error::config(format!("cannot find {}", target.config.path().display()))
@@ -468,7 +492,7 @@ fn read(target: &Target, load: fn(&Path) -> Result<Config>) -> Result<Config> {
 }
 
 /// Keeps only the pipelines that the user has chosen, becomes the owner of their state, and checks that state.
-fn enter(mut config: Config, target: &Target) -> Result<Config> {
+fn enter(mut config: Config, target: &ConfigArgs) -> Result<Config> {
     config.select(&target.pipelines)?;
     // A pipeline may read the journal in the folder of another one.
     let shared: Vec<_> = config

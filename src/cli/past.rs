@@ -4,31 +4,35 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
+use driftless_core::model::DataLayout;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::Download;
+use driftless_journal::backup::DownloadedJournal;
 use driftless_lifecycle::{TimelineName, TimelineTree};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::archive::{Archive, window};
-use crate::cli::args::Replay;
-use crate::cli::exit::Exit;
-use crate::cli::message::Message;
-use crate::cli::print::{Printer, columns, counted, number};
+use crate::cli::archive::{HistoryArchive, window};
+use crate::cli::args::ReplayArgs;
+use crate::cli::exit::ProgramExit;
+use crate::cli::message::UserMessage;
+use crate::cli::print::{ResultPrinter, columns, counted, number};
 use crate::cli::{progress, signals, test_cluster};
 use crate::commands::restore_site::RestoreSource;
-use crate::config::{AnyPipeline, Config, Pipeline, aimed, destination};
-use crate::pipeline::outcome::{PlannedChanges, Replayed};
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::Bound;
+use crate::config::{AnyPipeline, Config, PipelineConfig, aimed, destination};
+use crate::pipeline::outcome::{PlannedChanges, ReplayReport};
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::replay::{self, ReplayOptions, dry_run};
 use crate::pitr::resolver::{JournalHistory, TimeOrigin, prove_in_journal};
 
-pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer) -> Result<Exit> {
+pub(super) async fn replay(
+    archive: HistoryArchive,
+    options: &ReplayArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let wanted = ReplayOptions {
         since: options.since.parse()?,
         until: options.until.as_deref().map(str::parse).transpose()?,
@@ -71,7 +75,7 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
     {
         let history = JournalHistory::open(&archive.config, &source.reader, chosen)?;
         stay_on_timeline(&history.timelines, &wanted)?;
-        if let Some(until) = wanted.until.as_ref().and_then(Bound::time) {
+        if let Some(until) = wanted.until.as_ref().and_then(HistoryBound::time) {
             Box::pin(prove_in_journal(
                 &archive.config,
                 &source.reader,
@@ -97,7 +101,7 @@ pub(super) async fn replay(archive: Archive, options: &Replay, printer: Printer)
             value["classes"] = to_json(&planned)?;
             printer.event("dry_run", &value, &dry_run_text(&whole, &planned))?;
         }
-        return Ok(Exit::Done);
+        return Ok(ProgramExit::Done);
     }
     let stop = signals::listen()?;
     each(
@@ -128,8 +132,8 @@ fn stay_on_timeline(timelines: &TimelineTree, wanted: &ReplayOptions) -> Result<
         return Ok(());
     };
     match wanted.until {
-        Some(Bound::Position(..)) => Ok(()),
-        Some(Bound::Time(until)) if until <= end.as_microsecond() => Ok(()),
+        Some(HistoryBound::Position(..)) => Ok(()),
+        Some(HistoryBound::Time(until)) if until <= end.as_microsecond() => Ok(()),
         _ => Err(Error::config(format!(
             "cannot replay past {end}, where the cluster has left that timeline; give an earlier `--until`"
         ))
@@ -138,22 +142,22 @@ fn stay_on_timeline(timelines: &TimelineTree, wanted: &ReplayOptions) -> Result<
 }
 
 /// The history of each pipeline, by its name.
-pub(super) type Logs = BTreeMap<String, Log>;
+pub(super) type PipelineJournals = BTreeMap<String, ReadOnlyJournal>;
 
 /// Each history, with the destination that it is written to.
-pub(super) type Histories = Vec<(RestoreSource, Arc<dyn Settings>)>;
+pub(super) type HistoryTargets = Vec<(RestoreSource, Arc<dyn EndpointSettings>)>;
 
 /// Opens the histories that have `time`. For a `test_cluster`, only those of a cluster's state.
 pub(super) async fn histories(
-    archive: &Archive,
-    download: Option<Arc<Download>>,
+    archive: &HistoryArchive,
+    download: Option<Arc<DownloadedJournal>>,
     to: Option<&str>,
     chosen: Option<TimelineName>,
     time: Option<Timestamp>,
     test_cluster: bool,
-) -> Result<Histories> {
+) -> Result<HistoryTargets> {
     let config = &archive.config;
-    let is_wanted = |one: &AnyPipeline| !test_cluster || one.src.layout() == Layout::Cluster;
+    let is_wanted = |one: &AnyPipeline| !test_cluster || one.src.layout() == DataLayout::Cluster;
 
     if let Some(download) = download {
         let (reader, log) = archive.reader_of(download)?;
@@ -190,12 +194,12 @@ pub(super) async fn histories(
 }
 
 /// Returns the pipelines that write `histories` to their destinations.
-fn aim(archive: &Archive, histories: Histories) -> Result<(Config, Logs)> {
+fn aim(archive: &HistoryArchive, histories: HistoryTargets) -> Result<(Config, PipelineJournals)> {
     let mut config = Config {
         pipelines: Vec::new(),
         ..archive.config.clone()
     };
-    let mut logs = Logs::new();
+    let mut logs = PipelineJournals::new();
     for (RestoreSource { reader, log, .. }, dst) in histories {
         logs.insert(reader.name.clone(), log);
         config.pipelines.push(aimed(reader, dst)?);
@@ -206,12 +210,12 @@ fn aim(archive: &Archive, histories: Histories) -> Result<(Config, Logs)> {
 /// Runs `work` for each pipeline, and shows its progress and its result. Fails if `work` was stopped before its end.
 pub(super) async fn each<T: Serialize>(
     config: &Config,
-    logs: &Logs,
+    logs: &PipelineJournals,
     verb: &str,
-    printer: Printer,
-    describe: impl Fn(&T, f64) -> Message,
-    mut work: impl AsyncFnMut(&Pipeline, &Log, StatusHandle) -> Result<Option<T>>,
-) -> Result<Exit> {
+    printer: ResultPrinter,
+    describe: impl Fn(&T, f64) -> UserMessage,
+    mut work: impl AsyncFnMut(&PipelineConfig, &ReadOnlyJournal, StatusHandle) -> Result<Option<T>>,
+) -> Result<ProgramExit> {
     for pipeline in &config.pipelines {
         let begun = Instant::now();
         let name = &pipeline.name;
@@ -228,7 +232,7 @@ pub(super) async fn each<T: Serialize>(
         value["seconds"] = json!(seconds);
         printer.report("done", &value, &describe(&done, seconds))?;
     }
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }
 
 fn to_json(value: &impl Serialize) -> Result<Value> {
@@ -236,7 +240,7 @@ fn to_json(value: &impl Serialize) -> Result<Value> {
 }
 
 /// Returns the number of changes, and when they were committed if that is known.
-fn changes(done: &Replayed) -> String {
+fn changes(done: &ReplayReport) -> String {
     let changes = counted(done.changes, "change");
     match done.first.zip(done.last) {
         Some((first, last)) => format!("{changes} committed from {first} to {last}"),
@@ -245,13 +249,13 @@ fn changes(done: &Replayed) -> String {
 }
 
 /// `--json` also has the positions.
-pub(super) fn replayed(done: &Replayed, seconds: f64) -> Message {
+pub(super) fn replayed(done: &ReplayReport, seconds: f64) -> UserMessage {
     let name = &done.name;
     let changes = changes(done);
-    Message::of(format!("{name}: replayed {changes}, in {seconds:.1} s"))
+    UserMessage::of(format!("{name}: replayed {changes}, in {seconds:.1} s"))
 }
 
-fn dry_run_text(whole: &Replayed, planned: &[PlannedChanges]) -> String {
+fn dry_run_text(whole: &ReplayReport, planned: &[PlannedChanges]) -> String {
     let mut out = format!(
         "{}: {}; driftless would write:\n",
         whole.name,

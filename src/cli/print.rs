@@ -8,29 +8,31 @@
 use std::io::{ErrorKind, IsTerminal as _, Write};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Level;
-use driftless_core::source::Evidence;
+use driftless_core::model::FindingSeverity;
+use driftless_core::source::CompletenessEvidence;
 use driftless_core::yaml::write::printable;
-use driftless_engine::reason::Reason;
+use driftless_engine::reason::StatusReason;
 use driftless_engine::status::ObjectStatus;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::message::{self, COLUMNS, Colour, Message, Style};
-use crate::pipeline::outcome::{CheckResult, Copied, Dropped, Policy, Verified};
-use crate::pipeline::view::{LEFT_OUT, State, View, Views};
+use crate::cli::message::{self, COLUMNS, TerminalColour, TerminalStyle, UserMessage};
+use crate::pipeline::outcome::{
+    CheckResult, CloneReport, DroppedSlotReport, IamPolicyReport, VerifyReport,
+};
+use crate::pipeline::view::{LEFT_OUT, PipelineState, PipelineStatus, ProcessStatus};
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Printer {
+pub(crate) struct ResultPrinter {
     /// Whether to print JSON instead of text.
     pub json: bool,
     /// Whether the text of `check` also has its notes.
     pub verbose: bool,
 }
 
-impl Printer {
+impl ResultPrinter {
     /// If `json` is set, prints `value` as JSON. Otherwise prints `text`.
     pub(crate) fn either(self, value: &impl Serialize, text: &str) -> Result<()> {
         let written = if self.json {
@@ -44,7 +46,7 @@ impl Printer {
     /// If `json` is set, prints the event `name` with its `fields` as JSON. Otherwise prints `text`.
     pub(crate) fn event(self, name: &str, fields: &impl Serialize, text: &str) -> Result<()> {
         self.either(
-            &Event {
+            &JsonEventLine {
                 event: name,
                 fields,
             },
@@ -57,9 +59,9 @@ impl Printer {
         self,
         name: &str,
         fields: &impl Serialize,
-        message: &Message,
+        message: &UserMessage,
     ) -> Result<()> {
-        let event = Event {
+        let event = JsonEventLine {
             event: name,
             fields,
         };
@@ -67,7 +69,7 @@ impl Printer {
     }
 
     /// If `json` is set, prints `value` as JSON. Otherwise prints `message`.
-    pub(super) fn result(self, value: &impl Serialize, message: &Message) -> Result<()> {
+    pub(super) fn result(self, value: &impl Serialize, message: &UserMessage) -> Result<()> {
         if self.json {
             self.either(value, "")
         } else {
@@ -76,7 +78,7 @@ impl Printer {
     }
 
     /// Prints `message`, unless `json` is set.
-    pub(super) fn say(self, message: &Message) -> Result<()> {
+    pub(super) fn say(self, message: &UserMessage) -> Result<()> {
         if self.json {
             return Ok(());
         }
@@ -84,7 +86,7 @@ impl Printer {
     }
 
     /// Prints the verdict, and the status of every pipeline. Returns false if stdout is closed.
-    pub(crate) fn status(self, views: &Views) -> Result<bool> {
+    pub(crate) fn status(self, views: &ProcessStatus) -> Result<bool> {
         if self.json {
             return write(&json_line(views));
         }
@@ -96,12 +98,12 @@ impl Printer {
     }
 
     /// Prints the result of a copy.
-    pub(crate) fn copied(self, copied: &Copied) -> Result<()> {
-        self.report("done", copied, &Message::of(copied_text(copied)))
+    pub(crate) fn copied(self, copied: &CloneReport) -> Result<()> {
+        self.report("done", copied, &UserMessage::of(copied_text(copied)))
     }
 
     /// Prints the result of a comparison.
-    pub(crate) fn verified(self, verified: &Verified) -> Result<()> {
+    pub(crate) fn verified(self, verified: &VerifyReport) -> Result<()> {
         self.result(verified, &comparison(verified))
     }
 
@@ -115,7 +117,7 @@ impl Printer {
         self.report(
             "difference",
             &json!({ "what": what, "key": key }),
-            &Message::marked(Colour::Red, place, format!("  {place}: {key}")),
+            &UserMessage::marked(TerminalColour::Red, place, format!("  {place}: {key}")),
         )
     }
 
@@ -124,7 +126,7 @@ impl Printer {
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         findings.iter().try_for_each(|finding| match self.json {
             true => self.event("finding", finding, ""),
-            false if finding.severity == Level::Note && !self.verbose => Ok(()),
+            false if finding.severity == FindingSeverity::Note && !self.verbose => Ok(()),
             false => self.say(&finding_message(finding)),
         })?;
         let count = |severity| {
@@ -133,7 +135,10 @@ impl Printer {
                 .filter(|finding| finding.severity == severity)
                 .count() as u64
         };
-        let (errors, warnings) = (count(Level::Error), count(Level::Warning));
+        let (errors, warnings) = (
+            count(FindingSeverity::Error),
+            count(FindingSeverity::Warning),
+        );
         let summary = match (errors, warnings) {
             (0, 0) => "nothing wrong was found\n".to_owned(),
             (0, _) => format!("{}; `run` can start\n", counted(warnings, "warning")),
@@ -143,7 +148,7 @@ impl Printer {
                 counted(warnings, "warning")
             ),
         };
-        let summary = match count(Level::Note) {
+        let summary = match count(FindingSeverity::Note) {
             notes @ 1.. if !self.verbose => format!(
                 "{} (-v shows {})\n",
                 summary.trim_end(),
@@ -173,14 +178,14 @@ impl Printer {
     }
 
     /// Prints the IAM policy of one role.
-    pub(crate) fn policy(self, policy: &Policy) -> Result<()> {
+    pub(crate) fn policy(self, policy: &IamPolicyReport) -> Result<()> {
         let document = serde_json::to_string_pretty(&policy.policy).unwrap_or_default();
         self.event("policy", policy, &format!("{}:\n{document}\n", policy.role))
     }
 
     /// Prints that a replication slot was dropped, or the SQL statement that an administrator must run to drop it.
-    pub(crate) fn dropped(self, dropped: &Dropped) -> Result<()> {
-        let Dropped {
+    pub(crate) fn dropped(self, dropped: &DroppedSlotReport) -> Result<()> {
+        let DroppedSlotReport {
             name, what, advice, ..
         } = dropped;
         let advice = if advice.is_empty() {
@@ -197,8 +202,8 @@ impl Printer {
 }
 
 /// Returns what stdout can show.
-pub(super) fn stdout_style() -> Style {
-    Style::of(std::io::stdout())
+pub(super) fn stdout_style() -> TerminalStyle {
+    TerminalStyle::of(std::io::stdout())
 }
 
 /// Returns `text` as exactly one line, which cannot control a terminal.
@@ -206,8 +211,8 @@ pub(super) fn line(text: impl AsRef<str>) -> String {
     printable(text.as_ref()) + "\n"
 }
 
-fn copied_text(copied: &Copied) -> String {
-    let Copied {
+fn copied_text(copied: &CloneReport) -> String {
+    let CloneReport {
         name,
         items,
         written,
@@ -243,8 +248,8 @@ fn copied_text(copied: &Copied) -> String {
     )
 }
 
-pub(super) fn comparison(verified: &Verified) -> Message {
-    let Verified { name, seconds, .. } = verified;
+pub(super) fn comparison(verified: &VerifyReport) -> UserMessage {
+    let VerifyReport { name, seconds, .. } = verified;
     let mut said = vec![format!("{} compared", number(verified.compared))];
     said.extend(above_zero([
         (verified.missing, "missing"),
@@ -260,9 +265,9 @@ pub(super) fn comparison(verified: &Verified) -> Message {
         (verified.left_out, "left out because they cannot be copied"),
     ]));
     let (colour, verdict) = if verified.equal {
-        (Colour::Green, "equal")
+        (TerminalColour::Green, "equal")
     } else {
-        (Colour::Red, "DIFFERENT")
+        (TerminalColour::Red, "DIFFERENT")
     };
     let judged = if verified.live {
         ""
@@ -274,7 +279,7 @@ pub(super) fn comparison(verified: &Verified) -> Message {
         "{name}: {verdict}: {} in {seconds:.1} s{judged}",
         said.join(", ")
     );
-    let mut message = Message::marked(colour, verdict, sentence);
+    let mut message = UserMessage::marked(colour, verdict, sentence);
     for what in &verified.unseen {
         message.sentence(format!("  also: {what}"));
     }
@@ -296,7 +301,7 @@ fn above_zero<const N: usize>(counts: [(u64, &str); N]) -> Vec<String> {
         .collect()
 }
 
-pub(super) fn finding_message(finding: &CheckResult) -> Message {
+pub(super) fn finding_message(finding: &CheckResult) -> UserMessage {
     let CheckResult {
         name,
         side,
@@ -305,10 +310,10 @@ pub(super) fn finding_message(finding: &CheckResult) -> Message {
         advice,
     } = finding;
     let (colour, severity) = match severity {
-        Level::Note => (Colour::Green, "note"),
-        Level::Info => (Colour::Green, "info"),
-        Level::Warning => (Colour::Yellow, "warning"),
-        Level::Error => (Colour::Red, "ERROR"),
+        FindingSeverity::Note => (TerminalColour::Green, "note"),
+        FindingSeverity::Info => (TerminalColour::Green, "info"),
+        FindingSeverity::Warning => (TerminalColour::Yellow, "warning"),
+        FindingSeverity::Error => (TerminalColour::Red, "ERROR"),
     };
     let place = if side.is_empty() {
         name.clone()
@@ -316,7 +321,7 @@ pub(super) fn finding_message(finding: &CheckResult) -> Message {
         format!("{name} {side}")
     };
 
-    let mut message = Message::marked(colour, severity, format!("{severity}: {place}: {what}"));
+    let mut message = UserMessage::marked(colour, severity, format!("{severity}: {place}: {what}"));
     if !advice.is_empty() {
         message.advice(advice);
     }
@@ -324,7 +329,7 @@ pub(super) fn finding_message(finding: &CheckResult) -> Message {
 }
 
 /// Returns what `status` prints at the time `now`.
-pub(super) fn status(views: &Views, now: Timestamp) -> Message {
+pub(super) fn status(views: &ProcessStatus, now: Timestamp) -> UserMessage {
     let mut message = message::verdict(&views.verdict, now);
     message.blank_line();
     message.append(table(&views.pipelines, now));
@@ -332,9 +337,9 @@ pub(super) fn status(views: &Views, now: Timestamp) -> Message {
 }
 
 /// Says whether a replica is a state that its source had, and if that is not the present one, which.
-fn consistency(view: &View, now: Timestamp) -> String {
+fn consistency(view: &PipelineStatus, now: Timestamp) -> String {
     match view.complete {
-        _ if view.state == State::Unknown => "unknown".to_owned(),
+        _ if view.state == PipelineState::Unknown => "unknown".to_owned(),
         _ if view.consistent => "yes".to_owned(),
         _ if !view.was_consistent => "no".to_owned(),
         Some(at) if now.duration_since(at).as_hours() < 12 => {
@@ -346,7 +351,7 @@ fn consistency(view: &View, now: Timestamp) -> String {
 }
 
 /// Returns the table of `status`, and what there is to say of each pipeline.
-fn table(views: &[View], now: Timestamp) -> Message {
+fn table(views: &[PipelineStatus], now: Timestamp) -> UserMessage {
     let rows = views.iter().map(|view| {
         let cells = [
             consistency(view, now),
@@ -354,7 +359,7 @@ fn table(views: &[View], now: Timestamp) -> Message {
             view.lag_changes.map_or_else(|| "unknown".into(), number),
         ];
         // The live store follows nothing.
-        let [consistent, lag, behind] = if view.state == State::Promoted {
+        let [consistent, lag, behind] = if view.state == PipelineState::Promoted {
             ["-"; 3].map(str::to_owned)
         } else {
             cells
@@ -385,7 +390,7 @@ fn table(views: &[View], now: Timestamp) -> Message {
         rows.map(|[name, state, is, lag, behind]| [cut(&name, room), state, is, lag, behind]),
     );
 
-    let mut message = Message::default();
+    let mut message = UserMessage::default();
     table.lines().for_each(|row| message.verbatim(row));
     for view in views {
         let all = [
@@ -406,7 +411,11 @@ fn table(views: &[View], now: Timestamp) -> Message {
             .objects
             .iter()
             .flat_map(|objects| &objects.warnings)
-            .filter(|one| !view.reasons.contains(&Reason::Problem((*one).clone())));
+            .filter(|one| {
+                !view
+                    .reasons
+                    .contains(&StatusReason::Problem((*one).clone()))
+            });
         for said in all.iter().flatten().chain(warnings) {
             message.sentence(format!("{}: {said}", view.name));
         }
@@ -414,7 +423,7 @@ fn table(views: &[View], now: Timestamp) -> Message {
     message
 }
 
-fn backup_sentence(view: &View) -> Option<String> {
+fn backup_sentence(view: &PipelineStatus) -> Option<String> {
     let backup = view.backup.as_ref()?;
     let mut sentence = format!("the backup {}", reach(backup.complete));
     if let Some(earliest) = backup.earliest {
@@ -431,7 +440,7 @@ fn backup_sentence(view: &View) -> Option<String> {
 
     // A pipeline without a destination has the error among its reasons.
     if let Some(error) = &backup.error
-        && (backup.has_replica || view.state == State::Promoted)
+        && (backup.has_replica || view.state == PipelineState::Promoted)
     {
         sentence += &format!("; {error}");
     }
@@ -448,10 +457,10 @@ pub(super) fn reach(complete: Option<Timestamp>) -> String {
 }
 
 /// Returns the lag of a pipeline as text. The lag is `unknown` until the copy has been consistent.
-pub(super) fn lag(view: &View) -> String {
+pub(super) fn lag(view: &PipelineStatus) -> String {
     let about = if is_estimate(view) { "~" } else { "" };
     match view.lag_seconds.filter(|_| view.was_consistent) {
-        _ if view.state == State::Promoted => "-".to_owned(),
+        _ if view.state == PipelineState::Promoted => "-".to_owned(),
         None => "unknown".to_owned(),
         Some(lag) if lag < 1.0 => format!("{about}{lag:.1} s"),
         // Whole seconds, as in the reasons.
@@ -459,15 +468,17 @@ pub(super) fn lag(view: &View) -> String {
     }
 }
 
-fn is_estimate(view: &View) -> bool {
+fn is_estimate(view: &PipelineStatus) -> bool {
     view.feed
-        .is_some_and(|feed| feed.evidence != Evidence::Observed)
+        .is_some_and(|feed| feed.evidence != CompletenessEvidence::Observed)
 }
 
 /// Returns one sentence that tells an operator how current the copy is.
-fn sentence(view: &View) -> String {
-    let is_followed = matches!(view.state, State::Following | State::CatchingUp)
-        && view.backup.as_ref().is_none_or(|backup| backup.has_replica);
+fn sentence(view: &PipelineStatus) -> String {
+    let is_followed = matches!(
+        view.state,
+        PipelineState::Following | PipelineState::CatchingUp
+    ) && view.backup.as_ref().is_none_or(|backup| backup.has_replica);
 
     match view.lag_seconds {
         Some(lag) if is_followed && lag >= 1.0 => {
@@ -571,7 +582,7 @@ pub(super) fn size(bytes: u64) -> String {
 
 /// A JSON line that begins with the name of its event.
 #[derive(Serialize)]
-struct Event<'a, T> {
+struct JsonEventLine<'a, T> {
     event: &'a str,
     #[serde(flatten)]
     fields: &'a T,
@@ -642,7 +653,7 @@ mod tests {
 
     #[test]
     fn json_field_names_are_stable() {
-        let verified = serde_json::to_value(Verified::default()).unwrap();
+        let verified = serde_json::to_value(VerifyReport::default()).unwrap();
         for field in [
             "equal",
             "live",
@@ -658,7 +669,7 @@ mod tests {
         ] {
             assert!(verified.get(field).is_some(), "{field}");
         }
-        let copied = serde_json::to_value(Copied::default()).unwrap();
+        let copied = serde_json::to_value(CloneReport::default()).unwrap();
         for field in [
             "items",
             "bytes",
@@ -669,8 +680,10 @@ mod tests {
         ] {
             assert!(copied.get(field).is_some(), "{field}");
         }
-        let view =
-            serde_json::to_value(View::from(&driftless_engine::status::Status::default())).unwrap();
+        let view = serde_json::to_value(PipelineStatus::from(
+            &driftless_engine::status::EngineStatus::default(),
+        ))
+        .unwrap();
         for field in [
             "name",
             "state",
@@ -688,33 +701,38 @@ mod tests {
 
     #[test]
     fn lag_is_described_in_words() {
-        use driftless_engine::reason::Reason;
+        use driftless_engine::reason::StatusReason;
         for (state, lag, reason, said) in [
-            (State::Following, 0.0, None, "the replica is up to date"),
             (
-                State::CatchingUp,
+                PipelineState::Following,
+                0.0,
+                None,
+                "the replica is up to date",
+            ),
+            (
+                PipelineState::CatchingUp,
                 3.7,
-                Some(Reason::Failed("refused".into())),
+                Some(StatusReason::Failed("refused".into())),
                 "the replica is 3 s behind: refused",
             ),
             (
-                State::SourceSilent,
+                PipelineState::SourceSilent,
                 137.0,
-                Some(Reason::SourceSilent(137)),
+                Some(StatusReason::SourceSilent(137)),
                 "the source has not answered for 137 s",
             ),
             (
-                State::Stopped,
+                PipelineState::Stopped,
                 0.0,
-                Some(Reason::NoProcess),
+                Some(StatusReason::NoProcess),
                 "no process of this machine runs the pipeline",
             ),
         ] {
             assert_eq!(
-                sentence(&View {
+                sentence(&PipelineStatus {
                     consistent: true,
                     lag_seconds: Some(lag),
-                    ..View::new("a", state, reason)
+                    ..PipelineStatus::new("a", state, reason)
                 }),
                 said
             );
@@ -725,15 +743,16 @@ mod tests {
     fn status_fits_80_columns_and_keeps_commands_whole() {
         const COMMAND: &str = "`driftless promote --at 2026-04-01T12:10:30.123456Z`";
         for words in 0..40 {
-            let why = driftless_engine::reason::Reason::Failed(format!(
+            let why = driftless_engine::reason::StatusReason::Failed(format!(
                 "{}{COMMAND}{}",
                 "é ".repeat(words),
                 " é".repeat(200)
             ));
-            let view = View::new(&"n".repeat(50), State::DestinationStalled, [why]);
-            let table = table(&[view], Timestamp::UNIX_EPOCH).render(Style {
+            let view =
+                PipelineStatus::new(&"n".repeat(50), PipelineState::DestinationStalled, [why]);
+            let table = table(&[view], Timestamp::UNIX_EPOCH).render(TerminalStyle {
                 columns: Some(COLUMNS),
-                ..Style::default()
+                ..TerminalStyle::default()
             });
             assert!(
                 table.lines().all(|line| line.chars().count() <= 80) && table.contains(COMMAND),
@@ -745,15 +764,15 @@ mod tests {
 
     #[test]
     fn copy_summary_counts_written_and_removed_items() {
-        let copied = Copied {
+        let copied = CloneReport {
             name: "a".into(),
             items: 26,
             written: 26,
             seconds: 0.24,
-            ..Copied::default()
+            ..CloneReport::default()
         };
         assert_eq!(copied_text(&copied), "a: copied 26 items, 0 B, in 0.2 s");
-        let differs = Copied {
+        let differs = CloneReport {
             written: 3,
             removed: 1,
             ..copied
@@ -766,26 +785,26 @@ mod tests {
 
     #[test]
     fn verify_summary_reads_as_a_sentence() {
-        let verified = Verified {
+        let verified = VerifyReport {
             name: "a".into(),
             equal: true,
             live: true,
             compared: 1_200,
             seconds: 0.24,
-            ..Verified::default()
+            ..VerifyReport::default()
         };
         assert_eq!(
-            comparison(&verified).render(Style::default()),
+            comparison(&verified).render(TerminalStyle::default()),
             "a: equal: 1 200 compared in 0.2 s\n"
         );
-        let verified = Verified {
+        let verified = VerifyReport {
             equal: false,
             live: false,
             missing: 3,
             ..verified
         };
         assert_eq!(
-            comparison(&verified).render(Style::default()),
+            comparison(&verified).render(TerminalStyle::default()),
             "a: DIFFERENT: 1 200 compared, 3 missing in 0.2 s, compared as is: no process runs this pipeline\n"
         );
     }

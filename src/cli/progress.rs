@@ -1,6 +1,6 @@
 //! Shows progress on stderr: bars on a terminal, log lines elsewhere.
 //!
-//! This file only reads the status of pipelines, so it never blocks one. [`Stderr`] keeps log lines from overwriting
+//! This file only reads the status of pipelines, so it never blocks one. [`ProgressAwareStderr`] keeps log lines from overwriting
 //! the bars.
 
 use std::collections::VecDeque;
@@ -9,12 +9,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use driftless_core::yaml::write::printable;
-use driftless_engine::status::{Phase, Status, StatusHandle};
+use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::cli::print::{number, size};
-use crate::pipeline::view::{State, reasons};
+use crate::pipeline::view::{PipelineState, reasons};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,9 +25,9 @@ static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
 /// A writer for stderr that hides the progress bars while it writes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stderr;
+pub(crate) struct ProgressAwareStderr;
 
-impl Write for Stderr {
+impl Write for ProgressAwareStderr {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         BARS.suspend(|| std::io::stderr().write(bytes))
     }
@@ -52,9 +52,9 @@ pub(crate) async fn during<T>(
 
 async fn show(pipelines: Vec<StatusHandle>, draw: bool) {
     let draw = draw && std::io::stderr().is_terminal();
-    let mut lines: Vec<Line> = pipelines
+    let mut lines: Vec<ProgressLine> = pipelines
         .into_iter()
-        .map(|shared| Line::new(shared, draw))
+        .map(|shared| ProgressLine::new(shared, draw))
         .collect();
     loop {
         tokio::time::sleep(if draw { REDRAW_INTERVAL } else { LOG_INTERVAL }).await;
@@ -64,19 +64,19 @@ async fn show(pipelines: Vec<StatusHandle>, draw: bool) {
     }
 }
 
-struct Line {
+struct ProgressLine {
     shared: StatusHandle,
     bar: Option<ProgressBar>,
-    rows: Meter,
-    changes: Meter,
+    rows: RateMeter,
+    changes: RateMeter,
     since: Instant,
     /// The pipeline's state, and when it last changed.
-    state: (State, Instant),
+    state: (PipelineState, Instant),
     /// How long the pipeline had been in its state when `explain` last logged the reason.
     last_logged: Option<Duration>,
 }
 
-impl Drop for Line {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -84,7 +84,7 @@ impl Drop for Line {
     }
 }
 
-impl Line {
+impl ProgressLine {
     fn new(shared: StatusHandle, draw: bool) -> Self {
         let bar = draw.then(|| {
             let style = ProgressStyle::with_template("{prefix:.bold} {bar:24} {msg}")
@@ -98,8 +98,8 @@ impl Line {
         });
         let now = shared.get();
         let (rows, changes) = (
-            Meter::starting_at(now.walk.rows),
-            Meter::starting_at(now.changes),
+            RateMeter::starting_at(now.walk.rows),
+            RateMeter::starting_at(now.changes),
         );
         let since = Instant::now();
         Self {
@@ -108,7 +108,7 @@ impl Line {
             rows,
             changes,
             since,
-            state: (State::from(&now), since),
+            state: (PipelineState::from(&now), since),
             last_logged: None,
         }
     }
@@ -144,8 +144,8 @@ impl Line {
     }
 
     /// Logs why the pipeline is still in its current state, if [`is_due`] allows it.
-    fn explain(&mut self, status: &Status, now: Instant) {
-        let state = State::from(status);
+    fn explain(&mut self, status: &EngineStatus, now: Instant) {
+        let state = PipelineState::from(status);
         if self.state.0 != state {
             (self.state, self.last_logged) = ((state, now), None);
         }
@@ -167,21 +167,21 @@ fn is_due(lasted: Duration, last_logged: Option<Duration>) -> bool {
     lasted >= last_logged.map_or(Duration::from_secs(60), |last_logged| 2 * last_logged)
 }
 
-fn is_walking(state: Phase) -> bool {
-    matches!(state, Phase::Snapshot | Phase::Gap)
+fn is_walking(state: PipelinePhase) -> bool {
+    matches!(state, PipelinePhase::Snapshot | PipelinePhase::Gap)
 }
 
 /// Returns what a pipeline is doing, in one sentence. Pure.
-fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> String {
+fn sentence(status: &EngineStatus, rows: f64, changes: f64, elapsed: Duration) -> String {
     let per_second = |rate: f64| number(rate.round() as u64);
     match status.phase {
-        Phase::Snapshot | Phase::Gap => {
+        PipelinePhase::Snapshot | PipelinePhase::Gap => {
             let walk = &status.walk;
             let left = left(walk.ranges_done, walk.ranges, elapsed)
                 .map_or_else(String::new, |left| {
                     format!(", about {} left", duration(left))
                 });
-            let what = if status.phase == Phase::Snapshot {
+            let what = if status.phase == PipelinePhase::Snapshot {
                 "copying"
             } else {
                 "resyncing after a gap"
@@ -196,12 +196,12 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
                 walk.ranges_done, walk.ranges
             )
         }
-        Phase::CatchingUp | Phase::Following => {
+        PipelinePhase::CatchingUp | PipelinePhase::Following => {
             let lag = status.lag.map_or_else(
                 || "unknown".into(),
                 |lag| format!("{:.1} s", lag.as_secs_f64()),
             );
-            let word = State::from(status);
+            let word = PipelineState::from(status);
             let why = reasons(status).to_string();
             let why = if why.is_empty() {
                 why
@@ -210,12 +210,14 @@ fn sentence(status: &Status, rows: f64, changes: f64, elapsed: Duration) -> Stri
             };
             format!("{word}: lag {lag}, {} changes/s{why}", per_second(changes))
         }
-        Phase::Starting | Phase::Passive | Phase::Held | Phase::Promoted | Phase::Stopped => {
-            match reasons(status) {
-                why if why.is_empty() => State::from(status).to_string(),
-                why => format!("{}: {why}", State::from(status)),
-            }
-        }
+        PipelinePhase::Starting
+        | PipelinePhase::Passive
+        | PipelinePhase::Held
+        | PipelinePhase::Promoted
+        | PipelinePhase::Stopped => match reasons(status) {
+            why if why.is_empty() => PipelineState::from(status).to_string(),
+            why => format!("{}: {why}", PipelineState::from(status)),
+        },
     }
 }
 
@@ -238,9 +240,9 @@ fn duration(time: Duration) -> String {
 
 /// Measures a rate over the last few seconds.
 #[derive(Debug)]
-struct Meter(VecDeque<(Duration, u64)>);
+struct RateMeter(VecDeque<(Duration, u64)>);
 
-impl Meter {
+impl RateMeter {
     /// Returns a meter that starts at `count`, so that the first rate does not include earlier work.
     fn starting_at(count: u64) -> Self {
         Self([(Duration::ZERO, count)].into())
@@ -267,7 +269,7 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
-    use driftless_engine::status::Walk;
+    use driftless_engine::status::ScanProgress;
 
     use super::*;
 
@@ -275,11 +277,11 @@ mod tests {
     fn rate_covers_recent_seconds_and_survives_a_counter_reset() {
         let at = Duration::from_secs;
         assert_eq!(
-            Meter::starting_at(500).rate(at(10), 1_500),
+            RateMeter::starting_at(500).rate(at(10), 1_500),
             100.0,
             "the first line already shows a rate"
         );
-        let mut meter = Meter::starting_at(0);
+        let mut meter = RateMeter::starting_at(0);
         assert_eq!(meter.rate(at(0), 0), 0.0);
         for second in 1..=20 {
             meter.rate(at(second), second * 100);
@@ -308,22 +310,22 @@ mod tests {
 
     #[test]
     fn copy_progress_shows_rate_and_time_left() {
-        let walk = Walk {
+        let walk = ScanProgress {
             ranges: 4,
             ranges_done: 2,
             rows: 12_000,
             bytes: 6 << 20,
         };
-        let mut status = Status {
-            phase: Phase::Snapshot,
+        let mut status = EngineStatus {
+            phase: PipelinePhase::Snapshot,
             walk,
-            ..Status::default()
+            ..EngineStatus::default()
         };
         assert_eq!(
             sentence(&status, 1_500.4, 0.0, Duration::from_secs(30)),
             "copying: 2/4 ranges, 12 000 rows, 6.0 MiB, 1 500 rows/s, about 30 s left"
         );
-        status.phase = Phase::Following;
+        status.phase = PipelinePhase::Following;
         status.lag = Some(Duration::from_millis(120));
         assert_eq!(
             sentence(&status, 0.0, 42.0, Duration::ZERO),

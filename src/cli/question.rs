@@ -5,7 +5,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use driftless_core::error::{Error, Result};
 
 use crate::cli::args::AssumeYes;
-use crate::cli::message::{Message, Style};
+use crate::cli::message::{TerminalStyle, UserMessage};
 
 /// Where the answers to a command's questions come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,13 +38,13 @@ impl AnswerSource {
 
     /// Returns whether the answer to `question` is yes.
     pub(super) fn agrees(self, question: &str) -> Result<bool> {
-        self.agrees_to(Message::default(), question)
+        self.agrees_to(UserMessage::default(), question)
     }
 
     /// The same after showing `subject`. `--yes` shows both too, so that a script's log says what was agreed to.
-    pub(super) fn agrees_to(self, mut subject: Message, question: &str) -> Result<bool> {
+    pub(super) fn agrees_to(self, mut subject: UserMessage, question: &str) -> Result<bool> {
         subject.sentence(format!("{question} [y/N]"));
-        let prompt = subject.render(Style::of(std::io::stderr()));
+        let prompt = subject.render(TerminalStyle::of(std::io::stderr()));
         let prompt = prompt.trim_end();
 
         match self {

@@ -2,25 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::error::{Objection, Remedy};
-use driftless_teleport::cluster::Contents;
-use driftless_teleport::filter::classes::Class;
+use driftless_core::error::{CommandObjection, RemedyCommand};
+use driftless_teleport::cluster::ClusterSummary;
+use driftless_teleport::filter::classes::ItemClass;
 use driftless_teleport::freeze::shell_word;
-use driftless_teleport::rewind::Consequences;
+use driftless_teleport::rewind::RewindConsequences;
 
-use crate::cli::message::{Colour, Message};
+use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{counted, number};
 #[cfg(feature = "sqlite")]
-use crate::commands::drill::Rehearsal;
-use crate::commands::resume::{Held, HoldPreview};
+use crate::commands::drill::DrillReport;
+use crate::commands::resume::{HeldChanges, HoldPreview};
 use crate::verdict::span;
-use crate::{Confirmed, FailedBack, LostItems, Objects, Receipt, Source, Step};
+use crate::{
+    FailedBack, OperatorStep, OverwrittenItems, PromotedObjects, PromotionReceipt,
+    RunningClusterEvidence, SourceHealth,
+};
 
 /// LIMIT: how many names a field shows. After a wipe, every user may be among them.
 const NAMES: usize = 20;
 
 /// Says what a promotion did, or would do.
-pub(super) fn promotion(receipt: &Receipt) -> Message {
+pub(super) fn promotion(receipt: &PromotionReceipt) -> UserMessage {
     if let Some(objects) = &receipt.objects {
         return promotion_of_objects(receipt, objects);
     }
@@ -36,14 +39,14 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
         }
     }
     if let Some(consequences) = &receipt.rewind {
-        message.alert(Colour::Yellow, "REWOUND", rewound_to(receipt));
+        message.alert(TerminalColour::Yellow, "REWOUND", rewound_to(receipt));
         message.append(rewind(consequences));
     }
 
     if let Some(replaced) = &receipt.replaced {
         let why = "the replica has items that the history lacks, as if an auth server had run there; going back \
                    replaces them";
-        message.alert(Colour::Yellow, "NOT IN HISTORY", why);
+        message.alert(TerminalColour::Yellow, "NOT IN HISTORY", why);
         message.append(lost_items(replaced));
         if !receipt.promoted && !replaced.unsaved.is_empty() {
             message.field("", "a pipeline with a `backup` saves those too, encrypted");
@@ -59,7 +62,7 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
         if receipt.promoted {
             message.field("used the source", server);
         } else {
-            message.alert(Colour::Yellow, "still running?", server);
+            message.alert(TerminalColour::Yellow, "still running?", server);
         }
     }
     add_warnings(&mut message, &receipt.warnings);
@@ -70,8 +73,8 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
         &receipt.replica_errors,
         &receipt.refusals,
     ];
-    for Objection { what, .. } in problems.into_iter().flatten() {
-        message.alert(Colour::Red, "PROBLEM", what);
+    for CommandObjection { what, .. } in problems.into_iter().flatten() {
+        message.alert(TerminalColour::Red, "PROBLEM", what);
     }
     if let Some(replaced) = &receipt.replaced {
         message.remedies(&get_back(replaced));
@@ -79,44 +82,44 @@ pub(super) fn promotion(receipt: &Receipt) -> Message {
     message
 }
 
-fn headline(receipt: &Receipt) -> Message {
-    let Receipt {
+fn headline(receipt: &PromotionReceipt) -> UserMessage {
+    let PromotionReceipt {
         pipeline, seconds, ..
     } = receipt;
 
     match &receipt.promoted_at {
-        Some(at) => Message::of(format!(
+        Some(at) => UserMessage::of(format!(
             "{pipeline}: is the live backend since {at}. At that time:"
         )),
-        None if receipt.promoted => Message::marked(
-            Colour::Green,
+        None if receipt.promoted => UserMessage::marked(
+            TerminalColour::Green,
             "PROMOTED",
             format!(
                 "{pipeline}: PROMOTED in {seconds:.1} s. The replica is the live backend now, and driftless writes \
                  nothing there."
             ),
         ),
-        None if receipt.failback => Message::marked(
-            Colour::Yellow,
+        None if receipt.failback => UserMessage::marked(
+            TerminalColour::Yellow,
             "BACK",
             format!(
                 "{pipeline}: the replica is the file's `src`: a promotion moves the cluster BACK there"
             ),
         ),
-        None => Message::of(format!("{pipeline}: not promoted yet")),
+        None => UserMessage::of(format!("{pipeline}: not promoted yet")),
     }
 }
 
-fn source(receipt: &Receipt) -> String {
+fn source(receipt: &PromotionReceipt) -> String {
     let state = receipt.source.describe(receipt.source_detail.as_deref());
     match receipt.source {
         _ if receipt.source_used => state,
-        Source::Healthy if receipt.source_detail.is_none() => "reachable, ignored".to_owned(),
+        SourceHealth::Healthy if receipt.source_detail.is_none() => "reachable, ignored".to_owned(),
         _ => format!("{state}; ignored"),
     }
 }
 
-fn data_at_risk(receipt: &Receipt) -> String {
+fn data_at_risk(receipt: &PromotionReceipt) -> String {
     if receipt.source_used {
         let risk = match (receipt.promoted, receipt.warnings.is_empty()) {
             (true, true) => "none",
@@ -137,7 +140,7 @@ fn data_at_risk(receipt: &Receipt) -> String {
     }
 }
 
-fn rewound_to(receipt: &Receipt) -> String {
+fn rewound_to(receipt: &PromotionReceipt) -> String {
     match receipt.at {
         Some(at) => format!("to {at}"),
         // The source tells no commit times.
@@ -145,19 +148,19 @@ fn rewound_to(receipt: &Receipt) -> String {
     }
 }
 
-fn add_warnings(message: &mut Message, all: &[String]) {
+fn add_warnings(message: &mut UserMessage, all: &[String]) {
     for warning in all {
-        message.alert(Colour::Yellow, "WARNING", warning);
+        message.alert(TerminalColour::Yellow, "WARNING", warning);
     }
 }
 
 /// Says all that waits behind a hold.
-pub(super) fn hold_preview(preview: &HoldPreview) -> Message {
-    let mut message = Message::of(format!("{}:", preview.name));
+pub(super) fn hold_preview(preview: &HoldPreview) -> UserMessage {
+    let mut message = UserMessage::of(format!("{}:", preview.name));
     message.append(held_changes(&preview.held));
 
     for damage in &preview.backlog.damages {
-        message.alert(Colour::Red, "WAITING", damage.to_string());
+        message.alert(TerminalColour::Red, "WAITING", damage.to_string());
     }
     if let Some(error) = &preview.unread {
         let warning = format!("more may wait, and is not accepted: {error}");
@@ -167,14 +170,14 @@ pub(super) fn hold_preview(preview: &HoldPreview) -> Message {
 }
 
 /// Says why the brake holds changes, and which.
-fn held_changes(held: &Held) -> Message {
-    let mut message = Message::default();
+fn held_changes(held: &HeldChanges) -> UserMessage {
+    let mut message = UserMessage::default();
     let why = format!(
         "since {:.0}, because {}",
         held.hold.since,
         held.hold.cause()
     );
-    message.alert(Colour::Red, "HELD", why);
+    message.alert(TerminalColour::Red, "HELD", why);
 
     for (label, counts) in [
         ("held writes", &held.writes),
@@ -192,10 +195,12 @@ fn by_class(counts: &BTreeMap<impl AsRef<str>, u64>) -> String {
     let mut all = Vec::new();
     for (name, count) in counts {
         let name = name.as_ref();
-        let class = Class::ALL.into_iter().find(|class| class.name() == name);
+        let class = ItemClass::ALL
+            .into_iter()
+            .find(|class| class.name() == name);
         let name = match class.filter(|_| *count == 1) {
-            Some(Class::Authorities) => "authority",
-            Some(Class::Clusters) => "trusted cluster",
+            Some(ItemClass::Authorities) => "authority",
+            Some(ItemClass::Clusters) => "trusted cluster",
             Some(_) => name.trim_end_matches('s'),
             None => name,
         };
@@ -204,7 +209,7 @@ fn by_class(counts: &BTreeMap<impl AsRef<str>, u64>) -> String {
     all.join(", ")
 }
 
-fn promotion_of_objects(receipt: &Receipt, objects: &Objects) -> Message {
+fn promotion_of_objects(receipt: &PromotionReceipt, objects: &PromotedObjects) -> UserMessage {
     let left_out = objects.left_out;
     let what = match (objects.count, &receipt.last_change) {
         (Some(count), _) if left_out == 0 => {
@@ -226,7 +231,7 @@ fn promotion_of_objects(receipt: &Receipt, objects: &Objects) -> Message {
         }
     };
 
-    let mut message = Message::of(format!("{}: the replica {what}", receipt.pipeline));
+    let mut message = UserMessage::of(format!("{}: the replica {what}", receipt.pipeline));
     if let Some(error) = &receipt.source_detail {
         message.field("source", format!("does not answer: {error}"));
     }
@@ -235,9 +240,9 @@ fn promotion_of_objects(receipt: &Receipt, objects: &Objects) -> Message {
 }
 
 /// Returns the fields with a store's cluster, items and authorities; none for data that is not Teleport's.
-fn contents(contents: &Contents) -> Message {
-    let mut message = Message::default();
-    if *contents == Contents::default() {
+fn contents(contents: &ClusterSummary) -> UserMessage {
+    let mut message = UserMessage::default();
+    if *contents == ClusterSummary::default() {
         return message;
     }
 
@@ -260,26 +265,26 @@ fn contents(contents: &Contents) -> Message {
     message
 }
 
-pub(super) fn steps(steps: &[Step]) -> Message {
-    let mut message = Message::default();
+pub(super) fn steps(steps: &[OperatorStep]) -> UserMessage {
+    let mut message = UserMessage::default();
     message.blank_line();
     message.sentence("Next:");
 
-    for (number, Step { what, commands }) in (1..).zip(steps) {
+    for (number, OperatorStep { what, commands }) in (1..).zip(steps) {
         message.step(number, what, commands);
     }
     message
 }
 
-pub(super) fn confirmed(confirmed: &Confirmed) -> Message {
-    let Confirmed {
+pub(super) fn confirmed(confirmed: &RunningClusterEvidence) -> UserMessage {
+    let RunningClusterEvidence {
         cluster, server, ..
     } = confirmed;
 
-    let mut message = Message::default();
+    let mut message = UserMessage::default();
     message.blank_line();
-    message.append(Message::marked(
-        Colour::Green,
+    message.append(UserMessage::marked(
+        TerminalColour::Green,
         "CONFIRMED",
         format!(
             "CONFIRMED: auth server {server} runs {cluster} on the promoted backend, with the same authorities."
@@ -289,29 +294,31 @@ pub(super) fn confirmed(confirmed: &Confirmed) -> Message {
     message
 }
 
-fn proxy(confirmed: &Confirmed) -> Message {
+fn proxy(confirmed: &RunningClusterEvidence) -> UserMessage {
     let Some(address) = &confirmed.proxy else {
-        return Message::of("No proxy was asked, because the cluster's public address is unknown.");
+        return UserMessage::of(
+            "No proxy was asked, because the cluster's public address is unknown.",
+        );
     };
 
     match (&confirmed.proxy_error, &confirmed.proxy_server) {
-        (Some(why), _) => Message::marked(
-            Colour::Yellow,
+        (Some(why), _) => UserMessage::marked(
+            TerminalColour::Yellow,
             "WARNING",
             format!(
                 "WARNING: users cannot reach it at {address} yet: {why}. Check the proxies and DNS."
             ),
         ),
-        (None, Some(server)) => Message::of(format!(
+        (None, Some(server)) => UserMessage::of(format!(
             "The proxy at {address} leads to auth server {server} on that backend."
         )),
-        (None, None) => Message::of(format!(
+        (None, None) => UserMessage::of(format!(
             "A proxy of this cluster answers at {address}, but does not show its auth server. It may be an old one."
         )),
     }
 }
 
-pub(super) fn failed_back(done: &FailedBack) -> Message {
+pub(super) fn failed_back(done: &FailedBack) -> UserMessage {
     let FailedBack {
         pipeline,
         from,
@@ -319,12 +326,12 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
         lost,
         ..
     } = done;
-    let mut message = Message::of(format!("{pipeline}: {to} is now the replica of {from}"));
+    let mut message = UserMessage::of(format!("{pipeline}: {to} is now the replica of {from}"));
 
     if done.partly_elsewhere {
         let why =
             "another machine has copied too; `driftless failback` there lists what it has replaced";
-        message.alert(Colour::Yellow, "NOT ALL LISTED", why);
+        message.alert(TerminalColour::Yellow, "NOT ALL LISTED", why);
     }
     message.append(lost_items(lost));
     message.remedies(&get_back(lost));
@@ -332,13 +339,17 @@ pub(super) fn failed_back(done: &FailedBack) -> Message {
 }
 
 /// Returns the fields with what only an overwritten backend had.
-fn lost_items(lost: &LostItems) -> Message {
-    let mut message = Message::default();
+fn lost_items(lost: &OverwrittenItems) -> UserMessage {
+    let mut message = UserMessage::default();
     // However many there are.
     for (name, resource) in lost.only_old.iter().zip(&lost.resources) {
         if resource["kind"] == "lock" {
             let target = &resource["spec"]["target"];
-            message.alert(Colour::Red, "LOST LOCK", format!("{name} on {target}"));
+            message.alert(
+                TerminalColour::Red,
+                "LOST LOCK",
+                format!("{name} on {target}"),
+            );
         }
     }
 
@@ -365,18 +376,21 @@ fn lost_items(lost: &LostItems) -> Message {
 }
 
 /// Returns the commands that bring back what was saved. None of them overwrites the cluster.
-fn get_back(lost: &LostItems) -> Vec<Remedy> {
+fn get_back(lost: &OverwrittenItems) -> Vec<RemedyCommand> {
     let mut all = Vec::new();
     if let Some(file) = &lost.file {
         let command = format!("tctl create {}", shell_word(&file.display().to_string()));
-        all.push(Remedy::new("Review what was only there, and then", command));
+        all.push(RemedyCommand::new(
+            "Review what was only there, and then",
+            command,
+        ));
     }
     if let Some(uri) = &lost.backup {
         let command = format!(
             "driftless show KIND --with-secrets --from {} --identity FILE",
             shell_word(uri)
         );
-        all.push(Remedy::new(
+        all.push(RemedyCommand::new(
             "Read the others, such as `user` or `token`",
             command,
         ));
@@ -384,8 +398,8 @@ fn get_back(lost: &LostItems) -> Vec<Remedy> {
     all
 }
 
-pub(super) fn after_failback(is_reversed: bool) -> Message {
-    let mut message = Message::default();
+pub(super) fn after_failback(is_reversed: bool) -> UserMessage {
+    let mut message = UserMessage::default();
     message.blank_line();
     if !is_reversed {
         message.sentence(
@@ -395,20 +409,20 @@ pub(super) fn after_failback(is_reversed: bool) -> Message {
     }
 
     message.sentence("`driftless run` keeps that replica current. It needs no restart.");
-    message.append(Message::marked(
-        Colour::Yellow,
+    message.append(UserMessage::marked(
+        TerminalColour::Yellow,
         "WARNING",
         "WARNING: this machine is now in the live region, and is lost with it. To stay long, run driftless in the \
          other one.",
     ));
     let purpose = "To go back, stop the live auth servers, and then";
-    message.remedies(&[Remedy::new(purpose, "driftless promote --wait")]);
+    message.remedies(&[RemedyCommand::new(purpose, "driftless promote --wait")]);
     message
 }
 
 /// Says what it means to go back to an earlier state.
-pub(super) fn rewind(consequences: &Consequences) -> Message {
-    let Consequences {
+pub(super) fn rewind(consequences: &RewindConsequences) -> UserMessage {
+    let RewindConsequences {
         revived,
         kept_locks,
         kept_keys,
@@ -432,7 +446,7 @@ pub(super) fn rewind(consequences: &Consequences) -> Message {
         ("BOTS", bots, REJOIN),
     ];
 
-    let mut message = Message::default();
+    let mut message = UserMessage::default();
     for (label, names, advice) in lists.into_iter().filter(|list| !list.1.is_empty()) {
         let rest = if names.len() > NAMES {
             ", see `driftless history`"
@@ -440,13 +454,13 @@ pub(super) fn rewind(consequences: &Consequences) -> Message {
             ""
         };
         let value = format!("{}{rest}; {advice}", some_of(names));
-        message.alert(Colour::Yellow, label, value);
+        message.alert(TerminalColour::Yellow, label, value);
     }
 
     match (version, later_version) {
         (Some(version), Some(later)) => {
             let value = format!("this state is of Teleport {version}; {later} ran later");
-            message.alert(Colour::Yellow, "VERSION", value);
+            message.alert(TerminalColour::Yellow, "VERSION", value);
         }
         (Some(version), None) => message.field("version", format!("Teleport {version}")),
         (None, _) => {}
@@ -463,8 +477,8 @@ fn some_of(names: &[String]) -> String {
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) fn drill(rehearsal: &Rehearsal) -> Message {
-    let Rehearsal {
+pub(super) fn drill(rehearsal: &DrillReport) -> UserMessage {
+    let DrillReport {
         pipeline,
         start_seconds,
         seconds,
@@ -476,14 +490,14 @@ pub(super) fn drill(rehearsal: &Rehearsal) -> Message {
             "{pipeline}: PASSED in {seconds:.0} s. On a scratch copy, an auth server started, signed, obeyed a new \
              lock, and started again."
         );
-        Message::marked(Colour::Green, "PASSED", sentence)
+        UserMessage::marked(TerminalColour::Green, "PASSED", sentence)
     } else {
         let sentence = format!("{pipeline}: FAILED after {seconds:.0} s.");
-        Message::marked(Colour::Red, "FAILED", sentence)
+        UserMessage::marked(TerminalColour::Red, "FAILED", sentence)
     };
 
     for problem in &rehearsal.problems {
-        message.alert(Colour::Red, "PROBLEM", problem);
+        message.alert(TerminalColour::Red, "PROBLEM", problem);
     }
     if *start_seconds > 0.0 {
         message.field("auth server", format!("ready after {start_seconds:.0} s"));

@@ -2,33 +2,33 @@
 
 use driftless_core::convert::columns::text;
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Op, Row, time};
+use driftless_core::model::{ChangeOp, DatasetKind, RowChange, time};
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
 
-use crate::cli::args::Tail;
-use crate::cli::exit::Exit;
-use crate::cli::message::{Colour, Style};
-use crate::cli::print::{Printer, line, stdout_style, tell, write};
+use crate::cli::args::TailArgs;
+use crate::cli::exit::ProgramExit;
+use crate::cli::message::{TerminalColour, TerminalStyle};
+use crate::cli::print::{ResultPrinter, line, stdout_style, tell, write};
 use crate::cli::signals;
 use crate::commands::tail::{ChangeFeed, ShownChange};
 
-pub(super) async fn run(options: &Tail, printer: Printer) -> Result<Exit> {
+pub(super) async fn run(options: &TailArgs, printer: ResultPrinter) -> Result<ProgramExit> {
     let stop = signals::listen_quietly()?;
     let printed = stop
         .run_until_cancelled(Box::pin(print_changes(options, printer)))
         .await;
-    printed.transpose().map(|_| Exit::Done)
+    printed.transpose().map(|_| ProgramExit::Done)
 }
 
-async fn print_changes(options: &Tail, printer: Printer) -> Result<()> {
+async fn print_changes(options: &TailArgs, printer: ResultPrinter) -> Result<()> {
     let what = options.what.as_deref();
     let mut feed = ChangeFeed::open(&options.src, what, options.with_secrets).await?;
 
     let holds = match feed.dataset() {
-        Dataset::Cluster if options.with_secrets => ", a Teleport cluster, WITH its secrets",
-        Dataset::Cluster => ", a Teleport cluster, without its secrets",
-        Dataset::Audit | Dataset::Raw => "",
+        DatasetKind::Cluster if options.with_secrets => ", a Teleport cluster, WITH its secrets",
+        DatasetKind::Cluster => ", a Teleport cluster, without its secrets",
+        DatasetKind::Audit | DatasetKind::Raw => "",
     };
     tell(&format!("Watching {}{holds}. Ctrl-C ends it.", feed.place));
     if let Some(polling) = feed.polling() {
@@ -56,17 +56,21 @@ async fn print_changes(options: &Tail, printer: Printer) -> Result<()> {
     }
 }
 
-fn readable(row: Row<'_>, ShownChange { name, value }: &ShownChange, style: Style) -> String {
+fn readable(
+    row: RowChange<'_>,
+    ShownChange { name, value }: &ShownChange,
+    style: TerminalStyle,
+) -> String {
     let (colour, action) = match row.op {
-        Op::Put if row.fresh => (Colour::Green, "created"),
-        Op::Put | Op::Patch => (Colour::Yellow, "written"),
-        Op::Delete => (Colour::Red, "deleted"),
-        Op::Clear => (Colour::Red, "emptied"),
+        ChangeOp::Put if row.fresh => (TerminalColour::Green, "created"),
+        ChangeOp::Put | ChangeOp::Patch => (TerminalColour::Yellow, "written"),
+        ChangeOp::Delete => (TerminalColour::Red, "deleted"),
+        ChangeOp::Clear => (TerminalColour::Red, "emptied"),
     };
     let action = style.paint(colour, action);
     let value = match value {
         Some(value) => format!("  {}", text(value).as_str().unwrap_or_default()),
-        None if row.op == Op::Put => "  (hidden without --with-secrets)".to_owned(),
+        None if row.op == ChangeOp::Put => "  (hidden without --with-secrets)".to_owned(),
         None => String::new(),
     };
 

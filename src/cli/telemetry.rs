@@ -18,7 +18,7 @@ use crate::verdict::ProtectionLevel;
 
 /// Format of the log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
+pub(crate) enum LogLineFormat {
     /// Text for people.
     Text,
     /// One JSON object per line.
@@ -27,7 +27,7 @@ pub(crate) enum Format {
 
 /// Sends log lines to `writer`. With `verbose` 0 they contain what an operator needs, with 1 also details, with 2
 /// everything.
-pub(crate) fn start_logs<W>(verbose: u8, format: Format, colours: bool, writer: W)
+pub(crate) fn start_logs<W>(verbose: u8, format: LogLineFormat, colours: bool, writer: W)
 where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
@@ -47,28 +47,28 @@ where
         .with_ansi(colours);
     // If logging is already set up in this process (tests), the first setup stays.
     match format {
-        Format::Text => drop(
+        LogLineFormat::Text => drop(
             builder
                 .with_target(false)
-                .map_fmt_fields(Escaped)
+                .map_fmt_fields(EscapingFormatter)
                 .try_init(),
         ),
-        Format::Json => {
+        LogLineFormat::Json => {
             let builder = builder
                 .json()
                 .flatten_event(true)
                 .with_current_span(false)
                 .with_span_list(false);
-            drop(builder.map_event_format(Escaped).try_init());
+            drop(builder.map_event_format(EscapingFormatter).try_init());
         }
     }
 }
 
 /// A formatter whose control characters are escaped, so that a name from a backend cannot forge a line. Text logs wrap
 /// only their fields in it, which keeps the colour of the level.
-struct Escaped<F>(F);
+struct EscapingFormatter<F>(F);
 
-impl<'w, F: for<'a> FormatFields<'a>> FormatFields<'w> for Escaped<F> {
+impl<'w, F: for<'a> FormatFields<'a>> FormatFields<'w> for EscapingFormatter<F> {
     fn format_fields<R: RecordFields>(
         &self,
         mut writer: Writer<'w>,
@@ -80,7 +80,7 @@ impl<'w, F: for<'a> FormatFields<'a>> FormatFields<'w> for Escaped<F> {
     }
 }
 
-impl<S, N, F: FormatEvent<S, N>> FormatEvent<S, N> for Escaped<F>
+impl<S, N, F: FormatEvent<S, N>> FormatEvent<S, N> for EscapingFormatter<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,

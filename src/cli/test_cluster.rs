@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_teleport::filter::pseudonyms::Pseudonyms;
-use driftless_teleport::filter::rules::Profile;
+use driftless_teleport::filter::pseudonyms::Pseudonymizer;
+use driftless_teleport::filter::rules::FilterProfile;
 use uuid::Uuid;
 
 use crate::commands::init::save;
@@ -34,7 +34,7 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
         .map(|pipeline| &mut pipeline.rules)
     {
         // Beside the profile, a list that was written for a replica would let its secrets through.
-        if rules.profile.replace(Profile::TestCluster).is_none()
+        if rules.profile.replace(FilterProfile::TestCluster).is_none()
             && !std::mem::take(&mut rules.include).is_empty()
         {
             tracing::warn!(
@@ -46,7 +46,7 @@ pub(super) fn configure(mut config: Config, key_file: Option<&Path>) -> Result<C
     Ok(config)
 }
 
-fn pseudonyms(path: &Path) -> Result<Pseudonyms> {
+fn pseudonyms(path: &Path) -> Result<Pseudonymizer> {
     let attempt = format!("cannot use {} as the key for pseudonyms", path.display());
     if !path.exists() {
         save(
@@ -56,7 +56,7 @@ fn pseudonyms(path: &Path) -> Result<Pseudonyms> {
         tracing::info!(file = %path.display(), "created a key for pseudonyms; keep it to get the same ones again");
     }
     let key = std::fs::read(path).map_err(|error| Error::config(attempt.clone()).because(error))?;
-    Pseudonyms::new(key.trim_ascii()).ok_or_else(|| {
+    Pseudonymizer::new(key.trim_ascii()).ok_or_else(|| {
         Error::config(format!(
             "{attempt}: it has fewer than 32 bytes; name a new file, and driftless creates a key"
         ))

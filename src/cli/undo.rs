@@ -2,12 +2,12 @@
 //! else to do.
 
 use driftless_core::convert::columns::text;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Layout;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::DataLayout;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
-use driftless_journal::backup::{Window, WindowFit};
+use driftless_journal::backup::{RestoreWindow, WindowFit};
 use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::freeze::shell_word;
@@ -17,35 +17,37 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use crate::backup::read;
-use crate::cli::archive::{Archive, window};
-use crate::cli::args::{ArchiveArgs, History, Show};
-use crate::cli::exit::Exit;
-use crate::cli::message::{Colour, Style};
-use crate::cli::print::{Printer, counted, json_line, line, stdout_style, tell, write};
+use crate::cli::archive::{HistoryArchive, window};
+use crate::cli::args::{ArchiveArgs, HistoryArgs, ShowArgs};
+use crate::cli::exit::ProgramExit;
+use crate::cli::message::{TerminalColour, TerminalStyle};
+use crate::cli::print::{ResultPrinter, counted, json_line, line, stdout_style, tell, write};
 use crate::cli::{block_on, require_rows};
-use crate::commands::history::show::{Deletion, Shown, live_items, undoable_items};
-use crate::commands::history::{self, Diff, Entry, Query, Summary, readable};
+use crate::commands::history::show::{ItemDeletion, ShownItems, live_items, undoable_items};
+use crate::commands::history::{
+    self, HistoryEntry, HistoryQuery, HistorySummary, ValueDiff, readable,
+};
 use crate::config::AnyPipeline;
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::Bound;
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, JournalHistory, pause_at, refuse_outrun};
 
-fn load(args: &ArchiveArgs) -> Result<Archive> {
-    Archive::load(args, |target| require_rows(super::load(target)?))
+fn load(args: &ArchiveArgs) -> Result<HistoryArchive> {
+    HistoryArchive::load(args, |target| require_rows(super::load(target)?))
 }
 
-fn with_day_before(window: Window) -> Window {
+fn with_day_before(window: RestoreWindow) -> RestoreWindow {
     let since = window
         .until
         .unwrap_or_else(Timestamp::now)
         .checked_sub(jiff::SignedDuration::from_hours(24));
-    Window {
+    RestoreWindow {
         since: since.ok(),
         ..window
     }
 }
 
-fn bound(text: Option<&String>) -> Result<Option<Bound>> {
+fn bound(text: Option<&String>) -> Result<Option<HistoryBound>> {
     text.map(|text| text.parse()).transpose()
 }
 
@@ -53,9 +55,9 @@ fn when(time: Option<Timestamp>) -> String {
     time.map_or_else(|| "an unknown time".to_owned(), |time| format!("{time:.0}"))
 }
 
-pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
+pub(super) fn history(options: &HistoryArgs, printer: ResultPrinter) -> Result<ProgramExit> {
     let archive = load(&options.archive)?;
-    let mut query = Query {
+    let mut query = HistoryQuery {
         what: options.what.as_deref(),
         since: bound(options.since.as_ref())?,
         until: bound(options.until.as_ref())?,
@@ -68,32 +70,32 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
             for written in archive.one_source()? {
                 let history =
                     JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
-                let of_journal = async |span: &TimelineSpan, mut query: Query<'_>| {
+                let of_journal = async |span: &TimelineSpan, mut query: HistoryQuery<'_>| {
                     let (reader, log) = history.of_span(span)?;
                     // The capture of a topic has one journal for all timelines.
                     if Some(reader.direction.timeline) != span.timeline
                         && query.overlaps(None, span.from)
                     {
-                        query.since = Some(Bound::from(span.from));
+                        query.since = Some(HistoryBound::from(span.from));
                     }
                     report_late_start(span.from, &log, &query, printer)?;
                     list(&reader, &log, &query, printer)
                 };
                 list_ancestry(&history.timelines, &query, printer, of_journal).await?;
             }
-            return Ok(Exit::Done);
+            return Ok(ProgramExit::Done);
         };
 
         let wanted = window(query.since.as_ref(), query.until.as_ref())?;
         if wanted.since.is_none() {
             tracing::info!("reading the last day of the backup; `--since` goes further back");
-            query.since = Some(Bound::from(with_day_before(wanted).since));
+            query.since = Some(HistoryBound::from(with_day_before(wanted).since));
         }
-        let of_backup = async |span: &TimelineSpan, query: Query<'_>| {
+        let of_backup = async |span: &TimelineSpan, query: HistoryQuery<'_>| {
             list_backup(&archive, &history, span, &query, printer).await
         };
         list_ancestry(&history.timelines, &query, printer, of_backup).await?;
-        Ok(Exit::Done)
+        Ok(ProgramExit::Done)
     })
 }
 
@@ -101,9 +103,9 @@ pub(super) fn history(options: &History, printer: Printer) -> Result<Exit> {
 /// that this history lacks is a gap, unless it lacks them all.
 async fn list_ancestry(
     timelines: &TimelineTree,
-    query: &Query<'_>,
-    printer: Printer,
-    list_span: impl AsyncFn(&TimelineSpan, Query<'_>) -> Result<()>,
+    query: &HistoryQuery<'_>,
+    printer: ResultPrinter,
+    list_span: impl AsyncFn(&TimelineSpan, HistoryQuery<'_>) -> Result<()>,
 ) -> Result<()> {
     let spans = timelines.ancestry()?;
     let mut has_listed = false;
@@ -113,10 +115,10 @@ async fn list_ancestry(
         if query.overlaps(span.from, span.until) {
             match list_span(span, query.ending_with(span)).await {
                 Ok(()) => has_listed = true,
-                Err(error) if error.fault() == Fault::Config && spans.len() > 1 => {
+                Err(error) if error.fault() == ErrorKind::Config && spans.len() > 1 => {
                     let why = &error.to_string();
                     print_entry(
-                        &Entry::Gap {
+                        &HistoryEntry::Gap {
                             from: span.from,
                             time: span.until,
                             why,
@@ -136,7 +138,7 @@ async fn list_ancestry(
                 .newest_at(time - jiff::SignedDuration::from_nanos(1))
                 .to_string();
             print_entry(
-                &Entry::Branch {
+                &HistoryEntry::Branch {
                     from,
                     time,
                     timeline,
@@ -150,11 +152,11 @@ async fn list_ancestry(
 
 /// Lists each series that a backup has of `span`.
 async fn list_backup(
-    archive: &Archive,
+    archive: &HistoryArchive,
     history: &BackupHistory,
     span: &TimelineSpan,
-    query: &Query<'_>,
-    printer: Printer,
+    query: &HistoryQuery<'_>,
+    printer: ResultPrinter,
 ) -> Result<()> {
     const REMEDY: &str =
         "for `history`, give that time as `--until`, or a later snapshot's as `--since`";
@@ -172,15 +174,15 @@ async fn list_backup(
         )
         .await
         {
-            Err(error) if error.fault() == Fault::Corrupt => return Err(error.with(REMEDY)),
+            Err(error) if error.fault() == ErrorKind::Corrupt => return Err(error.with(REMEDY)),
             download => download?,
         };
         let next = download.continues.filter(|next| Some(*next) > window.since);
         let cut = download.cut.filter(|_| next.is_none());
-        let part = Query {
+        let part = HistoryQuery {
             since: since.clone(),
             until: cut
-                .map(|cut| Bound::from(Some(cut)))
+                .map(|cut| HistoryBound::from(Some(cut)))
                 .or_else(|| query.until.clone()),
             ..*query
         };
@@ -190,7 +192,7 @@ async fn list_backup(
 
         if let Some(cut) = cut {
             window.since = Some(cut);
-            since = Some(Bound::Time(cut.as_microsecond() + 1));
+            since = Some(HistoryBound::Time(cut.as_microsecond() + 1));
             continue;
         }
 
@@ -207,13 +209,13 @@ async fn list_backup(
 /// Prints the gap between the moment at which a timeline `began` and the beginning of its history.
 fn report_late_start(
     began: Option<Timestamp>,
-    log: &Log,
-    query: &Query<'_>,
-    printer: Printer,
+    log: &ReadOnlyJournal,
+    query: &HistoryQuery<'_>,
+    printer: ResultPrinter,
 ) -> Result<()> {
     let (earliest, _) = time_range(&log.disk)?.unzip();
     if began.is_some() && began < earliest && query.overlaps(began, earliest) {
-        let gap = Entry::Gap {
+        let gap = HistoryEntry::Gap {
             from: began,
             time: earliest,
             why: "the history of this timeline begins here",
@@ -223,8 +225,13 @@ fn report_late_start(
     Ok(())
 }
 
-fn list(reader: &AnyPipeline, log: &Log, query: &Query<'_>, printer: Printer) -> Result<()> {
-    let mut print = |entry: Entry<'_>| print_entry(&entry, printer);
+fn list(
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+    query: &HistoryQuery<'_>,
+    printer: ResultPrinter,
+) -> Result<()> {
+    let mut print = |entry: HistoryEntry<'_>| print_entry(&entry, printer);
     let summary = history::history(log, &*reader.src, query, &mut print)?;
     printer.event(
         "done",
@@ -234,7 +241,7 @@ fn list(reader: &AnyPipeline, log: &Log, query: &Query<'_>, printer: Printer) ->
 }
 
 /// Returns false once nobody reads the output.
-fn print_entry(entry: &Entry<'_>, printer: Printer) -> Result<bool> {
+fn print_entry(entry: &HistoryEntry<'_>, printer: ResultPrinter) -> Result<bool> {
     write(&if printer.json {
         json_line(entry)
     } else {
@@ -242,9 +249,9 @@ fn print_entry(entry: &Entry<'_>, printer: Printer) -> Result<bool> {
     })
 }
 
-fn entry_text(entry: &Entry<'_>) -> String {
+fn entry_text(entry: &HistoryEntry<'_>) -> String {
     match entry {
-        Entry::Change {
+        HistoryEntry::Change {
             time,
             action,
             name,
@@ -252,23 +259,23 @@ fn entry_text(entry: &Entry<'_>) -> String {
             ..
         } => {
             let diff = match diff {
-                Some(Diff::Lines(lines)) => {
+                Some(ValueDiff::Lines(lines)) => {
                     let style = stdout_style();
                     lines.lines().map(|text| diff_line(text, style)).collect()
                 }
-                Some(Diff::Omitted(why)) => format!("  ({why})\n"),
+                Some(ValueDiff::Omitted(why)) => format!("  ({why})\n"),
                 None => String::new(),
             };
             line(format!("{}  {action}  {name}", when(*time))) + &diff
         }
-        Entry::Branch {
+        HistoryEntry::Branch {
             from,
             time,
             timeline,
         } => line(format!(
             "{time:.0}  REWOUND  to {from}; `--timeline {timeline}` reads the abandoned changes"
         )),
-        Entry::Gap { from, time, why } => line(format!(
+        HistoryEntry::Gap { from, time, why } => line(format!(
             "{}  GAP      changes since {} are missing: {why}",
             when(*time),
             when(*from)
@@ -277,24 +284,24 @@ fn entry_text(entry: &Entry<'_>) -> String {
 }
 
 /// Returns a line of a unified diff, in the colours of `git diff`.
-fn diff_line(text: &str, style: Style) -> String {
+fn diff_line(text: &str, style: TerminalStyle) -> String {
     let shown = printable(text);
     let shown = match text.chars().next() {
-        Some('+') => style.paint(Colour::Green, &shown),
-        Some('-') => style.paint(Colour::Red, &shown),
+        Some('+') => style.paint(TerminalColour::Green, &shown),
+        Some('-') => style.paint(TerminalColour::Red, &shown),
         _ => shown,
     };
     format!("  {shown}\n")
 }
 
 fn summary_text(
-    Summary {
+    HistorySummary {
         name,
         changes,
         heartbeats,
         earliest,
         latest,
-    }: &Summary,
+    }: &HistorySummary,
     is_part: bool,
 ) -> String {
     let hidden = if *heartbeats == 0 {
@@ -311,7 +318,7 @@ fn summary_text(
     format!("{name}: {changes}{hidden}; {read} reaches from {from} to {to}\n")
 }
 
-pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
+pub(super) fn show(options: &ShowArgs, printer: ResultPrinter) -> Result<ProgramExit> {
     let archive = load(&options.archive)?;
     let at = bound(options.at.as_ref())?;
 
@@ -323,7 +330,7 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
         let mut all = Vec::new();
         let is_raw = archive
             .one_source()
-            .is_ok_and(|all| all.iter().any(|one| one.src.layout() == Layout::Raw));
+            .is_ok_and(|all| all.iter().any(|one| one.src.layout() == DataLayout::Raw));
         for what in parts_of_bot(what)
             .filter(|_| !is_raw)
             .map_or_else(|| vec![what.clone()], Vec::from)
@@ -334,16 +341,16 @@ pub(super) fn show(options: &Show, printer: Printer) -> Result<Exit> {
             print_items(shown, what, printer)?;
             print_remedies(&shown.remedies, printer)?;
         }
-        Ok(Exit::Done)
+        Ok(ProgramExit::Done)
     })
 }
 
 /// Opens the journals that have the moment `at`, or downloads it. Also returns the backup that it came from.
 async fn logs_at(
-    archive: &Archive,
-    at: Option<&Bound>,
-    options: &Show,
-) -> Result<(Vec<(AnyPipeline, Log)>, Option<BackupHistory>)> {
+    archive: &HistoryArchive,
+    at: Option<&HistoryBound>,
+    options: &ShowArgs,
+) -> Result<(Vec<(AnyPipeline, ReadOnlyJournal)>, Option<BackupHistory>)> {
     if let Some((history, download)) = archive.download_at(at, options.timeline).await? {
         return Ok((vec![archive.reader_of(download)?], Some(history)));
     }
@@ -351,7 +358,7 @@ async fn logs_at(
     let mut logs = Vec::new();
     for written in archive.one_source()? {
         let history = JournalHistory::open(&archive.config, &written, options.timeline.chosen)?;
-        let (reader, log) = history.at(at.and_then(Bound::time)).await?;
+        let (reader, log) = history.at(at.and_then(HistoryBound::time)).await?;
         if at.is_none() && options.timeline.chosen.is_none() {
             Box::pin(refuse_outrun(&archive.config, &reader, &log)).await?;
         }
@@ -362,18 +369,18 @@ async fn logs_at(
 
 /// Returns all of `what`, or fails. Without a time, one deleted item comes in its last version.
 async fn find_whole(
-    archive: &Archive,
+    archive: &HistoryArchive,
     what: &str,
-    at: Option<&Bound>,
-    options: &Show,
-) -> Result<Shown> {
+    at: Option<&HistoryBound>,
+    options: &ShowArgs,
+) -> Result<ShownItems> {
     let (mut logs, backup) = logs_at(archive, at, options).await?;
     let mut found = find(archive, &logs, what, at, options)?;
 
     if let Some(history) = backup.filter(|_| found.items.is_empty() && found.deleted.is_none()) {
         let timeline = history
             .timelines
-            .span_at(at.and_then(Bound::time))?
+            .span_at(at.and_then(HistoryBound::time))?
             .timeline;
         let day = with_day_before(window(at, at)?);
         if let Ok(day) = read::download(&history.backup, timeline, day, WindowFit::Nearest).await {
@@ -385,7 +392,7 @@ async fn find_whole(
     // Where this fails, the refusal below has the command that asks for more, or says why.
     if at.is_none()
         && found.items.is_empty()
-        && let Some(Deletion {
+        && let Some(ItemDeletion {
             name,
             time,
             last: Some(last),
@@ -421,9 +428,13 @@ async fn find_whole(
 }
 
 /// Returns the resource of the same kind whose name is at most two typos away from `what`, unless it is secret.
-fn similar_name(logs: &[(AnyPipeline, Log)], what: &str, at: Option<&Bound>) -> Option<String> {
+fn similar_name(
+    logs: &[(AnyPipeline, ReadOnlyJournal)],
+    what: &str,
+    at: Option<&HistoryBound>,
+) -> Option<String> {
     let (kind, _) = what.split_once('/').filter(|(kind, _)| !kind.is_empty())?;
-    let all_of_kind = |(pipeline, log): &(AnyPipeline, Log)| {
+    let all_of_kind = |(pipeline, log): &(AnyPipeline, ReadOnlyJournal)| {
         history::show::show(log, &*pipeline.src, kind, at, false).ok()
     };
 
@@ -438,11 +449,11 @@ fn similar_name(logs: &[(AnyPipeline, Log)], what: &str, at: Option<&Bound>) -> 
 
 /// Prints what takes a cluster from its present state back to `at`.
 async fn show_changed(
-    archive: &Archive,
-    at: Option<&Bound>,
-    options: &Show,
-    printer: Printer,
-) -> Result<Exit> {
+    archive: &HistoryArchive,
+    at: Option<&HistoryBound>,
+    options: &ShowArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let earlier = items_at(&Box::pin(logs_at(archive, at, options)).await?.0, at)?;
     let present = Box::pin(present_items(archive, options)).await?;
     let plan = UndoPlan::new(&earlier, &present, wall_clock(), options.with_secrets);
@@ -478,13 +489,16 @@ async fn show_changed(
             printer,
         )?;
     }
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }
 
-fn items_at(logs: &[(AnyPipeline, Log)], at: Option<&Bound>) -> Result<ClusterItems> {
+fn items_at(
+    logs: &[(AnyPipeline, ReadOnlyJournal)],
+    at: Option<&HistoryBound>,
+) -> Result<ClusterItems> {
     let mut items = ClusterItems::new();
     for (pipeline, log) in logs {
-        if pipeline.src.layout() != Layout::Cluster {
+        if pipeline.src.layout() != DataLayout::Cluster {
             return Err(Error::config(format!(
                 "cannot show what has changed: {} has no resources of Teleport; use `history --diff`",
                 pipeline.name
@@ -496,7 +510,7 @@ fn items_at(logs: &[(AnyPipeline, Log)], at: Option<&Bound>) -> Result<ClusterIt
 }
 
 /// Reads what the cluster has now. A history lacks the latest changes, and all that came after its writer stopped.
-async fn present_items(archive: &Archive, options: &Show) -> Result<ClusterItems> {
+async fn present_items(archive: &HistoryArchive, options: &ShowArgs) -> Result<ClusterItems> {
     const ATTEMPT: &str = "compare with the cluster as it is now";
 
     if archive.config.sources().next().is_none() {
@@ -520,7 +534,10 @@ async fn present_items(archive: &Archive, options: &Show) -> Result<ClusterItems
 }
 
 /// Downloads the end of the backup, once that has all changes up to this call.
-async fn present_backup(archive: &Archive, options: &Show) -> Result<Vec<(AnyPipeline, Log)>> {
+async fn present_backup(
+    archive: &HistoryArchive,
+    options: &ShowArgs,
+) -> Result<Vec<(AnyPipeline, ReadOnlyJournal)>> {
     /// LIMIT: after how many of its periods without a new end the writer counts as gone.
     const PERIODS: u32 = 12;
 
@@ -545,7 +562,7 @@ async fn present_backup(archive: &Archive, options: &Show) -> Result<Vec<(AnyPip
     }
 }
 
-fn print_remedies(remedies: &[(String, UndoRemedy)], printer: Printer) -> Result<()> {
+fn print_remedies(remedies: &[(String, UndoRemedy)], printer: ResultPrinter) -> Result<()> {
     for (name, remedy) in remedies {
         let (command, advice) = match remedy {
             UndoRemedy::Command(command) => (Some(command), format!("Afterwards, run: {command}")),
@@ -562,7 +579,7 @@ fn print_remedies(remedies: &[(String, UndoRemedy)], printer: Printer) -> Result
 }
 
 /// Prints what must not reach `tctl create`.
-fn print_aside(event: &serde_json::Value, text: &str, printer: Printer) -> Result<()> {
+fn print_aside(event: &serde_json::Value, text: &str, printer: ResultPrinter) -> Result<()> {
     if printer.json {
         return write(&json_line(event)).map(drop);
     }
@@ -571,23 +588,23 @@ fn print_aside(event: &serde_json::Value, text: &str, printer: Printer) -> Resul
 }
 
 fn find(
-    archive: &Archive,
-    logs: &[(AnyPipeline, Log)],
+    archive: &HistoryArchive,
+    logs: &[(AnyPipeline, ReadOnlyJournal)],
     what: &str,
-    at: Option<&Bound>,
-    options: &Show,
-) -> Result<Shown> {
-    let mut all = Shown::default();
+    at: Option<&HistoryBound>,
+    options: &ShowArgs,
+) -> Result<ShownItems> {
+    let mut all = ShownItems::default();
     for (pipeline, log) in logs {
         let mut shown = history::show::show(log, &*pipeline.src, what, at, options.with_secrets)?;
         // Such a time would be refused, and a backup takes no position.
         if let Some(deleted) = &mut shown.deleted
-            && let Some(Bound::Time(last)) = deleted.last
+            && let Some(HistoryBound::Time(last)) = deleted.last
             && let Some(pause) = pause_at(&archive.config, pipeline, log, last)
         {
             deleted.last = Some(match log.download {
                 None => deleted.position.clone(),
-                Some(_) => Bound::Time(pause.from),
+                Some(_) => HistoryBound::Time(pause.from),
             });
         }
 
@@ -604,7 +621,7 @@ fn find(
     Ok(all)
 }
 
-fn print_items(all: &Shown, what: &str, printer: Printer) -> Result<()> {
+fn print_items(all: &ShownItems, what: &str, printer: ResultPrinter) -> Result<()> {
     for (name, value) in &all.items {
         match what.starts_with('/') && !printer.json {
             true => printer.bytes(value, &readable(value))?,
@@ -620,12 +637,12 @@ fn print_items(all: &Shown, what: &str, printer: Printer) -> Result<()> {
 const NO_SNAPSHOT: &str = "no snapshot reaches that moment without a gap";
 
 /// Says why there is nothing to show. Does not repeat the user's words, which may name a token.
-fn absence(shown: &Shown, options: &Show) -> Error {
+fn absence(shown: &ShownItems, options: &ShowArgs) -> Error {
     let ArchiveArgs {
         target, identity, ..
     } = &options.archive;
     let timeline = options.timeline.chosen.map(|name| name.to_string());
-    let Some(Deletion {
+    let Some(ItemDeletion {
         name,
         time,
         last,
@@ -651,7 +668,7 @@ fn absence(shown: &Shown, options: &Show) -> Error {
     };
 
     // A backup has no positions, and no time lies between a write and a delete with the same commit time.
-    let is_unnamed = identity.is_some() && matches!(last, Bound::Position(..));
+    let is_unnamed = identity.is_some() && matches!(last, HistoryBound::Position(..));
     let last = if is_unnamed {
         when(*time)
     } else {

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Level};
+use driftless_core::model::{CheckFinding, FindingSeverity};
 use driftless_teleport::freeze::shell_word;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Gid, Uid, geteuid};
@@ -97,7 +97,7 @@ pub(super) fn warn_of_other_writers(config: &Path) {
 
 /// Reports which of `config` and its `referenced` files root has read, and the user that this process has become cannot.
 /// That is the service's user. If it cannot read `config` either, root may start the service, so these are warnings.
-pub(super) fn unreadable_files(config: &Path, referenced: &[PathBuf]) -> Vec<Finding> {
+pub(super) fn unreadable_files(config: &Path, referenced: &[PathBuf]) -> Vec<CheckFinding> {
     // A pipe is not opened a second time.
     let is_denied = |path: &&Path| {
         let opened = path.metadata().and_then(|found| {
@@ -113,9 +113,9 @@ pub(super) fn unreadable_files(config: &Path, referenced: &[PathBuf]) -> Vec<Fin
     }
 
     let level = if is_denied(&config) {
-        Level::Warning
+        FindingSeverity::Warning
     } else {
-        Level::Error
+        FindingSeverity::Error
     };
     let group = rustix::process::getegid().as_raw();
     let finding = |path: &Path| {
@@ -125,7 +125,7 @@ pub(super) fn unreadable_files(config: &Path, referenced: &[PathBuf]) -> Vec<Fin
         } else {
             "move it out of its closed folder, beside the configuration".to_owned()
         };
-        Finding::new(
+        CheckFinding::new(
             level,
             format!(
                 "a service of {} cannot start, because it may not read {file}",

@@ -7,13 +7,13 @@ use driftless_core::error::Result;
 use driftless_core::model::time;
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
-use driftless_engine::reason::Reason;
+use driftless_engine::reason::StatusReason;
 use jiff::Timestamp;
 
-use crate::cli::message::{self, Colour, Style, terminal_width};
-use crate::cli::print::{Printer, cut, lag, number, stdout_style, write};
+use crate::cli::message::{self, TerminalColour, TerminalStyle, terminal_width};
+use crate::cli::print::{ResultPrinter, cut, lag, number, stdout_style, write};
 use crate::cli::progress::left;
-use crate::pipeline::view::{State, View, Views};
+use crate::pipeline::view::{PipelineState, PipelineStatus, ProcessStatus};
 
 /// Clears the screen and moves to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
@@ -27,7 +27,7 @@ const HEAD: [(&str, usize); 5] = [
 ];
 
 /// Earlier readings of a pipeline, from which the screen computes its rate and time left.
-struct Readings {
+struct StatusReadings {
     /// The time of the last refresh, and the number of changes that the pipeline had written.
     last: (Instant, u64),
     /// When this screen first saw the first copy in progress, and how many ranges were finished at that time.
@@ -36,21 +36,21 @@ struct Readings {
 
 /// Draws the status of all pipelines, and remembers what it needs for rates.
 #[derive(Default)]
-pub(crate) struct Screen {
-    seen: BTreeMap<String, Readings>,
+pub(crate) struct WatchScreen {
+    seen: BTreeMap<String, StatusReadings>,
 }
 
-impl Screen {
+impl WatchScreen {
     /// Returns the screen for a terminal with `width` columns. `clock` is the time to show.
     pub(crate) fn draw(
         &mut self,
-        views: &Views,
+        views: &ProcessStatus,
         width: usize,
         clock: &str,
         now: Instant,
     ) -> String {
         let mut out = format!("{CLEAR}{clock}  Ctrl-C closes this view; replication continues\n");
-        out += &message::verdict(&views.verdict, Timestamp::now()).render(Style {
+        out += &message::verdict(&views.verdict, Timestamp::now()).render(TerminalStyle {
             columns: Some(width),
             ..stdout_style()
         });
@@ -63,13 +63,16 @@ impl Screen {
         let cells = head.map(|(name, width)| format!("{name:width$}"));
         out += &format!("{}\n", cells.join(" ").trim_end());
         for view in &views.pipelines {
-            let seen = self.seen.entry(view.name.clone()).or_insert(Readings {
-                last: (now, view.changes),
-                copy: (now, view.ranges_done),
-            });
+            let seen = self
+                .seen
+                .entry(view.name.clone())
+                .or_insert(StatusReadings {
+                    last: (now, view.changes),
+                    copy: (now, view.ranges_done),
+                });
             let (before, changes) = std::mem::replace(&mut seen.last, (now, view.changes));
             let rate = per_second(view.changes.saturating_sub(changes), now - before);
-            if view.state != State::Snapshot || view.ranges_done < seen.copy.1 {
+            if view.state != PipelineState::Snapshot || view.ranges_done < seen.copy.1 {
                 seen.copy = (now, view.ranges_done);
             }
             let left = time_left(view, now - seen.copy.0, seen.copy.1);
@@ -90,14 +93,14 @@ fn per_second(changes: u64, span: Duration) -> String {
 
 /// Estimates the time until the first copy is complete; empty if unknown. The speed comes from the ranges that were
 /// finished during the last `span`. `begun` is the number of ranges that were finished before that.
-fn time_left(view: &View, span: Duration, begun: usize) -> String {
+fn time_left(view: &PipelineStatus, span: Duration, begun: usize) -> String {
     let left = left(
         view.ranges_done.saturating_sub(begun),
         view.ranges.saturating_sub(begun),
         span,
     );
     match left
-        .filter(|_| view.state == State::Snapshot)
+        .filter(|_| view.state == PipelineState::Snapshot)
         .map(|left| left.as_secs_f64())
     {
         None => String::new(),
@@ -107,7 +110,12 @@ fn time_left(view: &View, span: Duration, begun: usize) -> String {
 }
 
 /// Returns the line of one pipeline. The reason for its state comes last, and is cut at `width`.
-fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: usize) -> String {
+fn line(
+    view: &PipelineStatus,
+    [rate, left]: [&str; 2],
+    head: &[(&str, usize); 5],
+    width: usize,
+) -> String {
     let lag = lag(view);
     let state = view.state.to_string();
     let cells = [view.name.as_str(), &state, &lag, rate, left];
@@ -125,10 +133,10 @@ fn line(view: &View, [rate, left]: [&str; 2], head: &[(&str, usize); 5], width: 
 
 /// Returns the colour of a pipeline: green if it is healthy, yellow while it copies or catches up, and red if it
 /// needs an operator.
-fn colour(view: &View) -> Colour {
+fn colour(view: &PipelineStatus) -> TerminalColour {
     let is_cut_off = matches!(
         view.reasons.first(),
-        Some(Reason::SourceSilent(_) | Reason::DestinationStalled(_))
+        Some(StatusReason::SourceSilent(_) | StatusReason::DestinationStalled(_))
     );
     let has_failed_backup = view
         .backup
@@ -136,25 +144,27 @@ fn colour(view: &View) -> Colour {
         .is_some_and(|backup| backup.error.is_some());
 
     match view.state {
-        _ if is_cut_off || has_failed_backup => Colour::Red,
-        State::Following | State::CatchingUp if view.consistent && view.reasons.is_empty() => {
-            Colour::Green
+        _ if is_cut_off || has_failed_backup => TerminalColour::Red,
+        PipelineState::Following | PipelineState::CatchingUp
+            if view.consistent && view.reasons.is_empty() =>
+        {
+            TerminalColour::Green
         }
-        State::Passive => Colour::Plain,
-        State::Promoted
-        | State::Starting
-        | State::Snapshot
-        | State::CatchingUp
-        | State::Gap
-        | State::Following => Colour::Yellow,
-        _ => Colour::Red,
+        PipelineState::Passive => TerminalColour::Plain,
+        PipelineState::Promoted
+        | PipelineState::Starting
+        | PipelineState::Snapshot
+        | PipelineState::CatchingUp
+        | PipelineState::Gap
+        | PipelineState::Following => TerminalColour::Yellow,
+        _ => TerminalColour::Red,
     }
 }
 
-impl Printer {
+impl ResultPrinter {
     /// Draws the status of every pipeline on `screen`, if stdout is a terminal, and otherwise prints it. Returns false
     /// if stdout is closed.
-    pub(crate) fn draw(self, views: &Views, screen: &mut Screen) -> Result<bool> {
+    pub(crate) fn draw(self, views: &ProcessStatus, screen: &mut WatchScreen) -> Result<bool> {
         match terminal_width(std::io::stdout()).filter(|_| !self.json) {
             Some(width) => write(&screen.draw(views, width, &time(wall_clock()), Instant::now())),
             None => self.status(views),
@@ -178,39 +188,41 @@ mod tests {
 
     #[test]
     fn each_pipeline_has_one_line_that_fits_the_terminal() {
-        let view = |name: &str, state, changes, ranges_done, reason: Option<Reason>| View {
-            name: name.into(),
-            state,
-            consistent: true,
-            lag_seconds: Some(0.0),
-            was_consistent: true,
-            ranges: 4,
-            ranges_done,
-            reasons: reason.into_iter().collect(),
-            changes,
-            ..View::default()
+        let view = |name: &str, state, changes, ranges_done, reason: Option<StatusReason>| {
+            PipelineStatus {
+                name: name.into(),
+                state,
+                consistent: true,
+                lag_seconds: Some(0.0),
+                was_consistent: true,
+                ranges: 4,
+                ranges_done,
+                reasons: reason.into_iter().collect(),
+                changes,
+                ..PipelineStatus::default()
+            }
         };
-        let views = |changes, ranges_done| Views {
+        let views = |changes, ranges_done| ProcessStatus {
             verdict: crate::verdict::judge(&[], Timestamp::now()),
             pipelines: vec![
-                view("cluster", State::Following, changes, 4, None),
+                view("cluster", PipelineState::Following, changes, 4, None),
                 view(
                     "a-very-long-name-of-a-pipeline",
-                    State::Snapshot,
+                    PipelineState::Snapshot,
                     0,
                     ranges_done,
-                    Some(Reason::Failed("why ".repeat(60))),
+                    Some(StatusReason::Failed("why ".repeat(60))),
                 ),
                 view(
                     "events",
-                    State::SourceSilent,
+                    PipelineState::SourceSilent,
                     0,
                     4,
-                    Some(Reason::SourceSilent(20)),
+                    Some(StatusReason::SourceSilent(20)),
                 ),
             ],
         };
-        let (mut screen, begun) = (Screen::default(), Instant::now());
+        let (mut screen, begun) = (WatchScreen::default(), Instant::now());
         screen.draw(&views(100, 1), 80, "12:00:00", begun);
         for width in [80, 200] {
             let shown = screen.draw(

@@ -8,18 +8,18 @@ use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::telemetry;
-use crate::cli::args::{Follow, Verify};
-use crate::cli::exit::Exit;
-use crate::cli::http::{Dashboard, Server};
-use crate::cli::print::Printer;
+use crate::cli::args::{FollowArgs, VerifyArgs};
+use crate::cli::exit::ProgramExit;
+use crate::cli::http::{DashboardData, StatusServer};
+use crate::cli::print::ResultPrinter;
 use crate::cli::{progress, signals, systemd};
 use crate::{Replicator, VerifyOptions};
 
 pub(super) async fn run(
     replicator: &Replicator,
-    options: &Follow,
-    printer: Printer,
-) -> Result<Exit> {
+    options: &FollowArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let stopped = signals::listen()?;
     let config = replicator.config();
     let controller = replicator.controller()?;
@@ -32,7 +32,7 @@ pub(super) async fn run(
         .collect();
     let metrics = telemetry::start_metrics()?;
     tokio::spawn(telemetry::upkeep(metrics.clone()));
-    let dashboard = Arc::new(Dashboard::new(
+    let dashboard = Arc::new(DashboardData::new(
         controller.roster(),
         controller.monitor(),
         metrics,
@@ -42,8 +42,8 @@ pub(super) async fn run(
     let _serving = over.clone().drop_guard();
     if let Some(address) = config.listen {
         let server = match config.is_listen_chosen {
-            true => Server::bind(address).await?,
-            false => Server::bind_default(address).await?,
+            true => StatusServer::bind(address).await?,
+            false => StatusServer::bind_default(address).await?,
         };
         tokio::spawn(server.serve(dashboard, over));
     }
@@ -69,10 +69,10 @@ pub(super) async fn run(
     let running = Box::pin(replicator.control(controller, &stopped));
     progress::during(shown, !printer.json, running)
         .await
-        .map(|()| Exit::Done)
+        .map(|()| ProgramExit::Done)
 }
 
-pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<Exit> {
+pub(super) async fn clone(replicator: &Replicator, printer: ResultPrinter) -> Result<ProgramExit> {
     let stop = signals::listen()?;
     // After a signal, the first copy says that it was stopped.
     let oriented = stop
@@ -87,21 +87,21 @@ pub(super) async fn clone(replicator: &Replicator, printer: Printer) -> Result<E
             &progress::during(vec![job.status.clone()], !printer.json, job.copy(&stop)).await?,
         )?;
     }
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }
 
 /// Runs the command `verify`.
 pub(super) async fn compare(
     replicator: &Replicator,
-    options: &Verify,
-    printer: Printer,
-) -> Result<Exit> {
+    options: &VerifyArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let replicator = if options.repair {
         replicator.oriented_to_write().await?
     } else {
         replicator.oriented().await?
     };
-    let mut exit = Exit::Done;
+    let mut exit = ProgramExit::Done;
     let options = VerifyOptions {
         repair: options.repair,
         contents: options.contents,
@@ -115,7 +115,7 @@ pub(super) async fn compare(
             .try_for_each(|(what, key)| printer.difference(what, key))?;
         printer.verified(&verified)?;
         if !verified.equal {
-            exit = Exit::Different;
+            exit = ProgramExit::Different;
         }
     }
     Ok(exit)

@@ -2,24 +2,30 @@
 //!
 //! One error does not hide another: after an error, `check` continues with every other check that is still possible.
 
-use driftless_core::endpoint::{Alignment, Capacity, Inspect, SinkEndpoint, SourceEndpoint};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::guard::Guard as _;
-use driftless_core::model::{Finding, Layout, Level, Owner, PipelineRecord, Slice};
+use driftless_core::endpoint::{
+    BackendInspector, ItemCapacity, SchemaAlignment, SinkEndpoint, SourceEndpoint,
+};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::model::{
+    CheckFinding, DataLayout, FindingSeverity, OwnerId, PipelineRecord, TopicPartition,
+};
 use driftless_core::pages::any_row;
-use driftless_core::store::Store;
+use driftless_core::store::RowStore;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
 use crate::commands::cost::{cost, monthly};
 use crate::commands::standby;
-use crate::config::{AnyPipeline, Config, Destination, ObjectPipeline, Pipeline, Snapshot};
-use crate::notify::{Notice, Notifier};
+use crate::config::{
+    AnyPipeline, Config, DestinationSlot, ObjectPipeline, PipelineConfig, SnapshotConfig,
+};
+use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
 use crate::pipeline::outcome::CheckResult;
 use crate::pipeline::probe::{inspect, is_copied_once};
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::{hold, pair, shared, work};
 use crate::verdict::ProtectionLevel;
@@ -27,7 +33,7 @@ use crate::{Replicator, backup};
 
 /// Returns the findings about a pipeline that copies objects.
 pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) -> Vec<CheckResult> {
-    let mut findings = Findings {
+    let mut findings = FindingCollector {
         name: pipeline.name.clone(),
         list: Vec::new(),
         failed: Vec::new(),
@@ -49,13 +55,13 @@ pub(crate) async fn check_objects(config: &Config, pipeline: &ObjectPipeline) ->
 }
 
 /// Returns the findings about a pipeline that copies rows.
-pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<CheckResult> {
-    let mut findings = Findings {
+pub(crate) async fn check_pipeline(config: &Config, pipeline: &PipelineConfig) -> Vec<CheckResult> {
+    let mut findings = FindingCollector {
         name: pipeline.name.clone(),
         list: Vec::new(),
         failed: Vec::new(),
     };
-    match Route::open(config, pipeline) {
+    match OpenPipeline::open(config, pipeline) {
         Ok(route) => {
             let what = format!("`src` and `dst` of {} to answer", pipeline.name);
             waiting(
@@ -71,7 +77,7 @@ pub(crate) async fn check_pipeline(config: &Config, pipeline: &Pipeline) -> Vec<
 
 /// Returns the findings about a pipeline without a destination.
 pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec<CheckResult> {
-    let mut findings = Findings {
+    let mut findings = FindingCollector {
         name: pipeline.name.clone(),
         list: Vec::new(),
         failed: Vec::new(),
@@ -86,21 +92,21 @@ pub(crate) async fn check_backup(config: &Config, pipeline: &AnyPipeline) -> Vec
 /// Returns the error about an address of `notify` that could not be read.
 pub(crate) fn unreadable_notify(config: &Config) -> Option<CheckResult> {
     let error = config.notify.require_readable().err()?;
-    Some(about_notify(Level::Error, error.to_string()))
+    Some(about_notify(FindingSeverity::Error, error.to_string()))
 }
 
 /// See [`Replicator::test_notify`].
 pub(crate) async fn test_notify(replicator: &Replicator) -> Vec<CheckResult> {
     let config = replicator.config();
-    let notifier = Notifier::new(config);
+    let notifier = WebhookNotifier::new(config);
     let outcome = |what: &str, sent: Result<()>| match sent {
-        Ok(()) => about_notify(Level::Info, what.to_owned()),
-        Err(error) => about_notify(Level::Error, error.to_string()),
+        Ok(()) => about_notify(FindingSeverity::Info, what.to_owned()),
+        Err(error) => about_notify(FindingSeverity::Error, error.to_string()),
     };
 
     let mut all = Vec::new();
     if config.notify.url.is_some() {
-        let sent = notifier.post(&Notice::test(config)).await;
+        let sent = notifier.post(&WebhookPayload::test(config)).await;
         all.push(outcome("`url` has taken a test message", sent));
     }
 
@@ -116,18 +122,18 @@ pub(crate) async fn test_notify(replicator: &Replicator) -> Vec<CheckResult> {
                 "`heartbeat_url` was not tried, because the verdict is {}",
                 level.name()
             );
-            about_notify(Level::Warning, what)
+            about_notify(FindingSeverity::Warning, what)
         });
     }
 
     if all.is_empty() && config.notify.unreadable.is_none() {
         let what = "there is nothing to test; set `url` or `heartbeat_url`";
-        all.push(about_notify(Level::Error, what.to_owned()));
+        all.push(about_notify(FindingSeverity::Error, what.to_owned()));
     }
     all
 }
 
-fn about_notify(severity: Level, what: String) -> CheckResult {
+fn about_notify(severity: FindingSeverity, what: String) -> CheckResult {
     CheckResult {
         name: "notify".to_owned(),
         side: String::new(),
@@ -142,7 +148,7 @@ pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
     let general = |finding: &CheckResult| {
         finding
             .what
-            .replace(&finding.name, Slice::pipeline(&finding.name))
+            .replace(&finding.name, TopicPartition::pipeline(&finding.name))
     };
     let mut all: Vec<CheckResult> = Vec::new();
     for finding in siblings.into_iter().flatten() {
@@ -152,7 +158,8 @@ pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
             .find(|known| known.name != finding.name && general(known) == what)
         {
             Some(known) => {
-                (known.name, known.what) = (Slice::pipeline(&finding.name).to_owned(), what)
+                (known.name, known.what) =
+                    (TopicPartition::pipeline(&finding.name).to_owned(), what)
             }
             None => all.push(finding),
         }
@@ -161,19 +168,19 @@ pub(crate) fn merged(siblings: Vec<Vec<CheckResult>>) -> Vec<CheckResult> {
 }
 
 /// Collects the findings of one pipeline.
-struct Findings {
+struct FindingCollector {
     name: String,
     list: Vec<CheckResult>,
     /// The sides for which a request failed.
     failed: Vec<String>,
 }
 
-impl Findings {
+impl FindingCollector {
     /// Checks the journal and the backup, and returns all findings.
     async fn with_history(
         mut self,
         config: &Config,
-        pipeline: &Pipeline<impl Destination>,
+        pipeline: &PipelineConfig<impl DestinationSlot>,
     ) -> Vec<CheckResult> {
         self.add_all("journal", shared::findings(config, pipeline));
         if let Some(backup) = &pipeline.backup {
@@ -185,7 +192,13 @@ impl Findings {
         self.list
     }
 
-    fn add(&mut self, side: &str, severity: Level, what: impl Into<String>, advice: &str) {
+    fn add(
+        &mut self,
+        side: &str,
+        severity: FindingSeverity,
+        what: impl Into<String>,
+        advice: &str,
+    ) {
         let (name, side, what, advice) = (
             self.name.clone(),
             side.to_owned(),
@@ -193,7 +206,7 @@ impl Findings {
             advice.to_owned(),
         );
         // A check of the destination may also ask the source, and find the same error again.
-        if severity != Level::Error || !self.list.iter().any(|known| known.what == what) {
+        if severity != FindingSeverity::Error || !self.list.iter().any(|known| known.what == what) {
             self.list.push(CheckResult {
                 name,
                 side,
@@ -206,12 +219,12 @@ impl Findings {
 
     fn error(&mut self, side: &str, error: &Error) {
         self.failed.push(side.to_owned());
-        self.add(side, Level::Error, error.to_string(), "");
+        self.add(side, FindingSeverity::Error, error.to_string(), "");
     }
 
     /// Reports why a pipeline cannot be opened. Opens source and destination separately, and reports the error of each
     /// side that fails. If neither fails, reports `error`, which came from opening the whole pipeline.
-    fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &Pipeline) {
+    fn report_open_errors(&mut self, error: &Error, config: &Config, pipeline: &PipelineConfig) {
         let before = self.list.len();
         for (side, failed) in [
             ("src", config.open_source(pipeline).err()),
@@ -226,7 +239,12 @@ impl Findings {
         }
     }
 
-    async fn check_route(&mut self, config: &Config, mut route: Route, pipeline: &Pipeline) {
+    async fn check_route(
+        &mut self,
+        config: &Config,
+        mut route: OpenPipeline,
+        pipeline: &PipelineConfig,
+    ) {
         if let Err(error) = owner::may_acquire(&route.local) {
             self.error("", &error);
         }
@@ -325,11 +343,11 @@ impl Findings {
     }
 
     /// Warns of each difference of the schemas. None keeps a pipeline from starting, which may remove some.
-    async fn check_schema(&mut self, route: &Route) {
+    async fn check_schema(&mut self, route: &OpenPipeline) {
         match Box::pin(crate::pipeline::schema::align(
             route,
             None,
-            Alignment::Compare,
+            SchemaAlignment::Compare,
         ))
         .await
         {
@@ -339,32 +357,44 @@ impl Findings {
                 all.retain(|one| {
                     one.advice.is_empty()
                         || !self.list.iter().any(|known| {
-                            known.severity == Level::Error && known.advice.ends_with(&one.advice)
+                            known.severity == FindingSeverity::Error
+                                && known.advice.ends_with(&one.advice)
                         })
                 });
-                all.iter()
-                    .for_each(|one| self.add("dst", Level::Warning, &*one.what, &one.advice));
+                all.iter().for_each(|one| {
+                    self.add("dst", FindingSeverity::Warning, &*one.what, &one.advice)
+                });
             }
         }
     }
 
     /// Warns of data on one side that driftless does not copy, or that `verify` does not compare.
-    async fn check_unseen(&mut self, name: &str, side: &dyn Inspect) {
+    async fn check_unseen(&mut self, name: &str, side: &dyn BackendInspector) {
         match side.unseen(false).await {
             Err(error) => self.error(name, &error),
-            Ok(all) => all
-                .iter()
-                .for_each(|unseen| self.add(name, Level::Warning, &*unseen.what, &unseen.advice)),
+            Ok(all) => all.iter().for_each(|unseen| {
+                self.add(
+                    name,
+                    FindingSeverity::Warning,
+                    &*unseen.what,
+                    &unseen.advice,
+                )
+            }),
         }
     }
 
     /// Runs the preflight checks of `run` and `clone`, and reports each reason why they would not start.
-    async fn refusals(&mut self, route: &Route, config: &Config, record: Option<&PipelineRecord>) {
+    async fn refusals(
+        &mut self,
+        route: &OpenPipeline,
+        config: &Config,
+        record: Option<&PipelineRecord>,
+    ) {
         let pipeline = work::observer(route, config);
         let found = refusals::refusals(&pipeline, record).await;
         let is_reported =
-            |finding: &Finding| self.list.iter().any(|known| known.what == finding.what);
-        let source: Vec<Finding> = found
+            |finding: &CheckFinding| self.list.iter().any(|known| known.what == finding.what);
+        let source: Vec<CheckFinding> = found
             .source
             .into_iter()
             .filter(|finding| !is_reported(finding))
@@ -377,11 +407,11 @@ impl Findings {
 
     /// Reads the whole source, and reports what a first copy costs and which items are too large for the destination.
     /// Does nothing if the source charges for reads, or if both sides use the same backend, where every item fits.
-    async fn check_cost(&mut self, route: &Route, is_billed: bool, is_first: bool) {
+    async fn check_cost(&mut self, route: &OpenPipeline, is_billed: bool, is_first: bool) {
         let needs_scan = route.pipeline.src.backend() != route.pipeline.dst.backend()
             && route.is_cluster()
             && !is_billed;
-        let Some(capacity @ Capacity { limit, .. }) =
+        let Some(capacity @ ItemCapacity { limit, .. }) =
             route.sink.capacity.as_ref().filter(|_| needs_scan)
         else {
             return;
@@ -399,7 +429,7 @@ impl Findings {
             );
             self.add(
                 "dst",
-                Level::Warning,
+                FindingSeverity::Warning,
                 what,
                 "make them smaller at the source, or name them in `exclude`",
             );
@@ -409,7 +439,7 @@ impl Findings {
                 "an initial snapshot writes {} items and takes {units} write units",
                 cost.items
             );
-            self.add("dst", Level::Note, what, "");
+            self.add("dst", FindingSeverity::Note, what, "");
         }
     }
 
@@ -423,25 +453,25 @@ impl Findings {
         !self
             .list
             .iter()
-            .any(|finding| finding.side == side && finding.severity == Level::Error)
+            .any(|finding| finding.side == side && finding.severity == FindingSeverity::Error)
     }
 
     /// Adds the findings that the backend itself reports about a side.
-    async fn check_side(&mut self, name: &str, side: &dyn Inspect) {
+    async fn check_side(&mut self, name: &str, side: &dyn BackendInspector) {
         match side.findings().await {
             Err(error) => self.error(name, &error),
             Ok(findings) => self.add_all(name, findings),
         }
     }
 
-    fn add_all(&mut self, side: &str, findings: Vec<Finding>) {
+    fn add_all(&mut self, side: &str, findings: Vec<CheckFinding>) {
         for finding in findings {
             self.add(side, finding.level, finding.what, &finding.advice);
         }
     }
 
     /// Checks that the source can report its head and its tables.
-    async fn check_source(&mut self, source: &SourceEndpoint, layout: Layout) {
+    async fn check_source(&mut self, source: &SourceEndpoint, layout: DataLayout) {
         self.check_side("src", &*source.inspector).await;
         if !self.has_no_errors("src") {
             return;
@@ -451,13 +481,13 @@ impl Findings {
         }
         if let Err(error) = source.store.tables().await {
             self.error("src", &error);
-        } else if layout == Layout::Cluster
+        } else if layout == DataLayout::Cluster
             && source.topic.is_none()
             && matches!(any_row(&*source.store, |_| Ok(true)).await, Ok(false))
         {
             self.add(
                 "src",
-                Level::Warning,
+                FindingSeverity::Warning,
                 "it has no item to copy",
                 "compare `src` with `storage:` in teleport.yaml",
             );
@@ -465,21 +495,21 @@ impl Findings {
     }
 
     /// Reports an error if a cluster runs on the destination.
-    async fn check_live_cluster(&mut self, route: &Route, record: Option<&PipelineRecord>) {
+    async fn check_live_cluster(&mut self, route: &OpenPipeline, record: Option<&PipelineRecord>) {
         let guard = route.guard();
         if let Err(error) = guard.before_claim(record).await
-            && error.fault() == Fault::Live
+            && error.fault() == ErrorKind::Live
         {
             self.error("dst", &error);
         }
     }
 
     /// Reports what `run` will do to the data in a destination that has no record of this pipeline.
-    async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &Pipeline) {
+    async fn check_contents(&mut self, sink: &SinkEndpoint, pipeline: &PipelineConfig) {
         // This finding is only for `snapshot: diff` without `force`. If neither key is set, `run` refuses a destination
         // that holds data.
         if pipeline.force
-            || pipeline.snapshot != Snapshot::Diff
+            || pipeline.snapshot != SnapshotConfig::Diff
             || !matches!(holds_data(&*sink.store).await, Ok(true))
         {
             return;
@@ -492,26 +522,31 @@ impl Findings {
         let what = format!(
             "holds data: `run` overwrites what differs from the source, and {extra} what the source lacks"
         );
-        self.add("dst", Level::Note, format!("{} {what}", sink.place), "");
+        self.add(
+            "dst",
+            FindingSeverity::Note,
+            format!("{} {what}", sink.place),
+            "",
+        );
     }
 
-    async fn check_record(&mut self, route: &Route, record: &PipelineRecord) {
+    async fn check_record(&mut self, route: &OpenPipeline, record: &PipelineRecord) {
         if let Ok(Some(hold)) = hold::pending(route).await {
-            self.add("dst", Level::Error, hold.to_string(), "");
+            self.add("dst", FindingSeverity::Error, hold.to_string(), "");
         }
-        if route.pipeline.lanes != crate::config::Lanes::Auto
+        if route.pipeline.lanes != crate::config::LaneCount::Auto
             && record.scope.lanes != route.scope.lanes
         {
             let what = format!(
                 "the pipeline has {} lanes, and `lanes` is now {}; `run` resyncs the replica",
                 record.scope.lanes, route.scope.lanes
             );
-            self.add("dst", Level::Note, what, "");
+            self.add("dst", FindingSeverity::Note, what, "");
         }
         if record.scope.extent != route.scope.extent {
             let what = "the choice of what to copy (`tables`, `include`, `exclude`, `drop`, `replace`) has changed; \
                         the next `run` resyncs the replica";
-            self.add("dst", Level::Warning, what, "");
+            self.add("dst", FindingSeverity::Warning, what, "");
         }
         // Several processes share the partitions of a topic.
         if route.source.topic.is_none()
@@ -520,7 +555,7 @@ impl Findings {
             let what = format!("another process runs the pipeline, on {}", owner.host());
             self.add(
                 "dst",
-                Level::Warning,
+                FindingSeverity::Warning,
                 what,
                 "`run` would stand by; `run --takeover` takes over at once",
             );
@@ -529,7 +564,7 @@ impl Findings {
 
     /// Returns the pipeline's owner if it is still running. Ignores an owner that uses the same state directory as this
     /// process.
-    async fn live_owner(&self, route: &Route, record: &PipelineRecord) -> Option<Owner> {
+    async fn live_owner(&self, route: &OpenPipeline, record: &PipelineRecord) -> Option<OwnerId> {
         if owner::peek(&route.local).as_ref() == Some(&record.owner) {
             return None;
         }
@@ -540,7 +575,7 @@ impl Findings {
 }
 
 /// Returns whether `store` has any row.
-async fn holds_data(store: &dyn Store) -> Result<bool> {
+async fn holds_data(store: &dyn RowStore) -> Result<bool> {
     for range in store.ranges(1).await? {
         if preflight::has_rows(store, &range).await? {
             return Ok(true);

@@ -3,24 +3,24 @@
 //! Some destinations limit the size of an item. The copy leaves out larger items, and operators should know that before
 //! they need the copy.
 
-use driftless_core::convert::{Converter, LeftOut, Verdict};
-use driftless_core::endpoint::Capacity;
+use driftless_core::convert::{ConversionResult, RowConverter, UnstorableReason};
+use driftless_core::endpoint::ItemCapacity;
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Row, shown};
-use driftless_core::pages::{self, Pages};
-use driftless_core::store::Store;
+use driftless_core::model::{CheckFinding, RowChange, shown};
+use driftless_core::pages::{self, PageReader};
+use driftless_core::store::RowStore;
 use driftless_core::timing::wall_clock;
-use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::filter::classes::{self, ItemClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// LIMIT: how many keys of oversized items `check` lists.
 const NAMED: usize = 10;
 
 /// The size of a first copy, and the items that it would leave out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Cost {
+pub(crate) struct InitialSnapshotCost {
     /// Items that a first copy would write.
     pub items: u64,
     /// Write units that the destination charges for the `items`; `None` if it charges none.
@@ -36,22 +36,22 @@ pub(crate) struct Cost {
 /// # Errors
 /// When the source cannot be read.
 pub(crate) async fn cost(
-    store: &dyn Store,
-    converter: &dyn Converter,
-    sink: &Capacity,
-) -> Result<Cost> {
-    let (mut cost, mut body) = (Cost::default(), Vec::new());
+    store: &dyn RowStore,
+    converter: &dyn RowConverter,
+    sink: &ItemCapacity,
+) -> Result<InitialSnapshotCost> {
+    let (mut cost, mut body) = (InitialSnapshotCost::default(), Vec::new());
     let now = wall_clock();
-    let count = |row: Row<'_>| {
+    let count = |row: RowChange<'_>| {
         body.clear();
         match converter.translate(row, now, &mut body)? {
-            Verdict::Body => {
+            ConversionResult::Body => {
                 cost.items += 1;
                 if let Some(units) = sink.write_units {
                     *cost.units.get_or_insert(0) += units(row.key, &body)?;
                 }
             }
-            Verdict::LeaveOut(LeftOut::TooLarge) => {
+            ConversionResult::LeaveOut(UnstorableReason::TooLarge) => {
                 cost.too_large += 1;
                 if cost.named.len() < NAMED {
                     cost.named.push(shown(&row.table.name, row.key));
@@ -66,11 +66,11 @@ pub(crate) async fn cost(
 }
 
 /// Estimates the monthly cost of a destination at which one write unit a second has this `price`.
-pub(crate) async fn monthly(route: &Route, price: f64) -> Finding {
+pub(crate) async fn monthly(route: &OpenPipeline, price: f64) -> CheckFinding {
     let limit = route.timing.limits.progress;
     let counted = tokio::time::timeout(limit, heartbeats(route)).await;
     let Ok(Ok(heartbeats)) = counted else {
-        return Finding::info("the cost is unknown: the heartbeats could not be counted");
+        return CheckFinding::info("the cost is unknown: the heartbeats could not be counted");
     };
 
     let kept = heartbeats.units + checkpoint_units(route, route.scope.lanes, heartbeats.rate, true);
@@ -91,7 +91,7 @@ pub(crate) async fn monthly(route: &Route, price: f64) -> Finding {
     } else {
         (kept, String::new())
     };
-    Finding::info(format!(
+    CheckFinding::info(format!(
         "at on-demand prices, the replica costs about ${:.2} a month{saving}; each further change \
          a second of up to 1 KiB adds ${:.0} to ${:.0}",
         units * price,
@@ -101,7 +101,7 @@ pub(crate) async fn monthly(route: &Route, price: f64) -> Finding {
 }
 
 /// Returns the write units a second for the records of `lanes` lanes, while the source has `rate` changes a second.
-fn checkpoint_units(route: &Route, lanes: u16, rate: f64, are_written: bool) -> f64 {
+fn checkpoint_units(route: &OpenPipeline, lanes: u16, rate: f64, are_written: bool) -> f64 {
     /// How many batches a second a source brings at most, if it is polled, and if not.
     const POLLED: f64 = 2.0;
     const STREAMED: f64 = 50.0;
@@ -163,7 +163,7 @@ impl HeartbeatLoad {
 }
 
 /// Reads the source's heartbeats, also those that the pipeline leaves out.
-async fn heartbeats(route: &Route) -> Result<HeartbeatLoad> {
+async fn heartbeats(route: &OpenPipeline) -> Result<HeartbeatLoad> {
     let write_units = route
         .sink
         .capacity
@@ -182,12 +182,12 @@ async fn heartbeats(route: &Route) -> Result<HeartbeatLoad> {
     };
 
     let part = |prefix: &str| whole.part(prefix.as_bytes(), format!("{prefix}\x7f").as_bytes());
-    let parts: Vec<_> = classes::prefixes(Class::Presence)
+    let parts: Vec<_> = classes::prefixes(ItemClass::Presence)
         .filter_map(part)
         .collect();
     let read = |name: String| async move {
         let range = store.range(&name).await?;
-        let mut pages = Pages::new(store, &range, 1 << 20);
+        let mut pages = PageReader::new(store, &range, 1 << 20);
         let mut items = Vec::new();
         while let Some(page) = pages.next().await? {
             for row in page.rows() {
@@ -196,9 +196,9 @@ async fn heartbeats(route: &Route) -> Result<HeartbeatLoad> {
                     .converter
                     .translate(row, wall_clock(), &mut converted)?
                 {
-                    Verdict::AsIs => row.body,
-                    Verdict::Body => &converted,
-                    Verdict::Delete | Verdict::LeaveOut(_) => continue,
+                    ConversionResult::AsIs => row.body,
+                    ConversionResult::Body => &converted,
+                    ConversionResult::Delete | ConversionResult::LeaveOut(_) => continue,
                 };
                 if let Some(expires) = codec.item(row)?.expires {
                     items.push((expires, write_units(row.key, body)?));

@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Level};
+use driftless_core::model::{CheckFinding, FindingSeverity};
 
 use crate::config::{AnyPipeline, Config};
-use crate::pipeline::control::{self, Process};
-use crate::pipeline::outcome::Dropped;
+use crate::pipeline::control::{self, LocalProcessState};
+use crate::pipeline::outcome::DroppedSlotReport;
 use crate::pipeline::shared::unchosen_readers;
-use crate::pipeline::view::State;
+use crate::pipeline::view::PipelineState;
 use crate::state_dir::StateDir;
 
 /// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
@@ -20,7 +20,7 @@ use crate::state_dir::StateDir;
 /// # Errors
 /// Config, in four cases: a pipeline has no slot, a process of this machine runs the pipeline, another pipeline uses
 /// the same slot, or there are several slots and `named` is false.
-pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Dropped>> {
+pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<DroppedSlotReport>> {
     let pipelines: Vec<_> = config.sources().collect();
     let slots: BTreeSet<&str> = pipelines
         .iter()
@@ -42,9 +42,9 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
         let name = &pipeline.name;
         let local = StateDir::new(&config.state_dir, name);
         // After a promotion the process reads the other side.
-        if let Ok(Process::Answers(view)) =
+        if let Ok(LocalProcessState::Answers(view)) =
             control::status(&local, config.timing.limits.status).await
-            && view.state != State::Promoted
+            && view.state != PipelineState::Promoted
         {
             let what = format!(
                 "cannot drop the slot of {name}: a process runs this pipeline; stop it first"
@@ -66,18 +66,18 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
             .open_source(pipeline)?
             .slot
             .ok_or_else(|| Error::config(none))?;
-        for Finding {
+        for CheckFinding {
             level,
             what,
             advice,
             ..
         } in slot.remove().await?
         {
-            done.push(Dropped {
+            done.push(DroppedSlotReport {
                 name: pipeline.name.clone(),
                 what,
                 advice,
-                stays: level == Level::Error,
+                stays: level == FindingSeverity::Error,
             });
         }
     }

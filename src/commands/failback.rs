@@ -10,35 +10,39 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::guard::Guard as _;
-use driftless_core::model::{Checkpoint, Damage, Hold, Level, Slice};
+use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::model::{
+    BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, TopicPartition,
+};
 use driftless_core::pages::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::phase::hold::{census, removals};
 use driftless_engine::preflight::holds_data;
 use driftless_engine::preflight::refusals::refusals;
-use driftless_engine::status::{Phase, StatusHandle};
-use driftless_lifecycle::{Action, Advice, Command, Overrides, Site};
+use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_lifecycle::{
+    AdvisedCommand, LifecycleCommand, SiteName, TransitionAction, TransitionOverrides,
+};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup;
 use crate::commands::promote::seal::drop_slot;
-use crate::config::{Config, Pipeline, Snapshot};
+use crate::config::{Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
-use crate::daemon::pipelines::Pipelines;
+use crate::daemon::pipelines::OpenedPipelines;
 use crate::objects::{ObjectRoute, once};
 use crate::owner;
-use crate::pipeline::replaced::{self, LostItems};
-use crate::pipeline::route::Route;
-use crate::pipeline::source_health::{Source, harm_since};
+use crate::pipeline::replaced::{self, OverwrittenItems};
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::source_health::{SourceHealth, harm_since};
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::{copy, hold, probe, work};
-use crate::recovery::direction::{self, Directions};
+use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::execute::release;
 use crate::recovery::guard::WritePermit;
 use crate::recovery::observe::{ClusterView, CommandFacts};
@@ -60,7 +64,7 @@ pub struct FailedBack {
     pub partly_elsewhere: bool,
     /// What the replica had, and the live backend has not.
     #[serde(flatten)]
-    pub lost: LostItems,
+    pub lost: OverwrittenItems,
 }
 
 /// Turns each promoted pipeline of `config`, and completes its new replica.
@@ -74,14 +78,14 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
     for sites in ClusterSites::all(written)? {
         let attempt = format!("fail back {}", sites.name());
         turns.push(
-            Box::pin(Turn::plan(written, sites))
+            Box::pin(ClusterFailback::plan(written, sites))
                 .await
                 .map_err(|error| with_rights(error).during(attempt))?,
         );
     }
 
-    let directions = |source: fn(Site) -> Site| -> Directions {
-        let one = |turn: &Turn| {
+    let directions = |source: fn(SiteName) -> SiteName| -> ClusterDirections {
+        let one = |turn: &ClusterFailback| {
             (
                 turn.view.sites.name().to_owned(),
                 turn.view.topology.direction_from(source(turn.replica)),
@@ -90,11 +94,11 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
         turns.iter().map(one).collect()
     };
     let before = direction::apply(written, &directions(|replica| replica))?;
-    let after = direction::apply(written, &directions(Site::other))?;
+    let after = direction::apply(written, &directions(SiteName::other))?;
 
     let mut routes = Vec::new();
     for pipeline in &after.pipelines {
-        let route = Route::open(&after, pipeline)?;
+        let route = OpenPipeline::open(&after, pipeline)?;
         let turn = turns.iter().find(|turn| turn.enrolls(pipeline));
         let check = || async {
             refuse_stale_topic(&route).await?;
@@ -141,15 +145,15 @@ pub(crate) async fn failback(config: &Config) -> Result<Vec<FailedBack>> {
 }
 
 /// The failback of one cluster.
-struct Turn {
+struct ClusterFailback {
     view: ClusterView,
-    actions: Vec<Action>,
-    replica: Site,
+    actions: Vec<TransitionAction>,
+    replica: SiteName,
 }
 
-impl Turn {
+impl ClusterFailback {
     /// Finds out from the records which way the cluster turns. Only then can a pipeline be opened
-    /// to compare the items, so [`Turn::check`] may still refuse.
+    /// to compare the items, so [`ClusterFailback::check`] may still refuse.
     async fn plan(written: &Config, sites: ClusterSites) -> Result<Self> {
         let mut view = sites.observe().await;
         if let Some(primary) = view
@@ -168,10 +172,10 @@ impl Turn {
         }
 
         let actions = decide(&view, written, None).await?;
-        let Some(&Action::ReplicateTo(replica)) = actions.last() else {
+        let Some(&TransitionAction::ReplicateTo(replica)) = actions.last() else {
             return Err(Error::bug("the life cycle names no replica"));
         };
-        if replica == Site::Src {
+        if replica == SiteName::Src {
             direction::refuse_one_way_cluster(written, sites.name())?;
         }
 
@@ -184,27 +188,29 @@ impl Turn {
             && written
                 .pipelines
                 .iter()
-                .all(|one| Slice::pipeline(&one.name) != sites.name())
+                .all(|one| TopicPartition::pipeline(&one.name) != sites.name())
         {
             return Err(Error::config("the chosen pipelines follow that one")
-                .with_remedy("Turn the cluster", Advice::Failback.to_string()));
+                .with_remedy("Turn the cluster", AdvisedCommand::Failback.to_string()));
         }
         Ok(turn)
     }
 
     /// Whether `pipeline` belongs to this cluster, and its old side is yet to become a replica.
-    fn enrolls(&self, pipeline: &Pipeline) -> bool {
+    fn enrolls(&self, pipeline: &PipelineConfig) -> bool {
         pipeline.cluster_name() == self.view.sites.name()
-            && self.actions.contains(&Action::Release(self.replica))
+            && self
+                .actions
+                .contains(&TransitionAction::Release(self.replica))
     }
 
     /// Fails if `route`, which runs in the new direction, would. Changes nothing.
-    async fn check(&self, before: &Config, after: &Config, route: &Route) -> Result<()> {
-        let name = Slice::pipeline(&route.pipeline.name);
+    async fn check(&self, before: &Config, after: &Config, route: &OpenPipeline) -> Result<()> {
+        let name = TopicPartition::pipeline(&route.pipeline.name);
         if let Some(old) = before
             .pipelines
             .iter()
-            .find(|old| Slice::pipeline(&old.name) == name)
+            .find(|old| TopicPartition::pipeline(&old.name) == name)
         {
             Box::pin(refuse_absent(before, old)).await?;
         }
@@ -241,7 +247,7 @@ impl Turn {
         match found
             .sink
             .iter()
-            .find(|finding| finding.level == Level::Error)
+            .find(|finding| finding.level == FindingSeverity::Error)
         {
             Some(refusal) => Err(refusal.to_error()),
             None => Ok(()),
@@ -249,7 +255,7 @@ impl Turn {
     }
 
     /// Returns what the copy would delete from the old side, if that would trip the brake.
-    async fn damage(&self, config: &Config, route: &Route) -> Result<Option<Hold>> {
+    async fn damage(&self, config: &Config, route: &OpenPipeline) -> Result<Option<BrakeHold>> {
         // `--replace-copy` accepts any damage, so it is not worth a scan.
         let Some(threshold) = route
             .pipeline
@@ -262,11 +268,11 @@ impl Turn {
         let observer = work::observer(route, config);
         let mut found = removals(&observer, &census(&observer, threshold).await?).await?;
         // Other keys show a rotation, or damage to the old side.
-        found.retain(|damage| matches!(damage, Damage::Deletions { .. }));
-        Ok(Hold::naming(found, Timestamp::now()))
+        found.retain(|damage| matches!(damage, DetectedDamage::Deletions { .. }));
+        Ok(BrakeHold::naming(found, Timestamp::now()))
     }
 
-    async fn carry_out(&mut self, before: &Config, routes: &[Route]) -> Result<()> {
+    async fn carry_out(&mut self, before: &Config, routes: &[OpenPipeline]) -> Result<()> {
         let owner = owner::identify(&self.view.sites.state_dir)?;
 
         for pipeline in before.pipelines.iter().filter(|one| self.enrolls(one)) {
@@ -280,7 +286,9 @@ impl Turn {
                 tracing::warn!(%error, "audit events that only the old side has stay there");
             }
 
-            if let Some(warning) = drop_slot(before, &Route::open(before, pipeline)?, false).await {
+            if let Some(warning) =
+                drop_slot(before, &OpenPipeline::open(before, pipeline)?, false).await
+            {
                 tracing::warn!("{warning}");
             }
         }
@@ -295,7 +303,10 @@ impl Turn {
             release(&follower.sink, &follower.id, &owner, None).await?;
         }
 
-        if self.actions.contains(&Action::Release(self.replica)) {
+        if self
+            .actions
+            .contains(&TransitionAction::Release(self.replica))
+        {
             let timeline = self.view.topology.timeline().id();
             let local = &self.view.sites.state_dir;
             local.update(|state| state.failed_back = Some(timeline))?;
@@ -325,28 +336,32 @@ impl Turn {
     }
 }
 
-async fn decide(view: &ClusterView, config: &Config, damage: Option<Hold>) -> Result<Vec<Action>> {
-    let overrides = Overrides {
+async fn decide(
+    view: &ClusterView,
+    config: &Config,
+    damage: Option<BrakeHold>,
+) -> Result<Vec<TransitionAction>> {
+    let overrides = TransitionOverrides {
         accept_held: config.permissions.replace_copy,
-        ..Overrides::default()
+        ..TransitionOverrides::default()
     };
     let facts = CommandFacts {
         overrides,
         primary_damage: damage,
         ..CommandFacts::default()
     };
-    view.decide_with(Command::Failback, facts).await
+    view.decide_with(LifecycleCommand::Failback, facts).await
 }
 
 /// Adds to the live audit log the events that had not reached it by the promotion.
-async fn fetch_events(config: &Config, pipeline: &Pipeline) -> Result<()> {
-    let adding = Pipeline {
-        snapshot: Snapshot::Diff,
+async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> {
+    let adding = PipelineConfig {
+        snapshot: SnapshotConfig::Diff,
         force: true,
         prune: false,
         ..pipeline.clone()
     };
-    let mut route = Route::open(config, &adding)?;
+    let mut route = OpenPipeline::open(config, &adding)?;
     // The log is append-only, so this changes nothing that the cluster has written.
     route.permit = WritePermit::Granted;
     let owner = owner::identify(&route.local)?;
@@ -366,7 +381,7 @@ async fn fetch_events(config: &Config, pipeline: &Pipeline) -> Result<()> {
 }
 
 /// Runs those of `routes` that no other machine runs, until every replica is complete.
-async fn complete_replicas(config: &Config, routes: &[Route]) -> Result<()> {
+async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<()> {
     let mut running = Config {
         pipelines: Vec::new(),
         object_pipelines: Vec::new(),
@@ -374,7 +389,7 @@ async fn complete_replicas(config: &Config, routes: &[Route]) -> Result<()> {
     };
     for route in routes {
         if route.source.topic.is_some()
-            || !probe::Seen::read(route)
+            || !probe::ObservedRecord::read(route)
                 .await?
                 .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
                 .await?
@@ -391,14 +406,14 @@ async fn complete_replicas(config: &Config, routes: &[Route]) -> Result<()> {
             .await?;
     }
 
-    let pipelines = Pipelines::open(&Arc::new(running), &[], &mut StatusHandle::new)?;
+    let pipelines = OpenedPipelines::open(&Arc::new(running), &[], &mut StatusHandle::new)?;
     let statuses = pipelines.statuses();
     // The records may be those of an earlier run, so the pipelines of this process must agree.
     let all_agree = || {
         statuses
             .iter()
             .map(StatusHandle::get)
-            .all(|status| status.phase == Phase::Passive || status.consistent)
+            .all(|status| status.phase == PipelinePhase::Passive || status.consistent)
     };
     let complete = until(routes, |frontier| all_agree() && was_consistent(frontier));
     pipelines
@@ -413,7 +428,7 @@ async fn complete_replicas(config: &Config, routes: &[Route]) -> Result<()> {
 }
 
 fn with_rights(error: Error) -> Error {
-    if error.fault() == Fault::Refused {
+    if error.fault() == ErrorKind::Refused {
         error
             .about("a failback needs the rights of the other direction")
             .with_remedy(
@@ -426,11 +441,11 @@ fn with_rights(error: Error) -> Error {
 }
 
 /// Fails unless the source of `pipeline` answers. A folder that is not mounted must not become the replica.
-async fn refuse_absent(config: &Config, pipeline: &Pipeline) -> Result<()> {
+async fn refuse_absent(config: &Config, pipeline: &PipelineConfig) -> Result<()> {
     if config.permissions.replace_copy {
         return Ok(());
     }
-    let old = Route::open(config, config.origin_of(pipeline).unwrap_or(pipeline))?;
+    let old = OpenPipeline::open(config, config.origin_of(pipeline).unwrap_or(pipeline))?;
     probe::head(&old).await.map(drop).map_err(|error| {
         let why = format!("cannot fail back to {}: {error:#}", old.source.place);
         offer_to_create(Error::transient(why))
@@ -446,21 +461,21 @@ fn offer_to_create(error: Error) -> Error {
 
 /// Fails if `route`, which runs in the new direction, would destroy a cluster. `--replace-copy` gives up another
 /// cluster in the old backend. Nothing accepts a live backend that was harmed since its promotion.
-async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
+async fn refuse_harm(config: &Config, route: &OpenPipeline) -> Result<()> {
     if !any_row(&*route.sink.store, |_| Ok(true)).await? {
         return Ok(());
     }
     let Some((state, detail)) = harm_since(config, route, None).await? else {
         return Ok(());
     };
-    let why = if state == Source::OtherCluster && route.is_cluster() {
+    let why = if state == SourceHealth::OtherCluster && route.is_cluster() {
         if config.permissions.replace_copy {
             return Ok(());
         }
         Error::config("the old backend holds another cluster now")
             .with_remedy("If nobody needs that, add", "--replace-copy")
     } else {
-        let command = Advice::PromoteSite(route.pipeline.destination());
+        let command = AdvisedCommand::PromoteSite(route.pipeline.destination());
         Error::config(format!(
             "the live backend {}; driftless changed nothing in the old one, which may be the last good data",
             state.describe(detail.as_deref())
@@ -472,7 +487,7 @@ async fn refuse_harm(config: &Config, route: &Route) -> Result<()> {
 
 /// Makes a `check` of `route`, and repeats it for a while if that applies a topic. The lag of a
 /// capture rises and falls, and it resyncs after a failback has written to its source.
-async fn once_captured<F>(route: &Route, check: impl Fn() -> F) -> Result<()>
+async fn once_captured<F>(route: &OpenPipeline, check: impl Fn() -> F) -> Result<()>
 where
     F: Future<Output = Result<()>>,
 {
@@ -495,7 +510,7 @@ where
 }
 
 /// Fails if `route` applies a topic that is far behind the live backend.
-async fn refuse_stale_topic(route: &Route) -> Result<()> {
+async fn refuse_stale_topic(route: &OpenPipeline) -> Result<()> {
     let Some(topic) = &route.source.topic else {
         return Ok(());
     };
@@ -504,14 +519,14 @@ async fn refuse_stale_topic(route: &Route) -> Result<()> {
     if topic.complete().is_some() && topic.delay(wall_clock()) <= route.pipeline.lag_budget {
         return Ok(());
     }
-    let name = Slice::pipeline(&route.pipeline.name);
+    let name = TopicPartition::pipeline(&route.pipeline.name);
     Err(Error::transient(format!(
         "cannot fail back {name}: its topic is behind; start the capture, and let it catch up"
     )))
 }
 
 /// Waits until the frontier of each pipeline `is_reached`, whichever process runs it.
-async fn until(routes: &[Route], is_reached: impl Fn(&Checkpoint) -> bool) -> Result<()> {
+async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool) -> Result<()> {
     for route in routes {
         // The pipeline creates a missing destination, and says why one does not answer.
         while !matches!(probe::inspect(route).await, Ok(Some(record)) if is_reached(&record.frontier()))
@@ -544,8 +559,12 @@ async fn copy_objects(config: &Config) {
     }
 }
 
-fn report(config: &Config, slices: &[Pipeline], turns: &[Turn]) -> Result<FailedBack> {
-    let route = Route::open(config, &slices[0])?;
+fn report(
+    config: &Config,
+    slices: &[PipelineConfig],
+    turns: &[ClusterFailback],
+) -> Result<FailedBack> {
+    let route = OpenPipeline::open(config, &slices[0])?;
     let folders: Vec<_> = slices
         .iter()
         .map(|one| StateDir::new(&config.state_dir, &one.name))
@@ -557,9 +576,9 @@ fn report(config: &Config, slices: &[Pipeline], turns: &[Turn]) -> Result<Failed
         .and_then(|turn| turn.view.topology.timeline().fork())
         .map(|fork| fork.began);
     Ok(FailedBack {
-        pipeline: Slice::pipeline(&slices[0].name).to_owned(),
+        pipeline: TopicPartition::pipeline(&slices[0].name).to_owned(),
         reversed: slices[0].is_reversed(),
-        partly_elsewhere: route.is_cluster() && !turn.is_some_and(Turn::is_copied_here),
+        partly_elsewhere: route.is_cluster() && !turn.is_some_and(ClusterFailback::is_copied_here),
         lost: replaced::lost(&folders, since)?,
         from: route.source.place,
         to: route.sink.place,

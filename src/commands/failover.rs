@@ -2,37 +2,43 @@
 
 use std::time::Duration;
 
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Slice};
-use driftless_engine::admit::Permissions;
-use driftless_lifecycle::Site;
+use driftless_core::model::{DataLayout, TopicPartition};
+use driftless_engine::admit::Overrides;
+use driftless_lifecycle::SiteName;
 use futures_util::future::{join_all, try_join_all};
 
-use crate::commands::promote::{self, FailoverOptions, Promoted, Receipt, Replica, StopServers};
-use crate::config::{Config, Pipeline};
+use crate::commands::promote::{
+    self, FailoverOptions, PromotedDestinations, PromotionCandidate, PromotionReceipt, StopServers,
+};
+use crate::config::{Config, PipelineConfig};
 use crate::objects::ObjectRoute;
-use crate::pipeline::route::Route;
-use crate::recovery::direction::{self, Directions};
+use crate::pipeline::route::OpenPipeline;
+use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::observe::{ClusterView, own_record};
 use crate::recovery::sites::ClusterSites;
 
 /// A promotion that is checked, and has changed nothing yet.
-pub struct Failover {
+pub struct PreparedFailover {
     config: Config,
-    replicas: Vec<Replica>,
+    replicas: Vec<PromotionCandidate>,
     /// The pipelines that copy objects, and whether their sides have answered.
     objects: Vec<(ObjectRoute, Result<()>)>,
-    object_previews: Vec<Receipt>,
+    object_previews: Vec<PromotionReceipt>,
     source_lost: bool,
 }
 
-impl Failover {
+impl PreparedFailover {
     /// Observes the clusters of the `written` file, and previews their promotion.
     pub(crate) async fn prepare(written: &Config, options: FailoverOptions) -> Result<Self> {
         let limits = written.timing.limits;
         let mut failover = Box::pin(Self::observe(written, &options, limits.answer)).await?;
-        if failover.replicas.iter().any(Replica::awaits_backup) {
+        if failover
+            .replicas
+            .iter()
+            .any(PromotionCandidate::awaits_backup)
+        {
             tracing::warn!(
                 "the backup is slow, and may be newer than the replica; waiting up to {} s more for it",
                 limits.progress.as_secs_f64()
@@ -99,11 +105,11 @@ impl Failover {
         mut views: Vec<ClusterView>,
         options: &FailoverOptions,
     ) -> Result<Self> {
-        let mut directions = Directions::new();
+        let mut directions = ClusterDirections::new();
         for view in &mut views {
             let to = match options.to {
-                Some(Side::Source) => Site::Src,
-                Some(Side::Sink) => Site::Dst,
+                Some(PipelineSide::Source) => SiteName::Src,
+                Some(PipelineSide::Sink) => SiteName::Dst,
                 None => view.replica_site().await?,
             };
             view.insist_on(to).await;
@@ -119,7 +125,7 @@ impl Failover {
         let source_lost = options.is_source_lost();
         // These permissions are for copies. Here they would hide a running server, or let a wrong source in.
         let config = Config {
-            permissions: Permissions::default(),
+            permissions: Overrides::default(),
             ..config.without_captures()?
         };
         if options.identity.is_some() {
@@ -131,17 +137,16 @@ impl Failover {
             .iter()
             .map(|pipeline| ObjectRoute::open(&config, pipeline));
         let routes = routes.collect::<Result<Vec<_>>>()?;
-        let (replicas, answers) =
-            tokio::join!(
-                try_join_all(config.replicas().into_iter().map(|slices| Box::pin(
-                    Replica::preview(&config, slices, view_of(&views, &slices[0]), options)
-                ))),
-                join_all(
-                    routes
-                        .iter()
-                        .map(|route| Box::pin(promote::objects::probe(route)))
-                ),
-            );
+        let (replicas, answers) = tokio::join!(
+            try_join_all(config.replicas().into_iter().map(|slices| Box::pin(
+                PromotionCandidate::preview(&config, slices, view_of(&views, &slices[0]), options)
+            ))),
+            join_all(
+                routes
+                    .iter()
+                    .map(|route| Box::pin(promote::objects::probe(route)))
+            ),
+        );
         let objects = routes.into_iter().zip(answers).collect();
         let mut failover = Self {
             config,
@@ -155,36 +160,36 @@ impl Failover {
     }
 
     /// Returns what the promotion would do to each pipeline, and what speaks against it.
-    pub fn previews(&self) -> impl Iterator<Item = &Receipt> {
+    pub fn previews(&self) -> impl Iterator<Item = &PromotionReceipt> {
         self.replicas
             .iter()
             .map(|replica| &replica.receipt)
             .chain(&self.object_previews)
     }
 
-    /// Fails if a preview has a refusal, or needs a permission that is not `confirmed`: [`Permissions::source_lost`],
-    /// [`Permissions::servers_stopped`], [`Permissions::accept_held`] or [`Permissions::accept_risk`].
+    /// Fails if a preview has a refusal, or needs a permission that is not `confirmed`: [`Overrides::source_lost`],
+    /// [`Overrides::servers_stopped`], [`Overrides::accept_held`] or [`Overrides::accept_risk`].
     ///
     /// # Errors
     /// Config, with the first reason and its remedy.
-    pub fn admit(&self, confirmed: Permissions) -> Result<()> {
+    pub fn admit(&self, confirmed: Overrides) -> Result<()> {
         self.replicas
             .iter()
             .try_for_each(|replica| replica.admit(self.permissions(confirmed)))
     }
 
-    fn permissions(&self, confirmed: Permissions) -> Permissions {
-        Permissions {
+    fn permissions(&self, confirmed: Overrides) -> Overrides {
+        Overrides {
             source_lost: confirmed.source_lost || self.source_lost,
             ..confirmed
         }
     }
 
-    /// Makes every check of [`Failover::promote`] that needs no write.
+    /// Makes every check of [`PreparedFailover::promote`] that needs no write.
     ///
     /// # Errors
     /// The error with which the promotion would fail.
-    pub async fn dry_run(&self, confirmed: Permissions) -> Result<()> {
+    pub async fn dry_run(&self, confirmed: Overrides) -> Result<()> {
         self.admit(confirmed)?;
         try_join_all(
             self.replicas
@@ -199,33 +204,33 @@ impl Failover {
     /// that runs them. Objects come last, because auth servers can start without them.
     ///
     /// # Errors
-    /// Those of [`Failover::admit`]. After any other error, prepare and promote again: every step may be repeated.
+    /// Those of [`PreparedFailover::admit`]. After any other error, prepare and promote again: every step may be repeated.
     pub async fn promote(
         self,
-        confirmed: Permissions,
-        done: impl FnMut(&Receipt) -> Result<()> + Send,
-    ) -> Result<Promoted> {
+        confirmed: Overrides,
+        done: impl FnMut(&PromotionReceipt) -> Result<()> + Send,
+    ) -> Result<PromotedDestinations> {
         self.carry_out(confirmed, None, done).await
     }
 
-    /// Like [`Failover::promote`], but compares both sides while the cluster still runs, and then calls `stop_servers`.
+    /// Like [`PreparedFailover::promote`], but compares both sides while the cluster still runs, and then calls `stop_servers`.
     /// So the cluster is down only for its last changes.
     ///
     /// # Errors
     /// Also Config if a source cannot be used, and the error of `stop_servers`.
     pub async fn promote_planned(
         self,
-        confirmed: Permissions,
+        confirmed: Overrides,
         stop_servers: StopServers<'_>,
-        done: impl FnMut(&Receipt) -> Result<()> + Send,
-    ) -> Result<Promoted> {
+        done: impl FnMut(&PromotionReceipt) -> Result<()> + Send,
+    ) -> Result<PromotedDestinations> {
         if self.permissions(confirmed).source_lost {
             return Err(Error::config(
                 "cannot plan a failover without the source; stop its auth servers, and promote",
             ));
         }
         self.carry_out(
-            Permissions {
+            Overrides {
                 servers_stopped: true,
                 ..confirmed
             },
@@ -237,10 +242,10 @@ impl Failover {
 
     async fn carry_out(
         mut self,
-        confirmed: Permissions,
+        confirmed: Overrides,
         stop_servers: Option<StopServers<'_>>,
-        mut done: impl FnMut(&Receipt) -> Result<()> + Send,
-    ) -> Result<Promoted> {
+        mut done: impl FnMut(&PromotionReceipt) -> Result<()> + Send,
+    ) -> Result<PromotedDestinations> {
         self.admit(confirmed)?;
         let confirmed = self.permissions(confirmed);
         let _lock = Box::pin(promote::promote(
@@ -254,14 +259,14 @@ impl Failover {
 
         let (receipts, ()) = tokio::join!(self.promote_objects(false), self.announce());
         receipts.iter().try_for_each(done)?;
-        Ok(Promoted {
+        Ok(PromotedDestinations {
             config: self.config,
             replicas: self.replicas,
         })
     }
 
     async fn announce(&self) {
-        for Replica {
+        for PromotionCandidate {
             cluster, slices, ..
         } in &self.replicas
         {
@@ -271,7 +276,7 @@ impl Failover {
         }
     }
 
-    async fn promote_objects(&self, dry_run: bool) -> Vec<Receipt> {
+    async fn promote_objects(&self, dry_run: bool) -> Vec<PromotionReceipt> {
         join_all(self.objects.iter().map(|(route, answer)| {
             Box::pin(promote::objects::promote(
                 route,
@@ -284,7 +289,7 @@ impl Failover {
     }
 }
 
-fn view_of(views: &[ClusterView], pipeline: &Pipeline) -> ClusterView {
+fn view_of(views: &[ClusterView], pipeline: &PipelineConfig) -> ClusterView {
     let own = views
         .iter()
         .find(|view| view.sites.name() == pipeline.cluster_name());
@@ -293,13 +298,13 @@ fn view_of(views: &[ClusterView], pipeline: &Pipeline) -> ClusterView {
 }
 
 /// Fails if only audit events or recordings are chosen, and their cluster still runs elsewhere.
-fn refuse_without_state(written: &Config, view: &ClusterView, to: Site) -> Result<()> {
+fn refuse_without_state(written: &Config, view: &ClusterView, to: SiteName) -> Result<()> {
     let state = view.sites.name();
     if view.topology.is_promoted(to)
         || written
             .pipelines
             .iter()
-            .any(|one| Slice::pipeline(&one.name) == state)
+            .any(|one| TopicPartition::pipeline(&one.name) == state)
     {
         return Ok(());
     }
@@ -317,10 +322,10 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
     for one in config
         .pipelines
         .iter()
-        .filter(|one| one.dst.layout() == Layout::Cluster)
+        .filter(|one| one.dst.layout() == DataLayout::Cluster)
     {
-        let is_twin = |other: &&Pipeline| {
-            Slice::pipeline(&other.name) != Slice::pipeline(&one.name)
+        let is_twin = |other: &&PipelineConfig| {
+            TopicPartition::pipeline(&other.name) != TopicPartition::pipeline(&one.name)
                 && !other.is_audit()
                 && (one.shares.contains(&other.name)
                     || [&other.src, &other.dst]
@@ -335,14 +340,14 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
             )));
         }
     }
-    let place = |route: &Route| (route.sink.place.clone(), route.sink.part.clone());
+    let place = |route: &OpenPipeline| (route.sink.place.clone(), route.sink.part.clone());
     for other in &config.unselected {
         // Audit events follow their cluster, chosen or not.
         if other.dst.is_topic() || other.leader.is_some() {
             continue;
         }
 
-        let there = Route::open(config, other)?;
+        let there = OpenPipeline::open(config, other)?;
         for one in &config.pipelines {
             let refused = |why: &str| {
                 Err(Error::config(format!(
@@ -350,7 +355,7 @@ async fn refuse_conflicts(config: &Config) -> Result<()> {
                     one.name, other.name
                 )))
             };
-            if place(&Route::open(config, one)?) == place(&there) {
+            if place(&OpenPipeline::open(config, one)?) == place(&there) {
                 return refused("copies into the same backend; promote both, each with `-p`");
             }
             // If the other destination does not answer, assume that it was not promoted.

@@ -8,14 +8,14 @@ use std::io;
 use std::path::PathBuf;
 
 use driftless_core::error::{Error, Result};
-use driftless_journal::{Cursor, Folder};
-use driftless_lifecycle::Command;
+use driftless_journal::{LocalDisk, ReaderCursor};
+use driftless_lifecycle::LifecycleCommand;
 
 use crate::backup;
 use crate::commands::promote::seal::drop_slot;
 use crate::config::Config;
 use crate::owner;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::{hold, probe, replaced, shared};
 use crate::pitr::past;
 use crate::recovery::execute::release;
@@ -51,7 +51,7 @@ pub(crate) async fn forget(
         ))
     };
     for pipeline in &config.pipelines {
-        let route = Route::open(config, pipeline)?;
+        let route = OpenPipeline::open(config, pipeline)?;
         route.refuse_other_sides()?;
         if probe::is_running(&route).await? {
             return Err(runs(&pipeline.name));
@@ -65,7 +65,7 @@ pub(crate) async fn forget(
                 .observe_briefly()
                 .await;
             view.insist_on(pipeline.destination()).await;
-            view.decide_with(Command::Forget, facts)
+            view.decide_with(LifecycleCommand::Forget, facts)
                 .await
                 .map_err(|error| error.during(format!("forget {}", pipeline.name)))?;
         }
@@ -92,7 +92,7 @@ pub(crate) async fn forget(
     }
     let sources: Vec<_> = config.sources().collect();
     for pipeline in &sources {
-        if let Ok(log) = shared::Log::of(config, pipeline)
+        if let Ok(log) = shared::ReadOnlyJournal::of(config, pipeline)
             && let Ok(Some(_)) = backup::pending(config, pipeline, &log).await
         {
             return Err(held(&pipeline.name, &log));
@@ -176,7 +176,7 @@ pub(crate) async fn forget(
     {
         for journal in local.journals().into_iter().filter(|_| !others.is_empty()) {
             cursors(config)
-                .try_for_each(|cursor| Cursor::remove(&Folder::at(&journal), &cursor))?;
+                .try_for_each(|cursor| ReaderCursor::remove(&LocalDisk::at(&journal), &cursor))?;
         }
         if (others.is_empty() || name == pipeline) && local.dir().is_dir() {
             done.push(((*pipeline).to_owned(), clear(local, !others.is_empty())?));
@@ -185,7 +185,7 @@ pub(crate) async fn forget(
     Ok(done)
 }
 
-fn held(name: &str, log: &shared::Log) -> Error {
+fn held(name: &str, log: &shared::ReadOnlyJournal) -> Error {
     Error::config(format!(
         "cannot forget {name}: the brake holds it, and its journal may have the only state from before the damage; \
          first run `restore` and then `resume`, or move {} elsewhere",
@@ -204,7 +204,7 @@ fn lock<'c>(config: &Config, name: &str, pipeline: &'c str) -> Result<LocalFolde
     for journal in local.journals() {
         // The journal also knows the pipelines of other files.
         others.extend(
-            Cursor::all(&Folder::at(&journal))?
+            ReaderCursor::all(&LocalDisk::at(&journal))?
                 .into_iter()
                 .map(|cursor| cursor.name),
         );

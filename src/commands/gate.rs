@@ -1,7 +1,7 @@
 //! `gate`: says whether auth servers may start on the `dst` of a file, whichever way its pipelines point.
 
 use driftless_core::error::{Error, Result};
-use driftless_lifecycle::{Certainty, Command, Refusal, Site};
+use driftless_lifecycle::{LifecycleCommand, Refusal, SiteName, TopologyCertainty};
 use futures_util::future::try_join_all;
 
 use crate::config::Config;
@@ -10,7 +10,7 @@ use crate::recovery::sites::ClusterSites;
 
 /// Whether auth servers may start.
 #[derive(Debug)]
-pub enum Gate {
+pub enum GateDecision {
     /// They may.
     Open {
         /// Whether the other site has answered. If not, it may have been promoted since.
@@ -29,39 +29,42 @@ pub enum Gate {
 ///
 /// # Errors
 /// If `dst` does not answer. Config, if it is the primary and has lost the cluster.
-pub(crate) async fn gate(written: &Config) -> Result<Gate> {
+pub(crate) async fn gate(written: &Config) -> Result<GateDecision> {
     let clusters = ClusterSites::all(&written.without_captures()?)?;
     let mut are_confirmed = true;
     for gate in try_join_all(clusters.iter().map(|sites| Box::pin(of_cluster(sites)))).await? {
         match gate {
-            Gate::Open { is_confirmed } => are_confirmed &= is_confirmed,
-            closed @ Gate::Closed { .. } => return Ok(closed),
+            GateDecision::Open { is_confirmed } => are_confirmed &= is_confirmed,
+            closed @ GateDecision::Closed { .. } => return Ok(closed),
         }
     }
-    Ok(Gate::Open {
+    Ok(GateDecision::Open {
         is_confirmed: are_confirmed,
     })
 }
 
-async fn of_cluster(sites: &ClusterSites) -> Result<Gate> {
+async fn of_cluster(sites: &ClusterSites) -> Result<GateDecision> {
     let mut view = sites.observe().await;
-    view.insist_on(Site::Dst).await;
+    view.insist_on(SiteName::Dst).await;
     view.try_to_remember();
 
     match view
-        .verdict(Command::Gate(Site::Dst), CommandFacts::default())
+        .verdict(
+            LifecycleCommand::Gate(SiteName::Dst),
+            CommandFacts::default(),
+        )
         .await?
     {
         Ok(_) => {
-            view.warn_if_unconfirmed(Site::Dst);
-            Ok(Gate::Open {
-                is_confirmed: view.topology.certainty() == Certainty::Known,
+            view.warn_if_unconfirmed(SiteName::Dst);
+            Ok(GateDecision::Open {
+                is_confirmed: view.topology.certainty() == TopologyCertainty::Known,
             })
         }
         Err(refusal @ (Refusal::Unreachable(_) | Refusal::PrimaryLost(_))) => {
             Err(view.error(&refusal))
         }
-        Err(refusal) => Ok(Gate::Closed {
+        Err(refusal) => Ok(GateDecision::Closed {
             pipeline: sites.name().to_owned(),
             reason: view.error(&refusal),
         }),
@@ -78,10 +81,10 @@ pub(crate) async fn wait_for_news(written: &Config) -> Result<()> {
         tokio::time::sleep(written.timing.periods.gate).await;
         for sites in &clusters {
             if sites
-                .observe_only(&[Site::Dst])
+                .observe_only(&[SiteName::Dst])
                 .await
                 .topology
-                .is_promoted(Site::Dst)
+                .is_promoted(SiteName::Dst)
             {
                 return Ok(());
             }

@@ -4,15 +4,15 @@ use driftless_core::error::Result;
 use serde_json::{Value, json};
 
 use crate::config::Config;
-use crate::pipeline::outcome::Policy;
-use crate::pipeline::route::Route;
+use crate::pipeline::outcome::IamPolicyReport;
+use crate::pipeline::route::OpenPipeline;
 use crate::recovery::direction;
 
 /// The statements of one policy. Those about one resource are joined, because AWS limits a policy's size.
 #[derive(Clone, Default)]
-struct Statements(Vec<Value>);
+struct PolicyStatements(Vec<Value>);
 
-impl Statements {
+impl PolicyStatements {
     fn add(&mut self, policy: Option<Value>) {
         let policy = policy.unwrap_or_default();
         for new in policy["Statement"].as_array().into_iter().flatten() {
@@ -44,17 +44,17 @@ impl Statements {
 }
 
 #[derive(Default)]
-struct Roles {
-    driftless: Statements,
-    auth_servers: Statements,
-    restore: Statements,
-    backup_bucket: Statements,
+struct RolePolicies {
+    driftless: PolicyStatements,
+    auth_servers: PolicyStatements,
+    restore: PolicyStatements,
+    backup_bucket: PolicyStatements,
 }
 
-impl Roles {
+impl RolePolicies {
     fn add(&mut self, config: &Config) -> Result<()> {
         for pipeline in &config.pipelines {
-            let route = Route::open(config, pipeline)?;
+            let route = OpenPipeline::open(config, pipeline)?;
             if route.is_cluster() || pipeline.is_audit() {
                 self.auth_servers.add(route.sink.server_policy);
             }
@@ -82,32 +82,40 @@ impl Roles {
 
     #[cfg(feature = "buckets")]
     fn add_buckets(&mut self, config: &Config) {
-        use driftless_objects::bucket::iam::{User, bucket_policy, policy};
-        use driftless_objects::layout::Layout;
+        use driftless_objects::bucket::iam::{BucketPrincipal, bucket_policy, policy};
+        use driftless_objects::layout::ObjectLayout;
 
         for backup in config.sources().filter_map(|pipeline| pipeline.backup) {
-            self.driftless.add(policy(&backup.location, User::Shipper));
+            self.driftless
+                .add(policy(&backup.location, BucketPrincipal::Shipper));
             // A restore records its timeline there.
-            self.restore.add(policy(&backup.location, User::Shipper));
+            self.restore
+                .add(policy(&backup.location, BucketPrincipal::Shipper));
             // The gate reads that timeline.
             self.auth_servers.add(
-                policy(&backup.location, User::Reader).filter(|_| !config.pipelines.is_empty()),
+                policy(&backup.location, BucketPrincipal::Reader)
+                    .filter(|_| !config.pipelines.is_empty()),
             );
             self.backup_bucket.add(bucket_policy(&backup.location));
             for member in &backup.members {
-                if let crate::config::Member::Objects(sides) = member {
-                    self.driftless.add(policy(&sides.src, User::Reader));
-                    self.restore.add(policy(&sides.src, User::Writer));
+                if let crate::config::BackupMemberConfig::Objects(sides) = member {
+                    self.driftless
+                        .add(policy(&sides.src, BucketPrincipal::Reader));
+                    self.restore
+                        .add(policy(&sides.src, BucketPrincipal::Writer));
                 }
             }
         }
         for pipeline in &config.object_pipelines {
-            self.driftless.add(policy(&pipeline.src, User::Reader));
-            self.driftless.add(policy(&pipeline.dst, User::Writer));
-            self.restore.add(policy(&pipeline.dst, User::Writer));
-            if pipeline.dst.layout != Layout::Raw {
+            self.driftless
+                .add(policy(&pipeline.src, BucketPrincipal::Reader));
+            self.driftless
+                .add(policy(&pipeline.dst, BucketPrincipal::Writer));
+            self.restore
+                .add(policy(&pipeline.dst, BucketPrincipal::Writer));
+            if pipeline.dst.layout != ObjectLayout::Raw {
                 self.auth_servers
-                    .add(policy(&pipeline.dst, User::AuthServer));
+                    .add(policy(&pipeline.dst, BucketPrincipal::AuthServer));
             }
         }
     }
@@ -117,15 +125,15 @@ impl Roles {
 ///
 /// # Errors
 /// Config, if a pipeline cannot be opened.
-pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
-    let mut roles = Roles::default();
+pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<IamPolicyReport>> {
+    let mut roles = RolePolicies::default();
     configs.iter().try_for_each(|config| roles.add(config))?;
     if configs
         .iter()
         .flat_map(|config| config.sources())
         .all(|pipeline| pipeline.backup.is_none())
     {
-        roles.restore = Statements::default();
+        roles.restore = PolicyStatements::default();
     }
 
     let all = [
@@ -138,7 +146,7 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
         .into_iter()
         .filter(|(_, statements)| !statements.0.is_empty());
     Ok(needed
-        .map(|(role, statements)| Policy {
+        .map(|(role, statements)| IamPolicyReport {
             role,
             policy: json!({"Version": "2012-10-17", "Statement": statements.0}),
         })
@@ -150,10 +158,10 @@ pub(crate) fn policies(configs: &[&Config]) -> Result<Vec<Policy>> {
 /// # Errors
 /// Config, if a pipeline cannot be opened or reversed.
 pub(crate) fn terraform_variables(config: &Config) -> Result<Option<Value>> {
-    use driftless_objects::settings::{Location, Settings};
+    use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
 
-    let bucket = |side: &Settings| match &side.location {
-        Location::S3(s3) if s3.endpoint.is_none() => Some(json!({
+    let bucket = |side: &ObjectSideSettings| match &side.location {
+        ObjectLocation::S3(s3) if s3.endpoint.is_none() => Some(json!({
             "name": s3.bucket,
             "region": s3.region,
             "kms_key": s3.kms_key,

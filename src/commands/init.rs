@@ -5,9 +5,9 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
-use driftless_objects::layout::Layout;
-use driftless_objects::settings::Settings;
-use driftless_teleport::init::{Request, Written, configuration};
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::settings::ObjectSideSettings;
+use driftless_teleport::init::{InitOutput, InitRequest, configuration};
 
 use crate::config;
 
@@ -16,9 +16,9 @@ use crate::config;
 /// # Errors
 /// Those of [`configuration`]. Config, if the file exists.
 pub(crate) fn init(
-    request: &Request<'_>,
+    request: &InitRequest<'_>,
     may_enable_streams: impl FnOnce() -> Result<bool>,
-) -> Result<Written> {
+) -> Result<InitOutput> {
     let written = configuration(request, may_enable_streams)?;
     config::check_generated(
         &format!("a configuration for {}", request.input.1.display()),
@@ -45,7 +45,7 @@ pub(crate) fn save_terraform_variables(file: &Path) -> Result<Option<PathBuf>> {
 
 /// Returns the permissions of a backup's writer, and the commands that lock its bucket; `None` for a folder.
 pub(crate) fn protection(uri: &str) -> Option<(String, [String; 2])> {
-    let _location = Settings::parse(uri, Layout::Backup).ok()?;
+    let _location = ObjectSideSettings::parse(uri, ObjectLayout::Backup).ok()?;
     cfg_select! {
         feature = "buckets" => { driftless_objects::bucket::iam::protection(&_location) }
         _ => { None }

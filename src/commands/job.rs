@@ -9,8 +9,8 @@ use crate::backup;
 use crate::commands::{check, resume, status};
 use crate::config::{Config, ObjectPipeline, PipelineRef};
 use crate::objects::{ObjectRoute, once};
-use crate::pipeline::outcome::{CheckResult, Copied, Verified};
-use crate::pipeline::view::View;
+use crate::pipeline::outcome::{CheckResult, CloneReport, VerifyReport};
+use crate::pipeline::view::PipelineStatus;
 use crate::pipeline::{copy, verify};
 use crate::state_dir::StateDir;
 
@@ -26,13 +26,13 @@ pub struct VerifyOptions {
 }
 
 /// One pipeline of a [`crate::Replicator`]. A pipeline that reads a topic has one job for each partition.
-pub struct Job<'c> {
+pub struct PipelineJob<'c> {
     config: &'c Config,
     kind: PipelineRef<'c>,
     pub(crate) status: StatusHandle,
 }
 
-impl<'c> Job<'c> {
+impl<'c> PipelineJob<'c> {
     pub(crate) fn all(config: &'c Config) -> Vec<Self> {
         PipelineRef::all(config)
             .into_iter()
@@ -66,7 +66,7 @@ impl<'c> Job<'c> {
     ///
     /// # Errors
     /// The error that ended the copy. Transient, if `stop` was cancelled first; the next call continues the copy.
-    pub async fn copy(&self, stop: &CancellationToken) -> Result<Copied> {
+    pub async fn copy(&self, stop: &CancellationToken) -> Result<CloneReport> {
         let copied = match self.kind {
             PipelineRef::Backup(_) => return Err(self.no_replica()),
             PipelineRef::Rows(pipeline) => {
@@ -87,16 +87,16 @@ impl<'c> Job<'c> {
         copied.ok_or_else(|| Error::transient(format!("cannot copy {}: {what}", self.name())))
     }
 
-    /// Returns how far [`Job::copy`] is. Asks no server.
-    pub fn progress(&self) -> View {
-        View::from(&self.status.get())
+    /// Returns how far [`PipelineJob::copy`] is. Asks no server.
+    pub fn progress(&self) -> PipelineStatus {
+        PipelineStatus::from(&self.status.get())
     }
 
     /// Compares both sides, even while they change.
     ///
     /// # Errors
     /// If a side cannot be read, or the copy cannot be repaired. Differences are not an error.
-    pub async fn verify(&self, options: VerifyOptions) -> Result<Verified> {
+    pub async fn verify(&self, options: VerifyOptions) -> Result<VerifyReport> {
         let VerifyOptions {
             repair,
             contents,
@@ -126,7 +126,7 @@ impl<'c> Job<'c> {
     ///
     /// # Errors
     /// If neither answers.
-    pub async fn status(&self) -> Result<View> {
+    pub async fn status(&self) -> Result<PipelineStatus> {
         match self.kind {
             PipelineRef::Rows(pipeline) => {
                 let view = Box::pin(status::of_pipeline(self.config, pipeline)).await?;

@@ -4,17 +4,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::convert::Events;
-use driftless_core::endpoint::{Settings, SinkEndpoint};
+use driftless_core::convert::AuditEventCodec;
+use driftless_core::endpoint::{EndpointSettings, SinkEndpoint};
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Claim, Op, Owner, PipelineId, Row, Scope};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, PipelineScope, RowChange,
+};
 use driftless_core::timing::wall_clock;
-use driftless_journal::backup::{MemberKind, Report, Repository};
-use driftless_objects::settings::Settings as ObjectSettings;
+use driftless_journal::backup::{BackupRepository, BackupVerifyReport, MemberKind};
+use driftless_objects::settings::ObjectSideSettings as ObjectSettings;
 use serde::Serialize;
 
 use crate::backup::read;
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pitr::past;
 use crate::recovery::execute::release;
@@ -25,7 +27,7 @@ const LOOKUPS: usize = 1_000;
 
 /// Where a member is restored.
 pub(crate) enum MemberDestination {
-    Events(Arc<dyn Settings>),
+    Events(Arc<dyn EndpointSettings>),
     Objects(Box<ObjectSettings>),
 }
 
@@ -55,12 +57,12 @@ impl MemberDestination {
     pub(crate) async fn restore(
         &self,
         config: &Config,
-        backup: &Repository,
+        backup: &BackupRepository,
         name: &str,
     ) -> Result<RestoredMember> {
         let (
             added,
-            Report {
+            BackupVerifyReport {
                 damage, warnings, ..
             },
         ) = match self {
@@ -84,8 +86,8 @@ impl MemberDestination {
     }
 }
 
-fn open_log(config: &Config, name: &str, dst: &Arc<dyn Settings>) -> Result<SinkEndpoint> {
-    config.open_sink(&Pipeline::new(
+fn open_log(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<SinkEndpoint> {
+    config.open_sink(&PipelineConfig::new(
         name,
         read::encoding_of(&**dst),
         Arc::clone(dst),
@@ -94,16 +96,16 @@ fn open_log(config: &Config, name: &str, dst: &Arc<dyn Settings>) -> Result<Sink
 
 async fn restore_events(
     config: &Config,
-    member: &Repository,
+    member: &BackupRepository,
     name: &str,
-    dst: &Arc<dyn Settings>,
-) -> Result<(u64, Report)> {
+    dst: &Arc<dyn EndpointSettings>,
+) -> Result<(u64, BackupVerifyReport)> {
     let mut log = EventWriter::open(config, &past::name(name, "restore"), dst).await?;
     let mut reader = member.events();
     while let Some((origin, batches)) = reader.next().await? {
         let source = read::source(&origin, None)?;
         let decoder = events(&*source)?;
-        for row in batches.iter().flat_map(Batch::rows) {
+        for row in batches.iter().flat_map(ChangeBatch::rows) {
             log.add(row, &*decoder, source.backend() == dst.backend());
             if log.pending.len() >= LOOKUPS || log.pending_bytes > config.memory_of_one() / 8 {
                 log.flush().await?;
@@ -136,8 +138,8 @@ async fn restore_events(
 /// Adds events to an audit log. The first version of each stays.
 struct EventWriter {
     endpoint: SinkEndpoint,
-    encoder: Arc<dyn Events>,
-    claim: Claim,
+    encoder: Arc<dyn AuditEventCodec>,
+    claim: LaneClaim,
     lane: LaneWriter,
     /// Bodies by their keys, in the log's encoding.
     pending: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -147,7 +149,7 @@ struct EventWriter {
 }
 
 impl EventWriter {
-    async fn open(config: &Config, name: &str, dst: &Arc<dyn Settings>) -> Result<Self> {
+    async fn open(config: &Config, name: &str, dst: &Arc<dyn EndpointSettings>) -> Result<Self> {
         let encoder = events(&**dst)?;
         let tables = [Arc::clone(encoder.table())];
         let mut endpoint = open_log(config, name, dst)?;
@@ -156,11 +158,11 @@ impl EventWriter {
             database.create().await?;
         }
 
-        let claim = Claim {
+        let claim = LaneClaim {
             pipeline: PipelineId::new(name),
             lane: 0,
-            owner: Owner("restore".into()),
-            scope: Scope {
+            owner: OwnerId("restore".into()),
+            scope: PipelineScope {
                 layout: "audit events of a backup".to_owned(),
                 extent: String::new(),
                 lanes: 1,
@@ -187,7 +189,7 @@ impl EventWriter {
         })
     }
 
-    fn add(&mut self, row: Row<'_>, decoder: &dyn Events, is_same_backend: bool) {
+    fn add(&mut self, row: RowChange<'_>, decoder: &dyn AuditEventCodec, is_same_backend: bool) {
         let event = decoder.decode(row);
         if event
             .as_ref()
@@ -217,16 +219,16 @@ impl EventWriter {
         let present = self
             .endpoint
             .store
-            .get(self.encoder.table(), &keys, Batch::unpooled())
+            .get(self.encoder.table(), &keys, ChangeBatch::unpooled())
             .await?;
         for row in present.rows() {
             pending.remove(row.key);
         }
 
-        let mut rows = Batch::unpooled();
+        let mut rows = ChangeBatch::unpooled();
         let table = rows.table(self.encoder.table());
         for (key, body) in &pending {
-            rows.push(Op::Put, true, table, key, body, 0);
+            rows.push(ChangeOp::Put, true, table, key, body, 0);
         }
         self.lane.put(&rows).await?;
         self.added += pending.len() as u64;

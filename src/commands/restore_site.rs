@@ -7,37 +7,38 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Settings, Side};
-use driftless_core::error::{Error, Fault, Objection, Result};
+use driftless_core::endpoint::{EndpointSettings, PipelineSide};
+use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::guard::Guard as _;
-use driftless_core::model::{Hold, Layout, Owner, commit_time};
+use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::model::{BrakeHold, DataLayout, OwnerId, commit_time};
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::Permissions;
+use driftless_engine::admit::Overrides;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::{Entry, Window};
+use driftless_journal::backup::{LogEntryManifest, RestoreWindow};
 use driftless_lifecycle::{
-    Action, Command, Fork, Refusal, Role, Site, TimelineId, TimelineName, TimelineTree,
+    LifecycleCommand, Refusal, SiteName, SiteRole, TimelineFork, TimelineId, TimelineName,
+    TimelineTree, TransitionAction,
 };
 use driftless_teleport::cluster::read_authorities;
-use driftless_teleport::rewind::{Consequences, Review, RewindChoices};
+use driftless_teleport::rewind::{RewindChoices, RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::judge::ReplicaConsent;
 use crate::backup::{self, judge, read};
-use crate::commands::review::{EncodedLog, Reviewer, add_kept, scratch_route};
-use crate::config::{AnyPipeline, Backup, Config, Keyring, Pipeline};
+use crate::commands::review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
+use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
-use crate::owner::{self, Ownership};
-use crate::pipeline::outcome::Restored;
-use crate::pipeline::route::Route;
-use crate::pipeline::scratch::Scratch;
-use crate::pipeline::shared::{self, Log};
+use crate::owner::{self, PipelineOwnership};
+use crate::pipeline::outcome::RestoreReport;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::scratch::ScratchFolder;
+use crate::pipeline::shared::{self, ReadOnlyJournal};
 use crate::pipeline::{copy, pins, probe, work};
-use crate::pitr::journal::Bound;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{
     BackupHistory, JournalHistory, TimeOrigin, offer_backup, refuse_outrun,
 };
@@ -53,15 +54,15 @@ use crate::state_dir::StateDir;
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
     /// The side of the configuration that becomes the primary.
-    pub to: Side,
+    pub to: PipelineSide,
     /// The time of the state. By default the newest one before a disaster that nobody has accepted.
     pub at: Option<Timestamp>,
     /// The timeline to read, such as an abandoned one. By default the current one.
     pub timeline: Option<TimelineName>,
     /// Take it from the backup, which these keys decrypt, and not from the journal.
-    pub identity: Option<Keyring>,
-    /// A site that is not empty needs [`Permissions::force`], and a primary also [`Permissions::servers_stopped`].
-    pub permissions: Permissions,
+    pub identity: Option<BackupKeyring>,
+    /// A site that is not empty needs [`Overrides::force`], and a primary also [`Overrides::servers_stopped`].
+    pub permissions: Overrides,
     /// What the state keeps from later.
     pub choices: RewindChoices,
 }
@@ -71,13 +72,13 @@ pub struct RestoreOptions {
 pub struct RestoredSite {
     /// What was read.
     #[serde(flatten)]
-    pub restored: Restored,
+    pub restored: RestoreReport,
     /// Its backend and address.
     pub primary: String,
     /// The number of the new timeline. A cluster without a replica stays on 1.
     pub timeline: u64,
     /// What it means to have gone back.
-    pub rewind: Consequences,
+    pub rewind: RewindConsequences,
     /// The URI of a backup of what was replaced, if the cluster has a backup.
     pub replaced: Option<String>,
 }
@@ -85,7 +86,7 @@ pub struct RestoredSite {
 /// What the operator has said about a restore.
 #[derive(Clone, Copy)]
 pub(crate) struct RestoreConsent {
-    pub permissions: Permissions,
+    pub permissions: Overrides,
     pub choices: RewindChoices,
     pub dry_run: bool,
 }
@@ -94,9 +95,9 @@ pub(crate) struct RestoreConsent {
 pub(crate) struct RestoreSource {
     /// The pipeline that has captured it.
     pub reader: AnyPipeline,
-    pub log: Log,
+    pub log: ReadOnlyJournal,
     /// Set if it was downloaded.
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupConfig>,
     /// The timeline that the operator has named.
     pub chosen: Option<TimelineName>,
 }
@@ -121,7 +122,7 @@ impl RestoreSource {
     }
 
     /// Returns the first disaster in the journal that no operator has accepted.
-    pub(crate) async fn unaccepted_damage(&self, config: &Config) -> Result<Option<Hold>> {
+    pub(crate) async fn unaccepted_damage(&self, config: &Config) -> Result<Option<BrakeHold>> {
         let Some(threshold) = self.reader.brake else {
             return Ok(None);
         };
@@ -140,7 +141,7 @@ impl RestoreSource {
         let behind_gap = state
             .gap_hold
             .filter(|(timeline, hold)| *timeline == self.timeline() && Some(hold.since) > accepted);
-        let behind_gap = behind_gap.map(|(_, hold)| Hold {
+        let behind_gap = behind_gap.map(|(_, hold)| BrakeHold {
             before: hold.before.or(accepted),
             ..hold
         });
@@ -190,10 +191,10 @@ impl RestoreSource {
     pub(crate) async fn review_copy(
         &self,
         config: &Config,
-        at: &Bound,
+        at: &HistoryBound,
         choices: RewindChoices,
-    ) -> Result<Review> {
-        let reviewer = Reviewer::of_history(self.encoded(), at.clone()).await?;
+    ) -> Result<RewindReview> {
+        let reviewer = RewindReviewer::of_history(self.encoded(), at.clone()).await?;
         self.finish_review(config, reviewer, at, choices).await
     }
 
@@ -201,10 +202,10 @@ impl RestoreSource {
     async fn finish_review(
         &self,
         config: &Config,
-        mut reviewer: Reviewer,
-        at: &Bound,
+        mut reviewer: RewindReviewer,
+        at: &HistoryBound,
         choices: RewindChoices,
-    ) -> Result<Review> {
+    ) -> Result<RewindReview> {
         let since = at.time().map_or_else(wall_clock, Timestamp::as_microsecond);
         if !self.is_end(at) {
             let newest = Box::pin(self.newest(config)).await;
@@ -223,7 +224,7 @@ impl RestoreSource {
 
         // One run names all choices.
         let sentences = Vec::from_iter(review.questions.iter().map(|one| one.what.as_str()));
-        let all = Objection {
+        let all = CommandObjection {
             what: sentences.join("; and "),
             remedies: review
                 .questions
@@ -232,13 +233,13 @@ impl RestoreSource {
                 .collect(),
         };
         Err(all
-            .into_error(Fault::Config)
+            .into_error(ErrorKind::Config)
             .during(format!("restore {}", self.reader.name)))
     }
 
     /// Whether the history has nothing after `at`.
-    pub(crate) fn is_end(&self, at: &Bound) -> bool {
-        matches!(at, Bound::End)
+    pub(crate) fn is_end(&self, at: &HistoryBound) -> bool {
+        matches!(at, HistoryBound::End)
             && self
                 .log
                 .download
@@ -281,7 +282,7 @@ pub(crate) async fn restore_cluster(
             (source, hold.and_then(|hold| hold.before))
         }
         Some(keys) => {
-            let backup = Backup {
+            let backup = BackupConfig {
                 keys,
                 ..origin
                     .backup
@@ -291,7 +292,9 @@ pub(crate) async fn restore_cluster(
             let history = BackupHistory::open(written, backup, options.timeline).await?;
             let (download, default) = match options.at {
                 Some(at) => (
-                    history.download(Window::at(at), TimeOrigin::Named).await?,
+                    history
+                        .download(RestoreWindow::at(at), TimeOrigin::Named)
+                        .await?,
                     None,
                 ),
                 None => {
@@ -299,7 +302,7 @@ pub(crate) async fn restore_cluster(
                     (point.download, point.at)
                 }
             };
-            let reader = Pipeline {
+            let reader = PipelineConfig {
                 src: read::source(&download.last.origin, None)?,
                 ..origin.clone()
             };
@@ -314,9 +317,9 @@ pub(crate) async fn restore_cluster(
             )
         }
     };
-    let at = Bound::from(options.at.or(default));
+    let at = HistoryBound::from(options.at.or(default));
 
-    let dst = if options.to == Side::Source {
+    let dst = if options.to == PipelineSide::Source {
         &origin.src
     } else {
         &pipeline.dst
@@ -343,9 +346,9 @@ pub(crate) struct SiteRestore<'c> {
     config: &'c Config,
     /// `None` for a cluster without a replica. Its only site has no record.
     sites: Option<ClusterSites>,
-    pub to: Site,
+    pub to: SiteName,
     /// Leads from the history to the site.
-    pub pipeline: Pipeline,
+    pub pipeline: PipelineConfig,
 }
 
 impl<'c> SiteRestore<'c> {
@@ -354,16 +357,16 @@ impl<'c> SiteRestore<'c> {
     pub(crate) async fn find(
         written: &'c Config,
         source: &RestoreSource,
-        dst: &Arc<dyn Settings>,
+        dst: &Arc<dyn EndpointSettings>,
         is_named: bool,
     ) -> Result<Option<Self>> {
         let reader = &source.reader;
-        let mut pipeline = Pipeline {
+        let mut pipeline = PipelineConfig {
             src: read::encoding_of(&*reader.src),
             ..reader.clone()
         }
         .with_dst(Arc::clone(dst));
-        if reader.src.layout() != Layout::Cluster
+        if reader.src.layout() != DataLayout::Cluster
             || !pipeline.is_standby()
             || direction::refuse_one_way(&pipeline).is_err()
         {
@@ -385,7 +388,7 @@ impl<'c> SiteRestore<'c> {
         if let Some(replica) = written.replica_of(reader) {
             let sites = ClusterSites::open(written, replica)?;
             let origin = written.origin_of(replica).unwrap_or(replica);
-            let by_settings = [(Site::Src, &origin.src), (Site::Dst, &replica.dst)]
+            let by_settings = [(SiteName::Src, &origin.src), (SiteName::Dst, &replica.dst)]
                 .into_iter()
                 .find_map(|(site, settings)| settings.same_store(&**dst).map(|_| site));
 
@@ -427,7 +430,7 @@ impl<'c> SiteRestore<'c> {
                 return Ok((is_own || is_recorded).then_some(Self {
                     config: written,
                     sites: None,
-                    to: Site::Src,
+                    to: SiteName::Src,
                     pipeline,
                 }));
             }
@@ -450,7 +453,7 @@ impl<'c> SiteRestore<'c> {
     pub(crate) async fn run(
         &self,
         source: &RestoreSource,
-        at: &Bound,
+        at: &HistoryBound,
         consent: RestoreConsent,
         status: StatusHandle,
         stop: CancellationToken,
@@ -466,10 +469,10 @@ impl<'c> SiteRestore<'c> {
 
         let busy =
             || Error::transient("another restore of this cluster is running on this machine");
-        let folder = Scratch::after_cleanup(&local, "restore")
+        let folder = ScratchFolder::after_cleanup(&local, "restore")
             .await?
             .ok_or_else(busy)?;
-        let fill = Pipeline {
+        let fill = PipelineConfig {
             dst: folder.backend()?,
             ..pipeline.clone()
         };
@@ -480,7 +483,7 @@ impl<'c> SiteRestore<'c> {
         {
             database.create().await?;
         }
-        let mut route = Route::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
+        let mut route = OpenPipeline::reading(config, pipeline, Arc::clone(&fill.dst)).await?;
         if view.is_none() {
             route.id = backup::restore_id(&pipeline.name);
         }
@@ -529,11 +532,11 @@ impl<'c> SiteRestore<'c> {
         }
 
         let time = match at {
-            Bound::Time(time) => commit_time(*time),
-            Bound::Position(..) => restored.last.or(restored.snapshot_ended),
-            Bound::End => None,
+            HistoryBound::Time(time) => commit_time(*time),
+            HistoryBound::Position(..) => restored.last.or(restored.snapshot_ended),
+            HistoryBound::End => None,
         };
-        let reviewer = Reviewer::default()
+        let reviewer = RewindReviewer::default()
             .with_site(&scratch, &route, false)
             .await?;
         let review = source
@@ -541,7 +544,7 @@ impl<'c> SiteRestore<'c> {
             .await?;
         add_kept(&scratch, &review).await?;
 
-        let mut actions = vec![Action::Restore(*to)];
+        let mut actions = vec![TransitionAction::Restore(*to)];
         if let Some(view) = &view {
             let facts = CommandFacts {
                 cluster: contents.id,
@@ -549,7 +552,7 @@ impl<'c> SiteRestore<'c> {
             };
             actions = view
                 .decide_with(
-                    Command::Restore {
+                    LifecycleCommand::Restore {
                         to: *to,
                         at: time,
                         from: source.timeline(),
@@ -577,7 +580,7 @@ impl<'c> SiteRestore<'c> {
             route.overwrites = true;
             let owner = owner::identify(&local)?;
             for action in &actions {
-                if let Action::Restore(_) = action {
+                if let TransitionAction::Restore(_) = action {
                     if !Box::pin(self.write(&route, &owner, &status, &stop)).await? {
                         return Ok(None);
                     }
@@ -599,7 +602,11 @@ impl<'c> SiteRestore<'c> {
         self.sites.is_some()
     }
 
-    async fn observe(&self, source: &RestoreSource, at: &Bound) -> Result<Option<ClusterView>> {
+    async fn observe(
+        &self,
+        source: &RestoreSource,
+        at: &HistoryBound,
+    ) -> Result<Option<ClusterView>> {
         let Some(sites) = &self.sites else {
             return Ok(None);
         };
@@ -616,7 +623,7 @@ impl<'c> SiteRestore<'c> {
     }
 
     /// Keeps this machine's `run` from the cluster, until the result is dropped.
-    async fn make_way(&self) -> Result<(CommandLock, Option<Ownership>)> {
+    async fn make_way(&self) -> Result<(CommandLock, Option<PipelineOwnership>)> {
         let name = &self.pipeline.name;
         let members = self
             .config
@@ -693,12 +700,14 @@ impl<'c> SiteRestore<'c> {
     async fn admit(
         &self,
         view: Option<&ClusterView>,
-        route: &Route,
-        allowed: Permissions,
+        route: &OpenPipeline,
+        allowed: Overrides,
     ) -> Result<bool> {
         let record = view.and_then(|view| view.topology.reading(self.to).record());
         let is_repeated = match view {
-            Some(_) => record.is_some_and(|record| matches!(record.role(), Role::Restoring { .. })),
+            Some(_) => {
+                record.is_some_and(|record| matches!(record.role(), SiteRole::Restoring { .. }))
+            }
             None => route.sink.sink.inspect(&route.id).await?.is_some(),
         };
         if is_repeated || !any_row(&*route.whole_sink, |_| Ok(true)).await? {
@@ -733,14 +742,14 @@ impl<'c> SiteRestore<'c> {
     }
 
     /// Fails if the primary lives on another machine, where the same path or `localhost` leads to it.
-    async fn refuse_namesake(&self, source: &RestoreSource, route: &Route) -> Result<()> {
-        /// LIMIT: `Periods::backup` for which an entry shows that its source lives.
+    async fn refuse_namesake(&self, source: &RestoreSource, route: &OpenPipeline) -> Result<()> {
+        /// LIMIT: `TaskPeriods::backup` for which an entry shows that its source lives.
         const FRESH_ROUNDS: u32 = 12;
 
         let Some(backup) = &source.backup else {
             return Ok(());
         };
-        let Some(Entry {
+        let Some(LogEntryManifest {
             origin,
             complete: Some(complete),
             brake,
@@ -778,7 +787,7 @@ impl<'c> SiteRestore<'c> {
         &self,
         view: &ClusterView,
         source: &RestoreSource,
-        at: &Bound,
+        at: &HistoryBound,
         has_later: bool,
     ) -> Result<()> {
         let refusal = |why: String| Err(offer_backup(self.refusal(why), &source.reader));
@@ -786,7 +795,7 @@ impl<'c> SiteRestore<'c> {
         let timeline = view.topology.timeline();
 
         if source.timeline() != timeline.id() {
-            let is_wanted = |fork: &Fork| at.time().is_none_or(|at| at >= fork.began);
+            let is_wanted = |fork: &TimelineFork| at.time().is_none_or(|at| at >= fork.began);
             if source.chosen.is_some() || !timeline.fork().is_some_and(is_wanted) {
                 return Ok(());
             }
@@ -797,7 +806,7 @@ impl<'c> SiteRestore<'c> {
                 timeline.number(),
                 capturer
                     .as_ref()
-                    .map_or("the one that ran driftless since", Owner::host)
+                    .map_or("the one that ran driftless since", OwnerId::host)
             ));
         }
         // The resolver has proven a time.
@@ -824,9 +833,12 @@ impl<'c> SiteRestore<'c> {
         }
 
         let backup = view
-            .verdict(Command::Backup, CommandFacts::default())
+            .verdict(LifecycleCommand::Backup, CommandFacts::default())
             .await?;
-        if matches!((at, backup), (Bound::End, Err(Refusal::PrimarySetBack(_)))) {
+        if matches!(
+            (at, backup),
+            (HistoryBound::End, Err(Refusal::PrimarySetBack(_)))
+        ) {
             let error = self
                 .refusal("the journal may end with the primary's older dump".to_owned())
                 .with_remedy("Find a time for `--at`", "driftless history");
@@ -838,8 +850,8 @@ impl<'c> SiteRestore<'c> {
     /// Makes the site equal to the scratch backend. Returns false if told to stop first.
     async fn write(
         &self,
-        route: &Route,
-        owner: &Owner,
+        route: &OpenPipeline,
+        owner: &OwnerId,
         status: &StatusHandle,
         stop: &CancellationToken,
     ) -> Result<bool> {
@@ -854,11 +866,11 @@ impl<'c> SiteRestore<'c> {
             status.clone(),
             stop.clone(),
         );
-        work.settings.permissions = Permissions {
+        work.settings.permissions = Overrides {
             starts_with_diff: true,
             replace_copy: true,
             takeover: true,
-            ..Permissions::default()
+            ..Overrides::default()
         };
         work.replaced = work::replaced(route, true, &work.status);
         if copy::once(work, route).await?.is_none() {
@@ -886,7 +898,7 @@ impl<'c> SiteRestore<'c> {
 }
 
 /// Whether this machine has replicated from or to `site`, or the site itself has a record.
-async fn is_recorded(sites: &ClusterSites, site: Site) -> bool {
+async fn is_recorded(sites: &ClusterSites, site: SiteName) -> bool {
     let address = &sites.pair.addresses[site];
     let forks = sites.cached_timelines();
     let mut forks = forks.iter().filter_map(|claim| claim.timeline.fork());

@@ -5,33 +5,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::damage::ItemWeight;
-use driftless_core::error::{Error, Objection, Result};
+use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{
-    Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, Op, Row, commit_time,
+    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
+    HeldBacklog, RowChange, commit_time,
 };
-use driftless_core::store::Store;
-use driftless_engine::admit::{Fact, admit};
-use driftless_engine::brake::Brake;
+use driftless_core::store::RowStore;
+use driftless_engine::admit::{WriteRefusal, admit};
+use driftless_engine::brake::DamageBrake;
 use driftless_engine::phase::hold::{census, removals};
-use driftless_engine::reason::{LostItems, Reason};
-use driftless_journal::Reader;
+use driftless_engine::reason::{LostItemCount, StatusReason};
+use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
-use driftless_lifecycle::{Action, Command};
+use driftless_lifecycle::{LifecycleCommand, TransitionAction};
 use driftless_teleport::filter::{self, classes};
-use driftless_teleport::vital::Vitals;
+use driftless_teleport::vital::VitalItemSet;
 use driftless_teleport::{cluster, resource, undo};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::backup;
 use crate::commands::history::show::each_item;
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::owner;
 use crate::pipeline::hold::{edit, pending};
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::Log;
-use crate::pipeline::source_health::{Source, harm};
-use crate::pipeline::view::View;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pipeline::source_health::{SourceHealth, harm};
+use crate::pipeline::view::PipelineStatus;
 use crate::pipeline::{pins, probe, work};
 use crate::pitr::resolver::pause_at;
 use crate::recovery::observe::{ClusterView, CommandFacts};
@@ -41,10 +42,10 @@ use crate::state_dir::StateDir;
 
 /// The changes that the brake holds. Field names are stable: scripts read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HeldChanges {
     /// The destination's record.
     #[serde(flatten)]
-    pub hold: Hold,
+    pub hold: BrakeHold,
     /// How many writes of each class or table wait in this machine's journal.
     pub writes: BTreeMap<String, u64>,
     /// The same for deletes. An emptied table counts as one.
@@ -54,7 +55,11 @@ pub struct Held {
 }
 
 /// Records `acceptance` for the hold that was `shown`. Fails if another hold has taken its place.
-async fn accept(route: &Route, shown: &Hold, acceptance: &Acceptance) -> Result<()> {
+async fn accept(
+    route: &OpenPipeline,
+    shown: &BrakeHold,
+    acceptance: &DamageAcceptance,
+) -> Result<()> {
     let recorded = edit(route, |known| {
         known.map(|hold| hold.accept(shown, acceptance))
     })
@@ -70,38 +75,48 @@ async fn accept(route: &Route, shown: &Hold, acceptance: &Acceptance) -> Result<
 }
 
 /// Accepts all damage that waits at this moment, if the pipeline is held.
-pub(crate) async fn accept_all(config: &Config, route: &Route, asks_source: bool) -> Result<()> {
+pub(crate) async fn accept_all(
+    config: &Config,
+    route: &OpenPipeline,
+    asks_source: bool,
+) -> Result<()> {
     let Some(hold) = pending(route).await? else {
         return Ok(());
     };
     let (backlog, _) = Box::pin(survey(config, route, &hold, asks_source)).await?;
-    accept(route, &hold, &hold.acceptance(&backlog, Consent::Shown)).await
+    accept(
+        route,
+        &hold,
+        &hold.acceptance(&backlog, ConsentScope::Shown),
+    )
+    .await
 }
 
 /// Finds the damage that waits behind `hold`: in this machine's journal, and by a comparison with the source. Also
 /// returns the error that kept it from seeing everything.
 async fn survey(
     config: &Config,
-    route: &Route,
-    hold: &Hold,
+    route: &OpenPipeline,
+    hold: &BrakeHold,
     asks_source: bool,
-) -> Result<(Backlog, Option<Error>)> {
+) -> Result<(HeldBacklog, Option<Error>)> {
     let observer = work::observer(route, config);
     let (Some(threshold), Some(record)) = (observer.settings.brake, probe::inspect(route).await?)
     else {
-        return Ok((Backlog::default(), None));
+        return Ok((HeldBacklog::default(), None));
     };
     // A raw destination learns its tables from the source, which may be lost.
     let brake = match census(&observer, threshold).await {
         Ok(brake) => brake,
-        Err(error) => return Ok((Backlog::default(), Some(error))),
+        Err(error) => return Ok((HeldBacklog::default(), Some(error))),
     };
-    let (mut backlog, mut unread) = match (Log::of(config, &route.pipeline), hold.gap_in) {
-        (Ok(log), None) => {
-            survey_journal(route, log, record.frontier().tail(), brake.clone()).await?
-        }
-        _ => (Backlog::default(), None),
-    };
+    let (mut backlog, mut unread) =
+        match (ReadOnlyJournal::of(config, &route.pipeline), hold.gap_in) {
+            (Ok(log), None) => {
+                survey_journal(route, log, record.frontier().tail(), brake.clone()).await?
+            }
+            _ => (HeldBacklog::default(), None),
+        };
 
     // Another program's items would look like deleted ones.
     let is_comparable = !record.foreign || observer.settings.permissions.prune;
@@ -134,21 +149,21 @@ async fn survey(
 
 /// Lets `brake` judge the journal's changes after `from`, as the pipeline's filter shows them.
 async fn survey_journal(
-    route: &Route,
-    log: Log,
+    route: &OpenPipeline,
+    log: ReadOnlyJournal,
     from: Checkpoint,
-    brake: Brake,
-) -> Result<(Backlog, Option<Error>)> {
+    brake: DamageBrake,
+) -> Result<(HeldBacklog, Option<Error>)> {
     let filters = route.codecs.clone().map(|[source, sink]| {
         filter::transforms(route.id.as_str(), &route.pipeline.rules, source, sink)
     });
     let filter = filters.transpose()?.map(|[of_source, _]| of_source);
 
     let start = from.clone();
-    let open = move |disk, keys| Reader::at_checkpoint(disk, keys, &start);
-    let judge = move |(brake, backlog, refusal): &mut (Brake, Backlog, Option<Error>),
-                      batch: &Batch| {
-        let mut shown = Batch::unpooled();
+    let open = move |disk, keys| JournalReader::at_checkpoint(disk, keys, &start);
+    let judge = move |(brake, backlog, refusal): &mut (DamageBrake, HeldBacklog, Option<Error>),
+                      batch: &ChangeBatch| {
+        let mut shown = ChangeBatch::unpooled();
         shown.copy_from(batch);
         if let Some(Err(error)) = filter.as_ref().map(|filter| filter.changes(&mut shown)) {
             *refusal = Some(error);
@@ -158,7 +173,12 @@ async fn survey_journal(
         }
     };
     let ((_, backlog, refusal), unread) = log
-        .fold(open, |_| false, (brake, Backlog::default(), None), judge)
+        .fold(
+            open,
+            |_| false,
+            (brake, HeldBacklog::default(), None),
+            judge,
+        )
         .await?;
     Ok((backlog, refusal.or(unread)))
 }
@@ -166,11 +186,11 @@ async fn survey_journal(
 /// Adds to the `view` of a held pipeline all damage that waits.
 pub(crate) async fn name_backlog(
     config: &Config,
-    pipeline: &Pipeline,
-    mut view: View,
-) -> Result<View> {
+    pipeline: &PipelineConfig,
+    mut view: PipelineStatus,
+) -> Result<PipelineStatus> {
     let hold = view.reasons.iter().find_map(|reason| match reason {
-        Reason::Held(hold) => Some(hold),
+        StatusReason::Held(hold) => Some(hold),
         _ => None,
     });
     let Some(hold) = &hold.cloned() else {
@@ -180,7 +200,7 @@ pub(crate) async fn name_backlog(
     // Only a process of this machine reports how many changes wait. Its journal then spares the source a scan.
     let is_captured =
         view.lag_changes.is_some() && pipeline.is_journaled() && hold.gap_in.is_none();
-    let route = Route::open(config, pipeline)?;
+    let route = OpenPipeline::open(config, pipeline)?;
     let surveyed = Box::pin(survey(config, &route, hold, !is_captured));
     let (backlog, unread) = tokio::time::timeout(route.timing.limits.facts, surveyed)
         .await
@@ -188,12 +208,12 @@ pub(crate) async fn name_backlog(
             Err(Error::transient("it takes long to read")
                 .with_remedy("At a terminal, this shows it and asks", "driftless resume"))
         })
-        .unwrap_or_else(|error| (Backlog::default(), Some(error)));
+        .unwrap_or_else(|error| (HeldBacklog::default(), Some(error)));
 
     let is_alive = hold
         .named()
         .chain(&backlog.damages)
-        .all(|damage| matches!(damage, Damage::Deletions { .. }));
+        .all(|damage| matches!(damage, DetectedDamage::Deletions { .. }));
     if let Some(before) = hold
         .before
         .filter(|_| is_alive && is_captured && route.is_cluster())
@@ -204,9 +224,9 @@ pub(crate) async fn name_backlog(
         .await
     {
         let reason = if losses.is_empty() {
-            Reason::Undone
+            StatusReason::Undone
         } else {
-            Reason::Undoable(before, losses)
+            StatusReason::Undoable(before, losses)
         };
         view.reasons.extend([reason]);
     }
@@ -216,10 +236,11 @@ pub(crate) async fn name_backlog(
         .iter()
         .all(|damage| hold.named().any(|named| named == damage))
     {
-        view.reasons.extend([Reason::HeldDamage(backlog.damages)]);
+        view.reasons
+            .extend([StatusReason::HeldDamage(backlog.damages)]);
     }
     view.reasons
-        .extend(unread.map(|error| Reason::HeldUnread(error.to_string())));
+        .extend(unread.map(|error| StatusReason::HeldUnread(error.to_string())));
     Ok(view)
 }
 
@@ -227,13 +248,13 @@ pub(crate) async fn name_backlog(
 /// returns `None`, if `show` would refuse that time.
 async fn lost_resources(
     config: &Config,
-    pipeline: &Pipeline,
+    pipeline: &PipelineConfig,
     before: Timestamp,
-) -> Result<Option<Vec<LostItems>>> {
+) -> Result<Option<Vec<LostItemCount>>> {
     /// LIMIT: names of one class in a status.
     const NAMES: usize = 5;
 
-    let log = Log::of(config, pipeline)?;
+    let log = ReadOnlyJournal::of(config, pipeline)?;
     if pause_at(config, &pipeline.to_any(), &log, before.as_microsecond()).is_some() {
         return Ok(None);
     }
@@ -271,16 +292,18 @@ async fn lost_resources(
         })?;
 
         counted.retain(|_, (_, keys)| !keys.is_empty());
-        let losses = counted.into_iter().map(|(class, (of, keys))| LostItems {
-            class,
-            lost: keys.len(),
-            of,
-            names: keys
-                .iter()
-                .take(NAMES)
-                .map(|key| resource::name(key, false))
-                .collect(),
-        });
+        let losses = counted
+            .into_iter()
+            .map(|(class, (of, keys))| LostItemCount {
+                class,
+                lost: keys.len(),
+                of,
+                names: keys
+                    .iter()
+                    .take(NAMES)
+                    .map(|key| resource::name(key, false))
+                    .collect(),
+            });
         Ok(Some(losses.collect()))
     })
     .await
@@ -290,23 +313,28 @@ async fn lost_resources(
 /// otherwise the journal does.
 pub(crate) async fn review(
     config: &Config,
-    route: &Route,
-    hold: Hold,
+    route: &OpenPipeline,
+    hold: BrakeHold,
     asks_source: bool,
-) -> Result<Held> {
+) -> Result<HeldChanges> {
     let replica = vitals(route, &*route.whole_sink, 1).await?;
     let loss = match &hold.damage {
-        Damage::Source(loss) => Some(loss.clone()),
-        Damage::RolledBack(sign) => Some(format!("was rolled back: {sign}")),
-        Damage::Deletions { .. } | Damage::LostPromotion | Damage::Rewind => None,
+        DetectedDamage::Source(loss) => Some(loss.clone()),
+        DetectedDamage::RolledBack(sign) => Some(format!("was rolled back: {sign}")),
+        DetectedDamage::Deletions { .. }
+        | DetectedDamage::LostPromotion
+        | DetectedDamage::Rewind => None,
     };
-    let mut held = Held {
+    let mut held = HeldChanges {
         hold,
         writes: BTreeMap::new(),
         deletes: BTreeMap::new(),
         loss,
     };
-    if let (Ok(log), None) = (Log::of(config, &route.pipeline), held.hold.gap_in) {
+    if let (Ok(log), None) = (
+        ReadOnlyJournal::of(config, &route.pipeline),
+        held.hold.gap_in,
+    ) {
         let from = route
             .sink
             .sink
@@ -318,7 +346,7 @@ pub(crate) async fn review(
             from.clone(),
             route.codecs.clone().map(|[of_source, _]| of_source),
         );
-        let count = move |(held, vitals): &mut (Held, Vitals), batch: &Batch| {
+        let count = move |(held, vitals): &mut (HeldChanges, VitalItemSet), batch: &ChangeBatch| {
             for row in batch
                 .rows_after(from.get(&batch.partition))
                 .filter(|row| !row.table.is_pseudo())
@@ -327,7 +355,7 @@ pub(crate) async fn review(
                 codec.iter().for_each(|codec| vitals.apply(row, &**codec));
             }
         };
-        let open = move |disk, keys| Reader::at_checkpoint(disk, keys, &start);
+        let open = move |disk, keys| JournalReader::at_checkpoint(disk, keys, &start);
         // What cannot be read cannot be applied either.
         let ((counted, after), _) = log
             .fold(open, |_| false, (held, replica.clone()), count)
@@ -350,9 +378,13 @@ pub(crate) async fn review(
 }
 
 /// Says why the source is no longer the cluster in the `replica`. One that was only rolled back still is.
-async fn source_loss(config: &Config, route: &Route, replica: &Vitals) -> Result<Option<String>> {
+async fn source_loss(
+    config: &Config,
+    route: &OpenPipeline,
+    replica: &VitalItemSet,
+) -> Result<Option<String>> {
     match harm(config, route).await? {
-        None | Some((Source::RolledBack, _)) => {
+        None | Some((SourceHealth::RolledBack, _)) => {
             let store = route.whole_source.as_ref().unwrap_or(&route.source.store);
             Ok(vitals(route, &**store, 0).await?.loss_since(replica))
         }
@@ -362,29 +394,29 @@ async fn source_loss(config: &Config, route: &Route, replica: &Vitals) -> Result
 
 /// Reads the vital items of the source (0) or the replica (1). A filter may give the replica others than the source
 /// has, and then there are none.
-async fn vitals(route: &Route, store: &dyn Store, side: usize) -> Result<Vitals> {
+async fn vitals(route: &OpenPipeline, store: &dyn RowStore, side: usize) -> Result<VitalItemSet> {
     let is_copied = route.is_cluster() && route.pipeline.rules.profile.is_none();
     if is_copied {
         cluster::read_vitals(store, &*route.codecs()?[side]).await
     } else {
-        Ok(Vitals::default())
+        Ok(VitalItemSet::default())
     }
 }
 
-impl Held {
+impl HeldChanges {
     /// Whether this machine's journal has any of the changes.
     pub(crate) fn has_changes(&self) -> bool {
         !self.writes.is_empty() || !self.deletes.is_empty()
     }
 
-    fn count(&mut self, row: Row<'_>, is_cluster: bool) {
+    fn count(&mut self, row: RowChange<'_>, is_cluster: bool) {
         let class = match classes::of(row.key).filter(|_| is_cluster) {
             Some(known) => known.class.name(),
             None if !row.table.name.is_empty() => &row.table.name,
-            None if row.op == Op::Clear => "whole table",
+            None if row.op == ChangeOp::Clear => "whole table",
             None => "other",
         };
-        let counts = if matches!(row.op, Op::Put | Op::Patch) {
+        let counts = if matches!(row.op, ChangeOp::Put | ChangeOp::Patch) {
             &mut self.writes
         } else {
             &mut self.deletes
@@ -404,21 +436,21 @@ pub struct HoldPreview {
     /// The pipeline's name.
     pub name: String,
     /// Its hold, and the changes in this machine's journal.
-    pub held: Held,
+    pub held: HeldChanges,
     /// All damage that was found to wait.
-    pub backlog: Backlog,
+    pub backlog: HeldBacklog,
     /// Why more may wait. That is not accepted.
     pub unread: Option<String>,
 }
 
 impl HoldPreview {
     /// Returns the preview of damage that only a history has, and that holds nothing back.
-    fn of_history(name: String, hold: Hold) -> Self {
+    fn of_history(name: String, hold: BrakeHold) -> Self {
         let loss = hold.named().find_map(|damage| match damage {
-            Damage::Source(loss) => Some(loss.clone()),
+            DetectedDamage::Source(loss) => Some(loss.clone()),
             _ => None,
         });
-        let held = Held {
+        let held = HeldChanges {
             loss,
             hold,
             writes: BTreeMap::new(),
@@ -427,15 +459,15 @@ impl HoldPreview {
         Self {
             name,
             held,
-            backlog: Backlog::default(),
+            backlog: HeldBacklog::default(),
             unread: None,
         }
     }
 
     /// Returns what `given` comes to. Who lets the source replace the replica agrees to all that was shown.
-    pub fn consent(&self, given: Consent) -> Consent {
+    pub fn consent(&self, given: ConsentScope) -> ConsentScope {
         if self.held.loss.is_some() {
-            Consent::Shown
+            ConsentScope::Shown
         } else {
             given
         }
@@ -443,9 +475,9 @@ impl HoldPreview {
 }
 
 /// A `resume` that has looked at the holds, and has changed nothing yet.
-pub struct Resumption {
+pub struct PreparedResume {
     config: Config,
-    holds: Vec<(Route, HoldPreview)>,
+    holds: Vec<(OpenPipeline, HoldPreview)>,
     primaries: Vec<DamagedPrimary>,
     /// Of the pipelines that have only a backup.
     backups: Vec<HoldPreview>,
@@ -454,7 +486,7 @@ pub struct Resumption {
 /// A primary that has come to harm while it had no replica.
 struct DamagedPrimary {
     view: ClusterView,
-    actions: Vec<Action>,
+    actions: Vec<TransitionAction>,
     preview: HoldPreview,
 }
 
@@ -478,7 +510,7 @@ impl DamagedPrimary {
         }
 
         let actions = view
-            .decide(Command::Resume)
+            .decide(LifecycleCommand::Resume)
             .await
             .map_err(|error| error.during(format!("resume {name}")))?;
         let preview = HoldPreview::of_history(name, hold);
@@ -496,12 +528,12 @@ impl DamagedPrimary {
     }
 }
 
-impl Resumption {
+impl PreparedResume {
     pub(crate) async fn prepare(oriented: Config) -> Result<Self> {
         let config = &oriented;
         let mut holds = Vec::new();
         for pipeline in &config.pipelines {
-            let route = Route::open(config, pipeline)?;
+            let route = OpenPipeline::open(config, pipeline)?;
             let Some(hold) = edit(&route, |known| known).await? else {
                 continue;
             };
@@ -512,10 +544,10 @@ impl Resumption {
                 ..CommandFacts::default()
             };
             let actions = view
-                .decide_with(Command::Resume, facts)
+                .decide_with(LifecycleCommand::Resume, facts)
                 .await
                 .map_err(|error| error.during(format!("resume {}", route.id)))?;
-            if actions != [Action::AcceptHold(pipeline.destination())] {
+            if actions != [TransitionAction::AcceptHold(pipeline.destination())] {
                 continue;
             }
 
@@ -574,16 +606,16 @@ impl Resumption {
             let has_replica = self.holds.iter().any(|(_, preview)| preview.name == *name);
             let refusal = |loss| {
                 let objection = if has_replica {
-                    Objection::new(format!(
+                    CommandObjection::new(format!(
                         "the source {loss}, so the replica may be the last good data"
                     ))
                     .with_remedy("Fail over", "driftless promote --source-lost")
                 } else {
-                    Objection::new(format!(
+                    CommandObjection::new(format!(
                         "the source {loss}, and `restore` still gives the state before that"
                     ))
                 };
-                Fact::Held(
+                WriteRefusal::Held(
                     objection.with_remedy("Only if the source is right, add", "--replace-copy"),
                 )
             };
@@ -599,13 +631,13 @@ impl Resumption {
     /// Accepts damage of the previews, and none that came later. Returns the name of each pipeline, and what was held.
     ///
     /// # Errors
-    /// Those of [`Resumption::admit`]. If a replica does not answer, or has another hold by now.
-    pub async fn accept(&self, consent: Consent) -> Result<Vec<(String, Held)>> {
+    /// Those of [`PreparedResume::admit`]. If a replica does not answer, or has another hold by now.
+    pub async fn accept(&self, consent: ConsentScope) -> Result<Vec<(String, HeldChanges)>> {
         self.admit()?;
         let mut accepted = Vec::new();
         for (route, preview) in &self.holds {
-            let Held { hold, loss, .. } = &preview.held;
-            let acceptance = Acceptance {
+            let HeldChanges { hold, loss, .. } = &preview.held;
+            let acceptance = DamageAcceptance {
                 replaces: loss.is_some(),
                 ..hold.acceptance(&preview.backlog, preview.consent(consent))
             };

@@ -7,12 +7,12 @@
 use std::path::Path;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Process;
+use driftless_core::yaml::ProcessEnvironment;
 use driftless_core::yaml::expand::read_text;
-use driftless_core::yaml::tree::{Key, Node, Value, parse};
+use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue, parse};
 use driftless_core::yaml::write::{line, map};
 
-use crate::config::{self, Config, ObjectPipeline, Pipeline};
+use crate::config::{self, Config, ObjectPipeline, PipelineConfig};
 use crate::recovery::direction;
 
 /// Settings that are valid only in `src`. They stay in `src` when the two sides are swapped.
@@ -26,10 +26,10 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let shown = file.display().to_string();
     let text = read_text(file)
         .map_err(|why| Error::config(format!("cannot read configuration {shown}: {why}")))?;
-    let config = config::parse(&shown, &text, &Process)?;
+    let config = config::parse(&shown, &text, &ProcessEnvironment)?;
     let chosen = chosen(&config, names)?;
     let tree = parse(&shown, &text)?;
-    let Value::Map(top) = &tree.value else {
+    let YamlValue::Map(top) = &tree.value else {
         return Err(Error::config(format!(
             "cannot read {shown}: the file is not a YAML map"
         )));
@@ -38,7 +38,7 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     let (mut rows, mut objects) = (config.pipelines.iter(), config.object_pipelines.iter());
     // Both lists have the order of the file.
-    let mut reversed = |keys: &[(Key, Node)]| match holds_objects(keys) {
+    let mut reversed = |keys: &[(YamlKey, YamlNode)]| match holds_objects(keys) {
         true => objects
             .next()
             .filter(|one| is_chosen(&one.name))
@@ -49,15 +49,15 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
             .filter(|one| is_chosen(&one.name))
             .map(|one| pipeline(keys, one)),
     };
-    if let Some(Node {
-        value: Value::List(nodes),
+    if let Some(YamlNode {
+        value: YamlValue::List(nodes),
         ..
     }) = get(top, "pipelines")
     {
         out += &rest(top, chosen.iter().any(|one| has_one_lane(one)));
         out += "pipelines:\n";
         for node in nodes {
-            let Value::Map(keys) = &node.value else {
+            let YamlValue::Map(keys) = &node.value else {
                 continue;
             };
             out.extend(
@@ -73,7 +73,7 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
 }
 
 /// Returns the pipelines in `names`, or all pipelines if `names` is empty. Fails if one of them cannot be reversed.
-fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>> {
+fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c PipelineConfig>> {
     if let Some(name) = names
         .iter()
         .find(|name| !config.names().contains(&name.as_str()))
@@ -86,7 +86,7 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
         .pipelines
         .iter()
         .filter(|one| names.is_empty() || names.contains(&one.name));
-    let chosen: Vec<&Pipeline> = chosen.collect();
+    let chosen: Vec<&PipelineConfig> = chosen.collect();
     for one in &chosen {
         direction::refuse_one_way(one)?;
         let refused =
@@ -108,14 +108,14 @@ fn chosen<'c>(config: &'c Config, names: &[String]) -> Result<Vec<&'c Pipeline>>
 }
 
 /// Whether the pipeline's destination, which becomes the source of the reversed pipeline, allows only one lane.
-fn has_one_lane(pipeline: &Pipeline) -> bool {
+fn has_one_lane(pipeline: &PipelineConfig) -> bool {
     pipeline.dst.traits().one_lane.is_some()
 }
 
 /// Returns the reversed pipeline as YAML, one key per line. `keys` are the pipeline's keys in the original file.
-fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
+fn pipeline(keys: &[(YamlKey, YamlNode)], pipeline: &PipelineConfig) -> String {
     let (src, dst) = (side(keys, "src"), side(keys, "dst"));
-    let is_of_source = |(key, _): &&(Key, Node)| OF_SOURCE.contains(&key.name.as_str());
+    let is_of_source = |(key, _): &&(YamlKey, YamlNode)| OF_SOURCE.contains(&key.name.as_str());
     // A raw etcd destination without a `prefix` uses the prefix of the source. As the new source, it must name that
     // prefix.
     let prefix = src
@@ -142,7 +142,7 @@ fn pipeline(keys: &[(Key, Node)], pipeline: &Pipeline) -> String {
 
 /// Returns a reversed pipeline that copies objects, like [`pipeline`].
 fn object_pipeline(
-    keys: &[(Key, Node)],
+    keys: &[(YamlKey, YamlNode)],
     pipeline: &ObjectPipeline,
     is_chosen: &dyn Fn(&str) -> bool,
 ) -> String {
@@ -162,15 +162,15 @@ fn object_pipeline(
     out + &rest(keys, true)
 }
 
-fn holds_objects(keys: &[(Key, Node)]) -> bool {
+fn holds_objects(keys: &[(YamlKey, YamlNode)]) -> bool {
     get(side(keys, "src"), "uri").is_some()
 }
 
 /// Returns the keys of `src` or `dst`.
-fn side<'t>(keys: &'t [(Key, Node)], name: &str) -> &'t [(Key, Node)] {
+fn side<'t>(keys: &'t [(YamlKey, YamlNode)], name: &str) -> &'t [(YamlKey, YamlNode)] {
     match get(keys, name) {
-        Some(Node {
-            value: Value::Map(side),
+        Some(YamlNode {
+            value: YamlValue::Map(side),
             ..
         }) => side,
         _ => &[],
@@ -178,12 +178,12 @@ fn side<'t>(keys: &'t [(Key, Node)], name: &str) -> &'t [(Key, Node)] {
 }
 
 /// Returns the name of a pipeline's reverse. The new file has a journal and a slot of its own.
-fn back_name(name: &str) -> Value {
+fn back_name(name: &str) -> YamlValue {
     const BACK: &str = "-back";
     /// LIMIT: a pipeline's name has at most 50 characters.
     const KEPT: usize = 45;
 
-    Value::Text(
+    YamlValue::Text(
         name.strip_suffix(BACK)
             .map_or_else(|| format!("{name:.KEPT$}{BACK}"), str::to_owned),
     )
@@ -191,7 +191,7 @@ fn back_name(name: &str) -> Value {
 
 /// Returns the settings that a reversed pipeline keeps, one per line. `keys` are those of a pipeline, or the defaults
 /// for all pipelines.
-fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
+fn rest(keys: &[(YamlKey, YamlNode)], has_one_lane: bool) -> String {
     let stays = |name: &str| match name {
         "pipelines" | "name" | "reader" | "src" | "dst" | "snapshot" | "announced_by" => false,
         // These describe the place that the cluster now leaves.
@@ -209,7 +209,7 @@ fn rest(keys: &[(Key, Node)], has_one_lane: bool) -> String {
         .collect()
 }
 
-fn get<'t>(keys: &'t [(Key, Node)], name: &str) -> Option<&'t Node> {
+fn get<'t>(keys: &'t [(YamlKey, YamlNode)], name: &str) -> Option<&'t YamlNode> {
     keys.iter()
         .find(|(key, _)| key.name == name)
         .map(|(_, node)| node)

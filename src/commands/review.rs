@@ -4,36 +4,36 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Claim, Item, Micros, Owner};
+use driftless_core::model::{BackendItem, ChangeBatch, LaneClaim, OwnerId, UnixMicros};
 use driftless_core::pages::each_row;
 use driftless_core::timing::wall_clock;
-use driftless_journal::Reader;
-use driftless_journal::backup::Download;
+use driftless_journal::JournalReader;
+use driftless_journal::backup::DownloadedJournal;
 use driftless_journal::relay::blocking;
-use driftless_teleport::rewind::{Review, Rewind, RewindChoices};
+use driftless_teleport::rewind::{RewindChoices, RewindComparison, RewindReview};
 use tracing::subscriber::{NoSubscriber, with_default};
 
 use crate::backup::read;
 use crate::commands::history::show::each_item;
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
 use crate::pipeline::replaced::UnrecordedItems;
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::Bound;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
 use crate::registry::codec;
 
 /// A journal or a download, with the source in whose encoding it is.
 #[derive(Clone)]
 pub(crate) struct EncodedLog {
-    pub log: Log,
-    pub source: Arc<dyn Settings>,
+    pub log: ReadOnlyJournal,
+    pub source: Arc<dyn EndpointSettings>,
 }
 
 impl EncodedLog {
-    pub(crate) fn of_download(download: Arc<Download>) -> Result<Self> {
+    pub(crate) fn of_download(download: Arc<DownloadedJournal>) -> Result<Self> {
         Ok(Self {
             source: read::source(&download.last.origin, None)?,
             log: download.into(),
@@ -43,17 +43,17 @@ impl EncodedLog {
 
 /// A review that is being made.
 #[derive(Default)]
-pub(crate) struct Reviewer {
-    rewind: Rewind,
+pub(crate) struct RewindReviewer {
+    rewind: RewindComparison,
     /// The items of a shared destination that are neither in the earlier state nor among the later changes.
-    foreign: BTreeMap<Vec<u8>, Item>,
+    foreign: BTreeMap<Vec<u8>, BackendItem>,
     /// The items of the site that going back would remove, and that no history has; `None` unless asked for.
     pub unrecorded: Option<UnrecordedItems>,
     /// The first error that has hidden something later.
     unread: Option<Error>,
 }
 
-impl Reviewer {
+impl RewindReviewer {
     /// Returns one that also finds [`Self::unrecorded`].
     pub(crate) fn finding_unrecorded() -> Self {
         Self {
@@ -65,8 +65,8 @@ impl Reviewer {
     /// Begins with the earlier state in `scratch`, and the later one at the destination of `site`.
     pub(crate) async fn with_site(
         mut self,
-        scratch: &Route,
-        site: &Route,
+        scratch: &OpenPipeline,
+        site: &OpenPipeline,
         keeps_foreign: bool,
     ) -> Result<Self> {
         let mut earlier_keys = HashSet::new();
@@ -101,14 +101,18 @@ impl Reviewer {
     /// Begins with the state that a history has `at` some moment.
     pub(crate) async fn of_history(
         EncodedLog { log, source }: EncodedLog,
-        at: Bound,
+        at: HistoryBound,
     ) -> Result<Self> {
         let codec = codec(&*source)?;
         quietly(move || {
             let mut reviewer = Self::default();
-            each_item(&log, &*source, Some(&at), Rewind::concerns, |row| {
-                reviewer.rewind.earlier(row, &*codec, wall_clock())
-            })?;
+            each_item(
+                &log,
+                &*source,
+                Some(&at),
+                RewindComparison::concerns,
+                |row| reviewer.rewind.earlier(row, &*codec, wall_clock()),
+            )?;
             Ok(reviewer)
         })
         .await
@@ -118,7 +122,7 @@ impl Reviewer {
     pub(crate) async fn with_later(
         self,
         history: EncodedLog,
-        at: Micros,
+        at: UnixMicros,
         newest: Option<Result<EncodedLog>>,
     ) -> Result<Self> {
         let folder = history.log.folder.clone();
@@ -141,11 +145,11 @@ impl Reviewer {
     async fn with_changes(
         self,
         EncodedLog { log, source }: EncodedLog,
-        at: Micros,
+        at: UnixMicros,
     ) -> Result<Self> {
         let codec = codec(&*source)?;
         let now = wall_clock();
-        let note = move |reviewer: &mut Self, batch: &Batch| {
+        let note = move |reviewer: &mut Self, batch: &ChangeBatch| {
             for row in batch.rows().filter(|row| row.at > at) {
                 reviewer.foreign.remove(row.key);
                 if let Some(unrecorded) = &mut reviewer.unrecorded {
@@ -155,7 +159,7 @@ impl Reviewer {
             }
         };
 
-        let open = move |disk, keys| Reader::at_time(disk, keys, at + 1);
+        let open = move |disk, keys| JournalReader::at_time(disk, keys, at + 1);
         let (mut reviewer, unread) = log.fold(open, |_| true, self, note).await?;
         reviewer.unread = reviewer.unread.or(unread);
         Ok(reviewer)
@@ -165,8 +169,8 @@ impl Reviewer {
     async fn with_end(mut self, newest: Result<EncodedLog>) -> Result<Self> {
         quietly(move || {
             let read = newest.and_then(|EncodedLog { log, source }| {
-                let mut rows = Batch::unpooled();
-                each_item(&log, &*source, None, Rewind::concerns, |row| {
+                let mut rows = ChangeBatch::unpooled();
+                each_item(&log, &*source, None, RewindComparison::concerns, |row| {
                     rows.push_row(row)
                 })?;
 
@@ -183,7 +187,7 @@ impl Reviewer {
     }
 
     /// Returns the review, and a warning if it has not seen everything.
-    pub(crate) fn decide(self, choices: RewindChoices) -> (Review, Option<String>) {
+    pub(crate) fn decide(self, choices: RewindChoices) -> (RewindReview, Option<String>) {
         let mut review = self.rewind.decide(choices);
         review.kept = self.foreign.into_iter().chain(review.kept).collect();
         (
@@ -195,7 +199,9 @@ impl Reviewer {
 }
 
 /// Reads a history without the log lines that are meant for `show`.
-async fn quietly(read: impl FnOnce() -> Result<Reviewer> + Send + 'static) -> Result<Reviewer> {
+async fn quietly(
+    read: impl FnOnce() -> Result<RewindReviewer> + Send + 'static,
+) -> Result<RewindReviewer> {
     blocking("read the history", || {
         with_default(NoSubscriber::default(), read)
     })
@@ -203,20 +209,20 @@ async fn quietly(read: impl FnOnce() -> Result<Reviewer> + Send + 'static) -> Re
 }
 
 /// Opens the scratch backend that `fill` has filled from a history, whose source may have no address.
-pub(crate) fn scratch_route(config: &Config, fill: &Pipeline) -> Result<Route> {
-    let itself = Pipeline {
+pub(crate) fn scratch_route(config: &Config, fill: &PipelineConfig) -> Result<OpenPipeline> {
+    let itself = PipelineConfig {
         src: Arc::clone(&fill.dst),
         ..fill.clone()
     };
-    Route::between(config, fill, config.open_source(&itself)?)
+    OpenPipeline::between(config, fill, config.open_source(&itself)?)
 }
 
 /// Writes the items that `review` keeps into the scratch backend.
-pub(crate) async fn add_kept(scratch: &Route, review: &Review) -> Result<()> {
-    let claim = Claim {
+pub(crate) async fn add_kept(scratch: &OpenPipeline, review: &RewindReview) -> Result<()> {
+    let claim = LaneClaim {
         pipeline: scratch.id.clone(),
         lane: 0,
-        owner: Owner("review".into()),
+        owner: OwnerId("review".into()),
         scope: scratch.scope.clone(),
         seen_epoch: None,
         seen_commit: None,

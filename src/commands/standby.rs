@@ -5,26 +5,28 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Retention};
-use driftless_objects::layout::Layout as ObjectLayout;
+use driftless_core::model::{CheckFinding, EventRetention};
+use driftless_objects::layout::ObjectLayout;
 use driftless_teleport::cluster::{self, ClusterSettings};
-use driftless_teleport::standby::{Review, rotations, version_mismatch, with_audit_settings};
+use driftless_teleport::standby::{
+    StandbyReview, rotations, version_mismatch, with_audit_settings,
+};
 use serde_json::Value;
 
-use crate::config::{Config, Pipeline};
-use crate::pipeline::route::Route;
+use crate::config::{Config, PipelineConfig};
+use crate::pipeline::route::OpenPipeline;
 
 /// The shell that runs `on_promote`.
 pub(crate) const SHELL: &str = "/bin/sh";
 
 /// What a promotion of one destination means for the standby.
 #[derive(Default)]
-pub(crate) struct Reviewed {
+pub(crate) struct StandbyFindings {
     /// The keys of `storage:` that select the replica; null unless it holds a cluster's state.
     pub storage: Value,
-    pub findings: Vec<Finding>,
+    pub findings: Vec<CheckFinding>,
 }
 
 /// Finds what would stop auth servers on the destination of `route`, or make them harm the cluster. Only reads it.
@@ -34,17 +36,17 @@ pub(crate) struct Reviewed {
 /// When the destination does not answer.
 pub(crate) async fn review(
     config: &Config,
-    route: &Route,
-    state: Option<&Route>,
-) -> Result<Reviewed> {
+    route: &OpenPipeline,
+    state: Option<&OpenPipeline>,
+) -> Result<StandbyFindings> {
     if !may_get_auth_servers(route) {
-        return Ok(Reviewed::default());
+        return Ok(StandbyFindings::default());
     }
     let pipeline = &route.pipeline;
     let standby = &config.standby.servers;
     let mut findings = server_findings(config, route).await?;
     if pipeline.is_audit() {
-        return Ok(Reviewed {
+        return Ok(StandbyFindings {
             storage: Value::Null,
             findings,
         });
@@ -59,18 +61,18 @@ pub(crate) async fn review(
         }
         None => Default::default(),
     };
-    let [source, replica] =
-        [Side::Source, Side::Sink].map(|side| storage(config, pipeline, side, &settings));
+    let [source, replica] = [PipelineSide::Source, PipelineSide::Sink]
+        .map(|side| storage(config, pipeline, side, &settings));
     findings.extend(rotations(&contents));
     if config.standby.on_promote.is_some() && !Path::new(SHELL).exists() {
-        findings.push(Finding::warning(
+        findings.push(CheckFinding::warning(
             "`on_promote` cannot run, because there is no /bin/sh",
             "use an image that has one",
         ));
     }
     if !pipeline.is_reversed() {
         findings.extend(
-            Review {
+            StandbyReview {
                 standby,
                 contents: &contents,
                 settings: &settings,
@@ -93,21 +95,24 @@ pub(crate) async fn review(
             let what =
                 version_mismatch(&settings, &version).map(|what| format!("this machine {what}"));
             findings.extend(what.map(|what| {
-                Finding::warning(
+                CheckFinding::warning(
                     what,
                     "if the standby has another version, set `standby: { version: N }`",
                 )
             }));
         }
     }
-    Ok(Reviewed {
+    Ok(StandbyFindings {
         storage: replica,
         findings,
     })
 }
 
 /// The part of [`review`] that needs no items: what the destination's server lacks for the auth servers.
-pub(crate) async fn server_findings(config: &Config, route: &Route) -> Result<Vec<Finding>> {
+pub(crate) async fn server_findings(
+    config: &Config,
+    route: &OpenPipeline,
+) -> Result<Vec<CheckFinding>> {
     if !may_get_auth_servers(route) {
         return Ok(Vec::new());
     }
@@ -125,16 +130,21 @@ pub(crate) async fn server_findings(config: &Config, route: &Route) -> Result<Ve
 }
 
 /// Whether the cluster's auth servers would use the destination of `route` after a promotion.
-fn may_get_auth_servers(route: &Route) -> bool {
+fn may_get_auth_servers(route: &OpenPipeline) -> bool {
     (route.is_cluster() || route.pipeline.is_audit())
         && route.sink.control.is_some()
         && route.pipeline.rules.profile.is_none()
 }
 
 /// Returns the keys of `storage:` with which auth servers use one side of `state`, and of the pipelines beside it.
-fn storage(config: &Config, state: &Pipeline, side: Side, settings: &ClusterSettings) -> Value {
-    let of = |one: &Pipeline| {
-        Arc::clone(if side == Side::Source {
+fn storage(
+    config: &Config,
+    state: &PipelineConfig,
+    side: PipelineSide,
+    settings: &ClusterSettings,
+) -> Value {
+    let of = |one: &PipelineConfig| {
+        Arc::clone(if side == PipelineSide::Source {
             &one.src
         } else {
             &one.dst
@@ -156,7 +166,7 @@ fn storage(config: &Config, state: &Pipeline, side: Side, settings: &ClusterSett
     keys.extend(recordings.map(|one| {
         (
             "audit_sessions_uri",
-            if side == Side::Source {
+            if side == PipelineSide::Source {
                 &one.src
             } else {
                 &one.dst
@@ -174,32 +184,35 @@ fn storage(config: &Config, state: &Pipeline, side: Side, settings: &ClusterSett
             .pipelines
             .iter()
             .filter(|one| one.dst.expires_events())
-            .filter_map(Pipeline::retention)
+            .filter_map(PipelineConfig::retention)
             .max(),
     )
 }
 
 /// Warns if the replica of the audit events is configured to keep them for less time than the cluster does.
-fn shorter_retention(pipeline: &Pipeline, settings: &ClusterSettings) -> Option<Finding> {
+fn shorter_retention(
+    pipeline: &PipelineConfig,
+    settings: &ClusterSettings,
+) -> Option<CheckFinding> {
     // Events that stay in one type of backend keep their own expiry.
     let is_converted = pipeline.is_audit() && pipeline.src.backend() != pipeline.dst.backend();
     let (now, next) = (
         settings.retention().or(pipeline.src.audit_retention())?,
         pipeline
             .retention()
-            .or(is_converted.then_some(Retention::USUAL))?,
+            .or(is_converted.then_some(EventRetention::USUAL))?,
     );
     let what = format!(
         "pipeline {} keeps audit events {next}, and the cluster keeps them {now}",
         pipeline.name
     );
     (next < now)
-        .then(|| Finding::warning(what, format!("set `retention_period: {now}` in its `dst`")))
+        .then(|| CheckFinding::warning(what, format!("set `retention_period: {now}` in its `dst`")))
 }
 
 /// Returns an error if `on_promote` begins with a program or a script that is not there. Runs none of it, and repeats
 /// none: it may hold secrets. A promotion does not ask, because it stands without the hook.
-pub(crate) async fn broken_hook(config: &Config) -> Option<Finding> {
+pub(crate) async fn broken_hook(config: &Config) -> Option<CheckFinding> {
     const LOOK_UP: &str =
         r#"case $PROGRAM in */*) test -x "$PROGRAM" ;; *) command -v "$PROGRAM" ;; esac"#;
 
@@ -229,7 +242,7 @@ pub(crate) async fn broken_hook(config: &Config) -> Option<Finding> {
     let is_there =
         found.status.success() && script.is_none_or(|file| std::fs::File::open(file).is_ok());
     (!is_there).then(|| {
-        Finding::error(
+        CheckFinding::error(
             "`on_promote` begins with a program or a script that this user cannot find or run",
             "install it on this machine, or correct `on_promote`",
         )

@@ -6,68 +6,74 @@
 //! still shown.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Hold, PipelineRecord, Slice, commit_time};
+use driftless_core::model::{BrakeHold, Checkpoint, PipelineRecord, TopicPartition, commit_time};
 use driftless_core::timing::wall_clock;
-use driftless_engine::plan::Plan;
+use driftless_engine::plan::SessionPlan;
 use driftless_engine::preflight;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::Phase;
-use driftless_lifecycle::{Command, Refusal};
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::PipelinePhase;
+use driftless_lifecycle::{LifecycleCommand, Refusal};
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::owner;
-use crate::pipeline::control::{self, Process};
-use crate::pipeline::overview::Overview;
-use crate::pipeline::probe::{Seen, head, in_time, is_copied_once, next_step};
-use crate::pipeline::reasons::Reasons;
-use crate::pipeline::route::Route;
-use crate::pipeline::view::{State, View, positions, was_consistent};
+use crate::pipeline::control::{self, LocalProcessState};
+use crate::pipeline::overview::ProtectionOverview;
+use crate::pipeline::probe::{ObservedRecord, head, in_time, is_copied_once, next_step};
+use crate::pipeline::reasons::StatusReasons;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::view::{PipelineState, PipelineStatus, positions, was_consistent};
 use crate::pipeline::{hold, pins, tamper_alarm, work};
 use crate::recovery::guard::WritePermit;
 use crate::recovery::observe::CommandFacts;
-use crate::verdict::{self, ProtectionVerdict, Safeguards};
+use crate::verdict::{self, PipelineSafeguards, ProtectionVerdict};
 
-pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<View> {
-    let route = Route::open(config, pipeline)?;
+pub(crate) async fn of_pipeline(
+    config: &Config,
+    pipeline: &PipelineConfig,
+) -> Result<PipelineStatus> {
+    let route = OpenPipeline::open(config, pipeline)?;
     let mut capture = None;
     let mut backup = None;
     let (state, of_process) =
         match control::status(&route.local, route.timing.limits.status).await? {
             // Before its first claim, and of another's partition, a process knows less than the destination's records.
-            Process::Answers(view)
-                if (view.state == State::Starting && view.epoch == 0)
-                    || view.reasons.contains(&Reason::AssignedElsewhere) =>
+            LocalProcessState::Answers(view)
+                if (view.state == PipelineState::Starting && view.epoch == 0)
+                    || view.reasons.contains(&StatusReason::AssignedElsewhere) =>
             {
                 backup.clone_from(&view.backup);
                 (view.state, view.reasons.to_vec())
             }
-            Process::Answers(view) if view.state == State::Promoted => {
+            LocalProcessState::Answers(view) if view.state == PipelineState::Promoted => {
                 capture = Some(*view);
-                (State::Stopped, Vec::new())
+                (PipelineState::Stopped, Vec::new())
             }
-            Process::Answers(view) => {
+            LocalProcessState::Answers(view) => {
                 route.refuse_other_sides()?;
                 if view.consistent {
                     Box::pin(look_for_cluster(&route)).await;
                 }
-                let unfit = Overview::read(config, pipeline.to_any())
+                let unfit = ProtectionOverview::read(config, pipeline.to_any())
                     .unfit()
                     .filter(|_| view.consistent);
 
-                let mut view = View { unfit, ..*view };
-                if view.state == State::Passive
+                let mut view = PipelineStatus { unfit, ..*view };
+                if view.state == PipelineState::Passive
                     && let Ok(Some(hold)) = in_time(&route, hold::pending(&route)).await
                 {
                     show_hold(&mut view, hold);
                 }
                 return Ok(view);
             }
-            Process::Unresponsive => (State::Unresponsive, vec![Reason::Unresponsive]),
-            Process::Absent => (State::Stopped, Vec::new()),
+            LocalProcessState::Unresponsive => (
+                PipelineState::Unresponsive,
+                vec![StatusReason::Unresponsive],
+            ),
+            LocalProcessState::Absent => (PipelineState::Stopped, Vec::new()),
         };
     let asked = jiff::Timestamp::now();
     let (seen, mut head, standstill, hold) = tokio::join!(
-        Seen::read(&route),
+        ObservedRecord::read(&route),
         head(&route),
         Box::pin(standstill(&route)),
         hold::pending(&route)
@@ -77,9 +83,9 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
             let failures = capture
                 .reasons
                 .iter()
-                .filter(|why| matches!(why, Reason::Failed(_)));
+                .filter(|why| matches!(why, StatusReason::Failed(_)));
             view.reasons.extend(failures.cloned());
-            return Ok(View {
+            return Ok(PipelineStatus {
                 host: capture.host,
                 backup: capture.backup,
                 ..view
@@ -89,9 +95,13 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         (None, None) => {}
     }
     let seen = match seen {
-        Err(error) if state == State::Starting => {
-            let view = View::new(&pipeline.name, state, [Reason::Failed(error.to_string())]);
-            return Ok(View { backup, ..view });
+        Err(error) if state == PipelineState::Starting => {
+            let view = PipelineStatus::new(
+                &pipeline.name,
+                state,
+                [StatusReason::Failed(error.to_string())],
+            );
+            return Ok(PipelineStatus { backup, ..view });
         }
         seen => seen?,
     };
@@ -121,17 +131,17 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         false => route.local.complete().and_then(commit_time),
     };
     view.reasons.extend(
-        rollback.map(|sign| Reason::Differs(format!("the source was rolled back: {sign}"))),
+        rollback.map(|sign| StatusReason::Differs(format!("the source was rolled back: {sign}"))),
     );
-    if state != State::Stopped {
+    if state != PipelineState::Stopped {
         view.state = state;
-        view.host = (state != State::Passive).then(owner::host);
+        view.host = (state != PipelineState::Passive).then(owner::host);
         view.reasons = of_process
             .into_iter()
             .chain(
                 view.reasons
                     .iter()
-                    .filter(|one| **one != Reason::NoProcess)
+                    .filter(|one| **one != StatusReason::NoProcess)
                     .cloned(),
             )
             .collect();
@@ -148,32 +158,40 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
         }
     }
     if let Some(record) = &seen.record
-        && state != State::Passive
+        && state != PipelineState::Passive
         && seen
             .is_run_elsewhere(&route, route.timing.limits.owner_watch)
             .await?
     {
         view.state = remote_state(record, &route.scope.extent, view.consistent);
-        view.reasons = Reasons::from_iter([Reason::RunElsewhere(record.owner.host().to_owned())]);
+        view.reasons =
+            StatusReasons::from_iter([StatusReason::RunElsewhere(record.owner.host().to_owned())]);
         view.host = Some(record.owner.host().to_owned());
     }
-    view.reasons
-        .extend(route.local.differences(&route.sides()).map(Reason::Differs));
+    view.reasons.extend(
+        route
+            .local
+            .differences(&route.sides())
+            .map(StatusReason::Differs),
+    );
     view.reasons.extend(
         route
             .local
             .end_reason()
-            .filter(|_| view.state == State::Stopped)
-            .map(Reason::Ended),
+            .filter(|_| view.state == PipelineState::Stopped)
+            .map(StatusReason::Ended),
     );
-    view.reasons
-        .extend(tamper_alarm::read(&route).await?.map(Reason::Tampered));
+    view.reasons.extend(
+        tamper_alarm::read(&route)
+            .await?
+            .map(StatusReason::Tampered),
+    );
     if let Ok(Some(hold)) = hold {
         show_hold(&mut view, hold);
     }
     view.reasons.extend(
         head.err()
-            .map(|error| Reason::SourceFailed(error.to_string())),
+            .map(|error| StatusReason::SourceFailed(error.to_string())),
     );
     Ok(view)
 }
@@ -182,19 +200,23 @@ pub(crate) async fn of_pipeline(config: &Config, pipeline: &Pipeline) -> Result<
 ///
 /// What the processes of this machine report comes first, so that the verdict is the one that they show. They also know
 /// the backup of a pipeline that has stopped.
-pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) -> ProtectionVerdict {
-    let evidence = |row: &View| {
+pub(crate) fn verdict(
+    written: &Config,
+    rows: &[PipelineStatus],
+    in_processes: &[PipelineStatus],
+) -> ProtectionVerdict {
+    let evidence = |row: &PipelineStatus| {
         let reported = in_processes
             .iter()
-            .filter(|one| one.name == row.name || one.name == Slice::pipeline(&row.name))
-            .min_by_key(|one| one.state == State::Passive);
+            .filter(|one| one.name == row.name || one.name == TopicPartition::pipeline(&row.name))
+            .min_by_key(|one| one.state == PipelineState::Passive);
 
         let mut view = match (row.state, reported) {
             // Of a hold, the row knows more.
-            (State::Held, _) | (_, None) => row,
+            (PipelineState::Held, _) | (_, None) => row,
             // A process that replicates would have answered, unless it has other sides than this configuration.
-            (State::Unknown, Some(reported))
-                if reported.consistent && reported.state != State::Stopped =>
+            (PipelineState::Unknown, Some(reported))
+                if reported.consistent && reported.state != PipelineState::Stopped =>
             {
                 row
             }
@@ -202,16 +224,19 @@ pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) ->
         }
         .clone();
         // A process whose held pipeline has stopped goes on with the backup.
-        if let (State::Held, Some(reported)) = (view.state, reported) {
-            let others = view.reasons.iter().filter(|one| **one != Reason::NoProcess);
+        if let (PipelineState::Held, Some(reported)) = (view.state, reported) {
+            let others = view
+                .reasons
+                .iter()
+                .filter(|one| **one != StatusReason::NoProcess);
             view.reasons = others.cloned().collect();
             view.backup = view.backup.or_else(|| reported.backup.clone());
         }
-        if view.state == State::Promoted && reported.is_none() && view.host.is_none() {
-            view.reasons.extend([Reason::NoProcess]);
+        if view.state == PipelineState::Promoted && reported.is_none() && view.host.is_none() {
+            view.reasons.extend([StatusReason::NoProcess]);
         }
 
-        let safeguards = Safeguards::read(written, &view.name);
+        let safeguards = PipelineSafeguards::read(written, &view.name);
         (view, safeguards)
     };
 
@@ -220,67 +245,75 @@ pub(crate) fn verdict(written: &Config, rows: &[View], in_processes: &[View]) ->
 }
 
 /// Looks at a standby's replica, unless that was done. The process does so only a moment after the initial snapshot.
-async fn look_for_cluster(route: &Route) {
+async fn look_for_cluster(route: &OpenPipeline) {
     if let (true, Some([_, codec])) = (route.pipeline.is_standby(), &route.codecs) {
         let looking = pins::note(&route.local, &*route.whole_sink, &**codec);
         drop(tokio::time::timeout(route.timing.limits.status, looking).await);
     }
 }
 
-fn show_hold(view: &mut View, hold: Hold) {
-    view.state = State::Held;
+fn show_hold(view: &mut PipelineStatus, hold: BrakeHold) {
+    view.state = PipelineState::Held;
     view.consistent = false;
     view.lag_seconds = None;
     view.lag_changes = None;
-    view.reasons = std::iter::once(Reason::Held(hold.into()))
+    view.reasons = std::iter::once(StatusReason::Held(hold.into()))
         .chain(view.reasons.iter().cloned())
         .collect();
 }
 
 /// Returns the status of a pipeline that the life cycle does not let write.
-async fn standstill(route: &Route) -> Option<View> {
+async fn standstill(route: &OpenPipeline) -> Option<PipelineStatus> {
     let WritePermit::Replica(sites, to) = &route.permit else {
         return None;
     };
     let view = sites.observe().await;
     view.try_to_remember();
     let refusal = view
-        .verdict(Command::Follow(*to), CommandFacts::default())
+        .verdict(LifecycleCommand::Follow(*to), CommandFacts::default())
         .await
         .ok()?
         .err()?;
-    let problem = |refusal: &Refusal| Reason::Problem(view.error(refusal).to_string());
+    let problem = |refusal: &Refusal| StatusReason::Problem(view.error(refusal).to_string());
 
     let (state, reasons) = match refusal {
         Refusal::Unreachable(_) => return None,
         Refusal::Primary(_, since) if view.topology.is_replica(to.other()) => {
-            (State::Promoted, vec![Reason::Promoted(since)])
+            (PipelineState::Promoted, vec![StatusReason::Promoted(since)])
         }
-        Refusal::ForeignPrimary(since) => (State::Promoted, vec![Reason::Promoted(since)]),
+        Refusal::ForeignPrimary(since) => {
+            (PipelineState::Promoted, vec![StatusReason::Promoted(since)])
+        }
         // A second `promote` would name whatever has struck the primary since.
         Refusal::Primary(_, since) => {
-            match view.decide(Command::Promote { to: *to, at: None }).await {
+            match view
+                .decide(LifecycleCommand::Promote { to: *to, at: None })
+                .await
+            {
                 Ok(_) => (
-                    State::Promoted,
+                    PipelineState::Promoted,
                     vec![
-                        Reason::Promoted(since),
+                        StatusReason::Promoted(since),
                         problem(&Refusal::NoReplica(to.other())),
                     ],
                 ),
-                Err(error) => (State::Promoted, vec![Reason::Problem(error.to_string())]),
+                Err(error) => (
+                    PipelineState::Promoted,
+                    vec![StatusReason::Problem(error.to_string())],
+                ),
             }
         }
-        refusal => (State::Stopped, vec![problem(&refusal)]),
+        refusal => (PipelineState::Stopped, vec![problem(&refusal)]),
     };
-    Some(View::new(&route.pipeline.name, state, reasons))
+    Some(PipelineStatus::new(&route.pipeline.name, state, reasons))
 }
 
-fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> State {
+fn remote_state(record: &PipelineRecord, extent: &str, covered: bool) -> PipelineState {
     match next_step(record, extent) {
-        Plan::Follow if covered => State::Following,
-        Plan::Follow => State::CatchingUp,
-        Plan::Resync { generation } => Phase::of_resync(generation).0.into(),
-        Plan::Begin { .. } | Plan::Load { .. } => State::Snapshot,
+        SessionPlan::Follow if covered => PipelineState::Following,
+        SessionPlan::Follow => PipelineState::CatchingUp,
+        SessionPlan::Resync { generation } => PipelinePhase::of_resync(generation).0.into(),
+        SessionPlan::Begin { .. } | SessionPlan::Load { .. } => PipelineState::Snapshot,
     }
 }
 
@@ -290,21 +323,23 @@ fn from_records(
     extent: &str,
     record: Option<&PipelineRecord>,
     head: Option<&Checkpoint>,
-) -> View {
+) -> PipelineStatus {
     let frontier = record.map(PipelineRecord::frontier).unwrap_or_default();
-    let whole = record.is_some_and(|record| next_step(record, extent) == Plan::Follow);
+    let whole = record.is_some_and(|record| next_step(record, extent) == SessionPlan::Follow);
     let covered = whole && head.is_some_and(|head| !head.is_empty() && frontier.covers(head));
     let was_consistent = covered || was_consistent(&frontier);
     let stale: Vec<_> = frontier.stale_tables().map(str::to_owned).collect();
     let covered = covered && stale.is_empty();
     let reasons = match record {
-        None => vec![Reason::NothingCopied],
-        Some(record) if is_copied_once(record) => vec![Reason::CopiedOnce],
-        Some(_) if !was_consistent => vec![Reason::Incomplete, Reason::NoProcess],
-        Some(_) if !stale.is_empty() => vec![Reason::StaleTables(stale), Reason::NoProcess],
-        Some(_) => vec![Reason::NoProcess],
+        None => vec![StatusReason::NothingCopied],
+        Some(record) if is_copied_once(record) => vec![StatusReason::CopiedOnce],
+        Some(_) if !was_consistent => vec![StatusReason::Incomplete, StatusReason::NoProcess],
+        Some(_) if !stale.is_empty() => {
+            vec![StatusReason::StaleTables(stale), StatusReason::NoProcess]
+        }
+        Some(_) => vec![StatusReason::NoProcess],
     };
-    View {
+    PipelineStatus {
         consistent: covered,
         was_consistent,
         lag_seconds: covered.then_some(0.0),
@@ -319,14 +354,14 @@ fn from_records(
                 .max()
                 .unwrap_or(0)
         }),
-        ..View::new(name, State::Stopped, reasons)
+        ..PipelineStatus::new(name, PipelineState::Stopped, reasons)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use driftless_core::model::Position;
-    use driftless_core::model::{LaneRecord, Owner, PartitionId, Scope};
+    use driftless_core::model::{LaneRecord, OwnerId, PartitionId, PipelineScope};
     use driftless_engine::plan;
 
     use super::*;
@@ -345,8 +380,8 @@ mod tests {
                 checkpoint,
             }],
             ..PipelineRecord::new(
-                Owner("us".into()),
-                Scope {
+                OwnerId("us".into()),
+                PipelineScope {
                     layout: String::new(),
                     extent: "all".into(),
                     lanes: 1,

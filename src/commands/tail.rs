@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::convert::columns::{Description, ItemColumns, Type};
+use driftless_core::convert::columns::{ColumnType, ItemColumns, TableColumns};
 use driftless_core::convert::envelope::EnvelopeWriter;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Dataset, Micros, Op, Row};
-use driftless_core::source::{Feed, Source, Spectator};
-use driftless_core::store::Store;
-use driftless_teleport::filter::classes::{self, Class};
+use driftless_core::model::{ChangeBatch, ChangeOp, DatasetKind, RowChange, UnixMicros};
+use driftless_core::source::{CaptureProfile, ChangeObserver, Source};
+use driftless_core::store::RowStore;
+use driftless_teleport::filter::classes::{self, ItemClass};
 use driftless_teleport::resource;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::commands::history::items::{Items, Selector};
+use crate::commands::history::items::{HistoryRowReader, ItemSelector};
 use crate::config::{self, AnyPipeline};
 
 /// An open stream of changes, and how to show them.
@@ -22,12 +22,12 @@ pub(crate) struct ChangeFeed {
     /// The source's name in messages.
     pub place: String,
     source: Arc<dyn Source>,
-    spectator: Box<dyn Spectator>,
+    spectator: Box<dyn ChangeObserver>,
     pipeline: AnyPipeline,
     /// What the keys of an etcd source lack.
     prefix: Vec<u8>,
-    items: Items,
-    selector: Option<Selector>,
+    items: HistoryRowReader,
+    selector: Option<ItemSelector>,
     with_secrets: bool,
 }
 
@@ -45,7 +45,7 @@ impl ChangeFeed {
     /// Config, for a wrong URI or selector. Those of the source.
     pub(crate) async fn open(src: &str, what: Option<&str>, with_secrets: bool) -> Result<Self> {
         let pipeline = config::uris::reader_of(src).await?;
-        let items = Items::of(&*pipeline.src)?;
+        let items = HistoryRowReader::of(&*pipeline.src)?;
         let storage = pipeline.src.storage();
         let prefix = storage.iter().find(|(key, _)| *key == "prefix");
         let prefix = prefix
@@ -69,36 +69,36 @@ impl ChangeFeed {
         })
     }
 
-    pub(crate) fn dataset(&self) -> Dataset {
+    pub(crate) fn dataset(&self) -> DatasetKind {
         self.pipeline.src.dataset()
     }
 
     /// Says how a source that is polled gets its changes.
-    pub(crate) fn polling(&self) -> Option<Feed> {
+    pub(crate) fn polling(&self) -> Option<CaptureProfile> {
         self.source.feed()
     }
 
     /// Waits for the next changes. There may be none among them that [`ChangeFeed::selects`].
-    pub(crate) async fn next(&mut self) -> Result<Batch> {
+    pub(crate) async fn next(&mut self) -> Result<ChangeBatch> {
         self.spectator.next().await
     }
 
     /// Whether the user wants to see `row`. Heartbeats show only if they are asked for.
-    pub(crate) fn selects(&self, row: Row<'_>) -> Result<bool> {
+    pub(crate) fn selects(&self, row: RowChange<'_>) -> Result<bool> {
         match &self.selector {
             _ if row.table.is_pseudo() => Ok(false),
             Some(selector) => self.items.selects(selector, row),
-            None => Ok(self.items.class(row) != Some(Class::Presence)
+            None => Ok(self.items.class(row) != Some(ItemClass::Presence)
                 || self.items.is_static_presence(row)),
         }
     }
 
-    pub(crate) fn show(&self, row: Row<'_>) -> Result<ShownChange> {
+    pub(crate) fn show(&self, row: RowChange<'_>) -> Result<ShownChange> {
         let is_hidden = self.is_hidden(row)?;
-        let has_value = row.op == Op::Put && !is_hidden;
+        let has_value = row.op == ChangeOp::Put && !is_hidden;
         let prefix = match self.items {
-            Items::Cluster(_) => &[][..],
-            Items::Raw(_) => &self.prefix,
+            HistoryRowReader::Cluster(_) => &[][..],
+            HistoryRowReader::Raw(_) => &self.prefix,
         };
         let name = self.items.name(row, !is_hidden)?;
         Ok(ShownChange {
@@ -108,16 +108,16 @@ impl ChangeFeed {
     }
 
     /// Returns the value of `row`. A column of JSON stands in it as JSON, and not as a text full of backslashes.
-    fn readable_value(&self, row: Row<'_>) -> Result<Vec<u8>> {
+    fn readable_value(&self, row: RowChange<'_>) -> Result<Vec<u8>> {
         let value = self.items.value(row)?;
-        let Items::Raw(columns) = &self.items else {
+        let HistoryRowReader::Raw(columns) = &self.items else {
             return Ok(value);
         };
 
         let mut all: BTreeMap<String, Box<RawValue>> = serde_json::from_slice(&value)
             .map_err(|_| Error::bug("cannot read the columns of a change"))?;
         for (name, kind) in columns.describe(row.table)?.columns {
-            if let (Type::Json, Some(column)) = (kind, all.get_mut(&name))
+            if let (ColumnType::Json, Some(column)) = (kind, all.get_mut(&name))
                 && let Ok(nested) =
                     serde_json::from_str(column.get()).and_then(RawValue::from_string)
             {
@@ -128,14 +128,16 @@ impl ChangeFeed {
     }
 
     /// Returns `row` as the JSON that a topic gets. Of a secret it has only the key, or a hash of that.
-    pub(crate) fn envelope(&self, row: Row<'_>, now: Micros) -> Result<Vec<u8>> {
+    pub(crate) fn envelope(&self, row: RowChange<'_>, now: UnixMicros) -> Result<Vec<u8>> {
         let table = self.describe(row)?;
         let is_hidden = self.is_hidden(row)?;
-        let has_value = row.op == Op::Put && !is_hidden;
+        let has_value = row.op == ChangeOp::Put && !is_hidden;
 
         let mut values = match &self.items {
-            Items::Cluster(codec) if has_value => ItemColumns::of_item(row.key, &codec.item(row)?),
-            Items::Raw(columns) if has_value => columns.values(row)?,
+            HistoryRowReader::Cluster(codec) if has_value => {
+                ItemColumns::of_item(row.key, &codec.item(row)?)
+            }
+            HistoryRowReader::Raw(columns) if has_value => columns.values(row)?,
             _ => vec![Value::Null; table.columns.len()],
         };
         for (index, key) in table.key.iter().zip(self.key(row, is_hidden)?) {
@@ -149,28 +151,30 @@ impl ChangeFeed {
         Ok(json)
     }
 
-    fn describe(&self, row: Row<'_>) -> Result<Description> {
+    fn describe(&self, row: RowChange<'_>) -> Result<TableColumns> {
         match &self.items {
-            Items::Cluster(_) => Ok(ItemColumns::description()),
-            Items::Raw(columns) => columns.describe(row.table),
+            HistoryRowReader::Cluster(_) => Ok(ItemColumns::description()),
+            HistoryRowReader::Raw(columns) => columns.describe(row.table),
         }
     }
 
-    fn key(&self, row: Row<'_>, is_hidden: bool) -> Result<Vec<Value>> {
+    fn key(&self, row: RowChange<'_>, is_hidden: bool) -> Result<Vec<Value>> {
         let name = self.items.name(row, !is_hidden)?;
         match &self.items {
-            _ if row.op == Op::Clear => Ok(Vec::new()),
+            _ if row.op == ChangeOp::Clear => Ok(Vec::new()),
             _ if name != self.items.name(row, true)? => Ok(vec![name.into()]),
-            Items::Cluster(_) => Ok(vec![driftless_core::convert::columns::text(row.key)]),
-            Items::Raw(columns) => columns.key(row.table, row.key),
+            HistoryRowReader::Cluster(_) => {
+                Ok(vec![driftless_core::convert::columns::text(row.key)])
+            }
+            HistoryRowReader::Raw(columns) => columns.key(row.table, row.key),
         }
     }
 
-    fn is_hidden(&self, row: Row<'_>) -> Result<bool> {
+    fn is_hidden(&self, row: RowChange<'_>) -> Result<bool> {
         Ok(match &self.items {
             _ if self.with_secrets => false,
-            Items::Cluster(_) => !self.items.is_public(row),
-            Items::Raw(_) => {
+            HistoryRowReader::Cluster(_) => !self.items.is_public(row),
+            HistoryRowReader::Raw(_) => {
                 may_be_teleports(&self.describe(row)?, &[&self.prefix, row.key].concat())
             }
         })
@@ -178,15 +182,20 @@ impl ChangeFeed {
 }
 
 /// Reads which items the user wants. A raw key may come with the source's `prefix`, and a table without its schema.
-async fn selector(items: &Items, what: &str, prefix: &str, store: &dyn Store) -> Result<Selector> {
-    if matches!(items, Items::Cluster(_)) {
-        return items.selector(what, Selector::Prefix);
+async fn selector(
+    items: &HistoryRowReader,
+    what: &str,
+    prefix: &str,
+    store: &dyn RowStore,
+) -> Result<ItemSelector> {
+    if matches!(items, HistoryRowReader::Cluster(_)) {
+        return items.selector(what, ItemSelector::Prefix);
     }
 
     let tables = store.tables().await?;
     if tables.iter().any(|table| table.name.is_empty()) {
         let key = what.strip_prefix(prefix).unwrap_or(what);
-        return Ok(Selector::Prefix(key.to_owned()));
+        return Ok(ItemSelector::Prefix(key.to_owned()));
     }
 
     let table = what.split('/').next().unwrap_or(what);
@@ -197,11 +206,11 @@ async fn selector(items: &Items, what: &str, prefix: &str, store: &dyn Store) ->
     {
         tracing::warn!("the source has no table {schema}{table} with a key; check the name");
     }
-    Ok(Selector::Name(format!("{schema}{what}")))
+    Ok(ItemSelector::Name(format!("{schema}{what}")))
 }
 
 /// Whether a raw row may be a secret of a cluster that lives among other data.
-fn may_be_teleports(table: &Description, key: &[u8]) -> bool {
+fn may_be_teleports(table: &TableColumns, key: &[u8]) -> bool {
     let has = |column: &str| table.columns.iter().any(|(name, _)| name == column);
     let is_secret_path = |at: usize| {
         let path = &key[at..];
@@ -209,9 +218,9 @@ fn may_be_teleports(table: &Description, key: &[u8]) -> bool {
             .filter(|_| path.starts_with(b"/"))
             .map(|known| known.class)
         {
-            None | Some(Class::Presence) => false,
+            None | Some(ItemClass::Presence) => false,
             // Only its value would tell, and a raw row has that in the backend's own form.
-            Some(Class::Users) => true,
+            Some(ItemClass::Users) => true,
             Some(_) => !resource::is_public(path),
         }
     };

@@ -5,33 +5,33 @@ use std::path::{Component, PathBuf};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Dataset;
-use driftless_core::yaml::Section;
-use driftless_journal::backup::{Keyring, MemberKind};
-use driftless_lifecycle::Site;
-use driftless_objects::layout::Layout;
-use driftless_objects::settings::Settings;
+use driftless_core::model::DatasetKind;
+use driftless_core::yaml::ConfigSection;
+use driftless_journal::backup::{BackupKeyring, MemberKind};
+use driftless_lifecycle::SiteName;
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::settings::ObjectSideSettings;
 
-use crate::config::{AnyPipeline, Config, Destination, Enabled, Pipeline};
+use crate::config::{AnyPipeline, Config, DestinationSlot, JournalSwitch, PipelineConfig};
 
 /// Where a pipeline ships its journal.
 #[derive(Clone, Debug)]
-pub struct Backup {
+pub struct BackupConfig {
     /// The bucket or folder.
-    pub location: Settings,
+    pub location: ObjectSideSettings,
     /// The recipients, and for a reader their identities.
-    pub keys: Keyring,
+    pub keys: BackupKeyring,
     /// Files of this machine that belong to the cluster.
     pub files: Vec<PathBuf>,
     /// The rest of the cluster, if the pipeline has its state.
-    pub(crate) members: Vec<Member>,
+    pub(crate) members: Vec<BackupMemberConfig>,
     /// The files in which the recipients stand.
     pub(crate) recipient_files: Vec<PathBuf>,
 }
 
 /// Audit events or objects that go into the backup of their cluster's state.
 #[derive(Clone, Debug)]
-pub(crate) enum Member {
+pub(crate) enum BackupMemberConfig {
     /// The pipeline as it is written.
     Events(Arc<AnyPipeline>),
     Objects(Arc<ObjectSides>),
@@ -41,11 +41,11 @@ pub(crate) enum Member {
 #[derive(Clone, Debug)]
 pub(crate) struct ObjectSides {
     pub name: String,
-    pub src: Settings,
-    pub dst: Option<Settings>,
+    pub src: ObjectSideSettings,
+    pub dst: Option<ObjectSideSettings>,
 }
 
-impl Member {
+impl BackupMemberConfig {
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Events(pipeline) => &pipeline.name,
@@ -63,16 +63,16 @@ impl Member {
 
 impl ObjectSides {
     /// Returns the store that the cluster uses while `primary` is its primary.
-    pub(crate) fn at(&self, primary: Site) -> &Settings {
+    pub(crate) fn at(&self, primary: SiteName) -> &ObjectSideSettings {
         self.dst
             .as_ref()
-            .filter(|_| primary == Site::Dst)
+            .filter(|_| primary == SiteName::Dst)
             .unwrap_or(&self.src)
     }
 }
 
 /// Whether a pipeline stays out of its cluster's backup.
-pub(super) fn is_declined(pipeline: &Section<'_>) -> bool {
+pub(super) fn is_declined(pipeline: &ConfigSection<'_>) -> bool {
     pipeline.is("backup", false)
 }
 
@@ -87,7 +87,7 @@ pub(super) fn enroll_members(
 ) -> Result<()> {
     let states: Vec<_> = config
         .sources()
-        .filter(|one| one.src.dataset() == Dataset::Cluster && !one.src.is_topic())
+        .filter(|one| one.src.dataset() == DatasetKind::Cluster && !one.src.is_topic())
         .collect();
     let state = states
         .iter()
@@ -121,15 +121,19 @@ pub(super) fn enroll_members(
     let events = config
         .sources()
         .filter(|one| one.is_member)
-        .map(|one| Member::Events(one.into()));
+        .map(|one| BackupMemberConfig::Events(one.into()));
     let members: Vec<_> = events
-        .chain(objects.into_iter().map(|one| Member::Objects(one.into())))
+        .chain(
+            objects
+                .into_iter()
+                .map(|one| BackupMemberConfig::Objects(one.into())),
+        )
         .collect();
 
     let mut names = BTreeSet::new();
     if let Some(name) = members
         .iter()
-        .map(Member::name)
+        .map(BackupMemberConfig::name)
         .find(|name| !names.insert(*name))
     {
         return Err(Error::config(format!(
@@ -154,13 +158,13 @@ pub(super) fn enroll_members(
     Ok(())
 }
 
-impl<D: Destination> Pipeline<D> {
+impl<D: DestinationSlot> PipelineConfig<D> {
     /// Makes the first pipeline of an audit log a member, unless it has a backup of its own.
     fn enroll(&mut self, declined: &[String]) {
         let is_first = self.shares.first().is_none_or(|first| *first == self.name);
         if self.is_audit() && is_first && self.backup.is_none() && !declined.contains(&self.name) {
             // The backup needs only the journal's changes.
-            if self.journal.enabled == Enabled::Auto && !self.is_journaled() {
+            if self.journal.enabled == JournalSwitch::Auto && !self.is_journaled() {
                 self.journal.snapshot_every = None;
             }
             self.is_member = true;
@@ -168,15 +172,15 @@ impl<D: Destination> Pipeline<D> {
     }
 }
 
-impl Backup {
+impl BackupConfig {
     /// Returns the backup at `uri`, without files.
     ///
     /// # Errors
     /// Config, if `uri` names no bucket or folder.
-    pub fn new(uri: &str, keys: Keyring) -> Result<Self> {
+    pub fn new(uri: &str, keys: BackupKeyring) -> Result<Self> {
         let wrong = |why| Error::config(format!("cannot open the backup: its URI {why}"));
         Ok(Self {
-            location: Settings::parse(uri, Layout::Backup).map_err(wrong)?,
+            location: ObjectSideSettings::parse(uri, ObjectLayout::Backup).map_err(wrong)?,
             keys,
             files: Vec::new(),
             members: Vec::new(),
@@ -185,7 +189,7 @@ impl Backup {
     }
 }
 
-pub(super) fn read(pipeline: &Section<'_>) -> Result<Option<Backup>> {
+pub(super) fn read(pipeline: &ConfigSection<'_>) -> Result<Option<BackupConfig>> {
     if is_declined(pipeline) {
         return Ok(None);
     }
@@ -196,7 +200,7 @@ pub(super) fn read(pipeline: &Section<'_>) -> Result<Option<Backup>> {
     let recipients = section
         .texts("recipients")?
         .ok_or_else(|| section.missing("recipients", expected))?;
-    let keys = Keyring::of_recipients(&recipients)
+    let keys = BackupKeyring::of_recipients(&recipients)
         .ok_or_else(|| section.wrong("recipients", format!("must be {expected}")))?;
     let files: Vec<_> = section
         .texts("files")?
@@ -209,16 +213,16 @@ pub(super) fn read(pipeline: &Section<'_>) -> Result<Option<Backup>> {
     }) {
         return Err(section.wrong("files", "must be absolute paths without `..`"));
     }
-    Ok(Some(Backup {
+    Ok(Some(BackupConfig {
         recipient_files: recipient_files(&section),
-        location: Settings::read_location(section, Layout::Backup)?,
+        location: ObjectSideSettings::read_location(section, ObjectLayout::Backup)?,
         keys,
         files,
         members: Vec::new(),
     }))
 }
 
-fn recipient_files(section: &Section<'_>) -> Vec<PathBuf> {
+fn recipient_files(section: &ConfigSection<'_>) -> Vec<PathBuf> {
     let written = section
         .own("recipients")
         .map(|node| node.value.json())

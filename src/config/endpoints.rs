@@ -2,16 +2,19 @@
 
 use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::Result;
-use driftless_journal::backup::Repository;
+use driftless_journal::backup::BackupRepository;
 
-use crate::config::{Backup, Config, Destination, Pipeline};
+use crate::config::{BackupConfig, Config, DestinationSlot, PipelineConfig};
 
 impl Config {
     /// Opens the source of a pipeline, without its filters. Connects to nothing.
     ///
     /// # Errors
     /// Config if the settings of `src` are wrong.
-    pub fn open_source(&self, pipeline: &Pipeline<impl Destination>) -> Result<SourceEndpoint> {
+    pub fn open_source(
+        &self,
+        pipeline: &PipelineConfig<impl DestinationSlot>,
+    ) -> Result<SourceEndpoint> {
         pipeline
             .src
             .open_source(&pipeline_options(self, pipeline, pipeline.reader.as_str()))
@@ -21,14 +24,14 @@ impl Config {
     ///
     /// # Errors
     /// Config if the settings of `dst` are wrong.
-    pub fn open_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
+    pub fn open_sink(&self, pipeline: &PipelineConfig) -> Result<SinkEndpoint> {
         pipeline
             .dst
             .open_sink(&pipeline_options(self, pipeline, &pipeline.name))
     }
 
     /// Opens the source of a pipeline as a destination, as the reversed pipeline would.
-    pub(crate) fn open_source_as_sink(&self, pipeline: &Pipeline) -> Result<SinkEndpoint> {
+    pub(crate) fn open_source_as_sink(&self, pipeline: &PipelineConfig) -> Result<SinkEndpoint> {
         let options = pipeline_options(self, pipeline, &pipeline.name);
         pipeline.src.open_sink(&PipelineOptions {
             source: &*pipeline.dst,
@@ -40,7 +43,7 @@ impl Config {
     /// The same for a pipeline that may have no destination, as a restore in place would.
     pub(crate) fn open_source_in_place(
         &self,
-        pipeline: &Pipeline<impl Destination>,
+        pipeline: &PipelineConfig<impl DestinationSlot>,
     ) -> Result<SinkEndpoint> {
         pipeline
             .src
@@ -48,16 +51,16 @@ impl Config {
     }
 }
 
-impl Backup {
+impl BackupConfig {
     /// Opens the backup. Connects to nothing.
-    pub(crate) fn open(&self) -> Result<Repository> {
-        Repository::open(self.location.clone(), self.keys.clone())
+    pub(crate) fn open(&self) -> Result<BackupRepository> {
+        BackupRepository::open(self.location.clone(), self.keys.clone())
     }
 }
 
 fn pipeline_options<'a>(
     config: &Config,
-    pipeline: &'a Pipeline<impl Destination>,
+    pipeline: &'a PipelineConfig<impl DestinationSlot>,
     name: &'a str,
 ) -> PipelineOptions<'a> {
     PipelineOptions {

@@ -2,7 +2,7 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::{Config, Pipeline};
+use super::{Config, PipelineConfig};
 
 /// LIMIT: smallest value of `memory` in bytes, and what each pipeline with a journal needs. With less, the fixed costs
 /// (connections, frames) leave no room for changes.
@@ -15,7 +15,7 @@ const PIPELINE_OVERHEAD: u64 = 16 << 20;
 impl Config {
     /// Returns how many bytes a pipeline may use for changes. Pipelines and readers get equal shares.
     pub(crate) fn memory_share(&self) -> usize {
-        let leads = |one: &&Pipeline| {
+        let leads = |one: &&PipelineConfig| {
             one.is_journaled() && one.shares.first().is_none_or(|first| *first == one.name)
         };
         let shares = self.pipelines.len()
@@ -63,7 +63,8 @@ mod tests {
     /// Returns the MiB of one share in a configuration with 120 MiB of `memory`.
     fn memory(pipelines: &str) -> usize {
         let text = format!("memory: 120MiB\npipelines:\n{pipelines}");
-        let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
+        let config =
+            crate::config::parse("f", &text, &driftless_core::yaml::ProcessEnvironment).unwrap();
         config.memory_share() >> 20
     }
 

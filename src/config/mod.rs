@@ -28,35 +28,39 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Settings, Side};
+use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Slice;
-use driftless_core::timing::Timing;
-use driftless_core::yaml::tree::{self, Value};
-use driftless_core::yaml::{Context, Environment, Process, Section, expand};
-use driftless_engine::admit::Permissions;
+use driftless_core::model::TopicPartition;
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::tree::{self, YamlValue};
+use driftless_core::yaml::{
+    ConfigFileContext, ConfigSection, ExpansionEnvironment, ProcessEnvironment, expand,
+};
+use driftless_engine::admit::Overrides;
 
 use crate::config::unreadable::UnreadableSource;
-use crate::registry::Registry;
+use crate::registry::BackendRegistry;
 use crate::state_dir::StateDir;
 
-pub use backup::Backup;
-pub(crate) use backup::{Member, ObjectSides};
-pub use driftless_engine::brake::Threshold;
-pub use driftless_journal::backup::Keyring;
-pub use driftless_teleport::filter::classes::Class;
-pub use driftless_teleport::filter::rules::Rules;
+pub use backup::BackupConfig;
+pub(crate) use backup::{BackupMemberConfig, ObjectSides};
+pub use driftless_engine::brake::BrakeThreshold;
+pub use driftless_journal::backup::BackupKeyring;
+pub use driftless_teleport::filter::classes::ItemClass;
+pub use driftless_teleport::filter::rules::FilterRules;
 pub use notify::NotifyConfig;
 pub use objects::ObjectPipeline;
-pub use pipeline::{AnyPipeline, Enabled, Journal, Lanes, Pipeline, Snapshot};
-pub use side::Destination;
+pub use pipeline::{
+    AnyPipeline, JournalConfig, JournalSwitch, LaneCount, PipelineConfig, SnapshotConfig,
+};
+pub use side::DestinationSlot;
 pub use standby::StandbyConfig;
 
 /// The pipelines of one process, and what they have in common.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The pipelines that copy rows. A pipeline that reads a topic has one entry for each partition.
-    pub pipelines: Vec<Pipeline>,
+    pub pipelines: Vec<PipelineConfig>,
     /// The pipelines that have a backup, and no destination.
     pub backup_pipelines: Vec<AnyPipeline>,
     /// The pipelines that copy objects. No name occurs twice in the three lists.
@@ -79,16 +83,16 @@ pub struct Config {
     /// Who is told of the verdict.
     pub notify: NotifyConfig,
     /// What the operator allows for all pipelines. A file cannot set this.
-    pub permissions: Permissions,
+    pub permissions: Overrides,
     /// The periods, and the limits for an answer. The settings of each side hold a copy.
-    pub timing: Timing,
+    pub timing: TimingSettings,
     /// The pipelines that [`Config::select`] has left out.
-    pub(crate) unselected: Vec<Pipeline>,
+    pub(crate) unselected: Vec<PipelineConfig>,
 }
 
 impl Config {
     /// Returns a configuration of these pipelines, with the defaults of a file. [`crate::Replicator::new`] checks it.
-    pub fn new(pipelines: impl IntoIterator<Item = Pipeline>) -> Self {
+    pub fn new(pipelines: impl IntoIterator<Item = PipelineConfig>) -> Self {
         Self {
             pipelines: pipelines.into_iter().flat_map(pipeline::sliced).collect(),
             backup_pipelines: Vec::new(),
@@ -101,8 +105,8 @@ impl Config {
             referenced_files: Vec::new(),
             standby: StandbyConfig::default(),
             notify: NotifyConfig::default(),
-            permissions: Permissions::default(),
-            timing: Timing::default(),
+            permissions: Overrides::default(),
+            timing: TimingSettings::default(),
             unselected: Vec::new(),
         }
     }
@@ -121,7 +125,7 @@ impl Config {
             .enumerate()
             .find_map(|(i, name)| names[..i].contains(name).then_some(name))
         {
-            let name = Slice::pipeline(name);
+            let name = TopicPartition::pipeline(name);
             return Err(Error::config(format!(
                 "two pipelines are called `{name}`; give each a `name` of its own"
             )));
@@ -134,7 +138,7 @@ impl Config {
     pub(crate) fn sources(&self) -> impl Iterator<Item = AnyPipeline> {
         self.pipelines
             .iter()
-            .map(Pipeline::to_any)
+            .map(PipelineConfig::to_any)
             .chain(self.backup_pipelines.iter().cloned())
     }
 
@@ -165,7 +169,11 @@ impl Config {
     /// # Errors
     /// Config, for an unknown name.
     pub fn select(&mut self, names: &[String]) -> Result<()> {
-        let mut known: Vec<_> = self.names().into_iter().map(Slice::pipeline).collect();
+        let mut known: Vec<_> = self
+            .names()
+            .into_iter()
+            .map(TopicPartition::pipeline)
+            .collect();
         known.dedup();
         if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
             return Err(Error::config(format!(
@@ -173,8 +181,12 @@ impl Config {
                 known.join(", ")
             )));
         }
-        let is_chosen =
-            |one: &str| names.is_empty() || names.iter().any(|name| name == Slice::pipeline(one));
+        let is_chosen = |one: &str| {
+            names.is_empty()
+                || names
+                    .iter()
+                    .any(|name| name == TopicPartition::pipeline(one))
+        };
         self.unselected
             .extend(self.pipelines.extract_if(.., |one| !is_chosen(&one.name)));
         self.backup_pipelines.retain(|one| is_chosen(&one.name));
@@ -199,25 +211,25 @@ impl Config {
     }
 
     /// Returns the pipelines of each replica: one, or one for each partition of a topic.
-    pub(crate) fn replicas(&self) -> Vec<&[Pipeline]> {
+    pub(crate) fn replicas(&self) -> Vec<&[PipelineConfig]> {
         self.pipelines
-            .chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name))
+            .chunk_by(|one, next| TopicPartition::are_siblings(&one.name, &next.name))
             .collect()
     }
 
     /// Returns the pipelines that copy rows, whether or not they are chosen.
-    pub(crate) fn all_pipelines(&self) -> impl Iterator<Item = &Pipeline> {
+    pub(crate) fn all_pipelines(&self) -> impl Iterator<Item = &PipelineConfig> {
         self.pipelines.iter().chain(&self.unselected)
     }
 
     /// Returns one pipeline for each cluster that a chosen pipeline belongs to: the one whose sites
     /// decide. Other data counts as a cluster of its own.
-    pub(crate) fn leaders(&self) -> Vec<&Pipeline> {
+    pub(crate) fn leaders(&self) -> Vec<&PipelineConfig> {
         let of_rows = self
             .pipelines
             .iter()
             .filter(|one| !one.dst.is_topic())
-            .map(Pipeline::cluster_name);
+            .map(PipelineConfig::cluster_name);
         let of_objects = self
             .object_pipelines
             .iter()
@@ -225,7 +237,7 @@ impl Config {
         let mut clusters: BTreeSet<_> = of_rows.chain(of_objects).collect();
 
         self.all_pipelines()
-            .filter(|one| clusters.remove(Slice::pipeline(&one.name)))
+            .filter(|one| clusters.remove(TopicPartition::pipeline(&one.name)))
             .collect()
     }
 
@@ -237,12 +249,15 @@ impl Config {
         sharing::only_standby(replicas())
             .or(announcer)
             .or_else(|| replicas().next())
-            .map(Pipeline::cluster_name)
+            .map(PipelineConfig::cluster_name)
     }
 
     /// Returns the pipeline that reads the first backend: `pipeline` itself, or the capture of its
     /// topic, if the file has that.
-    pub(crate) fn origin_of<'c>(&'c self, pipeline: &'c Pipeline) -> Option<&'c Pipeline> {
+    pub(crate) fn origin_of<'c>(
+        &'c self,
+        pipeline: &'c PipelineConfig,
+    ) -> Option<&'c PipelineConfig> {
         if !pipeline.src.is_topic() {
             return Some(pipeline);
         }
@@ -252,11 +267,11 @@ impl Config {
 
     /// Returns the pipeline that keeps a replica of what `pipeline` reads: itself, or one that applies
     /// its topic.
-    pub(crate) fn replica_of(&self, pipeline: &AnyPipeline) -> Option<&Pipeline> {
+    pub(crate) fn replica_of(&self, pipeline: &AnyPipeline) -> Option<&PipelineConfig> {
         self.all_pipelines()
             .filter(|one| !one.dst.is_topic())
             .find(|one| {
-                Slice::pipeline(&one.name) == Slice::pipeline(&pipeline.name)
+                TopicPartition::pipeline(&one.name) == TopicPartition::pipeline(&pipeline.name)
                     || self
                         .origin_of(one)
                         .is_some_and(|origin| origin.name == pipeline.name)
@@ -266,7 +281,7 @@ impl Config {
     /// Returns this configuration with the permission to take over.
     pub(crate) fn taking_over(&self) -> Self {
         Self {
-            permissions: Permissions {
+            permissions: Overrides {
                 takeover: true,
                 ..self.permissions
             },
@@ -304,7 +319,7 @@ impl Config {
 /// One pipeline of a [`Config`], whatever it copies.
 #[derive(Clone, Copy)]
 pub(crate) enum PipelineRef<'c> {
-    Rows(&'c Pipeline),
+    Rows(&'c PipelineConfig),
     Objects(&'c ObjectPipeline),
     /// A pipeline without a destination.
     Backup(&'c AnyPipeline),
@@ -335,16 +350,16 @@ const MAX_OBJECT_MEMORY: u64 = 48 << 20;
 /// Reads and checks a configuration file. A relative `state_dir` is taken relative to the directory of the file. So
 /// commands find the running process and its journal, whatever directory they are started from.
 pub fn load(path: &Path) -> Result<Config> {
-    load_into(Collector::default(), path)
+    load_into(ConfigCollector::default(), path)
 }
 
 /// Like [`load`], for a command that does without the source of a cluster. If its settings cannot be
 /// read any more, the source counts as one that does not answer.
 pub fn load_without_source(path: &Path) -> Result<Config> {
     let mut config = load_into(
-        Collector {
+        ConfigCollector {
             may_lack_source: true,
-            ..Collector::default()
+            ..ConfigCollector::default()
         },
         path,
     )?;
@@ -353,7 +368,7 @@ pub fn load_without_source(path: &Path) -> Result<Config> {
         let cached = StateDir::new(&config.state_dir, &pipeline.name)
             .state()
             .src_backend;
-        if let Some(backend) = Registry::default().find(&cached)
+        if let Some(backend) = BackendRegistry::default().find(&cached)
             && let Some(src) = UnreadableSource::identified(&*pipeline.src, backend)
         {
             pipeline.src = src;
@@ -382,18 +397,18 @@ struct RecordingProcess {
     files: RefCell<BTreeSet<PathBuf>>,
 }
 
-impl Environment for RecordingProcess {
+impl ExpansionEnvironment for RecordingProcess {
     fn variable(&self, name: &str) -> Option<String> {
-        Process.variable(name)
+        ProcessEnvironment.variable(name)
     }
 
     fn file(&self, path: &Path) -> Result<String, String> {
         self.files.borrow_mut().insert(path.to_owned());
-        Process.file(path)
+        ProcessEnvironment.file(path)
     }
 }
 
-fn load_into(collector: Collector, path: &Path) -> Result<Config> {
+fn load_into(collector: ConfigCollector, path: &Path) -> Result<Config> {
     let text = expand::read_text(path).map_err(|why| {
         Error::config(format!(
             "cannot read configuration {}: {why}",
@@ -426,21 +441,21 @@ fn load_into(collector: Collector, path: &Path) -> Result<Config> {
 
 /// Reads and checks the text of a configuration file, like [`load`]. `file` is the name of the file, for errors.
 /// Relative paths stay relative.
-pub fn parse(file: &str, text: &str, environment: &dyn Environment) -> Result<Config> {
-    parse_with(&Registry::default(), file, text, environment)
+pub fn parse(file: &str, text: &str, environment: &dyn ExpansionEnvironment) -> Result<Config> {
+    parse_with(&BackendRegistry::default(), file, text, environment)
 }
 
 /// Like [`parse`], with the backends of `registry`.
 pub fn parse_with(
-    registry: &Registry,
+    registry: &BackendRegistry,
     file: &str,
     text: &str,
-    environment: &dyn Environment,
+    environment: &dyn ExpansionEnvironment,
 ) -> Result<Config> {
     parse_into(
-        Collector {
+        ConfigCollector {
             registry: registry.clone(),
-            ..Collector::default()
+            ..ConfigCollector::default()
         },
         file,
         text,
@@ -449,15 +464,15 @@ pub fn parse_with(
 }
 
 fn parse_into(
-    collector: Collector,
+    collector: ConfigCollector,
     file: &str,
     text: &str,
-    environment: &dyn Environment,
+    environment: &dyn ExpansionEnvironment,
 ) -> Result<Config> {
     let timing = timing::read(environment)?;
     read(
         collector,
-        &Context {
+        &ConfigFileContext {
             is_generated: false,
             environment,
             ..generated(file, timing)
@@ -469,18 +484,18 @@ fn parse_into(
 /// Checks a configuration that driftless has generated. `what` names it in errors.
 pub(crate) fn check_generated(what: &str, text: &str) -> Result<()> {
     read(
-        Collector::default(),
-        &generated(what, Timing::default()),
+        ConfigCollector::default(),
+        &generated(what, TimingSettings::default()),
         text,
     )
     .map(drop)
 }
 
-fn generated(file: &str, timing: Timing) -> Context<'_> {
-    Context {
+fn generated(file: &str, timing: TimingSettings) -> ConfigFileContext<'_> {
+    ConfigFileContext {
         file,
         is_generated: true,
-        environment: &Process,
+        environment: &ProcessEnvironment,
         notes: RefCell::default(),
         requests: RefCell::default(),
         timing,
@@ -490,7 +505,7 @@ fn generated(file: &str, timing: Timing) -> Context<'_> {
 /// Returns the configuration of a command that has no file.
 pub(crate) fn empty() -> Result<Config> {
     Ok(Config {
-        timing: timing::read(&Process)?,
+        timing: timing::read(&ProcessEnvironment)?,
         ..Config::new([])
     })
 }
@@ -500,8 +515,8 @@ pub(crate) fn empty() -> Result<Config> {
 pub(crate) fn destination(
     written: &AnyPipeline,
     to: Option<&str>,
-    timing: Timing,
-) -> Result<Arc<dyn Settings>> {
+    timing: TimingSettings,
+) -> Result<Arc<dyn EndpointSettings>> {
     match to {
         Some("src") => Ok(Arc::clone(&written.src)),
         None | Some("dst") => written.dst.clone().ok_or_else(|| {
@@ -517,20 +532,23 @@ pub(crate) fn destination(
 
 /// Reads the `dst` in keys that driftless has made from an option.
 pub(crate) fn generated_destination(
-    keys: &tree::Node,
-    timing: Timing,
-) -> Result<Arc<dyn Settings>> {
+    keys: &tree::YamlNode,
+    timing: TimingSettings,
+) -> Result<Arc<dyn EndpointSettings>> {
     let context = generated("the destination of `--to`", timing);
     side::read(
-        &Section::new(&context, "", keys)?,
-        Side::Sink,
-        &Registry::default(),
+        &ConfigSection::new(&context, "", keys)?,
+        PipelineSide::Sink,
+        &BackendRegistry::default(),
         false,
     )
 }
 
 /// Returns `pipeline` with the destination `dst`, if both sides fit together.
-pub(crate) fn aimed(pipeline: AnyPipeline, dst: Arc<dyn Settings>) -> Result<Pipeline> {
+pub(crate) fn aimed(
+    pipeline: AnyPipeline,
+    dst: Arc<dyn EndpointSettings>,
+) -> Result<PipelineConfig> {
     let aimed = pipeline.with_dst(dst);
     aimed
         .check()
@@ -538,13 +556,17 @@ pub(crate) fn aimed(pipeline: AnyPipeline, dst: Arc<dyn Settings>) -> Result<Pip
     Ok(aimed)
 }
 
-fn read(collector: Collector, context: &Context<'_>, text: &str) -> Result<Config> {
+fn read(collector: ConfigCollector, context: &ConfigFileContext<'_>, text: &str) -> Result<Config> {
     read_tree(collector, context, &tree::parse(context.file, text)?)
 }
 
-fn read_tree(mut collector: Collector, context: &Context<'_>, tree: &tree::Node) -> Result<Config> {
-    let Context { file, timing, .. } = *context;
-    let top = Section::new(context, "", tree)?;
+fn read_tree(
+    mut collector: ConfigCollector,
+    context: &ConfigFileContext<'_>,
+    tree: &tree::YamlNode,
+) -> Result<Config> {
+    let ConfigFileContext { file, timing, .. } = *context;
+    let top = ConfigSection::new(context, "", tree)?;
 
     collector.read(&top)?;
     match top.own("pipelines") {
@@ -590,11 +612,11 @@ fn read_tree(mut collector: Collector, context: &Context<'_>, tree: &tree::Node)
 }
 
 fn read_pipeline_list(
-    top: &Section<'_>,
-    list: &tree::Node,
-    collector: &mut Collector,
+    top: &ConfigSection<'_>,
+    list: &tree::YamlNode,
+    collector: &mut ConfigCollector,
 ) -> Result<()> {
-    let Value::List(nodes) = &list.value else {
+    let YamlValue::List(nodes) = &list.value else {
         return Err(top.wrong(
             "pipelines",
             format!("must be a list of pipelines, found {}", list.value.name()),
@@ -616,7 +638,7 @@ fn read_pipeline_list(
         ));
     }
     for node in nodes {
-        let section = Section::new(top.context, "pipelines", node)?.or_else(top);
+        let section = ConfigSection::new(top.context, "pipelines", node)?.or_else(top);
         collector.read(&section)?;
         collector.add(&section)?;
         section.finish()?;
@@ -627,11 +649,11 @@ fn read_pipeline_list(
 /// Collects the pipelines and the process-wide keys of a file. A process-wide key may be at the top of the file or in a
 /// pipeline, and must have the same value everywhere.
 #[derive(Default)]
-struct Collector {
-    registry: Registry,
+struct ConfigCollector {
+    registry: BackendRegistry,
     /// See [`load_without_source`].
     may_lack_source: bool,
-    pipelines: Vec<Pipeline>,
+    pipelines: Vec<PipelineConfig>,
     backup_pipelines: Vec<AnyPipeline>,
     object_pipelines: Vec<ObjectPipeline>,
     /// The objects that go into the backup of their cluster, if that has one.
@@ -643,8 +665,8 @@ struct Collector {
     listen: Option<Option<SocketAddr>>,
 }
 
-impl Collector {
-    fn add(&mut self, section: &Section<'_>) -> Result<()> {
+impl ConfigCollector {
+    fn add(&mut self, section: &ConfigSection<'_>) -> Result<()> {
         let is_declined = backup::is_declined(section);
         match objects::has_object_side(section)? {
             true if section.has("backup") && !is_declined => {
@@ -680,7 +702,7 @@ impl Collector {
         Ok(())
     }
 
-    fn read(&mut self, section: &Section<'_>) -> Result<()> {
+    fn read(&mut self, section: &ConfigSection<'_>) -> Result<()> {
         let state_dir = section.text("state_dir")?.map(PathBuf::from);
         if state_dir
             .as_ref()
@@ -701,7 +723,7 @@ impl Collector {
 
 /// Stores the `value` of a process-wide key in `merged`. Fails if an earlier section has set another value.
 fn merge_key<T: PartialEq>(
-    section: &Section<'_>,
+    section: &ConfigSection<'_>,
     key: &str,
     merged: &mut Option<T>,
     value: Option<T>,
@@ -715,7 +737,7 @@ fn merge_key<T: PartialEq>(
     Ok(())
 }
 
-fn listen(section: &Section<'_>) -> Result<Option<Option<SocketAddr>>> {
+fn listen(section: &ConfigSection<'_>) -> Result<Option<Option<SocketAddr>>> {
     if section.is("listen", false) {
         return Ok(Some(None));
     }

@@ -1,16 +1,16 @@
 //! Reads the key `notify`: who is told of the verdict.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::{Secret, Section};
+use driftless_core::yaml::{ConfigSection, SecretString};
 use reqwest::Url;
 
 /// Who is told of the verdict. Both addresses are secrets, because whoever knows one can send to it.
 #[derive(Clone, Debug, Default)]
 pub struct NotifyConfig {
     /// Gets a POST with JSON for each change of the verdict, and for each promotion.
-    pub url: Option<Secret>,
+    pub url: Option<SecretString>,
     /// Gets a GET twice a minute while the cluster is protected.
-    pub heartbeat_url: Option<Secret>,
+    pub heartbeat_url: Option<SecretString>,
     /// Why an address could not be read. A failover must not depend on it, so only `run` and `check` fail.
     pub(crate) unreadable: Option<String>,
 }
@@ -24,7 +24,7 @@ impl NotifyConfig {
     }
 }
 
-pub(super) fn read(top: &Section<'_>) -> Result<NotifyConfig> {
+pub(super) fn read(top: &ConfigSection<'_>) -> Result<NotifyConfig> {
     let mut notify = NotifyConfig::default();
     let Some(keys) = top.section("notify")? else {
         return Ok(notify);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Section;
-use driftless_objects::layout::Layout;
-use driftless_objects::settings::{Settings, TYPE};
+use driftless_core::yaml::ConfigSection;
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::settings::{ObjectSideSettings, TYPE};
 
 use crate::config::backup::ObjectSides;
-use crate::config::pipeline::{Pipeline, read_name, read_parallel};
+use crate::config::pipeline::{PipelineConfig, read_name, read_parallel};
 
 /// The configuration of a pipeline that copies objects.
 #[derive(Clone, Debug)]
@@ -16,9 +16,9 @@ pub struct ObjectPipeline {
     /// The pipeline's name.
     pub name: String,
     /// The source.
-    pub src: Settings,
+    pub src: ObjectSideSettings,
     /// The destination.
-    pub dst: Settings,
+    pub dst: ObjectSideSettings,
     /// Whether a failback has swapped the file's `src` and `dst`.
     pub is_reversed: bool,
     /// The name of a pipeline that copies audit events. Its events tell this pipeline about new recordings.
@@ -36,12 +36,12 @@ pub struct ObjectPipeline {
 }
 
 /// Returns whether `src` or `dst` in `section` has `type: objects`.
-pub(super) fn has_object_side(section: &Section<'_>) -> Result<bool> {
+pub(super) fn has_object_side(section: &ConfigSection<'_>) -> Result<bool> {
     // Whoever reads `src` reports its errors, or does without it.
     Ok(holds_objects(section, "src").unwrap_or_default() || holds_objects(section, "dst")?)
 }
 
-fn holds_objects(section: &Section<'_>, side: &'static str) -> Result<bool> {
+fn holds_objects(section: &ConfigSection<'_>, side: &'static str) -> Result<bool> {
     Ok(section
         .section(side)?
         .map_or(Ok(None), |keys| keys.text("type"))?
@@ -49,9 +49,9 @@ fn holds_objects(section: &Section<'_>, side: &'static str) -> Result<bool> {
         == Some(TYPE))
 }
 
-fn side(section: &Section<'_>, side: &'static str) -> Result<Settings> {
+fn side(section: &ConfigSection<'_>, side: &'static str) -> Result<ObjectSideSettings> {
     match section.section(side)? {
-        Some(keys) if holds_objects(section, side)? => Settings::read(keys),
+        Some(keys) if holds_objects(section, side)? => ObjectSideSettings::read(keys),
         _ => Err(section.wrong(
             side,
             "must have `type: objects` and a `uri`, like the other side",
@@ -60,7 +60,7 @@ fn side(section: &Section<'_>, side: &'static str) -> Result<Settings> {
 }
 
 /// Reads the keys of a pipeline. The caller sets its `memory`.
-pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
+pub(super) fn read(section: &ConfigSection<'_>) -> Result<ObjectPipeline> {
     let (src, dst) = (side(section, "src")?, side(section, "dst")?);
     if src.layout != dst.layout {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
@@ -69,7 +69,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
         return Err(section.wrong("dst", "overlaps `src`; choose another destination"));
     }
     let announced_by = section.text("announced_by")?;
-    if announced_by.is_some() && src.layout != Layout::Recordings {
+    if announced_by.is_some() && src.layout != ObjectLayout::Recordings {
         return Err(section.wrong("announced_by", "works only with `layout: recordings`"));
     }
     let list_every = section.duration("list_every")?;
@@ -95,7 +95,7 @@ pub(super) fn read(section: &Section<'_>) -> Result<ObjectPipeline> {
 }
 
 /// Reads a pipeline whose objects go only into their cluster's backup.
-pub(super) fn read_without_destination(section: &Section<'_>) -> Result<ObjectSides> {
+pub(super) fn read_without_destination(section: &ConfigSection<'_>) -> Result<ObjectSides> {
     Ok(ObjectSides {
         name: read_name(section, || TYPE.to_owned())?,
         src: side(section, "src")?,
@@ -107,7 +107,7 @@ pub(super) fn read_without_destination(section: &Section<'_>) -> Result<ObjectSi
 pub(super) fn check_announced_by(
     file: &str,
     objects: &[ObjectPipeline],
-    others: &[Pipeline],
+    others: &[PipelineConfig],
 ) -> Result<()> {
     let announces = |name: &String| others.iter().any(|one| one.name == *name && one.is_audit());
     match objects.iter().find(|one| {

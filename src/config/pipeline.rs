@@ -3,43 +3,43 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::endpoint::{Manage, Settings, Side};
+use driftless_core::endpoint::{EndpointSettings, PipelineSide, SourceManagement};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Retention, Slice};
-use driftless_core::yaml::{Secret, Section};
-use driftless_engine::brake::Threshold;
-use driftless_lifecycle::{Direction, Site};
-use driftless_teleport::filter::classes::Class;
-use driftless_teleport::filter::rules::Rules;
+use driftless_core::model::{DataLayout, EventRetention, TopicPartition};
+use driftless_core::yaml::{ConfigSection, SecretString};
+use driftless_engine::brake::BrakeThreshold;
+use driftless_lifecycle::{ReplicationDirection, SiteName};
+use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::rules::FilterRules;
 use driftless_teleport::resource;
 
-use crate::config::backup::{self, Backup};
+use crate::config::backup::{self, BackupConfig};
 use crate::config::rules;
-use crate::config::side::{self, Destination};
+use crate::config::side::{self, DestinationSlot};
 use crate::config::unreadable::UNKNOWN;
-use crate::registry::Registry;
+use crate::registry::BackendRegistry;
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
 #[derive(Clone, Debug)]
-pub struct Pipeline<D = Arc<dyn Settings>> {
+pub struct PipelineConfig<D = Arc<dyn EndpointSettings>> {
     /// Pipeline name. The sink stores the stream's checkpoints under this name.
     pub name: String,
     /// The source.
-    pub src: Arc<dyn Settings>,
+    pub src: Arc<dyn EndpointSettings>,
     /// The destination.
     pub dst: D,
     /// Where the journal is shipped.
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupConfig>,
     /// For audit events: whether the backup of their cluster's state takes them from the journal.
     pub(crate) is_member: bool,
 
     /// Names of all pipelines in the file with this source, including this one, in the order of the file.
     pub(crate) shares: Vec<String>,
     /// Which side of the file `src` is, and on which timeline.
-    pub(crate) direction: Direction,
+    pub(crate) direction: ReplicationDirection,
     /// For audit events: the pipeline of their cluster's state, as it is written. Its sites decide
     /// for this pipeline, too.
-    pub(crate) leader: Option<Arc<Pipeline>>,
+    pub(crate) leader: Option<Arc<PipelineConfig>>,
     /// The name of the source's reader, after which its slot and its journal are named. By default the pipeline's name.
     /// Pipelines with the same source must have the same reader, unless their journals are off.
     pub reader: String,
@@ -50,11 +50,11 @@ pub struct Pipeline<D = Arc<dyn Settings>> {
     /// With `force`: whether to remove items that only the destination has.
     pub prune: bool,
     /// How the first copy is made.
-    pub snapshot: Snapshot,
+    pub snapshot: SnapshotConfig,
     /// The local log between source and sink.
-    pub journal: Journal,
+    pub journal: JournalConfig,
     /// When the brake holds changes; `None` turns it off. By default it is on for a cluster's state.
-    pub brake: Option<Threshold>,
+    pub brake: Option<BrakeThreshold>,
     /// What the brake counts besides its usual kinds: names of Teleport's kinds, or prefixes of keys.
     pub brake_kinds: Vec<String>,
     /// How often `run` compares all of the replica with its source. `None` also stops watching its authorities.
@@ -62,23 +62,23 @@ pub struct Pipeline<D = Arc<dyn Settings>> {
     /// Bytes of WAL that a PostgreSQL source may keep for the pipeline.
     pub max_retained: u64,
     /// What driftless may create at the source.
-    pub manage: Manage,
+    pub manage: SourceManagement,
     /// Number of lanes.
-    pub lanes: Lanes,
+    pub lanes: LaneCount,
     /// The lag above which the pipeline is not ready.
     pub lag_budget: Duration,
     /// The filter's rules. In the Teleport layout, `.locks/` is always left out, too.
-    pub rules: Rules,
+    pub rules: FilterRules,
 }
 
 /// A pipeline that may have no destination, but only a backup.
-pub type AnyPipeline = Pipeline<Option<Arc<dyn Settings>>>;
+pub type AnyPipeline = PipelineConfig<Option<Arc<dyn EndpointSettings>>>;
 
 /// Settings of the journal, a log on the local disk between source and sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Journal {
+pub struct JournalConfig {
     /// Whether the journal is used.
-    pub enabled: Enabled,
+    pub enabled: JournalSwitch,
     /// Largest size on disk, in bytes.
     pub max_bytes: u64,
     /// How long to keep records that every sink already has.
@@ -86,14 +86,14 @@ pub struct Journal {
     /// Time between two snapshots in the journal. `None` if the journal takes no snapshots.
     pub snapshot_every: Option<Duration>,
     /// The encryption key: 32 bytes as hexadecimal digits or base64. `None` if the journal is not encrypted.
-    pub key: Option<Secret>,
+    pub key: Option<SecretString>,
     /// Earlier encryption keys, for older parts of the journal.
-    pub old_keys: Vec<Secret>,
+    pub old_keys: Vec<SecretString>,
 }
 
 /// Whether a journal is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Enabled {
+pub enum JournalSwitch {
     /// Use a journal if the pipeline needs one, for example because the source soon forgets its history.
     Auto,
     /// Always use a journal.
@@ -104,7 +104,7 @@ pub enum Enabled {
 
 /// How the first copy is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Snapshot {
+pub enum SnapshotConfig {
     /// The destination is empty: copy everything.
     Copy,
     /// The destination already holds items: compare, then write or remove only the differences.
@@ -113,7 +113,7 @@ pub enum Snapshot {
 
 /// Number of lanes of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lanes {
+pub enum LaneCount {
     /// driftless chooses the number from the two backends.
     Auto,
     /// The configured number.
@@ -128,28 +128,28 @@ const MAX_PARALLEL: i64 = 1024;
 
 /// Reads the keys of a pipeline. The caller reads the process-wide keys, and refuses unknown keys.
 pub(super) fn read(
-    section: &Section<'_>,
-    registry: &Registry,
+    section: &ConfigSection<'_>,
+    registry: &BackendRegistry,
     may_lack_source: bool,
 ) -> Result<AnyPipeline> {
-    let mut src = side::read(section, Side::Source, registry, may_lack_source)?;
+    let mut src = side::read(section, PipelineSide::Source, registry, may_lack_source)?;
     // The default name has the type in it, so without both nothing says which pipeline is meant.
     if src.backend() == UNKNOWN.backend && section.own("name").is_none() {
-        src = side::read(section, Side::Source, registry, false)?;
+        src = side::read(section, PipelineSide::Source, registry, false)?;
     }
     let backup = backup::read(section)?;
     let is_backed_up = backup.is_some() || (src.is_audit() && !backup::is_declined(section));
     let has_dst = !is_backed_up || section.own("dst").is_some();
     let dst = has_dst
-        .then(|| side::read(section, Side::Sink, registry, false))
+        .then(|| side::read(section, PipelineSide::Sink, registry, false))
         .transpose()?;
     let name = read_name(section, || default_name(&*src, dst.as_deref()))?;
     dst.iter()
         .try_for_each(|dst| check_sides(&*src, &**dst))
         .map_err(|mistake| mistake.at(section))?;
-    let usual = Pipeline::with_defaults(&name, src, dst);
+    let usual = PipelineConfig::with_defaults(&name, src, dst);
     let (brake, brake_kinds) = brake(section, usual.brake)?;
-    let mut pipeline = Pipeline {
+    let mut pipeline = PipelineConfig {
         backup,
         reader: section.text("reader")?.unwrap_or(name),
         lanes: lanes(section)?,
@@ -163,7 +163,10 @@ pub(super) fn read(
         snapshot: section
             .choice(
                 "snapshot",
-                &[("copy", Snapshot::Copy), ("diff", Snapshot::Diff)],
+                &[
+                    ("copy", SnapshotConfig::Copy),
+                    ("diff", SnapshotConfig::Diff),
+                ],
             )?
             .unwrap_or(usual.snapshot),
         max_retained: section
@@ -185,15 +188,15 @@ pub(super) fn read(
 }
 
 /// What is wrong with a pipeline, whether a file or a program has described it.
-pub(super) enum Mistake {
+pub(super) enum ConfigMistake {
     /// The key, and the rest of a sentence about it.
     Key(&'static str, String),
     /// The side to point at, and a sentence about both sides.
     Sides(&'static str, String),
 }
 
-impl Mistake {
-    fn at(self, section: &Section<'_>) -> Error {
+impl ConfigMistake {
+    fn at(self, section: &ConfigSection<'_>) -> Error {
         match self {
             Self::Key(key, what) => section.wrong(key, what),
             Self::Sides(side, what) => section.context.error(section.line_of(side), what),
@@ -209,14 +212,14 @@ impl Mistake {
     }
 }
 
-fn wrong(key: &'static str, what: impl Into<String>) -> Result<(), Mistake> {
-    Err(Mistake::Key(key, what.into()))
+fn wrong(key: &'static str, what: impl Into<String>) -> Result<(), ConfigMistake> {
+    Err(ConfigMistake::Key(key, what.into()))
 }
 
 /// Splits a pipeline that reads a topic into one pipeline per partition (*slice*). Other pipelines stay as they are.
-pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
-    let one = |src: Arc<dyn Settings>| {
-        Some(Pipeline {
+pub(super) fn sliced(pipeline: PipelineConfig) -> Vec<PipelineConfig> {
+    let one = |src: Arc<dyn EndpointSettings>| {
+        Some(PipelineConfig {
             name: src.slice()?.name(&pipeline.name),
             reader: src.slice()?.name(&pipeline.reader),
             src,
@@ -232,7 +235,10 @@ pub(super) fn sliced(pipeline: Pipeline) -> Vec<Pipeline> {
 }
 
 /// Reads the key `name`.
-pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String) -> Result<String> {
+pub(super) fn read_name(
+    section: &ConfigSection<'_>,
+    default: impl FnOnce() -> String,
+) -> Result<String> {
     let name = match section.own("name") {
         Some(_) => section.text("name")?.unwrap_or_default(),
         None => default(),
@@ -241,7 +247,7 @@ pub(super) fn read_name(section: &Section<'_>, default: impl FnOnce() -> String)
     Ok(name)
 }
 
-fn check_name(key: &'static str, name: &str) -> Result<(), Mistake> {
+fn check_name(key: &'static str, name: &str) -> Result<(), ConfigMistake> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= MAX_NAME
@@ -257,14 +263,14 @@ fn check_name(key: &'static str, name: &str) -> Result<(), Mistake> {
 }
 
 /// Reads the key `parallel`. Like Teleport, treats 0 and less as 1.
-pub(super) fn read_parallel(section: &Section<'_>, default: usize) -> Result<usize> {
+pub(super) fn read_parallel(section: &ConfigSection<'_>, default: usize) -> Result<usize> {
     let parallel = section.number("parallel", i64::MIN, MAX_PARALLEL)?;
     Ok(parallel.map_or(default, |parallel| {
         usize::try_from(parallel).unwrap_or(1).max(1)
     }))
 }
 
-fn default_name(src: &dyn Settings, dst: Option<&dyn Settings>) -> String {
+fn default_name(src: &dyn EndpointSettings, dst: Option<&dyn EndpointSettings>) -> String {
     let audit = if src.is_audit() { "audit-" } else { "" };
     format!(
         "{audit}{}-to-{}",
@@ -273,7 +279,7 @@ fn default_name(src: &dyn Settings, dst: Option<&dyn Settings>) -> String {
     )
 }
 
-impl Pipeline {
+impl PipelineConfig {
     /// Returns a pipeline that reads this one's destination, and has none itself.
     pub(crate) fn reader_of_destination(&self) -> AnyPipeline {
         let reading = Self {
@@ -285,16 +291,16 @@ impl Pipeline {
 
     /// Whether it leaves out the heartbeats, and its destination bills each request.
     pub(crate) fn saves_on_heartbeats(&self) -> bool {
-        self.rules.drop.contains(&Class::Presence) && self.dst.traits().is_billed
+        self.rules.drop.contains(&ItemClass::Presence) && self.dst.traits().is_billed
     }
 
     /// Returns a pipeline from `src` to `dst`, with the defaults of a configuration file.
-    pub fn new(name: &str, src: Arc<dyn Settings>, dst: Arc<dyn Settings>) -> Self {
+    pub fn new(name: &str, src: Arc<dyn EndpointSettings>, dst: Arc<dyn EndpointSettings>) -> Self {
         Self::with_defaults(name, src, dst)
     }
 
     /// Returns the configured retention of audit events in the replica. By default, it is the source's.
-    pub(crate) fn retention(&self) -> Option<Retention> {
+    pub(crate) fn retention(&self) -> Option<EventRetention> {
         self.dst.audit_retention().or(self.src.audit_retention())
     }
 
@@ -308,10 +314,10 @@ impl Pipeline {
     }
 }
 
-impl<D: Destination> Pipeline<D> {
+impl<D: DestinationSlot> PipelineConfig<D> {
     /// Returns the same pipeline with another destination.
-    pub(crate) fn with_dst<E>(self, dst: E) -> Pipeline<E> {
-        Pipeline {
+    pub(crate) fn with_dst<E>(self, dst: E) -> PipelineConfig<E> {
+        PipelineConfig {
             dst,
             name: self.name,
             src: self.src,
@@ -337,21 +343,21 @@ impl<D: Destination> Pipeline<D> {
         }
     }
 
-    /// Like [`Pipeline::new`], also for a pipeline without a destination.
-    pub fn with_defaults(name: &str, src: Arc<dyn Settings>, dst: D) -> Self {
+    /// Like [`PipelineConfig::new`], also for a pipeline without a destination.
+    pub fn with_defaults(name: &str, src: Arc<dyn EndpointSettings>, dst: D) -> Self {
         // By default take no snapshots of a raw table: it may have any size, and its owner pays for each complete read.
-        let is_expensive = src.traits().is_billed && src.layout() == Layout::Raw;
-        let is_standby =
-            src.layout() == Layout::Cluster && !dst.settings().is_some_and(Settings::is_topic);
+        let is_expensive = src.traits().is_billed && src.layout() == DataLayout::Raw;
+        let is_standby = src.layout() == DataLayout::Cluster
+            && !dst.settings().is_some_and(EndpointSettings::is_topic);
         let verify_every = if src.traits().hides_deletes {
             Some(Duration::from_secs(86_400))
         } else {
             is_standby.then_some(Duration::from_secs(3600))
         };
-        let journal = Journal {
-            enabled: Enabled::Auto,
+        let journal = JournalConfig {
+            enabled: JournalSwitch::Auto,
             max_bytes: 50 << 30,
-            retain: Duration::from_hours(if src.layout() == Layout::Cluster {
+            retain: Duration::from_hours(if src.layout() == DataLayout::Cluster {
                 7 * 24
             } else {
                 24
@@ -362,7 +368,7 @@ impl<D: Destination> Pipeline<D> {
         };
         Self {
             name: name.to_owned(),
-            brake: is_standby.then(Threshold::default),
+            brake: is_standby.then(BrakeThreshold::default),
             brake_kinds: Vec::new(),
             verify_every,
             lag_budget: Duration::from_secs(if dst.settings().is_some() { 5 } else { 60 }),
@@ -371,32 +377,32 @@ impl<D: Destination> Pipeline<D> {
             backup: None,
             is_member: false,
             shares: Vec::new(),
-            direction: Direction::INITIAL,
+            direction: ReplicationDirection::INITIAL,
             leader: None,
             reader: name.to_owned(),
             parallel: 4,
             force: false,
             prune: false,
-            snapshot: Snapshot::Copy,
+            snapshot: SnapshotConfig::Copy,
             journal,
             max_retained: 20 << 30,
-            manage: Manage {
+            manage: SourceManagement {
                 slot: true,
                 publication: true,
                 stream: false,
             },
-            lanes: Lanes::Auto,
-            rules: Rules::default(),
+            lanes: LaneCount::Auto,
+            rules: FilterRules::default(),
         }
     }
 
     /// Fails if the pipeline's settings contradict each other.
-    pub(super) fn check(&self) -> Result<(), Mistake> {
+    pub(super) fn check(&self) -> Result<(), ConfigMistake> {
         for (key, name) in [("name", &self.name), ("reader", &self.reader)] {
             check_name(
                 key,
                 if self.src.slice().is_some() {
-                    Slice::pipeline(name)
+                    TopicPartition::pipeline(name)
                 } else {
                     name
                 },
@@ -407,13 +413,13 @@ impl<D: Destination> Pipeline<D> {
             .into_iter()
             .try_for_each(|dst| check_sides(&*self.src, dst))?;
         let (fills_topic, has_backup) = (
-            self.dst.settings().is_some_and(Settings::is_topic),
+            self.dst.settings().is_some_and(EndpointSettings::is_topic),
             self.backup.is_some(),
         );
         match (self.lanes, one_lane(&*self.src, &self.journal)) {
-            (Lanes::Fixed(0 | 65..), _) => wrong("lanes", "must be from 1 to 64"),
-            (Lanes::Fixed(2..), Some(why)) => wrong("lanes", why),
-            (Lanes::Fixed(2..), None) if fills_topic => wrong(
+            (LaneCount::Fixed(0 | 65..), _) => wrong("lanes", "must be from 1 to 64"),
+            (LaneCount::Fixed(2..), Some(why)) => wrong("lanes", why),
+            (LaneCount::Fixed(2..), None) if fills_topic => wrong(
                 "lanes",
                 "must be 1 for a topic, because one producer fills all its partitions",
             ),
@@ -425,10 +431,10 @@ impl<D: Destination> Pipeline<D> {
                 "pseudonyms",
                 "would move keys to other partitions; set it in the capture",
             ),
-            _ if self.src.layout() == Layout::Raw && !self.rules.is_empty() => {
+            _ if self.src.layout() == DataLayout::Raw && !self.rules.is_empty() => {
                 wrong("rules", "work only in Teleport's layout")
             }
-            _ if self.src.layout() == Layout::Raw && !self.brake_kinds.is_empty() => {
+            _ if self.src.layout() == DataLayout::Raw && !self.brake_kinds.is_empty() => {
                 wrong("brake", "takes `kinds` only in Teleport's layout")
             }
             _ if self.brake.is_some() && fills_topic => {
@@ -454,17 +460,17 @@ impl<D: Destination> Pipeline<D> {
 
     /// Whether the pipeline runs from the `dst` of the file to its `src`.
     pub(crate) fn is_reversed(&self) -> bool {
-        self.direction.source == Site::Dst
+        self.direction.source == SiteName::Dst
     }
 
     /// Returns the side of the file to which the pipeline writes.
-    pub(crate) fn destination(&self) -> Site {
+    pub(crate) fn destination(&self) -> SiteName {
         self.direction.source.other()
     }
 
     /// Returns the name of the pipeline whose sites decide for this one.
     pub(crate) fn cluster_name(&self) -> &str {
-        Slice::pipeline(
+        TopicPartition::pipeline(
             self.leader
                 .as_ref()
                 .map_or(&self.name, |leader| &leader.name),
@@ -481,7 +487,7 @@ impl<D: Destination> Pipeline<D> {
         let has_replica = self
             .dst
             .settings()
-            .is_some_and(|dst| dst.layout() == Layout::Cluster && !dst.is_topic());
+            .is_some_and(|dst| dst.layout() == DataLayout::Cluster && !dst.is_topic());
         has_replica
             && self.rules.profile.is_none()
             && self.src.slice().is_none_or(|slice| slice.index == 0)
@@ -490,17 +496,17 @@ impl<D: Destination> Pipeline<D> {
     /// Whether the pipeline reads its source through a journal.
     pub fn is_journaled(&self) -> bool {
         match self.journal.enabled {
-            Enabled::On => true,
-            Enabled::Off => false,
-            Enabled::Auto => {
+            JournalSwitch::On => true,
+            JournalSwitch::Off => false,
+            JournalSwitch::Auto => {
                 // After a crash, each lane continues from its own position. Only a journal repeats changes with the
                 // positions that they had before.
-                let lanes = matches!(self.lanes, Lanes::Fixed(2..));
+                let lanes = matches!(self.lanes, LaneCount::Fixed(2..));
                 // A reader keeps its journal when the pipeline that it was named after is removed.
                 let is_shared =
                     self.shares.len() > 1 || (self.reader != self.name && !self.src.is_topic());
                 // `promote --at` needs a cluster's history.
-                let is_cluster = self.src.layout() == Layout::Cluster && !self.src.is_topic();
+                let is_cluster = self.src.layout() == DataLayout::Cluster && !self.src.is_topic();
                 self.src.traits().forgets
                     || lanes
                     || is_shared
@@ -514,11 +520,14 @@ impl<D: Destination> Pipeline<D> {
     /// Returns whether the pipeline has the default name. Another configuration with the same `state_dir` may use that
     /// name, too.
     pub fn has_default_name(&self) -> bool {
-        Slice::pipeline(&self.name) == default_name(&*self.src, self.dst.settings())
+        TopicPartition::pipeline(&self.name) == default_name(&*self.src, self.dst.settings())
     }
 }
 
-fn check_sides(src: &dyn Settings, dst: &dyn Settings) -> Result<(), Mistake> {
+fn check_sides(
+    src: &dyn EndpointSettings,
+    dst: &dyn EndpointSettings,
+) -> Result<(), ConfigMistake> {
     if (src.layout(), src.is_audit()) != (dst.layout(), dst.is_audit()) {
         return wrong("layout", "must be the same in `src` and `dst`");
     }
@@ -529,7 +538,7 @@ fn check_sides(src: &dyn Settings, dst: &dyn Settings) -> Result<(), Mistake> {
         );
     }
     let has_topic = src.is_topic() || dst.is_topic();
-    if src.layout() == Layout::Raw
+    if src.layout() == DataLayout::Raw
         && !src.is_audit()
         && !has_topic
         && src.backend() != dst.backend()
@@ -540,44 +549,46 @@ fn check_sides(src: &dyn Settings, dst: &dyn Settings) -> Result<(), Mistake> {
             src.backend(),
             dst.backend()
         );
-        return Err(Mistake::Sides("src", what));
+        return Err(ConfigMistake::Sides("src", what));
     }
     if let Some(store) = src.same_store(dst) {
         let what = format!("`src` and `dst` are the same {store}; choose another destination");
-        return Err(Mistake::Sides("dst", what));
+        return Err(ConfigMistake::Sides("dst", what));
     }
     Ok(())
 }
 
-fn journal(section: &Section<'_>, mut journal: Journal) -> Result<Journal> {
+fn journal(section: &ConfigSection<'_>, mut journal: JournalConfig) -> Result<JournalConfig> {
     let Some(keys) = section.section("journal")? else {
         return Ok(journal);
     };
-    let (on, off) = (Enabled::On, Enabled::Off);
+    let (on, off) = (JournalSwitch::On, JournalSwitch::Off);
     let words = [
-        ("auto", Enabled::Auto),
+        ("auto", JournalSwitch::Auto),
         ("true", on),
         ("false", off),
         ("on", on),
         ("off", off),
     ];
-    journal.enabled = keys.choice("enabled", &words)?.unwrap_or(Enabled::Auto);
+    journal.enabled = keys
+        .choice("enabled", &words)?
+        .unwrap_or(JournalSwitch::Auto);
     journal.max_bytes = keys
         .size("max_bytes", 64 << 20)?
         .unwrap_or(journal.max_bytes);
     journal.retain = keys.duration("retain")?.unwrap_or(journal.retain);
     journal.snapshot_every = interval(&keys, "snapshot_every", journal.snapshot_every)?;
     // Drop the `${…}` reference that the key came from, so that `check_journals` compares only the keys.
-    journal.key = keys.text("key")?.map(Secret::new);
+    journal.key = keys.text("key")?.map(SecretString::new);
     let old = keys.texts("old_keys")?.unwrap_or_default();
-    journal.old_keys = old.into_iter().map(Secret::new).collect();
+    journal.old_keys = old.into_iter().map(SecretString::new).collect();
     keys.finish()?;
     Ok(journal)
 }
 
 /// Reads a duration, or `never`.
 fn interval(
-    section: &Section<'_>,
+    section: &ConfigSection<'_>,
     key: &'static str,
     usual: Option<Duration>,
 ) -> Result<Option<Duration>> {
@@ -591,14 +602,14 @@ fn interval(
 }
 
 fn brake(
-    section: &Section<'_>,
-    usual: Option<Threshold>,
-) -> Result<(Option<Threshold>, Vec<String>)> {
+    section: &ConfigSection<'_>,
+    usual: Option<BrakeThreshold>,
+) -> Result<(Option<BrakeThreshold>, Vec<String>)> {
     let Some(keys) = section.section("brake")? else {
         return Ok((usual, Vec::new()));
     };
-    let Threshold { percent, min_items } = Threshold::default();
-    let threshold = Threshold {
+    let BrakeThreshold { percent, min_items } = BrakeThreshold::default();
+    let threshold = BrakeThreshold {
         percent: keys
             .number("percent", 0, 100)?
             .map_or(percent, |percent| percent as u8),
@@ -618,7 +629,7 @@ fn brake(
         .map(|()| (is_enabled.then_some(threshold), kinds))
 }
 
-fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {
+fn manage(section: &ConfigSection<'_>, mut manage: SourceManagement) -> Result<SourceManagement> {
     let Some(keys) = section.section("manage")? else {
         return Ok(manage);
     };
@@ -630,18 +641,18 @@ fn manage(section: &Section<'_>, mut manage: Manage) -> Result<Manage> {
 }
 
 /// Returns the reason why a pipeline cannot have more than one lane, or `None` if it can.
-fn one_lane(src: &dyn Settings, journal: &Journal) -> Option<&'static str> {
+fn one_lane(src: &dyn EndpointSettings, journal: &JournalConfig) -> Option<&'static str> {
     match journal.enabled {
-        Enabled::Off => {
+        JournalSwitch::Off => {
             Some("must be 1, because `journal` says `enabled: false`; more lanes need the journal")
         }
         _ => src.traits().one_lane,
     }
 }
 
-fn lanes(section: &Section<'_>) -> Result<Lanes> {
+fn lanes(section: &ConfigSection<'_>) -> Result<LaneCount> {
     if section.is("lanes", "auto") {
-        return Ok(Lanes::Auto);
+        return Ok(LaneCount::Auto);
     }
     // LIMIT: each lane is a connection and a thread. More than 64 would mostly wait for locks in the sink.
     let lanes = section.number("lanes", 1, 64);
@@ -649,5 +660,5 @@ fn lanes(section: &Section<'_>) -> Result<Lanes> {
         .map_err(|_| section.wrong("lanes", "must be `auto` or a whole number from 1 to 64"))?;
     Ok(lanes
         .and_then(|n| u16::try_from(n).ok())
-        .map_or(Lanes::Auto, Lanes::Fixed))
+        .map_or(LaneCount::Auto, LaneCount::Fixed))
 }

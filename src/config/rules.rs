@@ -1,16 +1,18 @@
 //! Reads the keys of a pipeline's filter.
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::Result;
-use driftless_core::model::Layout;
-use driftless_core::yaml::Section;
-use driftless_core::yaml::section::Scalar;
-use driftless_teleport::filter::classes::Class;
-use driftless_teleport::filter::pseudonyms::Pseudonyms;
-use driftless_teleport::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
+use driftless_core::model::DataLayout;
+use driftless_core::yaml::ConfigSection;
+use driftless_core::yaml::section::ConfigScalar;
+use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::pseudonyms::Pseudonymizer;
+use driftless_teleport::filter::rules::{
+    FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
+};
 
 /// Reads the rules of a pipeline's filter. `src` is the pipeline's source.
-pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
+pub(super) fn read(section: &ConfigSection<'_>, src: &dyn EndpointSettings) -> Result<FilterRules> {
     let keys = [
         "exclude",
         "include",
@@ -20,7 +22,7 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
         "rename",
         "replace",
     ];
-    if src.layout() == Layout::Raw
+    if src.layout() == DataLayout::Raw
         && let Some(key) = keys.into_iter().find(|key| section.has_value(key))
     {
         if src.is_audit() {
@@ -33,23 +35,23 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
                     (etcd: `prefix`, dynamodb: `table_name`)";
         return Err(section.wrong(key, what));
     }
-    let mut rules = Rules {
+    let mut rules = FilterRules {
         include: section.texts("include")?.unwrap_or_default(),
         exclude: section.texts("exclude")?.unwrap_or_default(),
         drop: classes(section)?,
         profile: section.choice(
             "profile",
-            &Profile::ALL.map(|profile| (profile.name(), profile)),
+            &FilterProfile::ALL.map(|profile| (profile.name(), profile)),
         )?,
         pseudonyms: pseudonyms(section)?,
-        ..Rules::default()
+        ..FilterRules::default()
     };
     rules
         .check()
         .map_err(|(key, what)| section.wrong(key, what))?;
     for entry in section.sections("rename")?.unwrap_or_default() {
         let from = entry.required("from", "the prefix at the source")?;
-        rules.rename.push(Rename {
+        rules.rename.push(RenameRule {
             from,
             to: entry.required("to", "the prefix at the destination")?,
         });
@@ -65,13 +67,13 @@ pub(super) fn read(section: &Section<'_>, src: &dyn Settings) -> Result<Rules> {
 }
 
 /// Fails if the rule that was just read from `entry` contradicts an earlier rule. The error names the line of `entry`.
-fn check_newest_rule(entry: &Section<'_>, rules: &Rules) -> Result<()> {
+fn check_newest_rule(entry: &ConfigSection<'_>, rules: &FilterRules) -> Result<()> {
     rules
         .check()
         .map_err(|(key, what)| entry.context.error(entry.line, format!("`{key}` {what}")))
 }
 
-fn pseudonyms(section: &Section<'_>) -> Result<Option<Pseudonyms>> {
+fn pseudonyms(section: &ConfigSection<'_>) -> Result<Option<Pseudonymizer>> {
     let too_short = || {
         section.wrong(
             "pseudonyms",
@@ -79,18 +81,18 @@ fn pseudonyms(section: &Section<'_>) -> Result<Option<Pseudonyms>> {
         )
     };
     let key = section.secret("pseudonyms")?;
-    key.map(|key| Pseudonyms::new(key.reveal().trim().as_bytes()).ok_or_else(too_short))
+    key.map(|key| Pseudonymizer::new(key.reveal().trim().as_bytes()).ok_or_else(too_short))
         .transpose()
 }
 
-fn classes(section: &Section<'_>) -> Result<Vec<Class>> {
+fn classes(section: &ConfigSection<'_>) -> Result<Vec<ItemClass>> {
     let named = section.texts("drop")?.unwrap_or_default();
     let class = |name: &String| {
-        Class::ALL
+        ItemClass::ALL
             .into_iter()
             .find(|class| class.name() == name)
             .ok_or_else(|| {
-                let known = Class::ALL.map(Class::name).join(", ");
+                let known = ItemClass::ALL.map(ItemClass::name).join(", ");
                 section.wrong(
                     "drop",
                     format!("names an unknown class; known classes are {known}"),
@@ -100,7 +102,7 @@ fn classes(section: &Section<'_>) -> Result<Vec<Class>> {
     named.iter().map(class).collect()
 }
 
-fn replace(entry: &Section<'_>) -> Result<Replace> {
+fn replace(entry: &ConfigSection<'_>) -> Result<ReplaceRule> {
     let prefix = entry.required("prefix", "the beginning of keys at the source")?;
     let path = match entry.texts("field")? {
         None => None,
@@ -120,9 +122,9 @@ fn replace(entry: &Section<'_>) -> Result<Replace> {
         && let Some(path) = path
     {
         let json = serde_json::Value::from(entry.texts("value")?.unwrap_or_default()).to_string();
-        return Ok(Replace {
+        return Ok(ReplaceRule {
             prefix,
-            with: Substitute::Field {
+            with: ValueSubstitution::Field {
                 path,
                 json: Some(json),
             },
@@ -144,17 +146,17 @@ fn replace(entry: &Section<'_>) -> Result<Replace> {
             let what = "needs a `field`; to leave out whole items, name their prefix in `exclude`";
             return Err(entry.wrong("remove", what));
         }
-        (Some(path), None, true) => Substitute::Field { path, json: None },
-        (Some(path), Some(value), false) => Substitute::Field {
+        (Some(path), None, true) => ValueSubstitution::Field { path, json: None },
+        (Some(path), Some(value), false) => ValueSubstitution::Field {
             path,
             json: Some(value.json()),
         },
-        (None, Some(Scalar::Text(text)), false) if !text.is_empty() => {
-            Substitute::Value(text.into_bytes())
+        (None, Some(ConfigScalar::Text(text)), false) if !text.is_empty() => {
+            ValueSubstitution::Value(text.into_bytes())
         }
         (None, Some(_), false) => {
             return Err(entry.wrong("value", "must be text and not empty; put it in quotes"));
         }
     };
-    Ok(Replace { prefix, with })
+    Ok(ReplaceRule { prefix, with })
 }

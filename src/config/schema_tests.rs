@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::yaml::section::Expected;
+use driftless_core::yaml::section::ExpectedValue;
 use serde_json::{Value, json};
 
 use super::*;
@@ -16,8 +16,10 @@ fn samples() -> Vec<Value> {
     let file = json!({"type": "sqlite", "path": "/a"});
     let s3 = |uri| json!({"uri": uri, "access_key": "a", "secret_key": "planted-b"});
     let (mut backup, mut bucket) = (s3("s3://backup?region=r"), s3("s3://recordings?region=r"));
-    (backup["recipients"], bucket["type"]) =
-        (json!(Keyring::generate().1.reveal()), json!("objects"));
+    (backup["recipients"], bucket["type"]) = (
+        json!(BackupKeyring::generate().1.reveal()),
+        json!("objects"),
+    );
     let topic = json!({"type": "kafka", "brokers": "a:1", "topic": "t", "sasl_mechanism": "OAUTHBEARER",
         "username": "a", "password": "planted-b", "token_url": "https://a"});
     vec![
@@ -37,14 +39,19 @@ fn samples() -> Vec<Value> {
 }
 
 /// The keys of each section. Those of `src` and `dst` are under the name of their `type`.
-struct Requests(BTreeMap<String, BTreeMap<&'static str, Vec<Expected>>>);
+struct Requests(BTreeMap<String, BTreeMap<&'static str, Vec<ExpectedValue>>>);
 
 impl Requests {
     fn record() -> Self {
         let mut all = Self(BTreeMap::new());
         for sample in samples() {
-            let context = generated("a sample", Timing::default());
-            read(super::Collector::default(), &context, &sample.to_string()).unwrap();
+            let context = generated("a sample", TimingSettings::default());
+            read(
+                super::ConfigCollector::default(),
+                &context,
+                &sample.to_string(),
+            )
+            .unwrap();
             for (section, key, expected) in context.requests.take() {
                 let section = sample[&section]["type"]
                     .as_str()
@@ -52,7 +59,7 @@ impl Requests {
                     .to_owned();
                 let known = all.0.entry(section).or_default().entry(key).or_default();
                 known.extend(
-                    Some(expected).filter(|one| *one != Expected::Any && !known.contains(one)),
+                    Some(expected).filter(|one| *one != ExpectedValue::Any && !known.contains(one)),
                 );
             }
         }
@@ -61,7 +68,7 @@ impl Requests {
 
     fn section(&self, name: &str) -> Value {
         let described = documented();
-        let property = |(key, expected): (&&str, &Vec<Expected>)| {
+        let property = |(key, expected): (&&str, &Vec<ExpectedValue>)| {
             let all: Vec<_> = expected
                 .iter()
                 .flat_map(|one| self.alternatives(key, one))
@@ -80,18 +87,18 @@ impl Requests {
         json!({"type": ["object", "null"], "additionalProperties": false, "properties": properties})
     }
 
-    fn alternatives(&self, key: &str, expected: &Expected) -> Vec<Value> {
+    fn alternatives(&self, key: &str, expected: &ExpectedValue) -> Vec<Value> {
         // A key without a value counts as missing, and a variable may stand for any value.
         let scalar = |kind, text| json!({"type": [kind, "string", "null"], "pattern": format!(r"\$\{{|^({text})$")});
         match expected {
-            Expected::Any => vec![],
-            Expected::Literal(value) => vec![json!({"const": value})],
-            Expected::Text => vec![json!({"type": ["string", "null"]})],
-            Expected::Boolean => vec![scalar("boolean", "true|false|yes|no|on|off")],
-            Expected::Integer => vec![scalar("integer", "-?[0-9]+")],
-            Expected::Number => vec![scalar("number", "[0-9.]+")],
-            Expected::Size => vec![scalar("integer", "[0-9].*")],
-            Expected::Choice(words) => {
+            ExpectedValue::Any => vec![],
+            ExpectedValue::Literal(value) => vec![json!({"const": value})],
+            ExpectedValue::Text => vec![json!({"type": ["string", "null"]})],
+            ExpectedValue::Boolean => vec![scalar("boolean", "true|false|yes|no|on|off")],
+            ExpectedValue::Integer => vec![scalar("integer", "-?[0-9]+")],
+            ExpectedValue::Number => vec![scalar("number", "[0-9.]+")],
+            ExpectedValue::Size => vec![scalar("integer", "[0-9].*")],
+            ExpectedValue::Choice(words) => {
                 let cases = |c: char| match c.is_alphabetic() {
                     true => format!("[{}{}]", c.to_lowercase(), c.to_uppercase()),
                     false => c.to_string(),
@@ -104,14 +111,14 @@ impl Requests {
                     ),
                 ]
             }
-            Expected::Texts => {
+            ExpectedValue::Texts => {
                 vec![json!({"type": ["array", "string", "null"], "items": {"type": "string"}})]
             }
-            Expected::Section if ["src", "dst"].contains(&key) => {
+            ExpectedValue::Section if ["src", "dst"].contains(&key) => {
                 vec![json!({"$ref": "#/definitions/backend"})]
             }
-            Expected::Section => vec![self.section(key)],
-            Expected::Sections => vec![
+            ExpectedValue::Section => vec![self.section(key)],
+            ExpectedValue::Sections => vec![
                 json!({"type": "array", "items": self.section(key)}),
                 self.section(key),
             ],
@@ -119,7 +126,7 @@ impl Requests {
     }
 
     fn schema(&self) -> Value {
-        let registry = Registry::default();
+        let registry = BackendRegistry::default();
         let with_aliases = |name| {
             [
                 &[name][..],

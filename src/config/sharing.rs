@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 
-use crate::config::pipeline::{AnyPipeline, Pipeline};
+use crate::config::pipeline::{AnyPipeline, PipelineConfig};
 
 /// Sets `shares` in each pipeline: the names of all pipelines with the same source.
-pub(super) fn fill_shares(pipelines: &mut [Pipeline], all: &[Pipeline]) {
+pub(super) fn fill_shares(pipelines: &mut [PipelineConfig], all: &[PipelineConfig]) {
     for pipeline in pipelines {
         pipeline.shares = all
             .iter()
@@ -18,7 +18,7 @@ pub(super) fn fill_shares(pipelines: &mut [Pipeline], all: &[Pipeline]) {
 }
 
 /// Lets audit events follow the state of their cluster, if the file leaves no doubt which that is.
-pub(super) fn fill_leaders(pipelines: &mut [Pipeline], all: &[Pipeline]) {
+pub(super) fn fill_leaders(pipelines: &mut [PipelineConfig], all: &[PipelineConfig]) {
     let leader = only_standby(all.iter()).cloned().map(Arc::new);
     for pipeline in pipelines
         .iter_mut()
@@ -29,15 +29,17 @@ pub(super) fn fill_leaders(pipelines: &mut [Pipeline], all: &[Pipeline]) {
 }
 
 /// Returns the pipeline that copies a cluster's state to its standby, if there is exactly one.
-pub(super) fn only_standby<'p>(all: impl Iterator<Item = &'p Pipeline>) -> Option<&'p Pipeline> {
+pub(super) fn only_standby<'p>(
+    all: impl Iterator<Item = &'p PipelineConfig>,
+) -> Option<&'p PipelineConfig> {
     let mut standbys = all.filter(|one| one.is_standby());
     standbys.next().filter(|_| standbys.next().is_none())
 }
 
 /// Fails if two pipelines with the same source have different `journal` settings.
-pub(super) fn check_journals(pipelines: &[Pipeline]) -> Result<()> {
+pub(super) fn check_journals(pipelines: &[PipelineConfig]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
-        let conflicts = |earlier: &&Pipeline| {
+        let conflicts = |earlier: &&PipelineConfig| {
             earlier.src.equals(&*later.src) && earlier.journal != later.journal
         };
         if let Some(earlier) = pipelines[..i].iter().find(conflicts) {
@@ -52,7 +54,7 @@ pub(super) fn check_journals(pipelines: &[Pipeline]) -> Result<()> {
 }
 
 /// Fails unless exactly those pipelines have the same reader that share a source through a journal.
-pub(super) fn check_readers(pipelines: &[Pipeline]) -> Result<()> {
+pub(super) fn check_readers(pipelines: &[PipelineConfig]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         for earlier in &pipelines[..i] {
             let (first, second) = (&earlier.name, &later.name);

@@ -2,52 +2,52 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Registration, Settings, Side};
+use driftless_core::endpoint::{BackendRegistration, EndpointSettings, PipelineSide};
 use driftless_core::error::Result;
-use driftless_core::model::Dataset;
-use driftless_core::yaml::Section;
+use driftless_core::model::DatasetKind;
+use driftless_core::yaml::ConfigSection;
 use driftless_teleport::init::{ACTIVE_ACTIVE, NEW_TABLE};
 
 use crate::config::unreadable::{UNKNOWN, UnreadableSource};
-use crate::registry::{HAS_ALL_BACKENDS, Registry};
+use crate::registry::{BackendRegistry, HAS_ALL_BACKENDS};
 
 /// The type of a pipeline's `dst`: settings, or settings that may be absent.
-pub trait Destination {
+pub trait DestinationSlot {
     /// Returns the settings of the destination, if there is one.
-    fn settings(&self) -> Option<&dyn Settings>;
+    fn settings(&self) -> Option<&dyn EndpointSettings>;
 }
 
-impl Destination for Arc<dyn Settings> {
-    fn settings(&self) -> Option<&dyn Settings> {
+impl DestinationSlot for Arc<dyn EndpointSettings> {
+    fn settings(&self) -> Option<&dyn EndpointSettings> {
         Some(&**self)
     }
 }
 
-impl Destination for Option<Arc<dyn Settings>> {
-    fn settings(&self) -> Option<&dyn Settings> {
+impl DestinationSlot for Option<Arc<dyn EndpointSettings>> {
+    fn settings(&self) -> Option<&dyn EndpointSettings> {
         self.as_deref()
     }
 }
 
 /// Reads one side of a pipeline. One that `may_be_lost` needs only its `layout`.
 pub(super) fn read(
-    pipeline: &Section<'_>,
-    side: Side,
-    registry: &Registry,
+    pipeline: &ConfigSection<'_>,
+    side: PipelineSide,
+    registry: &BackendRegistry,
     may_be_lost: bool,
-) -> Result<Arc<dyn Settings>> {
+) -> Result<Arc<dyn EndpointSettings>> {
     let (name, what) = match side {
-        Side::Source => ("src", "the backend that the changes come from"),
-        Side::Sink => ("dst", "the backend that the changes go to"),
+        PipelineSide::Source => ("src", "the backend that the changes come from"),
+        PipelineSide::Sink => ("dst", "the backend that the changes go to"),
     };
     let node = pipeline
         .own(name)
         .ok_or_else(|| pipeline.missing(name, what))?;
-    let keys = Section::new(pipeline.context, name, node)?;
+    let keys = ConfigSection::new(pipeline.context, name, node)?;
     let words = [
-        ("teleport", Dataset::Cluster),
-        ("raw", Dataset::Raw),
-        ("audit", Dataset::Audit),
+        ("teleport", DatasetKind::Cluster),
+        ("raw", DatasetKind::Raw),
+        ("audit", DatasetKind::Audit),
     ];
     let dataset = keys.choice("layout", &words);
     let backend = match backend(&keys, registry) {
@@ -68,7 +68,7 @@ pub(super) fn read(
         "use_fips_endpoint",
     ]);
     keys.accept(NEW_TABLE);
-    if dataset == Dataset::Audit && backend.events.is_none() {
+    if dataset == DatasetKind::Audit && backend.events.is_none() {
         let what = "can be `audit` only for dynamodb, files, firestore and postgresql; Teleport keeps no \
          audit events in this backend";
         return Err(keys.wrong("layout", what));
@@ -83,7 +83,10 @@ pub(super) fn read(
 }
 
 /// Reads the key `type`.
-fn backend(keys: &Section<'_>, registry: &Registry) -> Result<&'static Registration> {
+fn backend(
+    keys: &ConfigSection<'_>,
+    registry: &BackendRegistry,
+) -> Result<&'static BackendRegistration> {
     let kind = keys.required("type", &types(registry))?;
     if ACTIVE_ACTIVE.contains(&kind.as_str()) {
         return Err(keys.wrong(
@@ -108,7 +111,7 @@ fn backend(keys: &Section<'_>, registry: &Registry) -> Result<&'static Registrat
 }
 
 /// Returns the supported types, for messages.
-fn types(registry: &Registry) -> String {
+fn types(registry: &BackendRegistry) -> String {
     let names = registry.names();
     match names.split_last() {
         Some((last, others)) if !others.is_empty() => format!("{} or {last}", others.join(", ")),

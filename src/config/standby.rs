@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
-use driftless_core::yaml::{Secret, Section};
-use driftless_teleport::standby::Standby;
+use driftless_core::model::CheckFinding;
+use driftless_core::yaml::{ConfigSection, SecretString};
+use driftless_teleport::standby::StandbyCluster;
 
 /// What happens after a promotion.
 #[derive(Clone, Debug, Default)]
@@ -13,16 +13,16 @@ pub struct StandbyConfig {
     /// The standby's `teleport.yaml` or Helm values.
     pub file: Option<PathBuf>,
     /// What is known of the standby's auth servers.
-    pub servers: Standby,
+    pub servers: StandbyCluster,
     /// Why `file` could not be read. Only commands that need it say so: `run` may lack the right to read it.
-    pub(crate) unreadable: Option<Finding>,
+    pub(crate) unreadable: Option<CheckFinding>,
     /// The role that a change freeze leaves unlocked.
     pub operator_role: Option<String>,
     /// A shell command that gets the receipt on its standard input.
-    pub on_promote: Option<Secret>,
+    pub on_promote: Option<SecretString>,
 }
 
-pub(super) fn read(top: &Section<'_>) -> Result<StandbyConfig> {
+pub(super) fn read(top: &ConfigSection<'_>) -> Result<StandbyConfig> {
     let mut standby = StandbyConfig {
         on_promote: top.secret("on_promote")?,
         ..StandbyConfig::default()
@@ -42,12 +42,12 @@ pub(super) fn read(top: &Section<'_>) -> Result<StandbyConfig> {
         let shown = file.display().to_string();
         standby.unreadable = match top.context.environment.file(file) {
             Ok(text) => standby.servers.read(&shown, &text).err().map(|error| {
-                Finding::error(
+                CheckFinding::error(
                     format!("the standby would not start: {error}"),
                     "correct that file",
                 )
             }),
-            Err(why) => Some(Finding::warning(
+            Err(why) => Some(CheckFinding::warning(
                 format!("the standby is not checked: cannot read {shown}: {why}"),
                 "correct `config` in `standby`",
             )),

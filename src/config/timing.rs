@@ -1,10 +1,10 @@
-//! Reads overrides of the [`Timing`] from the environment. They are meant for tests, so the file has no key for them.
+//! Reads overrides of the [`TimingSettings`] from the environment. They are meant for tests, so the file has no key for them.
 
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::timing::{Timing, VARIABLE};
-use driftless_core::yaml::{Environment, units};
+use driftless_core::timing::{TimingSettings, VARIABLE};
+use driftless_core::yaml::{ExpansionEnvironment, units};
 
 /// LIMIT: the longest override. Deadlines are sums and multiples of these times, and must not overflow.
 const LONGEST: Duration = Duration::from_secs(86_400);
@@ -13,9 +13,9 @@ const LONGEST: Duration = Duration::from_secs(86_400);
 ///
 /// # Errors
 /// Config, for an unknown name or a bad duration.
-pub(super) fn read(environment: &dyn Environment) -> Result<Timing> {
+pub(super) fn read(environment: &dyn ExpansionEnvironment) -> Result<TimingSettings> {
     let (mut timing, text) = (
-        Timing::default(),
+        TimingSettings::default(),
         environment.variable(VARIABLE).unwrap_or_default(),
     );
     let wrong = |what: String| {
@@ -44,13 +44,13 @@ pub(super) fn read(environment: &dyn Environment) -> Result<Timing> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
 
     use super::*;
 
     struct Set(&'static str);
 
-    impl Environment for Set {
+    impl ExpansionEnvironment for Set {
         fn variable(&self, name: &str) -> Option<String> {
             (name == VARIABLE).then(|| self.0.to_owned())
         }
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn later_overrides_win_and_the_rest_keeps_its_default() {
-        let mut expected = Timing::default();
+        let mut expected = TimingSettings::default();
         assert_eq!(read(&Set("")).unwrap(), expected);
         (expected.periods.tick, expected.limits.answer) =
             (Duration::from_millis(100), Duration::from_secs(120));
@@ -83,7 +83,7 @@ mod tests {
         ] {
             let error = read(&Set(text)).unwrap_err();
             assert!(
-                error.fault() == Fault::Config && error.to_string().contains(what),
+                error.fault() == ErrorKind::Config && error.to_string().contains(what),
                 "{error}"
             );
         }

@@ -3,16 +3,19 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use driftless_core::convert::{Bodies, Codec};
+use driftless_core::convert::{ItemBodyEditor, ItemCodec};
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, SinkEndpoint, SourceEndpoint, settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
+    settings_of,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Backend, Dataset, Item, Layout, Micros, Row};
+use driftless_core::model::{
+    BackendItem, BackendName, DataLayout, DatasetKind, RowChange, UnixMicros,
+};
 
 /// The backend of a `src` whose `type` cannot be read, on a machine that has no journal of it.
-pub(crate) static UNKNOWN: Registration = Registration {
-    backend: Backend("an unknown backend"),
+pub(crate) static UNKNOWN: BackendRegistration = BackendRegistration {
+    backend: BackendName("an unknown backend"),
     aliases: &[],
     read: |_, _, _| unknown_type(),
     codec: |_| Ok(Arc::new(UnknownEncoding)),
@@ -29,8 +32,8 @@ fn unknown_type<T>() -> Result<T> {
 /// Has the backend and the layout that the file names, and no address. Every request fails.
 #[derive(Clone, Debug)]
 pub(crate) struct UnreadableSource {
-    registration: &'static Registration,
-    dataset: Dataset,
+    registration: &'static BackendRegistration,
+    dataset: DatasetKind,
     why: String,
 }
 
@@ -40,11 +43,11 @@ impl UnreadableSource {
     /// # Errors
     /// `error`, for a raw source: only its settings say which tables or keys the replica has.
     pub(super) fn instead(
-        registration: &'static Registration,
-        dataset: Dataset,
+        registration: &'static BackendRegistration,
+        dataset: DatasetKind,
         error: Error,
-    ) -> Result<Arc<dyn Settings>> {
-        if dataset == Dataset::Raw {
+    ) -> Result<Arc<dyn EndpointSettings>> {
+        if dataset == DatasetKind::Raw {
             return Err(error);
         }
 
@@ -58,9 +61,9 @@ impl UnreadableSource {
 
     /// Returns `source` with the backend that it turns out to have, if that was [`UNKNOWN`].
     pub(super) fn identified(
-        source: &dyn Settings,
-        registration: &'static Registration,
-    ) -> Option<Arc<dyn Settings>> {
+        source: &dyn EndpointSettings,
+        registration: &'static BackendRegistration,
+    ) -> Option<Arc<dyn EndpointSettings>> {
         let source =
             settings_of::<Self>(source).filter(|source| source.backend() == UNKNOWN.backend)?;
         Some(Arc::new(Self {
@@ -70,29 +73,29 @@ impl UnreadableSource {
     }
 
     /// Whether `source` is one.
-    pub(crate) fn is(source: &dyn Settings) -> bool {
+    pub(crate) fn is(source: &dyn EndpointSettings) -> bool {
         settings_of::<Self>(source).is_some()
     }
 }
 
-impl Settings for UnreadableSource {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for UnreadableSource {
+    fn registration(&self) -> &'static BackendRegistration {
         self.registration
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.dataset.layout()
     }
 
     fn is_audit(&self) -> bool {
-        self.dataset == Dataset::Audit
+        self.dataset == DatasetKind::Audit
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         Self::is(other) && other.backend() == self.backend() && other.dataset() == self.dataset
     }
 
-    fn same_store(&self, _: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, _: &dyn EndpointSettings) -> Option<&'static str> {
         None
     }
 
@@ -111,18 +114,18 @@ impl Settings for UnreadableSource {
 /// Refuses every row. Such a source delivers none.
 struct UnknownEncoding;
 
-impl Bodies for UnknownEncoding {
-    fn expires(&self, _: Row<'_>) -> Result<Option<bool>> {
+impl ItemBodyEditor for UnknownEncoding {
+    fn expires(&self, _: RowChange<'_>) -> Result<Option<bool>> {
         unknown_type()
     }
 
-    fn value<'a>(&self, _: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+    fn value<'a>(&self, _: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
         unknown_type()
     }
 
     fn rewrite(
         &self,
-        _: Row<'_>,
+        _: RowChange<'_>,
         _: Option<&[u8]>,
         _: Option<&[u8]>,
         _: &mut Vec<u8>,
@@ -131,24 +134,30 @@ impl Bodies for UnknownEncoding {
     }
 }
 
-impl Codec for UnknownEncoding {
-    fn item(&self, _: Row<'_>) -> Result<Item> {
+impl ItemCodec for UnknownEncoding {
+    fn item(&self, _: RowChange<'_>) -> Result<BackendItem> {
         unknown_type()
     }
 
-    fn encode(&self, _: Row<'_>, _: &Item, _: Micros, _: &mut Vec<u8>) -> Result<()> {
+    fn encode(
+        &self,
+        _: RowChange<'_>,
+        _: &BackendItem,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<()> {
         unknown_type()
     }
 
-    fn expired(&self, _: Row<'_>, _: Micros) -> Result<bool> {
+    fn expired(&self, _: RowChange<'_>, _: UnixMicros) -> Result<bool> {
         unknown_type()
     }
 
-    fn same(&self, _: Row<'_>, _: Row<'_>) -> Result<bool> {
+    fn same(&self, _: RowChange<'_>, _: RowChange<'_>) -> Result<bool> {
         unknown_type()
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         unknown_type()
     }
 

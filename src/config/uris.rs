@@ -3,16 +3,18 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Settings, Side};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Dataset;
-use driftless_core::yaml::tree::{Key, Node, Value};
-use driftless_core::yaml::{Environment as _, Process, Section};
+use driftless_core::endpoint::{EndpointSettings, PipelineSide};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::DatasetKind;
+use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue};
+use driftless_core::yaml::{ConfigSection, ExpansionEnvironment as _, ProcessEnvironment};
 use driftless_teleport::cluster;
 use driftless_teleport::init::UriSide;
 
-use super::{AnyPipeline, Collector, Config, Pipeline, empty, generated, read_tree, side};
-use crate::registry::{self, Registry};
+use super::{
+    AnyPipeline, Config, ConfigCollector, PipelineConfig, empty, generated, read_tree, side,
+};
+use crate::registry::{self, BackendRegistry};
 use crate::state_dir::StateDir;
 
 /// Names the URIs in an error about their keys.
@@ -35,14 +37,14 @@ pub(crate) async fn between(src: &str, dst: &str) -> Result<Config> {
         None => Box::pin(recognise(&src)).await?,
     };
 
-    let text = |text: String| node(Value::Text(text));
+    let text = |text: String| node(YamlValue::Text(text));
     let tree = map([
         ("name", text(name)),
-        ("src", src.keys(Side::Source, dataset)?),
-        ("dst", dst.keys(Side::Sink, dataset)?),
+        ("src", src.keys(PipelineSide::Source, dataset)?),
+        ("dst", dst.keys(PipelineSide::Sink, dataset)?),
     ]);
     let config = read_tree(
-        Collector::default(),
+        ConfigCollector::default(),
         &generated(ORIGIN, empty()?.timing),
         &tree,
     )?;
@@ -66,17 +68,17 @@ pub(crate) async fn reader_of(src: &str) -> Result<AnyPipeline> {
 }
 
 /// Asks a source whether it is a Teleport cluster's state. Changes nothing.
-async fn recognise(src: &UriSide) -> Result<Dataset> {
-    let pipeline = reader(src, Dataset::Cluster)?;
+async fn recognise(src: &UriSide) -> Result<DatasetKind> {
+    let pipeline = reader(src, DatasetKind::Cluster)?;
     let backend = pipeline.src.registration();
     if backend.raw.is_none() {
-        return Ok(Dataset::Cluster);
+        return Ok(DatasetKind::Cluster);
     }
 
     let store = empty()?.open_source(&pipeline)?.store;
     let is_cluster = match store.tables().await {
         // Any other reason for a refusal shows again at the next request.
-        Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => false,
+        Err(error) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => false,
         Err(error) => return Err(error),
         // etcd has no tables, whose shape would tell.
         Ok(_) if backend.backend.0 == "etcd" => {
@@ -89,27 +91,31 @@ async fn recognise(src: &UriSide) -> Result<Dataset> {
     pipeline.src.close_idle();
 
     Ok(if is_cluster {
-        Dataset::Cluster
+        DatasetKind::Cluster
     } else {
-        Dataset::Raw
+        DatasetKind::Raw
     })
 }
 
-fn reader(src: &UriSide, dataset: Dataset) -> Result<AnyPipeline> {
+fn reader(src: &UriSide, dataset: DatasetKind) -> Result<AnyPipeline> {
     let context = generated(ORIGIN, empty()?.timing);
-    let tree = map([("src", src.keys(Side::Source, dataset)?)]);
-    let section = Section::new(&context, "", &tree)?;
+    let tree = map([("src", src.keys(PipelineSide::Source, dataset)?)]);
+    let section = ConfigSection::new(&context, "", &tree)?;
 
-    let settings: Arc<dyn Settings> =
-        side::read(&section, Side::Source, &Registry::default(), false)?;
-    Ok(Pipeline::with_defaults("tail", settings, None))
+    let settings: Arc<dyn EndpointSettings> = side::read(
+        &section,
+        PipelineSide::Source,
+        &BackendRegistry::default(),
+        false,
+    )?;
+    Ok(PipelineConfig::with_defaults("tail", settings, None))
 }
 
 /// Returns the user's own folder for state, so that a command finds the running process from any directory.
 /// See <https://specifications.freedesktop.org/basedir-spec/latest/>.
 fn state_dir() -> Result<PathBuf> {
     let absolute = |name| {
-        let path = PathBuf::from(Process.variable(name)?);
+        let path = PathBuf::from(ProcessEnvironment.variable(name)?);
         path.is_absolute().then_some(path)
     };
     let base = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
@@ -118,14 +124,14 @@ fn state_dir() -> Result<PathBuf> {
     })
 }
 
-fn node(value: Value) -> Node {
-    Node { line: 0, value }
+fn node(value: YamlValue) -> YamlNode {
+    YamlNode { line: 0, value }
 }
 
-fn map<const N: usize>(entries: [(&str, Node); N]) -> Node {
-    let entry = |(name, value): (&str, Node)| {
+fn map<const N: usize>(entries: [(&str, YamlNode); N]) -> YamlNode {
+    let entry = |(name, value): (&str, YamlNode)| {
         let name = name.to_owned();
-        (Key { name, line: 0 }, value)
+        (YamlKey { name, line: 0 }, value)
     };
-    node(Value::Map(entries.map(entry).into()))
+    node(YamlValue::Map(entries.map(entry).into()))
 }

@@ -6,13 +6,13 @@ use std::convert::Infallible;
 use driftless_core::timing::{wall_clock, went_back};
 use driftless_engine::status::StatusHandle;
 
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 const WAS_AHEAD: &str =
     "this machine's clock was set back, so the replica may lack items that only seemed expired";
 
 /// Reports a difference whenever the clock has gone back. The engine then repairs the replica.
-pub(crate) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
+pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infallible {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
     let mut seen = route.local.progress().clock;
     let (mut saved, mut is_due) = (0, route.local.state().has_clock_stepped);

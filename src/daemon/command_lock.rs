@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
-use driftless_core::timing::Limits;
+use driftless_core::timing::PeerTimeouts;
 
 use crate::config::Config;
-use crate::owner::{self, Ownership};
+use crate::owner::{self, PipelineOwnership};
 use crate::pipeline::shared;
 use crate::state_dir::{StateDir, unusable};
 
@@ -107,7 +107,7 @@ pub(super) fn is_held(folder: &StateDir) -> bool {
 ///
 /// # Errors
 /// Transient, if that does not happen.
-pub(crate) async fn own(folder: &StateDir, limits: &Limits) -> Result<Ownership> {
+pub(crate) async fn own(folder: &StateDir, limits: &PeerTimeouts) -> Result<PipelineOwnership> {
     let acquired = poll(limits, || owner::acquire(folder));
     waiting(MAKE_WAY, acquired)
         .await?
@@ -130,8 +130,11 @@ fn try_lock(folder: &StateDir, name: &str) -> Result<Option<File>> {
     }
 }
 
-/// Repeats `attempt` until it has a result, for at most `Limits::progress`.
-async fn poll<T>(limits: &Limits, attempt: impl Fn() -> Result<Option<T>>) -> Result<Option<T>> {
+/// Repeats `attempt` until it has a result, for at most `PeerTimeouts::progress`.
+async fn poll<T>(
+    limits: &PeerTimeouts,
+    attempt: impl Fn() -> Result<Option<T>>,
+) -> Result<Option<T>> {
     let begun = Instant::now();
     loop {
         let result = attempt()?;

@@ -9,26 +9,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::backoff;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Slice;
-use driftless_engine::reason::Reason;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::TopicPartition;
+use driftless_engine::reason::StatusReason;
 use driftless_engine::report;
-use driftless_engine::status::{LoginStatus, Phase, Status, StatusHandle};
+use driftless_engine::status::{EngineStatus, LoginStatus, PipelinePhase, StatusHandle};
 use driftless_lifecycle::{
-    Action, Certainty, Command, Direction, Refusal, Site, SiteReading, TimelineId,
+    LifecycleCommand, Refusal, ReplicationDirection, SiteName, SiteReading, TimelineId,
+    TopologyCertainty, TransitionAction,
 };
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::daemon::monitor::ProtectionMonitor;
-use crate::daemon::pipelines::{Pipelines, Roster, RosterEntry};
+use crate::daemon::pipelines::{OpenedPipelines, PipelineRoster, RosterEntry};
 use crate::daemon::{command_lock, protect};
-use crate::pipeline::work::Stops;
-use crate::recovery::direction::{self, Directions};
-use crate::recovery::execute::Receipts;
+use crate::pipeline::work::StopSignals;
+use crate::recovery::direction::{self, ClusterDirections};
+use crate::recovery::execute::PromotionReceipts;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
 
@@ -40,7 +41,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
 /// What the controller does for one cluster during a term.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Duty {
+enum ControllerDuty {
     Replicate,
     /// Keeps the history and the backup of a primary that has no replica. Holds the reason.
     Protect(String),
@@ -51,49 +52,50 @@ enum Duty {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Assignment {
-    duty: Duty,
-    direction: Direction,
+struct ClusterAssignment {
+    duty: ControllerDuty,
+    direction: ReplicationDirection,
 }
 
 /// The assignment of each of the controller's clusters.
 #[derive(Clone)]
-struct Plan {
-    assignments: Vec<Assignment>,
+struct ControllerPlan {
+    assignments: Vec<ClusterAssignment>,
     /// Whether no site that could be asked has yet to answer.
     is_confirmed: bool,
 }
 
 /// Whom a plan asks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Inquiry {
+enum PlanInquiry {
     Brief,
     Sites,
     SitesAndBackup,
 }
 
 /// Runs the pipelines of one file.
-pub(crate) struct Controller {
+pub(crate) struct DaemonController {
     written: Config,
     clusters: Vec<ClusterSites>,
     /// They outlive the terms, so that the terminal can show them.
     statuses: BTreeMap<String, StatusHandle>,
-    roster: watch::Sender<Roster>,
+    roster: watch::Sender<PipelineRoster>,
     monitor: Arc<ProtectionMonitor>,
     /// How many terms in a row have had a pipeline that failed.
     failed_terms: u32,
     /// By cluster: a failback whose copy needs the operator's options, and why.
-    refused_copies: BTreeMap<String, (Direction, String)>,
+    refused_copies: BTreeMap<String, (ReplicationDirection, String)>,
 }
 
-impl Controller {
+impl DaemonController {
     /// Opens every pipeline, to find mistakes in the file. Connects to nothing.
     ///
     /// # Errors
     /// Config, for the first pipeline that cannot be opened.
     pub(crate) fn open(written: &Config) -> Result<Self> {
         let roster =
-            Pipelines::open(&Arc::new(written.clone()), &[], &mut StatusHandle::new)?.roster();
+            OpenedPipelines::open(&Arc::new(written.clone()), &[], &mut StatusHandle::new)?
+                .roster();
         let statuses = roster
             .entries
             .iter()
@@ -113,7 +115,7 @@ impl Controller {
     }
 
     /// Returns the pipelines of the current term, whenever it is asked.
-    pub(crate) fn roster(&self) -> watch::Receiver<Roster> {
+    pub(crate) fn roster(&self) -> watch::Receiver<PipelineRoster> {
         self.roster.subscribe()
     }
 
@@ -133,9 +135,9 @@ impl Controller {
             .iter()
             .all(|sites| !sites.state_dir.sides().is_empty());
         let inquiry = if is_restart && !self.written.permissions.replace_copy {
-            Inquiry::Brief
+            PlanInquiry::Brief
         } else {
-            Inquiry::SitesAndBackup
+            PlanInquiry::SitesAndBackup
         };
 
         if !is_restart {
@@ -143,7 +145,7 @@ impl Controller {
             for source in self
                 .clusters
                 .iter()
-                .flat_map(|sites| &sites.backends[Site::Src])
+                .flat_map(|sites| &sites.backends[SiteName::Src])
             {
                 source.endpoint.inspector.open_ahead(2);
             }
@@ -168,29 +170,33 @@ impl Controller {
     }
 
     /// Carries out `plan`. Returns the next one, or `None` if told to stop.
-    async fn term(&mut self, plan: &Plan, stop: &CancellationToken) -> Result<Option<Plan>> {
+    async fn term(
+        &mut self,
+        plan: &ControllerPlan,
+        stop: &CancellationToken,
+    ) -> Result<Option<ControllerPlan>> {
         let mut plan = plan.clone();
         let mut locks = Vec::new();
         for (sites, assignment) in self
             .clusters
             .iter()
             .zip(&mut plan.assignments)
-            .filter(|(_, one)| one.duty != Duty::Yield)
+            .filter(|(_, one)| one.duty != ControllerDuty::Yield)
         {
             match command_lock::begin_term(&sites.state_dir)? {
                 Some(lock) => locks.push(lock),
-                None => assignment.duty = Duty::Yield,
+                None => assignment.duty = ControllerDuty::Yield,
             }
         }
         let plan = &plan;
 
         for (sites, assignment) in self.clusters.iter().zip(&plan.assignments) {
-            if assignment.duty == Duty::Replicate {
+            if assignment.duty == ControllerDuty::Replicate {
                 self.refused_copies.remove(sites.name());
             }
         }
 
-        let stops = Stops::below(stop);
+        let stops = StopSignals::below(stop);
         let (pipelines, idle) = self.open_term(plan)?;
         let running: Vec<_> = pipelines.statuses();
 
@@ -203,7 +209,7 @@ impl Controller {
         };
         let protecting = join_all(
             self.assigned(plan)
-                .filter(|(_, one)| matches!(one.duty, Duty::Protect(_)))
+                .filter(|(_, one)| matches!(one.duty, ControllerDuty::Protect(_)))
                 .map(|(sites, one)| {
                     Box::pin(protect::protect(
                         &self.written,
@@ -239,7 +245,7 @@ impl Controller {
         match (next, ended) {
             (_, ended) if stop.is_cancelled() => ended.map(|()| None),
             // The other server may have other records.
-            _ if has_moved => Ok(Some(Plan {
+            _ if has_moved => Ok(Some(ControllerPlan {
                 is_confirmed: false,
                 ..plan.clone()
             })),
@@ -257,15 +263,15 @@ impl Controller {
     }
 
     /// Opens the pipelines that replicate, and shows all. Also returns the statuses of the others.
-    fn open_term(&mut self, plan: &Plan) -> Result<(Pipelines, Vec<StatusHandle>)> {
+    fn open_term(&mut self, plan: &ControllerPlan) -> Result<(OpenedPipelines, Vec<StatusHandle>)> {
         let idle: BTreeMap<_, _> = self
             .assigned(plan)
-            .filter(|(_, one)| one.duty != Duty::Replicate)
+            .filter(|(_, one)| one.duty != ControllerDuty::Replicate)
             .map(|(sites, one)| (sites.name().to_owned(), one.clone()))
             .collect();
-        let directions: Directions = self
+        let directions: ClusterDirections = self
             .assigned(plan)
-            .filter(|(_, one)| one.duty == Duty::Replicate)
+            .filter(|(_, one)| one.duty == ControllerDuty::Replicate)
             .map(|(sites, one)| (sites.name().to_owned(), one.direction))
             .collect();
 
@@ -277,14 +283,14 @@ impl Controller {
         {
             let own = ClusterSites::open(
                 &self.written,
-                &Pipeline {
+                &PipelineConfig {
                     leader: None,
                     ..pipeline.clone()
                 },
             )?;
-            let sides = Site::BOTH.map(|site| own.pair.addresses[site].clone());
+            let sides = SiteName::BOTH.map(|site| own.pair.addresses[site].clone());
             resting.push((
-                Slice::pipeline(&pipeline.name).to_owned(),
+                TopicPartition::pipeline(&pipeline.name).to_owned(),
                 sides,
                 pipeline.lag_budget,
                 &idle[pipeline.cluster_name()],
@@ -311,14 +317,14 @@ impl Controller {
             status.reset();
             status.clone()
         };
-        let pipelines = Pipelines::open(&Arc::new(config), &[], &mut fresh_status)?;
+        let pipelines = OpenedPipelines::open(&Arc::new(config), &[], &mut fresh_status)?;
 
         let mut roster = pipelines.roster();
         let mut statuses = Vec::new();
         for (name, mut sides, lag_budget, assignment) in resting {
             let status = fresh_status(&name);
             status.update(|status| show(&assignment.duty, status));
-            if assignment.direction.source == Site::Dst {
+            if assignment.direction.source == SiteName::Dst {
                 sides.reverse();
             }
             statuses.push(status.clone());
@@ -336,15 +342,15 @@ impl Controller {
                 .all(|entry| entry.status.get().name != *name)
             {
                 status.reset();
-                status.update(|status| status.phase = Phase::Passive);
-                report::status(&report::Gauges::new(name), &status.get());
+                status.update(|status| status.phase = PipelinePhase::Passive);
+                report::status(&report::PipelineGauges::new(name), &status.get());
             }
         }
         self.roster.send_replace(roster);
 
         for (pipeline, assignment) in &idle {
             match &assignment.duty {
-                Duty::Protect(why) | Duty::Wait(why) => {
+                ControllerDuty::Protect(why) | ControllerDuty::Wait(why) => {
                     tracing::warn!(pipeline, "not replicating: {why}")
                 }
                 _ => tracing::info!(
@@ -357,11 +363,15 @@ impl Controller {
     }
 
     /// Returns the plan of the next term, once there is a reason for one.
-    async fn watch(&self, plan: &Plan, running: &[StatusHandle]) -> Result<Plan> {
+    async fn watch(
+        &self,
+        plan: &ControllerPlan,
+        running: &[StatusHandle],
+    ) -> Result<ControllerPlan> {
         let command = async {
             while self
                 .assigned(plan)
-                .all(|(sites, one)| self.is_yielding(sites) == (one.duty == Duty::Yield))
+                .all(|(sites, one)| self.is_yielding(sites) == (one.duty == ControllerDuty::Yield))
             {
                 sleep(POLL).await;
             }
@@ -374,22 +384,26 @@ impl Controller {
         };
         tokio::select! {
             () = moved => Ok(plan.clone()),
-            () = command => self.plan(Inquiry::Brief, Some(plan)).await,
+            () = command => self.plan(PlanInquiry::Brief, Some(plan)).await,
             next = self.watch_topology(plan, running) => next,
         }
     }
 
     /// A running pipeline asks its destination itself, so a healthy cluster costs no request here.
-    async fn watch_topology(&self, plan: &Plan, running: &[StatusHandle]) -> Result<Plan> {
+    async fn watch_topology(
+        &self,
+        plan: &ControllerPlan,
+        running: &[StatusHandle],
+    ) -> Result<ControllerPlan> {
         let periods = self.written.timing.periods;
         let is_idle = plan
             .assignments
             .iter()
-            .any(|one| one.duty != Duty::Replicate);
+            .any(|one| one.duty != ControllerDuty::Replicate);
         let mut inquiry = if plan.is_confirmed {
-            Inquiry::Sites
+            PlanInquiry::Sites
         } else {
-            Inquiry::SitesAndBackup
+            PlanInquiry::SitesAndBackup
         };
         let mut is_confirmed = plan.is_confirmed;
         let mut retry_at = None;
@@ -404,7 +418,8 @@ impl Controller {
             }
             // A pipeline that waits for a site, or for an operator, may point the wrong way by now.
             let is_stuck = running.iter().any(|status| {
-                status.update(|status| status.phase == Phase::Held || !status.stall.is_zero())
+                status
+                    .update(|status| status.phase == PipelinePhase::Held || !status.stall.is_zero())
             });
             if is_confirmed && !is_idle && !is_stuck && retry_at.is_none() {
                 continue;
@@ -417,28 +432,28 @@ impl Controller {
                 return Ok(next);
             }
             is_confirmed |= next.is_confirmed;
-            inquiry = Inquiry::Sites;
+            inquiry = PlanInquiry::Sites;
             sleep(if is_idle { periods.tick } else { periods.guard }).await;
         }
     }
 
     /// Returns the next plan, if a command is why the pipelines of `plan` have ended with `error`.
-    async fn explain(&mut self, plan: &Plan, error: &Error) -> Option<Plan> {
-        if error.fault() == Fault::Fenced {
+    async fn explain(&mut self, plan: &ControllerPlan, error: &Error) -> Option<ControllerPlan> {
+        if error.fault() == ErrorKind::Fenced {
             for (sites, one) in self.assigned(plan) {
                 if sites
                     .is_borrowed(one.direction.source.other())
                     .await
                     .unwrap_or_default()
                 {
-                    return self.plan(Inquiry::Brief, Some(plan)).await.ok();
+                    return self.plan(PlanInquiry::Brief, Some(plan)).await.ok();
                 }
             }
         }
 
-        if error.fault() == Fault::Config {
+        if error.fault() == ErrorKind::Config {
             for (sites, one) in self.clusters.iter().zip(&plan.assignments) {
-                if one.duty == Duty::Replicate
+                if one.duty == ControllerDuty::Replicate
                     && one.direction.timeline != TimelineId::INITIAL
                     && is_unclaimed(sites, one.direction).await
                 {
@@ -448,7 +463,7 @@ impl Controller {
             }
         }
 
-        for inquiry in [Inquiry::Brief, Inquiry::Sites] {
+        for inquiry in [PlanInquiry::Brief, PlanInquiry::Sites] {
             let next = self.plan(inquiry, Some(plan)).await.ok()?;
             if next.assignments != plan.assignments {
                 return Some(next);
@@ -459,11 +474,13 @@ impl Controller {
 
     /// Gives a `failback` on another machine the time to claim the pipelines: it has the operator's
     /// options, and reports what it replaces. If it has died, this process does its work.
-    async fn let_failback_begin(&self, ended: &Plan, next: &Plan) {
+    async fn let_failback_begin(&self, ended: &ControllerPlan, next: &ControllerPlan) {
         let timing = self.written.timing;
         for ((sites, before), after) in self.assigned(ended).zip(&next.assignments) {
-            if matches!(before.duty, Duty::Protect(_) | Duty::Wait(_))
-                && after.duty == Duty::Replicate
+            if matches!(
+                before.duty,
+                ControllerDuty::Protect(_) | ControllerDuty::Wait(_)
+            ) && after.duty == ControllerDuty::Replicate
             {
                 let claimed = async {
                     while is_unclaimed(sites, after.direction).await {
@@ -475,14 +492,18 @@ impl Controller {
         }
     }
 
-    async fn plan(&self, inquiry: Inquiry, current: Option<&Plan>) -> Result<Plan> {
+    async fn plan(
+        &self,
+        inquiry: PlanInquiry,
+        current: Option<&ControllerPlan>,
+    ) -> Result<ControllerPlan> {
         let assign = |(index, sites)| {
-            let current = current.map(|plan: &Plan| &plan.assignments[index]);
+            let current = current.map(|plan: &ControllerPlan| &plan.assignments[index]);
             Box::pin(self.assign(sites, inquiry, current))
         };
         let all = try_join_all(self.clusters.iter().enumerate().map(assign)).await?;
 
-        Ok(Plan {
+        Ok(ControllerPlan {
             is_confirmed: all.iter().all(|(_, is_confirmed)| *is_confirmed),
             assignments: all.into_iter().map(|(assignment, _)| assignment).collect(),
         })
@@ -492,14 +513,14 @@ impl Controller {
     async fn assign(
         &self,
         sites: &ClusterSites,
-        inquiry: Inquiry,
-        current: Option<&Assignment>,
-    ) -> Result<(Assignment, bool)> {
+        inquiry: PlanInquiry,
+        current: Option<&ClusterAssignment>,
+    ) -> Result<(ClusterAssignment, bool)> {
         if self.is_yielding(sites) {
             let direction = current.map_or_else(|| sites.cached_direction(), |one| one.direction);
             return Ok((
-                Assignment {
-                    duty: Duty::Yield,
+                ClusterAssignment {
+                    duty: ControllerDuty::Yield,
                     direction,
                 },
                 true,
@@ -507,54 +528,57 @@ impl Controller {
         }
 
         let mut view = match inquiry {
-            Inquiry::Brief => sites.observe_briefly().await,
-            Inquiry::Sites => sites.observe_sites().await,
-            Inquiry::SitesAndBackup => sites.observe().await,
+            PlanInquiry::Brief => sites.observe_briefly().await,
+            PlanInquiry::Sites => sites.observe_sites().await,
+            PlanInquiry::SitesAndBackup => sites.observe().await,
         };
         let assignment = self.decide(&mut view).await?;
         let topology = &view.topology;
-        let is_confirmed = Site::BOTH
+        let is_confirmed = SiteName::BOTH
             .iter()
             .all(|site| *topology.reading(*site) != SiteReading::Unreachable);
 
         // A replica that does not answer is an outage, which its pipeline sits out.
         let outlasting = current.filter(|one| {
-            one.duty == Duty::Replicate
+            one.duty == ControllerDuty::Replicate
                 && one.direction.timeline == topology.timeline().id()
-                && topology.certainty() == Certainty::Unconfirmed
+                && topology.certainty() == TopologyCertainty::Unconfirmed
                 && !topology.reading(one.direction.source.other()).is_answer()
-                && !matches!(assignment.duty, Duty::Wait(_))
+                && !matches!(assignment.duty, ControllerDuty::Wait(_))
         });
         Ok((outlasting.cloned().unwrap_or(assignment), is_confirmed))
     }
 
-    async fn decide(&self, view: &mut ClusterView) -> Result<Assignment> {
+    async fn decide(&self, view: &mut ClusterView) -> Result<ClusterAssignment> {
         let name = view.sites.name().to_owned();
-        let actions = match view.verdict(Command::Run, CommandFacts::default()).await? {
+        let actions = match view
+            .verdict(LifecycleCommand::Run, CommandFacts::default())
+            .await?
+        {
             Ok(actions) => actions,
             Err(refusal @ Refusal::ForeignPrimary(_)) => {
                 return Err(view.error(&refusal).during(format!("run {name}")));
             }
             Err(refusal) => {
                 view.remember()?;
-                let duty = Duty::Wait(view.error(&refusal).to_string());
-                return Ok(Assignment {
+                let duty = ControllerDuty::Wait(view.error(&refusal).to_string());
+                return Ok(ClusterAssignment {
                     duty,
                     direction: view.topology.direction(),
                 });
             }
         };
         // A site that could not be informed is informed by a later plan.
-        view.record(&actions, &Receipts::new()).await?;
+        view.record(&actions, &PromotionReceipts::new()).await?;
         view.remember()?;
 
         let (source, obstacle) = match actions.last() {
-            Some(Action::ReplicateTo(Site::Dst)) => (Site::Src, None),
-            Some(Action::ReplicateTo(Site::Src)) => (
-                Site::Dst,
+            Some(TransitionAction::ReplicateTo(SiteName::Dst)) => (SiteName::Src, None),
+            Some(TransitionAction::ReplicateTo(SiteName::Src)) => (
+                SiteName::Dst,
                 direction::refuse_one_way_cluster(&self.written, &name).err(),
             ),
-            Some(Action::Protect(primary)) => (
+            Some(TransitionAction::Protect(primary)) => (
                 *primary,
                 Some(view.error(&Refusal::NoReplica(primary.other()))),
             ),
@@ -566,18 +590,18 @@ impl Controller {
         };
         let direction = view.topology.direction_from(source);
         let duty = match (obstacle, self.refused_copies.get(&name)) {
-            (Some(error), _) => Duty::Protect(error.to_string()),
+            (Some(error), _) => ControllerDuty::Protect(error.to_string()),
             (None, Some((refused, why)))
                 if *refused == direction && is_unclaimed(&view.sites, direction).await =>
             {
-                Duty::Protect(format!(
+                ControllerDuty::Protect(format!(
                     "{}. Its copy was refused: {why}",
                     view.error(&Refusal::NoReplica(source.other()))
                 ))
             }
-            (None, _) => Duty::Replicate,
+            (None, _) => ControllerDuty::Replicate,
         };
-        Ok(Assignment { duty, direction })
+        Ok(ClusterAssignment { duty, direction })
     }
 
     fn has_moved(&self) -> bool {
@@ -604,14 +628,14 @@ impl Controller {
 
     fn assigned<'a>(
         &'a self,
-        plan: &'a Plan,
-    ) -> impl Iterator<Item = (&'a ClusterSites, &'a Assignment)> {
+        plan: &'a ControllerPlan,
+    ) -> impl Iterator<Item = (&'a ClusterSites, &'a ClusterAssignment)> {
         self.clusters.iter().zip(&plan.assignments)
     }
 }
 
 /// Whether the replica of `direction` answers that no copy has begun there.
-async fn is_unclaimed(sites: &ClusterSites, direction: Direction) -> bool {
+async fn is_unclaimed(sites: &ClusterSites, direction: ReplicationDirection) -> bool {
     matches!(
         sites.pipeline_owner(direction.source.other()).await,
         Ok(None)
@@ -619,25 +643,25 @@ async fn is_unclaimed(sites: &ClusterSites, direction: Direction) -> bool {
 }
 
 fn has_stopped(status: &StatusHandle) -> bool {
-    status.update(|status| status.phase == Phase::Stopped)
+    status.update(|status| status.phase == PipelinePhase::Stopped)
 }
 
 /// Sets the status of a pipeline that does not replicate in this term.
-fn show(duty: &Duty, status: &mut Status) {
+fn show(duty: &ControllerDuty, status: &mut EngineStatus) {
     match duty {
-        Duty::Replicate => {}
-        Duty::Protect(why) => {
-            status.phase = Phase::Promoted;
+        ControllerDuty::Replicate => {}
+        ControllerDuty::Protect(why) => {
+            status.phase = PipelinePhase::Promoted;
             status.problem = Some(why.clone());
         }
-        Duty::Wait(why) => {
-            status.phase = Phase::Stopped;
-            status.reason = Some(Reason::Problem(why.clone()));
+        ControllerDuty::Wait(why) => {
+            status.phase = PipelinePhase::Stopped;
+            status.reason = Some(StatusReason::Problem(why.clone()));
         }
-        Duty::Yield => {
-            status.phase = Phase::Passive;
-            status.reason = Some(Reason::Yielding);
+        ControllerDuty::Yield => {
+            status.phase = PipelinePhase::Passive;
+            status.reason = Some(StatusReason::Yielding);
         }
     }
-    report::status(&report::Gauges::new(&status.name), status);
+    report::status(&report::PipelineGauges::new(&status.name), status);
 }

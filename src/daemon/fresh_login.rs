@@ -6,9 +6,9 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{FreshLogin, Inspect, Side};
-use driftless_core::model::Micros;
-use driftless_core::timing::{Timing, wall_clock};
+use driftless_core::endpoint::{BackendInspector, FreshLogin, PipelineSide};
+use driftless_core::model::UnixMicros;
+use driftless_core::timing::{TimingSettings, wall_clock};
 use driftless_engine::status::{LoginStatus, StatusHandle};
 use tokio::time::{sleep, timeout};
 
@@ -16,8 +16,8 @@ use crate::state_dir::StateDir;
 
 /// One side of a running pipeline.
 pub(super) struct WatchedSide {
-    pub side: Side,
-    pub inspector: Arc<dyn Inspect>,
+    pub side: PipelineSide,
+    pub inspector: Arc<dyn BackendInspector>,
 }
 
 impl WatchedSide {
@@ -26,10 +26,10 @@ impl WatchedSide {
         &self,
         status: &StatusHandle,
         local: &StateDir,
-        timing: Timing,
+        timing: TimingSettings,
     ) -> Infallible {
         let side = self.side;
-        let mut confirmed: Micros = wall_clock();
+        let mut confirmed: UnixMicros = wall_clock();
         loop {
             let begun = wall_clock();
             let mut login = self.inspector.log_in();
@@ -76,7 +76,7 @@ impl WatchedSide {
     }
 
     /// Logs in once, out of turn.
-    pub(super) async fn notice_move(&self, status: &StatusHandle, timing: Timing) {
+    pub(super) async fn notice_move(&self, status: &StatusHandle, timing: TimingSettings) {
         if let Ok(Ok(login)) = timeout(timing.limits.answer, self.inspector.log_in()).await
             && login.has_moved
         {
@@ -87,8 +87,8 @@ impl WatchedSide {
     fn show(&self, status: &StatusHandle, login: LoginStatus) {
         status.update(|status| {
             let shown = match self.side {
-                Side::Source => &mut status.source_login,
-                Side::Sink => &mut status.sink_login,
+                PipelineSide::Source => &mut status.source_login,
+                PipelineSide::Sink => &mut status.sink_login,
             };
             // Before its first claim, a pipeline reports that itself.
             if std::mem::discriminant(shown) != std::mem::discriminant(&login)

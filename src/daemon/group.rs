@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use driftless_core::endpoint::TopicReader;
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::Assignment;
-use driftless_engine::reason::Reason;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::PartitionAssignment;
+use driftless_engine::reason::StatusReason;
 use driftless_engine::report;
-use driftless_engine::status::{Phase, StatusHandle};
+use driftless_engine::status::{PipelinePhase, StatusHandle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -21,14 +21,14 @@ use crate::pipeline::work::halt_on;
 const AFTER_FENCE: Duration = Duration::from_secs(3);
 
 /// One stream's membership in the consumer group.
-pub(crate) struct Member<'a> {
+pub(crate) struct ConsumerGroupMember<'a> {
     topic: &'a dyn TopicReader,
-    assignment: watch::Receiver<Assignment>,
+    assignment: watch::Receiver<PartitionAssignment>,
     status: &'a StatusHandle,
     stop: CancellationToken,
 }
 
-impl<'a> Member<'a> {
+impl<'a> ConsumerGroupMember<'a> {
     /// Joins the group.
     pub(crate) fn join(
         topic: &'a dyn TopicReader,
@@ -49,13 +49,17 @@ impl<'a> Member<'a> {
             let assignment = self.assignment.borrow_and_update().clone();
             match assignment {
                 _ if self.stop.is_cancelled() => return false,
-                Assignment::Left => return false,
-                Assignment::Ours => {
-                    self.show(Phase::Starting, Reason::Assigned);
+                PartitionAssignment::Left => return false,
+                PartitionAssignment::Ours => {
+                    self.show(PipelinePhase::Starting, StatusReason::Assigned);
                     return true;
                 }
-                Assignment::Theirs => self.show(Phase::Passive, Reason::AssignedElsewhere),
-                Assignment::Unknown(why) => self.show(Phase::Starting, Reason::Failed(why)),
+                PartitionAssignment::Theirs => {
+                    self.show(PipelinePhase::Passive, StatusReason::AssignedElsewhere)
+                }
+                PartitionAssignment::Unknown(why) => {
+                    self.show(PipelinePhase::Starting, StatusReason::Failed(why))
+                }
             }
             tokio::select! {
                 () = self.stop.cancelled() => return false,
@@ -73,17 +77,21 @@ impl<'a> Member<'a> {
         halt: &CancellationToken,
         stream: impl Future<Output = Result<()>>,
     ) -> Result<()> {
-        let is_lost =
-            |assignment: &Assignment| matches!(assignment, Assignment::Theirs | Assignment::Left);
+        let is_lost = |assignment: &PartitionAssignment| {
+            matches!(
+                assignment,
+                PartitionAssignment::Theirs | PartitionAssignment::Left
+            )
+        };
         let revoked = async { drop(self.assignment.wait_for(is_lost).await) };
         let (ended, _) = halt_on(revoked, halt, stream).await;
         match ended {
-            Err(error) if error.fault() == Fault::Fenced => {
+            Err(error) if error.fault() == ErrorKind::Fenced => {
                 tracing::info!(
                     pipeline = self.status.get().name,
                     "another process has taken over this partition"
                 );
-                self.show(Phase::Passive, Reason::AssignedElsewhere);
+                self.show(PipelinePhase::Passive, StatusReason::AssignedElsewhere);
                 drop(tokio::time::timeout(AFTER_FENCE, self.stop.cancelled()).await);
                 self.warn_of_another_group();
                 Ok(())
@@ -95,7 +103,7 @@ impl<'a> Member<'a> {
     /// Warns if the group still assigns the slice to this process, although another process has claimed it. The other
     /// process must be in a different consumer group. The two would take the slice from each other forever.
     fn warn_of_another_group(&self) {
-        if *self.assignment.borrow() == Assignment::Ours && !self.stop.is_cancelled() {
+        if *self.assignment.borrow() == PartitionAssignment::Ours && !self.stop.is_cancelled() {
             tracing::warn!(
                 pipeline = self.status.get().name,
                 fix =
@@ -119,13 +127,13 @@ impl<'a> Member<'a> {
 
     /// Sets the status of a stream that this process is not running. Resets all other fields except the name and the
     /// counters, because they go stale when another process runs the stream.
-    fn show(&self, phase: Phase, reason: Reason) {
+    fn show(&self, phase: PipelinePhase, reason: StatusReason) {
         self.status.reset();
         let status = self.status.update(|status| {
             status.phase = phase;
             status.reason = Some(reason);
             status.clone()
         });
-        report::status(&report::Gauges::new(&status.name), &status);
+        report::status(&report::PipelineGauges::new(&status.name), &status);
     }
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use axum::routing::get;
 use axum::{Json, Router};
-use driftless_core::error::{Error, Fault};
-use driftless_engine::reason::Reason;
+use driftless_core::error::{Error, ErrorKind};
+use driftless_engine::reason::StatusReason;
 use driftless_journal::relay::blocking;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -19,13 +19,13 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::daemon::pipelines::Roster;
-use crate::notify::debounce::Debouncer;
-use crate::notify::{Notice, Notifier};
-use crate::pipeline::control::{self, Request, Server};
-use crate::pipeline::view::{State, View};
+use crate::daemon::pipelines::PipelineRoster;
+use crate::notify::debounce::VerdictDebouncer;
+use crate::notify::{WebhookNotifier, WebhookPayload};
+use crate::pipeline::control::{self, ControlRequest, ControlSocketServer};
+use crate::pipeline::view::{PipelineState, PipelineStatus};
 use crate::state_dir::StateDir;
-use crate::verdict::{self, ProtectionLevel, ProtectionVerdict, Safeguards};
+use crate::verdict::{self, PipelineSafeguards, ProtectionLevel, ProtectionVerdict};
 
 /// LIMIT: notices that wait for the webhook. Beyond that, the oldest is dropped.
 const WAITING_NOTICES: usize = 16;
@@ -33,19 +33,19 @@ const WAITING_NOTICES: usize = 16;
 /// Knows the verdict of one process.
 pub(crate) struct ProtectionMonitor {
     written: Config,
-    roster: watch::Receiver<Roster>,
+    roster: watch::Receiver<PipelineRoster>,
     /// By pipeline, as the last tick has read them, so that no request waits for the disk.
-    safeguards: Mutex<BTreeMap<String, Safeguards>>,
-    notifier: Notifier,
+    safeguards: Mutex<BTreeMap<String, PipelineSafeguards>>,
+    notifier: WebhookNotifier,
 }
 
 impl ProtectionMonitor {
-    pub(crate) fn new(written: &Config, roster: watch::Receiver<Roster>) -> Arc<Self> {
+    pub(crate) fn new(written: &Config, roster: watch::Receiver<PipelineRoster>) -> Arc<Self> {
         Arc::new(Self {
             written: written.clone(),
             roster,
             safeguards: Mutex::default(),
-            notifier: Notifier::new(written),
+            notifier: WebhookNotifier::new(written),
         })
     }
 
@@ -55,17 +55,18 @@ impl ProtectionMonitor {
     }
 
     /// Returns the status of each pipeline of the current term.
-    pub(crate) fn views(&self) -> Vec<View> {
+    pub(crate) fn views(&self) -> Vec<PipelineStatus> {
         let entries = self.roster.borrow().entries.clone();
-        let view = |status| View::from(&status);
+        let view = |status| PipelineStatus::from(&status);
         entries.iter().map(|one| view(one.status.get())).collect()
     }
 
     /// Returns the verdict on `views` at the time `now`.
-    pub(crate) fn judge(&self, views: Vec<View>, now: Timestamp) -> ProtectionVerdict {
-        let with_safeguards = |view: View| {
+    pub(crate) fn judge(&self, views: Vec<PipelineStatus>, now: Timestamp) -> ProtectionVerdict {
+        let with_safeguards = |view: PipelineStatus| {
             let known = self.safeguards.lock().get(&view.name).cloned();
-            let safeguards = known.unwrap_or_else(|| Safeguards::read(&self.written, &view.name));
+            let safeguards =
+                known.unwrap_or_else(|| PipelineSafeguards::read(&self.written, &view.name));
             (view, safeguards)
         };
         let pipelines: Vec<_> = views.into_iter().map(with_safeguards).collect();
@@ -106,24 +107,27 @@ impl ProtectionMonitor {
         let notified = self.folder().state().notified;
         // A passive process, or a first start that is refused, has protected nothing.
         let has_protected = notified.is_some() || self.views().iter().any(|view| view.epoch > 0);
-        let is_relieved = matches!(error.fault(), Fault::Fenced | Fault::Stopped);
+        let is_relieved = matches!(error.fault(), ErrorKind::Fenced | ErrorKind::Stopped);
         let is_news =
             has_protected && !is_relieved && notified != Some(ProtectionLevel::Unprotected);
         if self.written.notify.url.is_none() || !is_news {
             return;
         }
 
-        let ended = |view| View {
-            state: State::Stopped,
-            reasons: [Reason::NoProcess, Reason::Ended(error.to_string())]
-                .into_iter()
-                .collect(),
+        let ended = |view| PipelineStatus {
+            state: PipelineState::Stopped,
+            reasons: [
+                StatusReason::NoProcess,
+                StatusReason::Ended(error.to_string()),
+            ]
+            .into_iter()
+            .collect(),
             ..view
         };
         let now = Timestamp::now();
         let verdict = self.judge(self.views().into_iter().map(ended).collect(), now);
 
-        let notice = Notice::of_verdict(&self.written, verdict, now);
+        let notice = WebhookPayload::of_verdict(&self.written, verdict, now);
         if self.notifier.deliver_briefly(&notice).await {
             self.remember(Some(ProtectionLevel::Unprotected));
         }
@@ -131,12 +135,12 @@ impl ProtectionMonitor {
 
     async fn watch(
         self: &Arc<Self>,
-        notices: &broadcast::Sender<Notice>,
+        notices: &broadcast::Sender<WebhookPayload>,
         is_protected: &watch::Sender<bool>,
     ) -> Infallible {
         let periods = self.written.timing.periods;
         let begun = Instant::now();
-        let mut debouncer = Debouncer::new(periods.notify, self.folder().state().notified);
+        let mut debouncer = VerdictDebouncer::new(periods.notify, self.folder().state().notified);
 
         loop {
             let own = Arc::clone(self);
@@ -152,7 +156,11 @@ impl ProtectionMonitor {
             if let Some(news) = debouncer.step(&verdict, begun.elapsed())
                 && self.written.notify.url.is_some()
             {
-                drop(notices.send(Notice::of_verdict(&self.written, news, Timestamp::now())));
+                drop(notices.send(WebhookPayload::of_verdict(
+                    &self.written,
+                    news,
+                    Timestamp::now(),
+                )));
             }
             if debouncer.is_superseded() && !was_superseded {
                 self.remember(None);
@@ -166,8 +174,8 @@ impl ProtectionMonitor {
     }
 
     fn read_safeguards(&self) {
-        let read = |view: View| {
-            let safeguards = Safeguards::read(&self.written, &view.name);
+        let read = |view: PipelineStatus| {
+            let safeguards = PipelineSafeguards::read(&self.written, &view.name);
             (view.name, safeguards)
         };
         let all = self.views().into_iter().map(read).collect();
@@ -175,7 +183,7 @@ impl ProtectionMonitor {
     }
 
     /// Sends the notices in their order.
-    async fn deliver(&self, mut waiting: broadcast::Receiver<Notice>) -> Infallible {
+    async fn deliver(&self, mut waiting: broadcast::Receiver<WebhookPayload>) -> Infallible {
         loop {
             match waiting.recv().await {
                 Ok(notice) => {
@@ -232,10 +240,10 @@ impl ProtectionMonitor {
     async fn answer(self: &Arc<Self>, over: &CancellationToken) {
         let folder = self.folder();
         while !over.is_cancelled() {
-            if let Some(server) = Server::bind_for_process(&folder).await {
+            if let Some(server) = ControlSocketServer::bind_for_process(&folder).await {
                 let own = Arc::clone(self);
                 let views = get(move || async move { Json(own.views()) });
-                let router = Router::new().route(Request::Pipelines.path(), views);
+                let router = Router::new().route(ControlRequest::Pipelines.path(), views);
                 return server.during(router, over.cancelled()).await;
             }
             over.run_until_cancelled(sleep(self.written.timing.periods.tick))
@@ -255,12 +263,17 @@ impl ProtectionMonitor {
 }
 
 /// Returns the status of each pipeline as the processes of this machine have it, also of those that have stopped.
-pub(crate) async fn ask_processes(config: &Config) -> Vec<View> {
+pub(crate) async fn ask_processes(config: &Config) -> Vec<PipelineStatus> {
     let folders = StateDir::all(&config.state_dir);
     let ask = async |folder| {
-        let answer = control::ask(folder, Request::Pipelines, config.timing.limits.status).await;
+        let answer = control::ask(
+            folder,
+            ControlRequest::Pipelines,
+            config.timing.limits.status,
+        )
+        .await;
         // `status` itself reports a process that does not answer.
-        serde_json::from_value::<Vec<View>>(answer.ok()??).ok()
+        serde_json::from_value::<Vec<PipelineStatus>>(answer.ok()??).ok()
     };
 
     let answers = futures_util::future::join_all(folders.iter().map(ask)).await;

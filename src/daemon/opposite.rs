@@ -4,13 +4,13 @@
 //! refuses to start while the opposite pipeline runs. But after an outage, both may start at the same time. So one of
 //! the two pipelines repeats the check while it runs. Invariant: if both pipelines run, only one of them stops.
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// Returns the destination's identity if this pipeline must watch for the opposite pipeline. Only one of the two
 /// pipelines watches: the pipeline whose source has the greater identity.
-async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
+async fn identity_to_watch(route: &OpenPipeline) -> Result<Option<String>> {
     if route.pipeline.src.backend() != route.pipeline.dst.backend() || route.source.slot.is_none() {
         return Ok(None);
     }
@@ -23,7 +23,7 @@ async fn identity_to_watch(route: &Route) -> Result<Option<String>> {
 
 /// Waits until the opposite pipeline runs, and returns an error that names it. Retries if a side does not answer. Never
 /// returns if this pipeline need not watch; see [`identity_to_watch`].
-pub(crate) async fn wait_for_opposite(route: &Route) -> Error {
+pub(crate) async fn wait_for_opposite(route: &OpenPipeline) -> Error {
     let place = loop {
         match identity_to_watch(route).await {
             Ok(Some(place)) => break place,
@@ -34,7 +34,7 @@ pub(crate) async fn wait_for_opposite(route: &Route) -> Error {
     loop {
         tokio::time::sleep(route.timing.periods.opposite).await;
         match route.refuse_opposite(&place).await {
-            Err(error) if error.fault() == Fault::Config => return error,
+            Err(error) if error.fault() == ErrorKind::Config => return error,
             _ => {}
         }
     }

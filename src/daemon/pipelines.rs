@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::routing::{get, post};
-use driftless_core::endpoint::Side;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::endpoint::PipelineSide;
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_core::timing::wall_clock;
-use driftless_core::transform::Transform;
-use driftless_engine::diff::tally::Tally;
+use driftless_core::transform::RowTransform;
+use driftless_engine::diff::tally::ComparisonCounts;
 use driftless_engine::pipeline::RepairRequest;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Status, StatusHandle};
-use driftless_journal::relay::{Ack, Relay};
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_journal::relay::{AckPolicy, JournalRelay};
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
@@ -26,22 +26,22 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::capture;
-use crate::backup::ship::Shipping;
-use crate::config::{Backup, Config, PipelineRef};
+use crate::backup::ship::ContinuousBackup;
+use crate::config::{BackupConfig, Config, PipelineRef};
 use crate::daemon::fresh_login::WatchedSide;
-use crate::daemon::group::Member;
+use crate::daemon::group::ConsumerGroupMember;
 use crate::daemon::stand_in::StandIn;
 use crate::daemon::{clock, opposite, watch};
-use crate::objects::announcements::Announcements;
-use crate::objects::run::Announcer;
+use crate::objects::announcements::AnnouncedSessions;
+use crate::objects::run::RecordingAnnouncer;
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
-use crate::pipeline::control::{self, REPAIR_STOPPED, Request, Server};
+use crate::pipeline::control::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
 use crate::pipeline::probe::inspect;
-use crate::pipeline::route::{Followed, Route};
+use crate::pipeline::route::{FollowedSource, OpenPipeline};
 use crate::pipeline::shared::{self, reader};
 use crate::pipeline::view::was_consistent;
-use crate::pipeline::work::{self, Stops, halt_on};
+use crate::pipeline::work::{self, StopSignals, halt_on};
 use crate::pipeline::{hold, pair, pins, remote_head, scratch};
 use crate::state_dir::StateDir;
 
@@ -50,16 +50,16 @@ use crate::state_dir::StateDir;
 const LOG_EVERY: u32 = 12;
 
 /// Opened pipelines, ready to run.
-pub(crate) struct Pipelines {
+pub(crate) struct OpenedPipelines {
     config: Arc<Config>,
     jobs: Vec<OpenJob>,
     /// The readers of journaled sources, by the folders of their journals.
-    readers: BTreeMap<PathBuf, Arc<Relay>>,
+    readers: BTreeMap<PathBuf, Arc<JournalRelay>>,
 }
 
 /// The pipelines of a process, for its pages.
 #[derive(Clone)]
-pub(crate) struct Roster {
+pub(crate) struct PipelineRoster {
     /// Those that replicate, as they point now.
     pub config: Arc<Config>,
     pub entries: Vec<RosterEntry>,
@@ -77,9 +77,9 @@ pub(crate) struct RosterEntry {
 struct OpenJob {
     status: StatusHandle,
     lag_budget: Duration,
-    sides: Sides,
+    sides: PipelineKind,
     logins: Vec<WatchedSide>,
-    backup: Option<Box<Shipping>>,
+    backup: Option<Box<ContinuousBackup>>,
     stand_in: Option<Box<StandIn>>,
     /// The status of the cluster's state, if this pipeline follows it in this process.
     leader: Option<StatusHandle>,
@@ -87,25 +87,30 @@ struct OpenJob {
     ended: CancellationToken,
 }
 
-enum Sides {
-    Rows(Box<Route>),
+enum PipelineKind {
+    Rows(Box<OpenPipeline>),
     /// With the audit pipeline that announces new recordings.
-    Objects(Box<ObjectRoute>, Option<Announcer>),
+    Objects(Box<ObjectRoute>, Option<RecordingAnnouncer>),
     /// The reader of a pipeline without a destination, and the names of its source and its backup.
-    Backup(Arc<Relay>, [String; 2]),
+    Backup(Arc<JournalRelay>, [String; 2]),
 }
 
 impl OpenJob {
     /// Runs the pipeline. If it fails, its history goes on for as long as one of its `peers` keeps the process alive.
     /// An auth server on the replica never ends a backup (P16).
-    async fn run(self, config: &Config, stops: Stops, peers: Vec<StatusHandle>) -> Result<()> {
+    async fn run(
+        self,
+        config: &Config,
+        stops: StopSignals,
+        peers: Vec<StatusHandle>,
+    ) -> Result<()> {
         let name = self.status.get().name;
         let leader = self.leader.clone();
         let term = stops.term.clone();
 
         let work = Box::pin(of_pipeline(name.as_str().into(), async {
             match self.sides {
-                Sides::Backup(reader, sides) => {
+                PipelineKind::Backup(reader, sides) => {
                     Box::pin(capture::run(
                         config,
                         &reader,
@@ -115,14 +120,14 @@ impl OpenJob {
                     ))
                     .await
                 }
-                Sides::Rows(route) => {
+                PipelineKind::Rows(route) => {
                     let watch = Box::pin(pins::watch(&route, self.status.clone()));
                     tokio::select! {
                         ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), self.leader, stops)) => ended,
                         never = watch => match never {},
                     }
                 }
-                Sides::Objects(route, announcer) => {
+                PipelineKind::Objects(route, announcer) => {
                     let leader = self
                         .leader
                         .or_else(|| Some(announcer.as_ref()?.status.clone()));
@@ -146,7 +151,10 @@ impl OpenJob {
             };
             // Between two servers of one name, a process loses its claim to itself, or misses its own commits.
             if ended.is_err() {
-                let sinks = self.logins.iter().filter(|login| login.side == Side::Sink);
+                let sinks = self
+                    .logins
+                    .iter()
+                    .filter(|login| login.side == PipelineSide::Sink);
                 let logins = sinks.map(|sink| sink.notice_move(&self.status, config.timing));
                 term.run_until_cancelled(join_all(logins)).await;
             }
@@ -155,13 +163,15 @@ impl OpenJob {
 
             let is_replica_in_use = ended
                 .as_ref()
-                .is_err_and(|error| error.fault() == Fault::Live);
+                .is_err_and(|error| error.fault() == ErrorKind::Live);
             let goes_on = || {
-                let has_peer = peers.iter().any(|peer| peer.get().phase != Phase::Stopped);
+                let has_peer = peers
+                    .iter()
+                    .any(|peer| peer.get().phase != PipelinePhase::Stopped);
                 !term.is_cancelled() && (has_peer || (has_backup && is_replica_in_use))
             };
             if let Err(error) = &ended
-                && error.fault() != Fault::Fenced
+                && error.fault() != ErrorKind::Fenced
                 && has_history
                 && goes_on()
             {
@@ -188,7 +198,7 @@ impl OpenJob {
     }
 }
 
-impl Pipelines {
+impl OpenedPipelines {
     /// Opens all pipelines, or none if one fails. `lost` names the pipelines whose source is lost. They read only their
     /// journals.
     ///
@@ -219,42 +229,47 @@ impl Pipelines {
                 PipelineRef::Rows(pipeline) => {
                     let is_lost = lost.contains(&&*pipeline.name);
                     let mut route =
-                        Route::open_through(config, pipeline, is_lost, &mut |source| {
+                        OpenPipeline::open_through(config, pipeline, is_lost, &mut |source| {
                             all.through_reader(pipeline, source)
                         })?;
                     // Only a copy at the start of `run` may do that, and never a pipeline that keeps running.
                     route.overwrites_primary = false;
                     let relay = all.readers.get(&shared::folder(config, pipeline));
-                    let backup = Shipping::open(config, &pipeline.to_any(), relay, &status)?;
-                    watch(Side::Source, &route.source.inspector);
-                    watch(Side::Sink, &route.sink.inspector);
+                    let backup =
+                        ContinuousBackup::open(config, &pipeline.to_any(), relay, &status)?;
+                    watch(PipelineSide::Source, &route.source.inspector);
+                    watch(PipelineSide::Sink, &route.sink.inspector);
                     stand_in = StandIn::open(config, pipeline, relay)?;
-                    (Sides::Rows(route.into()), pipeline.lag_budget, backup)
+                    (
+                        PipelineKind::Rows(route.into()),
+                        pipeline.lag_budget,
+                        backup,
+                    )
                 }
                 PipelineRef::Backup(pipeline) => {
                     let source = config.open_source(pipeline)?;
-                    watch(Side::Source, &source.inspector);
+                    watch(PipelineSide::Source, &source.inspector);
                     let reader = reader(
                         config,
                         pipeline,
                         &pipeline.reader,
-                        Ack::Journal,
+                        AckPolicy::Journal,
                         (source.source, source.followed),
                     )?;
-                    let backup = Shipping::open(config, pipeline, Some(&reader), &status)?;
+                    let backup = ContinuousBackup::open(config, pipeline, Some(&reader), &status)?;
                     let to = pipeline
                         .backup
                         .iter()
                         .map(|backup| backup.location.to_string())
                         .collect();
                     (
-                        Sides::Backup(reader, [source.place, to]),
+                        PipelineKind::Backup(reader, [source.place, to]),
                         pipeline.lag_budget,
                         backup,
                     )
                 }
                 PipelineRef::Objects(pipeline) => (
-                    Sides::Objects(
+                    PipelineKind::Objects(
                         ObjectRoute::open_with(config, pipeline, status.clone())?.into(),
                         None,
                     ),
@@ -299,8 +314,8 @@ impl Pipelines {
     /// Returns what `pipeline` reads: the journal of `source`, if it has one.
     fn through_reader(
         &mut self,
-        pipeline: &crate::config::Pipeline,
-        source: Followed,
+        pipeline: &crate::config::PipelineConfig,
+        source: FollowedSource,
     ) -> Result<Arc<dyn Source>> {
         if !pipeline.is_journaled() {
             return Ok(source.0);
@@ -311,7 +326,7 @@ impl Pipelines {
                 &self.config,
                 pipeline,
                 &pipeline.reader,
-                Ack::Sink,
+                AckPolicy::Sink,
                 source,
             )?),
         };
@@ -321,15 +336,15 @@ impl Pipelines {
     /// Makes the audit pipeline `name` announce new recordings to each pipeline that has `announced_by: <name>`.
     /// `index` is the audit pipeline's index in `jobs`.
     fn connect_announcer(&mut self, index: usize, name: &str) {
-        let mut queues: Vec<Arc<Announcements>> = Vec::new();
+        let mut queues: Vec<Arc<AnnouncedSessions>> = Vec::new();
         let status = self.jobs[index].status.clone();
         for job in &mut self.jobs {
-            if let Sides::Objects(route, announcer) = &mut job.sides
+            if let PipelineKind::Objects(route, announcer) = &mut job.sides
                 && route.pipeline.announced_by.as_deref() == Some(name)
             {
                 let queue = Arc::default();
                 queues.push(Arc::clone(&queue));
-                *announcer = Some(Announcer {
+                *announcer = Some(RecordingAnnouncer {
                     status: status.clone(),
                     queue,
                 });
@@ -343,15 +358,15 @@ impl Pipelines {
                 .iter()
                 .for_each(|queue| queue.announce(session, std::time::Instant::now()))
         });
-        if let Sides::Rows(route) = &mut self.jobs[index].sides {
+        if let PipelineKind::Rows(route) = &mut self.jobs[index].sides {
             route.announce_to(announce);
         }
     }
 
     /// Passes the changes of each pipeline through `transform`.
-    pub(crate) fn transform(&mut self, transform: &Arc<dyn Transform>) {
+    pub(crate) fn transform(&mut self, transform: &Arc<dyn RowTransform>) {
         for job in &mut self.jobs {
-            if let Sides::Rows(route) = &mut job.sides {
+            if let PipelineKind::Rows(route) = &mut job.sides {
                 route.source.transform(transform);
             }
         }
@@ -363,18 +378,18 @@ impl Pipelines {
     }
 
     /// Returns what the pages show of the pipelines.
-    pub(crate) fn roster(&self) -> Roster {
+    pub(crate) fn roster(&self) -> PipelineRoster {
         let sides = |job: &OpenJob| match &job.sides {
-            Sides::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
-            Sides::Objects(route, _) => route.sides(),
-            Sides::Backup(_, sides) => sides.clone(),
+            PipelineKind::Rows(route) => [route.source.place.clone(), route.sink.place.clone()],
+            PipelineKind::Objects(route, _) => route.sides(),
+            PipelineKind::Backup(_, sides) => sides.clone(),
         };
         let entry = |job: &OpenJob| RosterEntry {
             status: job.status.clone(),
             lag_budget: job.lag_budget,
             sides: sides(job),
         };
-        Roster {
+        PipelineRoster {
             config: Arc::clone(&self.config),
             entries: self.jobs.iter().map(entry).collect(),
         }
@@ -395,7 +410,7 @@ impl Pipelines {
             job.stand_in = None;
             job.logins.clear();
         }
-        let stops = Stops::below(&CancellationToken::new());
+        let stops = StopSignals::below(&CancellationToken::new());
         let (statuses, ends): (Vec<_>, Vec<_>) = self
             .jobs
             .iter()
@@ -427,7 +442,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// The first error that ended a pipeline. It is returned once all pipelines have ended.
-    pub(crate) async fn run(self, stops: &Stops) -> Result<()> {
+    pub(crate) async fn run(self, stops: &StopSignals) -> Result<()> {
         // Objects stop last, so that they get the recordings that the last audit events announce.
         let stop_objects = if self.config.pipelines.is_empty() {
             stops.term.clone()
@@ -439,18 +454,20 @@ impl Pipelines {
         let of_rows = self
             .jobs
             .iter()
-            .filter(|job| matches!(job.sides, Sides::Rows(_)));
+            .filter(|job| matches!(job.sides, PipelineKind::Rows(_)));
         let peers: Vec<_> = of_rows.map(|job| job.status.clone()).collect();
         for job in self.jobs {
             let (term, reader) = match &job.sides {
-                Sides::Rows(route) => (
+                PipelineKind::Rows(route) => (
                     stops.term.clone(),
                     Some(shared::folder(&self.config, &route.pipeline)),
                 ),
-                Sides::Objects(..) | Sides::Backup(..) => (stop_objects.clone(), None),
+                PipelineKind::Objects(..) | PipelineKind::Backup(..) => {
+                    (stop_objects.clone(), None)
+                }
             };
             let config = Arc::clone(&self.config);
-            let stops = Stops {
+            let stops = StopSignals {
                 term,
                 ..stops.clone()
             };
@@ -481,7 +498,7 @@ impl Pipelines {
                 stop_objects.cancel();
             }
             let Err(error) = result else { continue };
-            if matches!(error.fault(), Fault::Fenced | Fault::Live) {
+            if matches!(error.fault(), ErrorKind::Fenced | ErrorKind::Live) {
                 // Each promotion ends pipelines so. The caller finds out whether this was one.
                 tracing::warn!(%error, "a pipeline has stopped");
             } else if !running.is_empty() && !stop_objects.is_cancelled() {
@@ -507,7 +524,7 @@ fn report_end(local: &StateDir, status: &StatusHandle, ended: &Result<()>) {
         local.save_end_reason(error);
     }
     status.update(|status| {
-        (status.phase, status.reason) = (Phase::Stopped, error.map(Reason::Failed))
+        (status.phase, status.reason) = (PipelinePhase::Stopped, error.map(StatusReason::Failed))
     });
 }
 
@@ -515,10 +532,10 @@ fn report_end(local: &StateDir, status: &StatusHandle, ended: &Result<()>) {
 /// partition to this process.
 async fn whenever_assigned(
     config: &Config,
-    mut route: Route,
+    mut route: OpenPipeline,
     status: StatusHandle,
     leader: Option<StatusHandle>,
-    stops: Stops,
+    stops: StopSignals,
 ) -> Result<()> {
     let Some(topic) = route.source.topic.clone() else {
         return run_pipeline(config, &mut route, status, leader, &stops).await;
@@ -536,9 +553,9 @@ async fn whenever_assigned(
     }
     let mut ended = connected.map(drop);
     // Join even after an error: the streams of other slices may have joined, and must leave with this one.
-    let mut member = Member::join(topic.as_ref(), &status, stop.clone())?;
+    let mut member = ConsumerGroupMember::join(topic.as_ref(), &status, stop.clone())?;
     while ended.is_ok() && member.wait().await {
-        let assigned = Stops {
+        let assigned = StopSignals {
             term: stop.child_token(),
             ..stops.clone()
         };
@@ -562,10 +579,10 @@ async fn whenever_assigned(
 
 async fn run_pipeline(
     config: &Config,
-    route: &mut Route,
+    route: &mut OpenPipeline,
     status: StatusHandle,
     leader: Option<StatusHandle>,
-    stops: &Stops,
+    stops: &StopSignals,
 ) -> Result<()> {
     let id = route.id.clone();
     let named = |error: Error| {
@@ -577,7 +594,7 @@ async fn run_pipeline(
     };
     let ownership = match work::own(&route.local, &status, &stops.term).await {
         Ok(ownership) => ownership,
-        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),
     };
     route.local.save_end_reason("");
@@ -586,7 +603,7 @@ async fn run_pipeline(
 
     let halt = stops.term.child_token();
     let (requests, mut repairs) = mpsc::channel(1);
-    let control = Server::bind(&route.local)?;
+    let control = ControlSocketServer::bind(&route.local)?;
     let router = router(route, &status, requests);
 
     let work = async {
@@ -661,23 +678,23 @@ async fn run_pipeline(
 async fn follow_leader(leader: Option<&StatusHandle>, status: &StatusHandle) -> bool {
     let Some(leader) = leader else { return false };
     loop {
-        let Status {
+        let EngineStatus {
             phase,
             epoch,
             reason,
             ..
         } = leader.get();
         status.update(|status| {
-            status.phase = if phase == Phase::Passive {
+            status.phase = if phase == PipelinePhase::Passive {
                 phase
             } else {
-                Phase::Starting
+                PipelinePhase::Starting
             };
-            status.reason = reason.filter(|_| phase == Phase::Passive);
+            status.reason = reason.filter(|_| phase == PipelinePhase::Passive);
         });
 
         match phase {
-            Phase::Stopped => return false,
+            PipelinePhase::Stopped => return false,
             _ if epoch > 0 => return true,
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
@@ -685,7 +702,7 @@ async fn follow_leader(leader: Option<&StatusHandle>, status: &StatusHandle) -> 
 }
 
 /// Cleans up at the source before the process stops, if the source answers at once.
-async fn leave(route: &Route) {
+async fn leave(route: &OpenPipeline) {
     let Some(slot) = &route.source.slot else {
         return;
     };
@@ -699,7 +716,7 @@ async fn leave(route: &Route) {
 /// pipeline that reads a topic reads this published lag, and adds it to its own lag.
 async fn saving_progress<T>(
     config: &Config,
-    route: &Route,
+    route: &OpenPipeline,
     status: &StatusHandle,
     pipeline: impl Future<Output = T>,
 ) -> T {
@@ -751,7 +768,7 @@ async fn saving_progress<T>(
 /// Retries if a side does not answer: this machine may boot before the servers do, and not every service manager
 /// restarts a process forever. Retries a refusal only if the pipeline has connected to the same sides before, on any
 /// machine: an operator is then probably changing passwords, or a disk is missing, and the backup must go on (P16).
-async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
+async fn connect(route: &mut OpenPipeline, status: &StatusHandle) -> Result<()> {
     let mut tried = 0_u32;
     let mut has_connected = route.local.sides() == route.sides();
     loop {
@@ -760,9 +777,10 @@ async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
             status.reason = connected
                 .as_ref()
                 .err()
-                .map(|error| Reason::Failed(error.to_string()));
+                .map(|error| StatusReason::Failed(error.to_string()));
         });
-        if !has_connected && matches!(&connected, Err(error) if error.fault() == Fault::Refused) {
+        if !has_connected && matches!(&connected, Err(error) if error.fault() == ErrorKind::Refused)
+        {
             has_connected = Box::pin(has_backup_of_both_sides(route)).await;
         }
 
@@ -794,8 +812,8 @@ async fn connect(route: &mut Route, status: &StatusHandle) -> Result<()> {
 }
 
 /// Whether the pipeline's backup was last written by a process with these sides.
-async fn has_backup_of_both_sides(route: &Route) -> bool {
-    let Some(Ok(backup)) = route.pipeline.backup.as_ref().map(Backup::open) else {
+async fn has_backup_of_both_sides(route: &OpenPipeline) -> bool {
+    let Some(Ok(backup)) = route.pipeline.backup.as_ref().map(BackupConfig::open) else {
         return false;
     };
     let head = tokio::time::timeout(route.timing.limits.request, Box::pin(backup.head())).await;
@@ -810,7 +828,7 @@ async fn has_backup_of_both_sides(route: &Route) -> bool {
 
 /// Returns the routes of the control socket. `requests` takes requests for a repair.
 fn router(
-    route: &Route,
+    route: &OpenPipeline,
     status: &StatusHandle,
     requests: mpsc::Sender<RepairRequest>,
 ) -> axum::Router {
@@ -831,9 +849,9 @@ fn router(
         move || async move { axum::Json(is_quiet(&status, period).await) }
     };
     control::router(status.clone())
-        .route(Request::Quiet.path(), get(quiet))
-        .route(Request::Head.path(), get(head))
-        .route(Request::Repair.path(), post(repair))
+        .route(ControlRequest::Quiet.path(), get(quiet))
+        .route(ControlRequest::Head.path(), get(head))
+        .route(ControlRequest::Repair.path(), post(repair))
 }
 
 /// Waits until the stream has shown a `period` without a change that ends now or later. Returns false as soon as it brings
@@ -861,7 +879,7 @@ async fn is_quiet(status: &StatusHandle, period: Duration) -> bool {
     }
 }
 
-async fn repair(requests: &mpsc::Sender<RepairRequest>) -> Result<Tally> {
+async fn repair(requests: &mpsc::Sender<RepairRequest>) -> Result<ComparisonCounts> {
     let (asked, answer) = oneshot::channel();
     let gone = || Error::transient(REPAIR_STOPPED);
     requests.send(asked).await.map_err(|_| gone())?;

@@ -6,25 +6,29 @@
 
 use std::sync::Arc;
 
-use driftless_core::control::Lease;
+use driftless_core::control::ControlLease;
 use driftless_core::error::Result;
-use driftless_core::model::{Layout, Owner};
-use driftless_core::timing::Timing;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, StatusHandle};
-use driftless_lifecycle::{Direction, Site};
+use driftless_core::model::{DataLayout, OwnerId};
+use driftless_core::timing::TimingSettings;
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_lifecycle::{ReplicationDirection, SiteName};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{AnyPipeline, Config};
-use crate::daemon::pipelines::Pipelines;
+use crate::daemon::pipelines::OpenedPipelines;
 use crate::owner;
-use crate::pipeline::work::{Stops, halt_on};
+use crate::pipeline::work::{StopSignals, halt_on};
 use crate::recovery::direction;
 use crate::recovery::sites::ClusterSites;
 
 /// Returns the pipelines that read the primary of `cluster` while it has no replica.
-pub(crate) fn readers(written: &Config, cluster: &str, direction: Direction) -> Vec<AnyPipeline> {
+pub(crate) fn readers(
+    written: &Config,
+    cluster: &str,
+    direction: ReplicationDirection,
+) -> Vec<AnyPipeline> {
     let members = written
         .replicas()
         .into_iter()
@@ -32,7 +36,7 @@ pub(crate) fn readers(written: &Config, cluster: &str, direction: Direction) -> 
         .filter(|one| one.cluster_name() == cluster);
     // The capture of a topic, or a pipeline that shares the journal, reads `src` already.
     let unread = members.filter(|one| {
-        direction.source == Site::Dst || (!one.src.is_topic() && one.shares.len() < 2)
+        direction.source == SiteName::Dst || (!one.src.is_topic() && one.shares.len() < 2)
     });
 
     unread
@@ -40,7 +44,7 @@ pub(crate) fn readers(written: &Config, cluster: &str, direction: Direction) -> 
         .filter(|one| {
             one.backup.is_some()
                 || one.is_member
-                || (one.src.layout() == Layout::Cluster && one.is_journaled())
+                || (one.src.layout() == DataLayout::Cluster && one.is_journaled())
         })
         .collect()
 }
@@ -50,7 +54,7 @@ pub(crate) fn readers(written: &Config, cluster: &str, direction: Direction) -> 
 pub(super) async fn protect(
     written: &Config,
     sites: &ClusterSites,
-    direction: Direction,
+    direction: ReplicationDirection,
     statuses: &[StatusHandle],
     stop: &CancellationToken,
 ) {
@@ -84,8 +88,8 @@ pub(super) async fn protect(
                 return Ok(());
             }
 
-            let stops = Stops::below(stop);
-            let pipelines = Pipelines::open(&config, &[], &mut status_of)?;
+            let stops = StopSignals::below(stop);
+            let pipelines = OpenedPipelines::open(&config, &[], &mut status_of)?;
             halt_on(lease.keep(), &stops.term, pipelines.run(&stops))
                 .await
                 .0
@@ -104,8 +108,8 @@ pub(super) async fn protect(
         }
         for name in config.names() {
             status_of(name).update(|status| {
-                status.phase = Phase::Promoted;
-                status.reason = error.clone().map(Reason::Failed);
+                status.phase = PipelinePhase::Promoted;
+                status.reason = error.clone().map(StatusReason::Failed);
                 // Without an error, another process has the lease, and this one no longer knows the backup.
                 status.backup.take_if(|_| error.is_none());
             });
@@ -118,16 +122,16 @@ pub(super) async fn protect(
 
 struct LeaseHolder<'a> {
     sites: &'a ClusterSites,
-    site: Site,
-    owner: Owner,
-    timing: Timing,
+    site: SiteName,
+    owner: OwnerId,
+    timing: TimingSettings,
 }
 
 impl LeaseHolder<'_> {
     /// Waits until this process has the lease. Another's has expired once it has not changed for
-    /// `Limits::takeover`, by this machine's clock.
+    /// `PeerTimeouts::takeover`, by this machine's clock.
     async fn acquire(&self) -> Result<()> {
-        let mut seen: Option<Lease> = None;
+        let mut seen: Option<ControlLease> = None;
         let mut since = Instant::now();
         loop {
             let expired = seen

@@ -7,29 +7,29 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Layout, PipelineId};
+use driftless_core::model::{DataLayout, PipelineId};
 use driftless_core::sink::Sink;
-use driftless_core::timing::Timing;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Status, StatusHandle};
-use driftless_journal::backup::Repository;
-use driftless_journal::relay::Relay;
+use driftless_core::timing::TimingSettings;
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_journal::backup::BackupRepository;
+use driftless_journal::relay::JournalRelay;
 use driftless_lifecycle::TimelineId;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::{Backup, Config, Pipeline};
+use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::pipeline::shared;
 use crate::state_dir::StateDir;
 
-/// LIMIT: `Periods::backup` without a new entry, after which its writer counts as dead. An idle one writes every three.
+/// LIMIT: `TaskPeriods::backup` without a new entry, after which its writer counts as dead. An idle one writes every three.
 const SILENT_ROUNDS: u32 = 8;
 
 /// Starts the capture of one pipeline in its place.
 pub(super) struct StandIn {
-    relay: Arc<Relay>,
+    relay: Arc<JournalRelay>,
     id: PipelineId,
     replica: Arc<dyn Sink>,
-    backup: Option<Repository>,
+    backup: Option<BackupRepository>,
     /// When the backup's last entry was first seen, and when it was written.
     last_entry: Option<(Instant, Option<jiff::Timestamp>)>,
     /// Whether other pipelines read the same capture.
@@ -37,17 +37,17 @@ pub(super) struct StandIn {
     journal: std::path::PathBuf,
     local: StateDir,
     timeline: TimelineId,
-    timing: Timing,
+    timing: TimingSettings,
 }
 
 impl StandIn {
     /// Returns `None` unless `pipeline` has a backup, or a cluster's history. Connects to nothing.
     pub(super) fn open(
         config: &Config,
-        pipeline: &Pipeline,
-        relay: Option<&Arc<Relay>>,
+        pipeline: &PipelineConfig,
+        relay: Option<&Arc<JournalRelay>>,
     ) -> Result<Option<Box<Self>>> {
-        let is_cluster = pipeline.src.layout() == Layout::Cluster && !pipeline.src.is_topic();
+        let is_cluster = pipeline.src.layout() == DataLayout::Cluster && !pipeline.src.is_topic();
         let is_protected = pipeline.backup.is_some() || pipeline.is_member || is_cluster;
         let Some(relay) = relay.filter(|_| is_protected) else {
             return Ok(None);
@@ -57,7 +57,11 @@ impl StandIn {
             relay: Arc::clone(relay),
             id: PipelineId::new(pipeline.name.as_str()),
             replica: config.open_sink(pipeline)?.sink,
-            backup: pipeline.backup.as_ref().map(Backup::open).transpose()?,
+            backup: pipeline
+                .backup
+                .as_ref()
+                .map(BackupConfig::open)
+                .transpose()?,
             last_entry: None,
             is_shared: pipeline.shares.len() > 1,
             journal: shared::folder(config, pipeline),
@@ -114,7 +118,7 @@ impl StandIn {
         }
     }
 
-    async fn is_needed(&mut self, status: &Status, leader: Option<&StatusHandle>) -> bool {
+    async fn is_needed(&mut self, status: &EngineStatus, leader: Option<&StatusHandle>) -> bool {
         if let Some(leader) = leader.map(StatusHandle::get) {
             let is_backed_up_here = leader
                 .backup
@@ -125,7 +129,7 @@ impl StandIn {
                 && (leader.epoch == 0 || self.is_replica_out(status).await);
         }
 
-        if status.phase != Phase::Passive {
+        if status.phase != PipelinePhase::Passive {
             // A first start with a mistake in `dst` must leave no slot behind.
             let has_history = self.backup.is_some() || self.journal.is_dir();
             return has_history && self.is_replica_out(status).await;
@@ -137,9 +141,9 @@ impl StandIn {
         false
     }
 
-    async fn is_replica_out(&self, status: &Status) -> bool {
-        let is_doubtful = status.phase == Phase::Starting || is_failing(status);
-        status.phase == Phase::Stopped || (is_doubtful && !self.replica_answers().await)
+    async fn is_replica_out(&self, status: &EngineStatus) -> bool {
+        let is_doubtful = status.phase == PipelinePhase::Starting || is_failing(status);
+        status.phase == PipelinePhase::Stopped || (is_doubtful && !self.replica_answers().await)
     }
 
     async fn replica_answers(&self) -> bool {
@@ -165,7 +169,7 @@ impl StandIn {
     }
 
     /// Ends the capture if another process has turned out to own the pipeline. A source may allow only one reader.
-    async fn yield_to_owner(&self, status: &Status, leader: Option<&StatusHandle>) {
+    async fn yield_to_owner(&self, status: &EngineStatus, leader: Option<&StatusHandle>) {
         let is_passive =
             is_standing_by(status) && leader.is_none_or(|leader| is_standing_by(&leader.get()));
         if is_passive
@@ -177,11 +181,11 @@ impl StandIn {
     }
 }
 
-fn is_failing(status: &Status) -> bool {
-    !status.stall.is_zero() || matches!(status.reason, Some(Reason::Failed(_)))
+fn is_failing(status: &EngineStatus) -> bool {
+    !status.stall.is_zero() || matches!(status.reason, Some(StatusReason::Failed(_)))
 }
 
 /// Whether the replica says that another process owns the pipeline.
-fn is_standing_by(status: &Status) -> bool {
-    status.phase == Phase::Passive && !is_failing(status)
+fn is_standing_by(status: &EngineStatus) -> bool {
+    status.phase == PipelinePhase::Passive && !is_failing(status)
 }

@@ -14,15 +14,19 @@ use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::cluster::{read_authorities, read_vitals};
-use driftless_teleport::vital::Vitals;
+use driftless_teleport::vital::VitalItemSet;
 use metrics::gauge;
 
 use crate::config::Config;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::{probe, tamper_alarm, verify};
 
 /// Watches the replica of `route`, if its pipeline asks for that.
-pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle) -> Infallible {
+pub(crate) async fn watch(
+    config: &Config,
+    route: &OpenPipeline,
+    status: &StatusHandle,
+) -> Infallible {
     let Some(every) = route.pipeline.verify_every else {
         return std::future::pending().await;
     };
@@ -51,9 +55,9 @@ pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
         let suspicion = if route.is_cluster() {
             look(route, &mut known).await.unwrap_or_default()
         } else {
-            Suspicion::None
+            DriftSuspicion::None
         };
-        if suspicion == Suspicion::None && Instant::now() < due {
+        if suspicion == DriftSuspicion::None && Instant::now() < due {
             continue;
         }
         let before = status.get();
@@ -78,7 +82,7 @@ pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
                 .filter(|_| verified.live && !before.is_unconfirmed()),
             Err(error) => {
                 tracing::warn!(pipeline = %route.id, %error, "the replica could not be compared with its source");
-                (suspicion == Suspicion::ClusterLost).then(|| {
+                (suspicion == DriftSuspicion::ClusterLost).then(|| {
                     format!(
                         "at {}, the replica's authorities were replaced or removed",
                         time(wall_clock())
@@ -98,7 +102,7 @@ pub(crate) async fn watch(config: &Config, route: &Route, status: &StatusHandle)
 
 /// What a look at the replica's authorities suggests.
 #[derive(Default, PartialEq)]
-enum Suspicion {
+enum DriftSuspicion {
     #[default]
     None,
     /// They have changed, and the source does not confirm that.
@@ -108,7 +112,7 @@ enum Suspicion {
 }
 
 /// Reads the replica's authorities. Asks the source only if they are not the `known` ones.
-async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
+async fn look(route: &OpenPipeline, known: &mut Option<VitalItemSet>) -> Result<DriftSuspicion> {
     let replica =
         probe::in_time(route, read_vitals(&*route.sink.store, &*route.codecs()?[1])).await?;
     // A partition of a topic sees only its own share of the authorities.
@@ -125,7 +129,7 @@ async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
     }
     let before = known.replace(replica.clone());
     if before.as_ref() == Some(&replica) {
-        return Ok(Suspicion::None);
+        return Ok(DriftSuspicion::None);
     }
     Ok(
         match (
@@ -136,10 +140,12 @@ async fn look(route: &Route, known: &mut Option<Vitals>) -> Result<Suspicion> {
             .await,
             before,
         ) {
-            (Ok(source), _) if source == replica => Suspicion::None,
-            (Err(_), None) => Suspicion::None,
-            (_, Some(before)) if replica.loss_since(&before).is_some() => Suspicion::ClusterLost,
-            _ => Suspicion::Changed,
+            (Ok(source), _) if source == replica => DriftSuspicion::None,
+            (Err(_), None) => DriftSuspicion::None,
+            (_, Some(before)) if replica.loss_since(&before).is_some() => {
+                DriftSuspicion::ClusterLost
+            }
+            _ => DriftSuspicion::Changed,
         },
     )
 }

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::verdict::{Concern, ConcernKind, ProtectionLevel, ProtectionVerdict};
+use crate::verdict::{ConcernKind, ProtectionConcern, ProtectionLevel, ProtectionVerdict};
 
 /// Turns a verdict for each tick into the few that are announced.
-pub(crate) struct Debouncer {
+pub(crate) struct VerdictDebouncer {
     period: Duration,
-    concerns: BTreeMap<(String, ConcernKind, ProtectionLevel), Sighting>,
+    concerns: BTreeMap<(String, ConcernKind, ProtectionLevel), ConcernSighting>,
     /// What the receiver believes, as far as this process knows.
     announced: Option<ProtectionLevel>,
     /// Since when it has all been another process's to report.
@@ -19,14 +19,14 @@ pub(crate) struct Debouncer {
     last_tick: Duration,
 }
 
-struct Sighting {
-    latest: Concern,
+struct ConcernSighting {
+    latest: ProtectionConcern,
     last_seen: Duration,
     total: Duration,
     is_announced: bool,
 }
 
-impl Debouncer {
+impl VerdictDebouncer {
     /// `announced` is the last level that an earlier process of this machine has sent.
     pub(crate) fn new(period: Duration, announced: Option<ProtectionLevel>) -> Self {
         Self {
@@ -95,7 +95,7 @@ impl Debouncer {
 
         for concern in verdict.reasons.iter().filter(|_| !verdict.is_delegated) {
             let key = (concern.pipeline.clone(), concern.kind, concern.level);
-            let sighting = self.concerns.entry(key).or_insert_with(|| Sighting {
+            let sighting = self.concerns.entry(key).or_insert_with(|| ConcernSighting {
                 latest: concern.clone(),
                 last_seen: now,
                 total: Duration::ZERO,
@@ -140,7 +140,7 @@ mod tests {
     ///
     /// `.` is protected, `b` behind, `h` held, `s` stopped without a backup, and `p` passive.
     fn play(announced: Option<ProtectionLevel>, story: &str) -> Vec<(usize, ProtectionLevel)> {
-        let mut debouncer = Debouncer::new(Duration::from_secs(3), announced);
+        let mut debouncer = VerdictDebouncer::new(Duration::from_secs(3), announced);
         let step = |(second, sign)| {
             let (level, kind) = match sign {
                 'b' => (Degraded, Some(ConcernKind::ReplicaBehind)),
@@ -149,7 +149,7 @@ mod tests {
                 'p' => (Unknown, None),
                 _ => (Protected, None),
             };
-            let concern = |kind| Concern {
+            let concern = |kind| ProtectionConcern {
                 pipeline: "state".into(),
                 kind,
                 level,

@@ -8,10 +8,10 @@ pub(crate) mod debounce;
 use std::time::Duration;
 
 use driftless_core::backoff;
-use driftless_core::error::{Error, Fault, Remedy, Result, root_cause};
+use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result, root_cause};
 use driftless_core::telemetry::names;
-use driftless_core::timing::Timing;
-use driftless_core::yaml::Secret;
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::SecretString;
 use jiff::Timestamp;
 use metrics::counter;
 use reqwest::header::CONTENT_TYPE;
@@ -21,16 +21,16 @@ use serde::Serialize;
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, NotifyConfig};
-use crate::pipeline::overview::{self, Overview};
+use crate::pipeline::overview::{self, ProtectionOverview};
 use crate::verdict::ProtectionVerdict;
-use crate::{Receipt, owner};
+use crate::{PromotionReceipt, owner};
 
 /// LIMIT: the longest pause between two attempts to reach the webhook.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// What the webhook gets. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Notice {
+pub(crate) struct WebhookPayload {
     /// The whole message, for a person.
     text: String,
     /// `verdict`, `promotion` or `test`.
@@ -42,7 +42,7 @@ pub(crate) struct Notice {
     pub verdict: Option<ProtectionVerdict>,
 }
 
-impl Notice {
+impl WebhookPayload {
     /// Blocks on the disk, for the cluster's name.
     fn new(config: &Config, event: &'static str, time: Timestamp, lines: &[String]) -> Self {
         let cluster = cluster_name(config);
@@ -76,7 +76,7 @@ impl Notice {
         }
         lines.push(verdict.outlook(now));
 
-        for Remedy { purpose, command } in verdict.remedies() {
+        for RemedyCommand { purpose, command } in verdict.remedies() {
             lines.push(format!("{purpose}: `{command}`"));
         }
 
@@ -86,7 +86,7 @@ impl Notice {
         }
     }
 
-    pub(crate) fn of_promotion(config: &Config, receipt: &Receipt) -> Self {
+    pub(crate) fn of_promotion(config: &Config, receipt: &PromotionReceipt) -> Self {
         let side = if receipt.failback { "src" } else { "dst" };
         let mut lines = vec![format!("Failed over. `{side}` is the primary now.")];
         if !receipt.source_used {
@@ -108,19 +108,19 @@ impl Notice {
 fn cluster_name(config: &Config) -> String {
     let all: Vec<_> = config
         .sources()
-        .map(|pipeline| Overview::read(config, pipeline))
+        .map(|pipeline| ProtectionOverview::read(config, pipeline))
         .collect();
     overview::title(&all, config.names())
 }
 
 /// Sends to the addresses of `notify`. Does nothing for one that is not set.
-pub(crate) struct Notifier {
+pub(crate) struct WebhookNotifier {
     addresses: NotifyConfig,
-    timing: Timing,
+    timing: TimingSettings,
     client: OnceCell<Client>,
 }
 
-impl Notifier {
+impl WebhookNotifier {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             addresses: config.notify.clone(),
@@ -133,7 +133,7 @@ impl Notifier {
     ///
     /// # Errors
     /// Transient, if another attempt may work. Else Rejected.
-    pub(crate) async fn post(&self, notice: &Notice) -> Result<()> {
+    pub(crate) async fn post(&self, notice: &WebhookPayload) -> Result<()> {
         let body = serde_json::to_vec(notice).expect("a notice is plain data");
         let request = |client: &Client, url: &str| {
             client
@@ -147,7 +147,7 @@ impl Notifier {
     /// Makes one attempt to send the heartbeat.
     ///
     /// # Errors
-    /// As [`Notifier::post`].
+    /// As [`WebhookNotifier::post`].
     pub(crate) async fn heartbeat(&self) -> Result<()> {
         let address = self.addresses.heartbeat_url.as_ref();
         self.send("heartbeat_url", address, |client, url| client.get(url))
@@ -155,13 +155,13 @@ impl Notifier {
     }
 
     /// Sends `notice` until it has arrived, or was refused for good. Logs what has failed. Returns whether it has arrived.
-    pub(crate) async fn deliver(&self, notice: &Notice) -> bool {
+    pub(crate) async fn deliver(&self, notice: &WebhookPayload) -> bool {
         let mut failures = 0;
         loop {
             let Err(error) = self.post(notice).await else {
                 return true;
             };
-            if error.fault() != Fault::Transient {
+            if error.fault() != ErrorKind::Transient {
                 tracing::error!(%error, "a notification is lost");
                 return false;
             }
@@ -176,7 +176,7 @@ impl Notifier {
     }
 
     /// The same for a process that is about to end: it gives up after some seconds.
-    pub(crate) async fn deliver_briefly(&self, notice: &Notice) -> bool {
+    pub(crate) async fn deliver_briefly(&self, notice: &WebhookPayload) -> bool {
         tokio::time::timeout(self.timing.limits.answer, self.deliver(notice))
             .await
             .inspect_err(|_| {
@@ -188,7 +188,7 @@ impl Notifier {
     async fn send(
         &self,
         key: &'static str,
-        address: Option<&Secret>,
+        address: Option<&SecretString>,
         request: impl FnOnce(&Client, &str) -> RequestBuilder,
     ) -> Result<()> {
         let Some(address) = address else {
@@ -210,7 +210,7 @@ impl Notifier {
         let (fault, why) = match answer.await.map(|answer| answer.status()) {
             Ok(status) if status.is_success() => return Ok(()),
             Ok(status) => (fault_of(status), format!("it answers {status}")),
-            Err(error) => (Fault::Transient, root_cause(&error.without_url())),
+            Err(error) => (ErrorKind::Transient, root_cause(&error.without_url())),
         };
         counter!(names::NOTIFY_FAILURES, "target" => key).increment(1);
         Err(Error::new(
@@ -221,11 +221,11 @@ impl Notifier {
 }
 
 /// Only a refusal of this very message is final. A revoked address may be replaced in its file, and then works again.
-fn fault_of(status: StatusCode) -> Fault {
+fn fault_of(status: StatusCode) -> ErrorKind {
     match status {
         StatusCode::BAD_REQUEST
         | StatusCode::PAYLOAD_TOO_LARGE
-        | StatusCode::UNPROCESSABLE_ENTITY => Fault::Rejected,
-        _ => Fault::Transient,
+        | StatusCode::UNPROCESSABLE_ENTITY => ErrorKind::Rejected,
+        _ => ErrorKind::Transient,
     }
 }

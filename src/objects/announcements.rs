@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(3_600);
 const CAPACITY: usize = 2_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum RecordingProgress {
     /// No look has succeeded since the announcement.
     Open,
     /// The source has no recording yet.
@@ -25,69 +25,76 @@ pub(crate) enum Progress {
 }
 
 #[derive(Debug)]
-struct Session {
+struct AnnouncedSession {
     announced: Instant,
     /// `None` during a look.
     due: Option<Instant>,
-    progress: Progress,
+    progress: RecordingProgress,
     rechecks: usize,
 }
 
 /// The announced sessions of one pipeline, by id.
 #[derive(Debug, Default)]
-pub(crate) struct Announcements(Mutex<HashMap<String, Session>>);
+pub(crate) struct AnnouncedSessions(Mutex<HashMap<String, AnnouncedSession>>);
 
-impl Announcements {
+impl AnnouncedSessions {
     /// Makes a look at a session due, unless `id` is no valid id. A full queue forgets its oldest session.
     pub(crate) fn announce(&self, id: &str, now: Instant) {
         let mut sessions = self.0.lock();
-        let session = Session {
+        let session = AnnouncedSession {
             announced: now,
             due: Some(now),
-            progress: Progress::Open,
+            progress: RecordingProgress::Open,
             rechecks: 0,
         };
         sessions.extend(is_session(id).then(|| (id.to_owned(), session)));
         if sessions.len() > CAPACITY {
             let oldest = sessions
                 .iter()
-                .min_by_key(|(_, one)| (one.progress != Progress::Copied, one.announced));
+                .min_by_key(|(_, one)| (one.progress != RecordingProgress::Copied, one.announced));
             oldest
                 .map(|(id, _)| id.clone())
                 .and_then(|id| sessions.remove(&id));
         }
     }
 
-    /// Takes the session whose look is most urgent, if one is due. Pass it to [`Announcements::finish`] afterwards.
+    /// Takes the session whose look is most urgent, if one is due. Pass it to [`AnnouncedSessions::finish`] afterwards.
     pub(crate) fn take(&self, now: Instant) -> Option<String> {
         let mut sessions = self.0.lock();
         let due = sessions
             .iter_mut()
             .filter(|(_, one)| one.due.is_some_and(|due| due <= now));
-        let (id, session) = due.min_by_key(|(_, one)| (one.progress != Progress::Open, one.due))?;
+        let (id, session) =
+            due.min_by_key(|(_, one)| (one.progress != RecordingProgress::Open, one.due))?;
         session.due = None;
         Some(id.clone())
     }
 
     /// Schedules the next look. Until the recording is copied, that comes within `longest`.
-    pub(crate) fn finish(&self, id: &str, progress: Progress, longest: Duration, now: Instant) {
+    pub(crate) fn finish(
+        &self,
+        id: &str,
+        progress: RecordingProgress,
+        longest: Duration,
+        now: Instant,
+    ) {
         let mut sessions = self.0.lock();
         // It may have been announced again meanwhile.
         let Some(session) = sessions.get_mut(id).filter(|session| session.due.is_none()) else {
             return;
         };
         let pause = match (progress, now - session.announced) {
-            (Progress::Copied, _) => RECHECKS.get(session.rechecks).copied(),
+            (RecordingProgress::Copied, _) => RECHECKS.get(session.rechecks).copied(),
             (_, waited) => (waited < PATIENCE).then(|| waited.clamp(longest / 20, longest)),
         };
-        session.rechecks += usize::from(progress == Progress::Copied);
+        session.rechecks += usize::from(progress == RecordingProgress::Copied);
         (session.progress, session.due) = (progress, pause.map(|pause| now + pause));
         if pause.is_none() {
             sessions.remove(id);
         }
     }
 
-    pub(crate) fn count(&self, progress: Progress) -> u64 {
+    pub(crate) fn count(&self, progress: RecordingProgress) -> u64 {
         self.0
             .lock()
             .values()
@@ -102,21 +109,30 @@ mod tests {
 
     #[test]
     fn a_recording_is_awaited_for_an_hour_without_a_long_pause() {
-        let (queue, begun, mut looks) = (Announcements::default(), Instant::now(), Vec::new());
+        let (queue, begun, mut looks) = (AnnouncedSessions::default(), Instant::now(), Vec::new());
         ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"]
             .iter()
             .for_each(|session| queue.announce(session, begun));
-        assert_eq!(queue.count(Progress::Open), 1);
+        assert_eq!(queue.count(RecordingProgress::Open), 1);
         for (second, now) in (0..4_000).map(|second| (second, begun + Duration::from_secs(second)))
         {
             if let Some(id) = queue.take(now) {
-                queue.finish(&id, Progress::Awaited, Duration::from_secs(20), now);
+                queue.finish(
+                    &id,
+                    RecordingProgress::Awaited,
+                    Duration::from_secs(20),
+                    now,
+                );
                 looks.push(second);
             }
         }
         assert!(looks.windows(2).all(|pair| pair[1] - pair[0] <= 20));
         assert_eq!(
-            (looks.len(), looks.last(), queue.count(Progress::Awaited)),
+            (
+                looks.len(),
+                looks.last(),
+                queue.count(RecordingProgress::Awaited)
+            ),
             (186, Some(&3_612), 0)
         );
     }

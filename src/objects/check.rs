@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Level};
-use driftless_objects::judge::Task;
-use driftless_objects::layout::Layout;
-use driftless_objects::pass::Tally;
-use driftless_objects::settings::{Location, Settings};
+use driftless_core::model::{CheckFinding, FindingSeverity};
+use driftless_objects::judge::SyncTask;
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::pass::SyncTally;
+use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
 use driftless_objects::store::find;
 use driftless_objects::transfer::requests;
 
@@ -46,8 +46,8 @@ pub(crate) async fn refuse_sides(route: &ObjectRoute) -> Result<()> {
 
 /// Returns the settings of a side, with the symbolic links in its folder's path resolved. Leaves the part of the path
 /// that does not exist yet unchanged.
-fn resolved(side: &Settings) -> Settings {
-    let Location::Folder(path) = &side.location else {
+fn resolved(side: &ObjectSideSettings) -> ObjectSideSettings {
+    let ObjectLocation::Folder(path) = &side.location else {
         return side.clone();
     };
     let real = path.ancestors().find_map(|there| {
@@ -58,35 +58,38 @@ fn resolved(side: &Settings) -> Settings {
                 .join(path.strip_prefix(there).ok()?),
         )
     });
-    Settings {
-        location: Location::Folder(real.unwrap_or_else(|| path.clone())),
+    ObjectSideSettings {
+        location: ObjectLocation::Folder(real.unwrap_or_else(|| path.clone())),
         ..side.clone()
     }
 }
 
 /// Returns all findings of a pipeline, each with its side. Changes nothing.
-pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
+pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, CheckFinding)> {
     let mut all = Vec::from_iter(
         route
             .local
             .may_make()
             .err()
-            .map(|error| ("", Finding::of_error(&error))),
+            .map(|error| ("", CheckFinding::of_error(&error))),
     );
     let source = refuse_sides(route).await;
     all.extend(
         source
             .as_ref()
             .err()
-            .map(|error| ("src", Finding::of_error(error))),
+            .map(|error| ("src", CheckFinding::of_error(error))),
     );
     let sink = route
         .copier
         .sink
         .findings()
         .await
-        .unwrap_or_else(|error| vec![Finding::of_error(&error)]);
-    let is_sound = source.is_ok() && sink.iter().all(|finding| finding.level != Level::Error);
+        .unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]);
+    let is_sound = source.is_ok()
+        && sink
+            .iter()
+            .all(|finding| finding.level != FindingSeverity::Error);
     all.extend(sink.into_iter().map(|finding| ("dst", finding)));
     if is_sound {
         let (source, sink) = (&*route.copier.source, &*route.copier.sink);
@@ -94,17 +97,17 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
             ("src", source.source_findings().await),
             ("dst", sink.lacking(source).await),
         ] {
-            let found = found.unwrap_or_else(|error| vec![Finding::of_error(&error)]);
+            let found = found.unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]);
             all.extend(found.into_iter().map(|finding| (side, finding)));
         }
 
         let found = cost(route)
             .await
-            .unwrap_or_else(|error| vec![Finding::of_error(&error)]);
+            .unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]);
         all.extend(found.into_iter().map(|finding| ("", finding)));
     }
     #[cfg(feature = "buckets")]
-    if route.copier.layout != Layout::Raw {
+    if route.copier.layout != ObjectLayout::Raw {
         let ObjectPipeline { src, dst, .. } = &route.pipeline;
         all.extend(
             driftless_objects::bucket::iam::replication(src, dst).map(|finding| ("", finding)),
@@ -114,10 +117,10 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, Finding)> {
 }
 
 /// Counts the objects that a copy would transfer. Reads one byte of the source, to test the permission.
-async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
-    let (copier, mut tally) = (&route.copier, Tally::default());
+async fn cost(route: &ObjectRoute) -> Result<Vec<CheckFinding>> {
+    let (copier, mut tally) = (&route.copier, SyncTally::default());
     let counting = route.pass(
-        Task {
+        SyncTask {
             writes: false,
             contents: false,
         },
@@ -149,7 +152,7 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
         missing.bytes as f64 / f64::from(1 << 20)
     );
     let buckets = [&route.pipeline.src, &route.pipeline.dst]
-        .map(|side| u64::from(!matches!(side.location, Location::Folder(_))));
+        .map(|side| u64::from(!matches!(side.location, ObjectLocation::Folder(_))));
     if let buckets @ 1.. = buckets[0] + buckets[1] {
         let (copy, listing) = (
             requests(missing.objects, missing.bytes) * buckets,
@@ -160,14 +163,14 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<Finding>> {
     }
     let warnings = warnings(&tally)
         .into_iter()
-        .map(|what| Finding::warning(what, ""));
-    let is_empty = is_counted && listed.objects == 0 && copier.layout != Layout::Raw;
+        .map(|what| CheckFinding::warning(what, ""));
+    let is_empty = is_counted && listed.objects == 0 && copier.layout != ObjectLayout::Raw;
     let counts = match is_empty {
-        true => Finding::warning(
+        true => CheckFinding::warning(
             "the source has no objects",
             "unless the cluster is new, check `uri` and `layout`",
         ),
-        false => Finding::note(what),
+        false => CheckFinding::note(what),
     };
     Ok(warnings.chain([counts]).collect())
 }

@@ -12,16 +12,16 @@ mod schedule;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use driftless_core::telemetry::names;
-use driftless_core::timing::Timing;
-use driftless_engine::status::{ObjectStatus, StatusHandle, Walk};
+use driftless_core::timing::TimingSettings;
+use driftless_engine::status::{ObjectStatus, ScanProgress, StatusHandle};
 use driftless_objects as objects;
-use driftless_objects::judge::Task;
-use driftless_objects::layout::Layout;
-use driftless_objects::pass::{Tally, pass};
-use driftless_objects::store::{Object, Obstacle};
-use driftless_objects::transfer::{Budget, Copier};
+use driftless_objects::judge::SyncTask;
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::pass::{SyncTally, pass};
+use driftless_objects::store::{ListedObject, ObjectSkipReason};
+use driftless_objects::transfer::{ObjectCopier, TransferBudget};
 use futures_util::TryStreamExt as _;
 use metrics::counter;
 
@@ -36,9 +36,9 @@ pub(crate) struct ObjectRoute {
     pub local: StateDir,
     /// The pipeline's status.
     pub status: StatusHandle,
-    pub copier: Arc<Copier>,
+    pub copier: Arc<ObjectCopier>,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
 impl ObjectRoute {
@@ -58,14 +58,16 @@ impl ObjectRoute {
     ) -> Result<Self> {
         let local = StateDir::new(&config.state_dir, &pipeline.name);
         let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
-        let copier = Arc::new(Copier {
+        let copier = Arc::new(ObjectCopier {
             layout,
             source: objects::open(&pipeline.src)?,
             sink: objects::open(&pipeline.dst)?,
             parallel: pipeline.parallel,
-            budget: Budget::new(pipeline.memory, pipeline.max_rate),
+            budget: TransferBudget::new(pipeline.memory, pipeline.max_rate),
             uploads: local.file("uploads"),
-            created: Box::new(move |object: &Object| count(&counted.0, &counted.1, object.size)),
+            created: Box::new(move |object: &ListedObject| {
+                count(&counted.0, &counted.1, object.size)
+            }),
             busy: Default::default(),
             verdicts: Default::default(),
         });
@@ -83,7 +85,7 @@ impl ObjectRoute {
         [self.pipeline.src.to_string(), self.pipeline.dst.to_string()]
     }
 
-    /// Returns a text that names both sides, like [`crate::pipeline::route::Route::sides`].
+    /// Returns a text that names both sides, like [`crate::pipeline::route::OpenPipeline::sides`].
     fn sides_text(&self) -> String {
         self.sides().join("\n") + "\n"
     }
@@ -111,16 +113,16 @@ impl ObjectRoute {
     /// Does `task` for the objects whose names sort after `tally.done`; see [`pass`].
     async fn pass(
         &self,
-        task: Task,
-        tally: &mut Tally,
-        progress: &(dyn Fn(&Tally) + Sync),
+        task: SyncTask,
+        tally: &mut SyncTally,
+        progress: &(dyn Fn(&SyncTally) + Sync),
     ) -> Result<()> {
         let is_full = tally.done.is_empty();
-        let progress = |tally: &Tally| {
-            let walk = Walk {
+        let progress = |tally: &SyncTally| {
+            let walk = ScanProgress {
                 rows: tally.listed.objects,
                 bytes: tally.listed.bytes,
-                ..Walk::default()
+                ..ScanProgress::default()
             };
             self.status.update(|status| status.walk = walk);
             progress(tally);
@@ -135,9 +137,9 @@ impl ObjectRoute {
 
     /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes no
     /// objects, so the source's URI is probably wrong, or its disk is not mounted.
-    async fn refuse_emptied(&self, tally: &Tally) -> Result<()> {
+    async fn refuse_emptied(&self, tally: &SyncTally) -> Result<()> {
         let (sink, source) = (&self.copier.sink, &self.pipeline.src);
-        let is_empty = tally.listed.objects == 0 && source.layout != Layout::Raw;
+        let is_empty = tally.listed.objects == 0 && source.layout != ObjectLayout::Raw;
         if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
             let what = "it is empty, but the replica holds objects; check `uri` and `layout`, and whether it is mounted";
             return Err(Error::refused(format!("cannot copy from {source}: {what}")));
@@ -155,7 +157,13 @@ impl ObjectRoute {
     }
 
     /// Updates and saves `known` after a listing that has begun at `begun`, and has copied what it could.
-    fn note_listing(&self, known: &mut ObjectStatus, begun: Micros, tally: &Tally, is_full: bool) {
+    fn note_listing(
+        &self,
+        known: &mut ObjectStatus,
+        begun: UnixMicros,
+        tally: &SyncTally,
+        is_full: bool,
+    ) {
         if tally.failed.objects == 0 {
             known.listed = jiff::Timestamp::from_microsecond(begun).ok();
         }
@@ -172,7 +180,7 @@ impl ObjectRoute {
 }
 
 /// Returns one sentence for each reason why objects are not in the replica as the source shows them.
-fn warnings(tally: &Tally) -> Vec<String> {
+fn warnings(tally: &SyncTally) -> Vec<String> {
     let left_out = tally
         .left_out
         .iter()
@@ -203,9 +211,9 @@ fn warnings(tally: &Tally) -> Vec<String> {
 }
 
 /// Returns what an operator must solve.
-fn problem(tally: &Tally) -> Option<String> {
+fn problem(tally: &SyncTally) -> Option<String> {
     difference(tally).or_else(|| {
-        let denied = tally.left_out.get(&Obstacle::Denied)?;
+        let denied = tally.left_out.get(&ObjectSkipReason::Denied)?;
         let advice = "allow it, also for their KMS keys; for AWS, `driftless check --print-iam` prints the policy";
         Some(format!(
             "driftless may not read {} objects: {}; {advice}",
@@ -223,7 +231,7 @@ fn count(id: &str, status: &StatusHandle, bytes: u64) {
 }
 
 /// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.
-fn difference(tally: &Tally) -> Option<String> {
+fn difference(tally: &SyncTally) -> Option<String> {
     let (count, examples) = (tally.different.objects, tally.different.examples());
     (count > 0).then(|| {
         format!(

@@ -5,30 +5,32 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{ObjectStatus, Phase};
-use driftless_objects::judge::Task;
-use driftless_objects::pass::Tally;
-use driftless_objects::store::Obstacle;
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{ObjectStatus, PipelinePhase};
+use driftless_objects::judge::SyncTask;
+use driftless_objects::pass::SyncTally;
+use driftless_objects::store::ObjectSkipReason;
 use jiff::Timestamp;
 
 use crate::objects::run::frontier;
 use crate::objects::{ObjectRoute, check, problem, warnings};
 use crate::owner;
-use crate::pipeline::control::{self, Process, Request};
-use crate::pipeline::outcome::{Copied, Verified};
-use crate::pipeline::view::{State, View, positions};
+use crate::pipeline::control::{self, ControlRequest, LocalProcessState};
+use crate::pipeline::outcome::{CloneReport, VerifyReport};
+use crate::pipeline::view::{PipelineState, PipelineStatus, positions};
 
 /// Copies all missing objects. The caller must own the pipeline.
 pub(crate) async fn copy_all(
     route: &ObjectRoute,
-    task: Task,
-    tally: &mut Tally,
+    task: SyncTask,
+    tally: &mut SyncTally,
     known: &mut ObjectStatus,
 ) -> Result<()> {
     let begun = wall_clock();
     waiting("the source and the destination to answer", route.connect()).await?;
-    route.status.update(|status| status.phase = Phase::Snapshot);
+    route
+        .status
+        .update(|status| status.phase = PipelinePhase::Snapshot);
     route.pass(task, tally, &|_| {}).await?;
     route.note_listing(known, begun, tally, true);
     route.local.save_cursor("");
@@ -36,10 +38,10 @@ pub(crate) async fn copy_all(
 }
 
 /// Copies all missing objects, unless another process runs the pipeline.
-async fn copy_alone(route: &ObjectRoute, task: Task) -> Result<Tally> {
+async fn copy_alone(route: &ObjectRoute, task: SyncTask) -> Result<SyncTally> {
     let _ownership =
         owner::acquire_or_fail(&route.local, &format!("copy {}", route.pipeline.name))?;
-    let mut tally = Tally::default();
+    let mut tally = SyncTally::default();
     copy_all(route, task, &mut tally, &mut route.listed())
         .await
         .map(|()| tally)
@@ -49,22 +51,26 @@ async fn copy_alone(route: &ObjectRoute, task: Task) -> Result<Tally> {
 ///
 /// # Errors
 /// If an object could not be copied, or differs from its copy. All other objects are still copied.
-pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
+pub(crate) async fn copy(route: &ObjectRoute) -> Result<CloneReport> {
     let (name, begun) = (route.pipeline.name.clone(), Instant::now());
-    let tally = copy_alone(route, Task::COPY).await?;
+    let tally = copy_alone(route, SyncTask::COPY).await?;
     warnings(&tally)
         .iter()
         .for_each(|warning| tracing::warn!(pipeline = name, "{warning}"));
     let (left_out, left_out_bytes) = tally.uncopied();
     // Of these, the replica has no version at all.
-    let lacking = [Obstacle::Archived, Obstacle::Name, Obstacle::Conflict]
-        .into_iter()
-        .find_map(|why| {
-            Some(format!(
-                "{} objects are left out, because {why}",
-                tally.left_out.get(&why)?.objects
-            ))
-        });
+    let lacking = [
+        ObjectSkipReason::Archived,
+        ObjectSkipReason::Name,
+        ObjectSkipReason::Conflict,
+    ]
+    .into_iter()
+    .find_map(|why| {
+        Some(format!(
+            "{} objects are left out, because {why}",
+            tally.left_out.get(&why)?.objects
+        ))
+    });
     let problem = problem(&tally).or(lacking);
     if let Some(error) = tally
         .error
@@ -72,14 +78,14 @@ pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
     {
         return Err(error);
     }
-    Ok(Copied {
+    Ok(CloneReport {
         name,
         items: tally.listed.objects - left_out,
         written: tally.missing.objects + tally.outdated.objects,
         bytes: tally.listed.bytes - left_out_bytes,
         seconds: begun.elapsed().as_secs_f64(),
         skipped_unstorable: left_out,
-        ..Copied::default()
+        ..CloneReport::default()
     })
 }
 
@@ -88,17 +94,22 @@ pub(crate) async fn copy(route: &ObjectRoute) -> Result<Copied> {
 ///
 /// # Errors
 /// If a side cannot be read.
-pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) -> Result<Verified> {
-    let (begun, mut tally, mut repaired) = (Instant::now(), Tally::default(), Tally::default());
+pub(crate) async fn verify(
+    route: &ObjectRoute,
+    repair: bool,
+    contents: bool,
+) -> Result<VerifyReport> {
+    let (begun, mut tally, mut repaired) =
+        (Instant::now(), SyncTally::default(), SyncTally::default());
     let live = matches!(
         control::status(&route.local, route.timing.limits.status).await?,
-        Process::Answers(_)
+        LocalProcessState::Answers(_)
     );
     check::refuse_sides(route).await?;
     if repair && !live {
         repaired = copy_alone(
             route,
-            Task {
+            SyncTask {
                 writes: true,
                 contents,
             },
@@ -108,7 +119,7 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
         // Two passes at once do no harm.
         route
             .pass(
-                Task {
+                SyncTask {
                     writes: true,
                     contents,
                 },
@@ -116,12 +127,17 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
                 &|_| {},
             )
             .await?;
-        control::ask(&route.local, Request::Repair, route.timing.limits.answer).await?;
+        control::ask(
+            &route.local,
+            ControlRequest::Repair,
+            route.timing.limits.answer,
+        )
+        .await?;
     }
     waiting(
         "the comparison of all objects",
         route.pass(
-            Task {
+            SyncTask {
                 writes: false,
                 contents,
             },
@@ -147,7 +163,7 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
         ("different", &tally.outdated),
         ("missing", &tally.missing),
     ];
-    Ok(Verified {
+    Ok(VerifyReport {
         name: route.pipeline.name.clone(),
         equal: kinds.iter().all(|(_, count)| count.objects == 0)
             && tally.error.is_none()
@@ -164,7 +180,7 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
             .flat_map(|(kind, count)| count.names.iter().map(|name| (*kind, name.clone())))
             .collect(),
         seconds: begun.elapsed().as_secs_f64(),
-        ..Verified::default()
+        ..VerifyReport::default()
     })
 }
 
@@ -172,21 +188,23 @@ pub(crate) async fn verify(route: &ObjectRoute, repair: bool, contents: bool) ->
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
-pub(crate) async fn status(route: &ObjectRoute) -> Result<View> {
+pub(crate) async fn status(route: &ObjectRoute) -> Result<PipelineStatus> {
     let (state, reason) = match control::status(&route.local, route.timing.limits.status).await? {
-        Process::Answers(view) => return Ok(*view),
-        Process::Unresponsive => (State::Unresponsive, Reason::Unresponsive),
-        Process::Absent => (State::Stopped, Reason::NoProcess),
+        LocalProcessState::Answers(view) => return Ok(*view),
+        LocalProcessState::Unresponsive => {
+            (PipelineState::Unresponsive, StatusReason::Unresponsive)
+        }
+        LocalProcessState::Absent => (PipelineState::Stopped, StatusReason::NoProcess),
     };
     let known = route.listed();
     let complete = known.listed.map(Timestamp::as_microsecond);
     let reasons = [
         Some(reason),
-        complete.is_none().then_some(Reason::NeverCompleted),
-        route.local.end_reason().map(Reason::Ended),
+        complete.is_none().then_some(StatusReason::NeverCompleted),
+        route.local.end_reason().map(StatusReason::Ended),
     ];
-    let view = View::new(&route.pipeline.name, state, reasons.into_iter().flatten());
-    Ok(View {
+    let view = PipelineStatus::new(&route.pipeline.name, state, reasons.into_iter().flatten());
+    Ok(PipelineStatus {
         was_consistent: complete.is_some(),
         frontier: positions(&frontier(complete)),
         left_out: known.left_out,

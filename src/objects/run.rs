@@ -6,29 +6,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::backoff;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position, time};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{Checkpoint, PartitionId, Position, UnixMicros, time};
 use driftless_core::telemetry::names;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::reason::Reason;
-use driftless_engine::report::{self, Gauges};
-use driftless_engine::status::{ObjectStatus, Phase, StatusHandle};
-use driftless_objects::judge::Task;
-use driftless_objects::pass::{Tally, pass};
-use driftless_objects::store::Obstacle;
-use driftless_objects::transfer::Copier;
+use driftless_engine::reason::StatusReason;
+use driftless_engine::report::{self, PipelineGauges};
+use driftless_engine::status::{ObjectStatus, PipelinePhase, StatusHandle};
+use driftless_objects::judge::SyncTask;
+use driftless_objects::pass::{SyncTally, pass};
+use driftless_objects::store::ObjectSkipReason;
+use driftless_objects::transfer::ObjectCopier;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::objects::announcements::{Announcements, Progress};
-use crate::objects::schedule::Schedule;
+use crate::objects::announcements::{AnnouncedSessions, RecordingProgress};
+use crate::objects::schedule::ListingSchedule;
 use crate::objects::{ObjectRoute, problem, warnings};
-use crate::pipeline::control::{self, Request, Server};
-use crate::pipeline::work::{self, Stops};
+use crate::pipeline::control::{self, ControlRequest, ControlSocketServer};
+use crate::pipeline::work::{self, StopSignals};
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -36,20 +36,20 @@ const POLL: Duration = Duration::from_millis(100);
 const SAVE_EVERY: Duration = Duration::from_millis(250);
 /// LIMIT: after a request to stop, how long the pipeline keeps copying announced recordings.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const DAY: Micros = 86_400_000_000;
+const DAY: UnixMicros = 86_400_000_000;
 
 /// The audit pipeline that announces new recordings to a pipeline of objects.
-pub(crate) struct Announcer {
+pub(crate) struct RecordingAnnouncer {
     /// The status of the pipeline that copies the audit events.
     pub status: StatusHandle,
     /// The recordings that the audit pipeline has announced.
-    pub queue: Arc<Announcements>,
+    pub queue: Arc<AnnouncedSessions>,
 }
 
 /// A running pipeline.
-struct Follower<'a> {
+struct ObjectPipelineRunner<'a> {
     route: &'a ObjectRoute,
-    announcer: Option<Announcer>,
+    announcer: Option<RecordingAnnouncer>,
     /// The status of the cluster's state, or else of the announcer.
     leader: Option<StatusHandle>,
     /// Asks for a full listing at once.
@@ -60,7 +60,7 @@ struct Follower<'a> {
 }
 
 /// Returns the frontier that the status shows for a copy that is complete up to the time `complete`.
-pub(crate) fn frontier(complete: Option<Micros>) -> Checkpoint {
+pub(crate) fn frontier(complete: Option<UnixMicros>) -> Checkpoint {
     complete
         .map(|at| (PartitionId::new("objects"), Position::at(time(at))))
         .into_iter()
@@ -73,12 +73,12 @@ pub(crate) fn frontier(complete: Option<Micros>) -> Checkpoint {
 /// If a side refuses driftless at the first start.
 pub(crate) async fn run(
     route: &ObjectRoute,
-    announcer: Option<Announcer>,
+    announcer: Option<RecordingAnnouncer>,
     leader: Option<StatusHandle>,
-    stops: Stops,
+    stops: StopSignals,
 ) -> Result<()> {
     let _ownership = match work::own(&route.local, &route.status, &stops.term).await {
-        Err(error) if error.fault() == Fault::Stopped => return Ok(()),
+        Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
     route.local.save_end_reason("");
@@ -90,8 +90,8 @@ pub(crate) async fn run(
         asked.notify_one();
         axum::Json(())
     });
-    let router = control::router(route.status.clone()).route(Request::Repair.path(), repair);
-    Server::bind(&route.local)?
+    let router = control::router(route.status.clone()).route(ControlRequest::Repair.path(), repair);
+    ControlSocketServer::bind(&route.local)?
         .during(
             router,
             Box::pin(follow(route, announcer, leader, &relist, &stops)),
@@ -101,16 +101,16 @@ pub(crate) async fn run(
 
 async fn follow(
     route: &ObjectRoute,
-    announcer: Option<Announcer>,
+    announcer: Option<RecordingAnnouncer>,
     leader: Option<StatusHandle>,
     relist: &Notify,
-    stops: &Stops,
+    stops: &StopSignals,
 ) -> Result<()> {
     tokio::select! {
         () = stops.term.cancelled() => return Ok(()),
         connected = connect(route) => connected?,
     }
-    let follower = Follower {
+    let follower = ObjectPipelineRunner {
         route,
         announcer,
         leader,
@@ -123,7 +123,7 @@ async fn follow(
         let begun = Instant::now();
         // `promote` is waiting, and copies the last objects itself.
         while stops.process.is_cancelled()
-            && follower.announced(Progress::Open) > 0
+            && follower.announced(RecordingProgress::Open) > 0
             && begun.elapsed() < DRAIN_TIMEOUT
         {
             tokio::time::sleep(POLL).await;
@@ -161,17 +161,17 @@ async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest:
     let pause = backoff::pause(Duration::from_millis(500), longest, failures);
     route
         .status
-        .update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+        .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
     report::objects_failed(&route.pipeline.name, error, failures);
     tokio::time::sleep(pause).await;
 }
 
-impl Follower<'_> {
-    fn schedule(&self) -> Schedule {
+impl ObjectPipelineRunner<'_> {
+    fn schedule(&self) -> ListingSchedule {
         let ObjectRoute {
             pipeline, timing, ..
         } = self.route;
-        Schedule::new(
+        ListingSchedule::new(
             pipeline.src.layout,
             pipeline.list_every,
             timing.periods.listing,
@@ -180,7 +180,7 @@ impl Follower<'_> {
     }
 
     /// Counts announced sessions.
-    fn announced(&self, progress: Progress) -> u64 {
+    fn announced(&self, progress: RecordingProgress) -> u64 {
         self.announcer
             .as_ref()
             .map_or(0, |announcer| announcer.queue.count(progress))
@@ -190,7 +190,7 @@ impl Follower<'_> {
     fn is_passive(&self) -> bool {
         self.leader
             .as_ref()
-            .is_some_and(|leader| leader.get().phase == Phase::Passive)
+            .is_some_and(|leader| leader.get().phase == PipelinePhase::Passive)
     }
 
     /// Runs each listing when it is due. Never returns.
@@ -206,7 +206,7 @@ impl Follower<'_> {
                 self.list_after(cursor, true).await;
             }
             let (begun, started) = (wall_clock(), Instant::now());
-            let Schedule { full, any } = self.schedule();
+            let ListingSchedule { full, any } = self.schedule();
             let is_full =
                 failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
             let yesterday = time(begun - DAY)
@@ -244,9 +244,9 @@ impl Follower<'_> {
     }
 
     /// Copies all missing objects after the name `after`. Retries until it has tried them all.
-    async fn list_after(&self, after: String, is_full: bool) -> Tally {
+    async fn list_after(&self, after: String, is_full: bool) -> SyncTally {
         let (route, saved) = (self.route, Mutex::new(Instant::now()));
-        let progress = |tally: &Tally| {
+        let progress = |tally: &SyncTally| {
             let mut saved = saved.lock();
             if is_full && saved.elapsed() > SAVE_EVERY {
                 *saved = Instant::now();
@@ -254,16 +254,16 @@ impl Follower<'_> {
             }
         };
         let (mut tally, mut failures) = (
-            Tally {
+            SyncTally {
                 done: after,
-                ..Tally::default()
+                ..SyncTally::default()
             },
             0,
         );
-        while let Err(error) = route.pass(Task::COPY, &mut tally, &progress).await {
+        while let Err(error) = route.pass(SyncTask::COPY, &mut tally, &progress).await {
             failures += 1;
             // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
-            let Copier { source, sink, .. } = &*route.copier;
+            let ObjectCopier { source, sink, .. } = &*route.copier;
             let is_up = matches!(
                 tokio::join!(source.exists(), sink.exists()),
                 (Ok(true), Ok(true))
@@ -281,7 +281,7 @@ impl Follower<'_> {
         tally
     }
 
-    fn report_listing(&self, begun: Micros, tally: &Tally, is_full: bool) {
+    fn report_listing(&self, begun: UnixMicros, tally: &SyncTally, is_full: bool) {
         let (id, mut known) = (&self.route.pipeline.name, self.known.lock());
         let is_first = self.route.status.update(|status| {
             (status.heads, status.reason) = (status.heads + 1, None);
@@ -326,7 +326,7 @@ impl Follower<'_> {
 
     /// Copies the objects of each announced session. Never returns.
     async fn copy_announced(&self) {
-        let Some(Announcer { queue, .. }) = &self.announcer else {
+        let Some(RecordingAnnouncer { queue, .. }) = &self.announcer else {
             return;
         };
         let mut checks = FuturesUnordered::new();
@@ -344,11 +344,11 @@ impl Follower<'_> {
         }
     }
 
-    async fn copy_session(&self, queue: &Announcements, session: String) {
-        let mut tally = Tally::default();
+    async fn copy_session(&self, queue: &AnnouncedSessions, session: String) {
+        let mut tally = SyncTally::default();
         let listed = pass(
             &self.route.copier,
-            Task::COPY,
+            SyncTask::COPY,
             &session,
             &mut tally,
             &|_| {},
@@ -359,12 +359,14 @@ impl Follower<'_> {
             Some(error) => {
                 // The next listing reports it, if it lasts.
                 tracing::debug!(pipeline = self.route.pipeline.name, %error, "an announced recording was not copied");
-                Progress::Open
+                RecordingProgress::Open
             }
-            None if has_recording && !tally.left_out.contains_key(&Obstacle::Unfinished) => {
-                Progress::Copied
+            None if has_recording
+                && !tally.left_out.contains_key(&ObjectSkipReason::Unfinished) =>
+            {
+                RecordingProgress::Copied
             }
-            None => Progress::Awaited,
+            None => RecordingProgress::Awaited,
         };
         if let Some(problem) = problem(&tally) {
             self.show_problem(Some(problem));
@@ -379,15 +381,15 @@ impl Follower<'_> {
 
     /// Keeps the status and the metrics up to date. Never returns.
     async fn report(&self) {
-        let gauges = Gauges::new(&self.route.pipeline.name);
+        let gauges = PipelineGauges::new(&self.route.pipeline.name);
         loop {
-            let awaited = self.announced(Progress::Awaited);
+            let awaited = self.announced(RecordingProgress::Awaited);
             if std::mem::replace(&mut self.known.lock().awaited, awaited) != awaited {
                 self.route.save(&self.known.lock());
             }
             let (known, open, is_passive) = (
                 self.known.lock().clone(),
-                self.announced(Progress::Open),
+                self.announced(RecordingProgress::Open),
                 self.is_passive(),
             );
             let (complete, every) = (
@@ -396,7 +398,7 @@ impl Follower<'_> {
             );
             // A listing counts from its beginning, but only after its end.
             let usual_age = every.saturating_add(self.last.lock().1.min(every));
-            let late = |at: Micros| {
+            let late = |at: UnixMicros| {
                 Duration::from_micros((wall_clock() - at).max(0).unsigned_abs())
                     .saturating_sub(usual_age)
             };
@@ -406,10 +408,10 @@ impl Follower<'_> {
                 (status.consistent, status.lag, status.lag_changes) =
                     (complete.is_some(), complete.map(late), Some(open));
                 status.phase = match status.lag {
-                    _ if is_passive => Phase::Passive,
-                    None => Phase::Snapshot,
-                    Some(lag) if lag.as_secs() > 0 || open > 0 => Phase::CatchingUp,
-                    Some(_) => Phase::Following,
+                    _ if is_passive => PipelinePhase::Passive,
+                    None => PipelinePhase::Snapshot,
+                    Some(lag) if lag.as_secs() > 0 || open > 0 => PipelinePhase::CatchingUp,
+                    Some(_) => PipelinePhase::Following,
                 };
                 report::status(&gauges, status);
             });

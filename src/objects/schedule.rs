@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use driftless_objects::layout::Layout;
+use driftless_objects::layout::ObjectLayout;
 
 /// The time between two listings for each object. So listings cost the same for most buckets: about $3 a month in S3.
 const PER_OBJECT: Duration = Duration::from_millis(10);
@@ -16,22 +16,22 @@ const ALL_OF_ATHENA: Duration = Duration::from_secs(3_600);
 
 /// The times between two listings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Schedule {
+pub(crate) struct ListingSchedule {
     /// Of all objects.
     pub(crate) full: Duration,
     /// Of any kind. Between two full listings, those of Athena cover yesterday and today.
     pub(crate) any: Duration,
 }
 
-impl Schedule {
+impl ListingSchedule {
     /// Returns the schedule for a source with this many `objects`.
     pub(crate) fn new(
-        layout: Layout,
+        layout: ObjectLayout,
         list_every: Option<Duration>,
         shortest: Duration,
         objects: u64,
     ) -> Self {
-        if layout == Layout::Athena {
+        if layout == ObjectLayout::Athena {
             let full = list_every.unwrap_or(ALL_OF_ATHENA);
             return Self {
                 full,
@@ -56,14 +56,14 @@ mod tests {
     #[test]
     fn a_larger_source_is_listed_less_often() {
         let seconds = |layout, objects| {
-            let Schedule { full, any } =
-                Schedule::new(layout, None, Duration::from_secs(20), objects);
+            let ListingSchedule { full, any } =
+                ListingSchedule::new(layout, None, Duration::from_secs(20), objects);
             (full.as_secs(), any.as_secs())
         };
         assert_eq!(
-            [0, 10_000, u64::MAX].map(|objects| seconds(Layout::Recordings, objects).0),
+            [0, 10_000, u64::MAX].map(|objects| seconds(ObjectLayout::Recordings, objects).0),
             [20, 100, 600]
         );
-        assert_eq!(seconds(Layout::Athena, 10_000), (3_600, 20));
+        assert_eq!(seconds(ObjectLayout::Athena, 10_000), (3_600, 20));
     }
 }

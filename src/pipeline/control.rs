@@ -1,6 +1,6 @@
 //! The control socket of a running process: `state_dir/<name>/control.sock`. Only the user who owns it may connect.
 //!
-//! It speaks HTTP, with the paths of [`Request`]. An answer is JSON, or an error as text with status 409.
+//! It speaks HTTP, with the paths of [`ControlRequest`]. An answer is JSON, or an error as text with status 409.
 //! The command `status` queries the running process
 //! through the socket, and `verify --repair` asks that process to write the repairs. A process listens only after it
 //! has locked the directory, so it can safely replace a leftover socket.
@@ -23,7 +23,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::serve::serve;
-use crate::pipeline::view::View;
+use crate::pipeline::view::PipelineStatus;
 use crate::state_dir::{StateDir, unusable};
 
 const SOCKET: &str = "control.sock";
@@ -35,8 +35,8 @@ const MAX_PATH: usize = if cfg!(target_os = "linux") { 107 } else { 103 };
 
 /// A client's request on the control socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
-    /// Return the pipeline's status, a [`View`].
+pub(crate) enum ControlRequest {
+    /// Return the pipeline's status, a [`PipelineStatus`].
     Status,
     /// Compare both sides and write the differences. The answer comes when that is done.
     Repair,
@@ -44,14 +44,14 @@ pub(crate) enum Request {
     Head,
     /// Return whether the stream shows that nothing writes to the source. The answer may take some seconds.
     Quiet,
-    /// Return a [`View`] of each pipeline of the process.
+    /// Return a [`PipelineStatus`] of each pipeline of the process.
     Pipelines,
 }
 
 /// The answer to a request that can fail.
-pub(crate) type Answer = Result<Json<Value>, (StatusCode, String)>;
+pub(crate) type ControlResponse = Result<Json<Value>, (StatusCode, String)>;
 
-impl Request {
+impl ControlRequest {
     /// Returns the request's path.
     pub(crate) fn path(self) -> &'static str {
         match self {
@@ -73,7 +73,7 @@ impl Request {
 }
 
 /// Turns the result of a request into its answer.
-pub(crate) fn answer(result: Result<Value>) -> Answer {
+pub(crate) fn answer(result: Result<Value>) -> ControlResponse {
     result
         .map(Json)
         .map_err(|error| (StatusCode::CONFLICT, error.to_string()))
@@ -82,25 +82,25 @@ pub(crate) fn answer(result: Result<Value>) -> Answer {
 /// Returns the routes that every pipeline has.
 pub(crate) fn router(status: StatusHandle) -> Router {
     Router::new().route(
-        Request::Status.path(),
-        get(move || async move { Json(View::from(&status.get())) }),
+        ControlRequest::Status.path(),
+        get(move || async move { Json(PipelineStatus::from(&status.get())) }),
     )
 }
 
 /// The listening socket of a running process. When this value is dropped, the socket's file is removed.
-pub(crate) struct Server {
+pub(crate) struct ControlSocketServer {
     listener: UnixListener,
     path: PathBuf,
 }
 
-impl Drop for Server {
+impl Drop for ControlSocketServer {
     fn drop(&mut self) {
         // If this fails, the next owner removes the file.
         drop(std::fs::remove_file(&self.path));
     }
 }
 
-impl Server {
+impl ControlSocketServer {
     /// Listens on the socket. The caller must first lock the directory `local`: see `owner::acquire`.
     ///
     /// # Errors
@@ -156,7 +156,7 @@ impl Server {
 /// request failed. Corrupt, if the process runs another version of driftless.
 pub(crate) async fn ask(
     local: &StateDir,
-    request: Request,
+    request: ControlRequest,
     timeout: Duration,
 ) -> Result<Option<Value>> {
     let late = |_| {
@@ -178,31 +178,31 @@ async fn connect(local: &StateDir, socket: &str) -> Option<UnixStream> {
 }
 
 /// What is known of the process that runs a pipeline on this machine.
-pub(crate) enum Process {
+pub(crate) enum LocalProcessState {
     /// There is none.
     Absent,
     /// It listens, but does not answer in time.
     Unresponsive,
     /// It reports this status.
-    Answers(Box<View>),
+    Answers(Box<PipelineStatus>),
 }
 
 /// Asks the process that runs this pipeline for its status.
 ///
 /// # Errors
 /// Corrupt, if the process runs another version of driftless.
-pub(crate) async fn status(local: &StateDir, timeout: Duration) -> Result<Process> {
-    match tokio::time::timeout(timeout, exchange(local, Request::Status)).await {
-        Err(_) => Ok(Process::Unresponsive),
+pub(crate) async fn status(local: &StateDir, timeout: Duration) -> Result<LocalProcessState> {
+    match tokio::time::timeout(timeout, exchange(local, ControlRequest::Status)).await {
+        Err(_) => Ok(LocalProcessState::Unresponsive),
         Ok(Ok(Some(view))) => serde_json::from_value(view)
-            .map(Process::Answers)
+            .map(LocalProcessState::Answers)
             .map_err(|_| other_version(local)),
         Ok(Err(error)) if !error.fault().is_transient() => Err(error),
-        Ok(Ok(None) | Err(_)) => Ok(Process::Absent),
+        Ok(Ok(None) | Err(_)) => Ok(LocalProcessState::Absent),
     }
 }
 
-async fn exchange(local: &StateDir, request: Request) -> Result<Option<Value>> {
+async fn exchange(local: &StateDir, request: ControlRequest) -> Result<Option<Value>> {
     let Some(stream) = connect(local, request.socket()).await else {
         return Ok(None);
     };
@@ -213,7 +213,7 @@ async fn exchange(local: &StateDir, request: Request) -> Result<Option<Value>> {
     let (mut client, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|_| closed())?;
-    let method = if request == Request::Repair {
+    let method = if request == ControlRequest::Repair {
         Method::POST
     } else {
         Method::GET
@@ -332,13 +332,13 @@ mod tests {
     async fn exchange(dir: &Path) {
         let local = StateDir::new(dir, "stream");
         assert_eq!(
-            ask(&local, Request::Status, TIMEOUT).await.unwrap(),
+            ask(&local, ControlRequest::Status, TIMEOUT).await.unwrap(),
             None,
             "no process runs"
         );
         local.make().unwrap();
         std::fs::write(local.file(SOCKET), "left over").unwrap();
-        let server = Server::bind(&local).unwrap();
+        let server = ControlSocketServer::bind(&local).unwrap();
         assert_eq!(
             local.file(SOCKET).metadata().unwrap().permissions().mode() & 0o777,
             0o600
@@ -346,20 +346,20 @@ mod tests {
 
         let away =
             axum::routing::post(|| async { answer(Err(Error::transient("the source is away"))) });
-        let router = router(StatusHandle::new("stream")).route(Request::Repair.path(), away);
+        let router = router(StatusHandle::new("stream")).route(ControlRequest::Repair.path(), away);
         let client = async {
             assert!(
-                matches!(status(&local, TIMEOUT).await, Ok(Process::Answers(view)) if view.name == "stream")
+                matches!(status(&local, TIMEOUT).await, Ok(LocalProcessState::Answers(view)) if view.name == "stream")
             );
             assert_eq!(
-                ask(&local, Request::Repair, TIMEOUT)
+                ask(&local, ControlRequest::Repair, TIMEOUT)
                     .await
                     .unwrap_err()
                     .to_string(),
                 "the source is away"
             );
             assert!(
-                ask(&local, Request::Head, TIMEOUT)
+                ask(&local, ControlRequest::Head, TIMEOUT)
                     .await
                     .unwrap_err()
                     .to_string()
@@ -371,7 +371,10 @@ mod tests {
             !local.file(SOCKET).try_exists().unwrap(),
             "the server removes its socket"
         );
-        assert_eq!(ask(&local, Request::Status, TIMEOUT).await.unwrap(), None);
+        assert_eq!(
+            ask(&local, ControlRequest::Status, TIMEOUT).await.unwrap(),
+            None
+        );
     }
 
     #[tokio::test]

@@ -3,26 +3,29 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use driftless_core::endpoint::Alignment;
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::Level;
+use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::FindingSeverity;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_engine::phase::copy_once;
-use driftless_engine::pipeline::Pipeline as Work;
+use driftless_engine::pipeline::EnginePipeline as Work;
 use driftless_engine::status::StatusHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::owner;
-use crate::pipeline::outcome::Copied;
-use crate::pipeline::route::Route;
+use crate::pipeline::outcome::CloneReport;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::{hold, pair, pins, schema, work};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///
 /// # Errors
 /// The error that ended the copy.
-pub(crate) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_once::Copied>> {
+pub(crate) async fn once(
+    mut work: Work,
+    route: &OpenPipeline,
+) -> Result<Option<copy_once::CopyOutcome>> {
     (work.source_store, work.sink_store) = (
         Arc::clone(&route.source.store),
         Arc::clone(&route.sink.store),
@@ -36,11 +39,11 @@ pub(crate) async fn once(mut work: Work, route: &Route) -> Result<Option<copy_on
 /// The error that ended the copy, with what an operator must do about it.
 pub(crate) async fn copy(
     config: &Config,
-    pipeline: &Pipeline,
+    pipeline: &PipelineConfig,
     status: StatusHandle,
     stop: CancellationToken,
-) -> Result<Option<Copied>> {
-    let mut route = Route::open(config, pipeline)?;
+) -> Result<Option<CloneReport>> {
+    let mut route = OpenPipeline::open(config, pipeline)?;
     let begun = Instant::now();
     let ownership = owner::acquire_or_fail(&route.local, &format!("copy {}", route.id))?;
     let connect = async {
@@ -63,7 +66,7 @@ pub(crate) async fn copy(
     let Some(copied) = once(work, &route).await? else {
         return Ok(None);
     };
-    let aligned = Box::pin(schema::align(&route, None, Alignment::Replica));
+    let aligned = Box::pin(schema::align(&route, None, SchemaAlignment::Replica));
     let Some(differences) = stop.run_until_cancelled(aligned).await else {
         return Ok(None);
     };
@@ -91,11 +94,11 @@ pub(crate) async fn copy(
             "kept items that only the destination has; `prune: true` removes them"
         );
     }
-    if let Some(what) = schema::summary(&differences, Level::Error) {
+    if let Some(what) = schema::summary(&differences, FindingSeverity::Error) {
         let subject = format!("{}: only the rows are copied", route.id);
-        return Err(what.into_error(Fault::Rejected).about(subject));
+        return Err(what.into_error(ErrorKind::Rejected).about(subject));
     }
-    Ok(Some(Copied {
+    Ok(Some(CloneReport {
         name: pipeline.name.clone(),
         items: copied.items,
         written: copied.written,

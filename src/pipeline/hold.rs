@@ -2,17 +2,17 @@
 
 use driftless_core::control::ControlRecord;
 use driftless_core::error::Result;
-use driftless_core::model::Hold;
-use driftless_engine::admit::{Fact, Permissions, admit};
-use driftless_engine::status::Status;
+use driftless_core::model::BrakeHold;
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
+use driftless_engine::status::EngineStatus;
 
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// Changes the hold of a pipeline; see [`ControlRecord::edit_hold`].
 pub(crate) async fn edit(
-    route: &Route,
-    edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
-) -> Result<Option<Hold>> {
+    route: &OpenPipeline,
+    edit: impl Fn(Option<BrakeHold>) -> Option<BrakeHold> + Sync,
+) -> Result<Option<BrakeHold>> {
     let Some(control) = &route.sink.control else {
         return Ok(None);
     };
@@ -20,18 +20,18 @@ pub(crate) async fn edit(
 }
 
 /// Returns the hold of a pipeline, if it waits for a decision.
-pub(crate) async fn pending(route: &Route) -> Result<Option<Hold>> {
+pub(crate) async fn pending(route: &OpenPipeline) -> Result<Option<BrakeHold>> {
     Ok(edit(route, |known| known)
         .await?
         .filter(|hold| hold.accepted.is_none()))
 }
 
 /// Fails if a running pipeline is held. For commands that would otherwise wait for it forever.
-pub(crate) fn refuse_held(status: &Status) -> Result<()> {
-    let held = status.pending_hold().map(Fact::of_hold);
+pub(crate) fn refuse_held(status: &EngineStatus) -> Result<()> {
+    let held = status.pending_hold().map(WriteRefusal::of_hold);
     admit(
         &format!("update the replica of {}", status.name),
         held,
-        Permissions::default(),
+        Overrides::default(),
     )
 }

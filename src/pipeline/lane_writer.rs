@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Row};
-use driftless_core::sink::{Limits, Sink, Writer};
+use driftless_core::model::{
+    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit,
+    RowChange,
+};
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::timing::wall_clock;
 use driftless_engine::retry;
 
@@ -17,14 +20,14 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// One claimed lane.
 pub(crate) struct LaneWriter {
-    writer: Box<dyn Writer>,
+    writer: Box<dyn SinkWriter>,
     /// The number of the last commit.
     number: u64,
-    limits: Limits,
+    limits: CommitLimits,
 }
 
 impl LaneWriter {
-    pub(crate) async fn claim(sink: &dyn Sink, claim: &Claim) -> Result<Self> {
+    pub(crate) async fn claim(sink: &dyn Sink, claim: &LaneClaim) -> Result<Self> {
         let (lane, writer) = sink.claim(claim).await?;
         Ok(Self {
             writer,
@@ -36,14 +39,14 @@ impl LaneWriter {
     /// Writes a cluster's `items`, in the encoding of `codec`.
     pub(crate) async fn put_items(
         &mut self,
-        items: &BTreeMap<Vec<u8>, Item>,
-        codec: &dyn Codec,
+        items: &BTreeMap<Vec<u8>, BackendItem>,
+        codec: &dyn ItemCodec,
     ) -> Result<()> {
         let table = &Arc::default();
-        let mut rows = Batch::unpooled();
+        let mut rows = ChangeBatch::unpooled();
         for (key, item) in items {
-            let row = Row {
-                op: Op::Put,
+            let row = RowChange {
+                op: ChangeOp::Put,
                 fresh: false,
                 by_client: false,
                 table,
@@ -54,14 +57,14 @@ impl LaneWriter {
             };
             let mut body = Vec::new();
             codec.encode(row, item, wall_clock(), &mut body)?;
-            rows.push_row(Row { body: &body, ..row });
+            rows.push_row(RowChange { body: &body, ..row });
         }
         self.put(&rows).await
     }
 
     /// Writes `rows`, which have different keys, in as many commits as the destination needs.
-    pub(crate) async fn put(&mut self, rows: &Batch) -> Result<()> {
-        let mut next = Batch::unpooled();
+    pub(crate) async fn put(&mut self, rows: &ChangeBatch) -> Result<()> {
+        let mut next = ChangeBatch::unpooled();
         for row in rows.rows() {
             if next.len() == self.limits.changes
                 || next.bytes() + row.key.len() + row.body.len() > self.limits.bytes
@@ -73,15 +76,15 @@ impl LaneWriter {
         self.commit(next).await
     }
 
-    async fn commit(&mut self, rows: Batch) -> Result<()> {
+    async fn commit(&mut self, rows: ChangeBatch) -> Result<()> {
         if rows.is_empty() {
             return Ok(());
         }
 
         self.number += 1;
-        let commit = Arc::new(Commit {
+        let commit = Arc::new(LaneCommit {
             number: self.number,
-            changes: Changes::of(&Arc::new(rows)),
+            changes: ChangeSelection::of(&Arc::new(rows)),
             forget: Vec::new(),
             upto: Checkpoint::default(),
         });

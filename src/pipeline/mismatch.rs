@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::endpoint::Facts;
-use driftless_core::model::Finding;
+use driftless_core::endpoint::SideSummary;
+use driftless_core::model::CheckFinding;
 
 /// LIMIT: seconds by which a server's clock may differ from this machine's without a warning. Clocks that NTP sets
 /// differ by less than one second, and Teleport's shortest leases last for half a minute.
@@ -17,7 +17,10 @@ const LOAD_SCHEMA: &str = "this pipeline does not copy these; load the schema be
                            `pg_dump --schema-only --no-publications SOURCE | psql DESTINATION`";
 
 /// Returns the warnings for a copy from `source` to `sink`. Each comes with the side that it is about: `src` or `dst`.
-pub(crate) fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Finding)> {
+pub(crate) fn warnings(
+    source: &SideSummary,
+    sink: &SideSummary,
+) -> Vec<(&'static str, CheckFinding)> {
     let of_sink = [
         clock(sink),
         encodings(source, sink),
@@ -35,7 +38,7 @@ pub(crate) fn warnings(source: &Facts, sink: &Facts) -> Vec<(&'static str, Findi
         .collect()
 }
 
-fn clock(side: &Facts) -> Option<Finding> {
+fn clock(side: &SideSummary) -> Option<CheckFinding> {
     let ahead = side
         .clock_ahead
         .filter(|ahead| ahead.abs() > MAX_CLOCK_SKEW)?;
@@ -44,13 +47,13 @@ fn clock(side: &Facts) -> Option<Finding> {
         "the server's clock is {} s {way} this machine's; driftless judges expiries by this machine's clock",
         ahead.abs()
     );
-    Some(Finding::warning(
+    Some(CheckFinding::warning(
         what,
         "synchronize both clocks, for example with NTP",
     ))
 }
 
-fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
+fn encodings(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
     let (from, to) = (source.encoding.as_deref()?, sink.encoding.as_deref()?);
     if from == to || to == "SQL_ASCII" {
         return None;
@@ -72,10 +75,10 @@ fn encodings(source: &Facts, sink: &Facts) -> Option<Finding> {
             "create the destination database with `encoding 'UTF8' template template0`",
         ),
     };
-    Some(Finding::warning(what, advice))
+    Some(CheckFinding::warning(what, advice))
 }
 
-fn missing_objects(source: &Facts, sink: &Facts) -> Option<Finding> {
+fn missing_objects(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
     let mut by_type: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for object in source
         .objects
@@ -96,11 +99,11 @@ fn missing_objects(source: &Facts, sink: &Facts) -> Option<Finding> {
         "the destination lacks objects that the source has: {}",
         counts.collect::<Vec<_>>().join(", ")
     );
-    (!by_type.is_empty()).then(|| Finding::warning(what, LOAD_SCHEMA))
+    (!by_type.is_empty()).then(|| CheckFinding::warning(what, LOAD_SCHEMA))
 }
 
 /// Warns if items expire on one side only.
-fn expiries(source: &Facts, sink: &Facts) -> Option<Finding> {
+fn expiries(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
     let (what, advice) = match (source.expiry.as_ref()?, sink.expiry.as_ref()?) {
         (from, to) if from == to => return None,
         (Some(from), None) => (
@@ -118,14 +121,14 @@ fn expiries(source: &Facts, sink: &Facts) -> Option<Finding> {
             "turn that expiry off with `aws dynamodb update-time-to-live`",
         ),
     };
-    Some(Finding::warning(what, advice))
+    Some(CheckFinding::warning(what, advice))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn told(source: &Facts, sink: &Facts) -> Vec<(&'static str, String)> {
+    fn told(source: &SideSummary, sink: &SideSummary) -> Vec<(&'static str, String)> {
         warnings(source, sink)
             .into_iter()
             .map(|(side, finding)| (side, finding.what))
@@ -134,12 +137,12 @@ mod tests {
 
     #[test]
     fn clock_difference_above_ten_seconds_is_a_warning() {
-        let at = |ahead| Facts {
+        let at = |ahead| SideSummary {
             clock_ahead: ahead,
-            ..Facts::default()
+            ..SideSummary::default()
         };
         assert_eq!(told(&at(Some(10)), &at(Some(-10))), []);
-        assert_eq!(told(&at(None), &Facts::default()), []);
+        assert_eq!(told(&at(None), &SideSummary::default()), []);
         let found = told(&at(Some(-1200)), &at(Some(11)));
         assert!(
             found[0].0 == "src" && found[0].1.contains("1200 s behind"),
@@ -153,9 +156,9 @@ mod tests {
 
     #[test]
     fn encodings_that_may_refuse_text_are_a_warning() {
-        let of = |encoding: &str| Facts {
+        let of = |encoding: &str| SideSummary {
             encoding: Some(encoding.into()),
-            ..Facts::default()
+            ..SideSummary::default()
         };
         for (from, to, warns) in [
             ("UTF8", "UTF8", false),
@@ -171,17 +174,17 @@ mod tests {
                 "{from} to {to}"
             );
         }
-        assert_eq!(told(&of("SQL_ASCII"), &Facts::default()), []);
+        assert_eq!(told(&of("SQL_ASCII"), &SideSummary::default()), []);
     }
 
     #[test]
     fn missing_objects_are_counted_by_type_with_examples() {
-        let of = |names: &[&str]| Facts {
+        let of = |names: &[&str]| SideSummary {
             objects: names
                 .iter()
                 .map(|name| ("view".to_owned(), (*name).to_owned()))
                 .collect(),
-            ..Facts::default()
+            ..SideSummary::default()
         };
         assert_eq!(told(&of(&["a", "b"]), &of(&["b", "a", "c"])), []);
         let found = told(&of(&["a", "b", "c", "d", "e"]), &of(&["b"]));
@@ -191,12 +194,12 @@ mod tests {
 
     #[test]
     fn expiry_on_one_side_only_is_a_warning() {
-        let by = |name: Option<&str>| Facts {
+        let by = |name: Option<&str>| SideSummary {
             expiry: Some(name.map(str::to_owned)),
-            ..Facts::default()
+            ..SideSummary::default()
         };
         assert_eq!(told(&by(Some("at")), &by(Some("at"))), []);
-        assert_eq!(told(&by(Some("at")), &Facts::default()), []);
+        assert_eq!(told(&by(Some("at")), &SideSummary::default()), []);
         assert!(
             told(&by(Some("at")), &by(None))[0]
                 .1

@@ -1,13 +1,13 @@
 //! Results of `clone`, `verify`, `check`, `forget --slot-only`, `replay` and `restore`. Field names are stable: scripts read
 //! them.
 
-use driftless_core::model::Level;
+use driftless_core::model::FindingSeverity;
 use jiff::Timestamp;
 use serde::Serialize;
 
 /// The last line of `clone --json`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Copied {
+pub struct CloneReport {
     /// Pipeline name.
     pub name: String,
     /// Number of the source's items that the copy has now.
@@ -30,7 +30,7 @@ pub struct Copied {
 
 /// Result of `verify`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Pipeline name.
     pub name: String,
     /// Whether no difference is left, and every table that the configuration asks for was compared.
@@ -74,7 +74,7 @@ pub struct CheckResult {
     /// The side that the finding is about: `src`, `dst`, `journal` or `standby`. Empty if it is about both sides.
     pub side: String,
     /// How bad the finding is.
-    pub severity: Level,
+    pub severity: FindingSeverity,
     /// What was found, in one sentence.
     pub what: String,
     /// How to fix it: a statement to run or a key to change; empty if there is no advice.
@@ -84,7 +84,7 @@ pub struct CheckResult {
 
 /// What `--print-iam` prints for one role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Policy {
+pub(crate) struct IamPolicyReport {
     /// Who needs the policy: `driftless`, the `auth_servers` that use the replica after `promote`, whoever runs
     /// `restore`, or a `backup_bucket` in another account.
     pub role: &'static str,
@@ -94,7 +94,7 @@ pub(crate) struct Policy {
 
 /// Result of `forget --slot-only`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Dropped {
+pub(crate) struct DroppedSlotReport {
     /// Pipeline name.
     pub name: String,
     /// What was done, in one sentence.
@@ -109,7 +109,7 @@ pub(crate) struct Dropped {
 
 /// Result of `replay`. With `--dry-run`, what the replay would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Replayed {
+pub(crate) struct ReplayReport {
     /// The pipeline whose source was replayed.
     pub name: String,
     /// Position at which the replay starts, per partition.
@@ -141,7 +141,7 @@ pub(crate) struct PlannedChanges {
 
 /// The last line of `restore --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Restored {
+pub struct RestoreReport {
     /// The pipeline whose source was restored.
     pub name: String,
     /// The time or position that the user asked for.

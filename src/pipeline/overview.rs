@@ -4,44 +4,46 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Layout, Micros, Op, Row, Slice};
-use driftless_journal::{Fetched, Reader};
-use driftless_teleport::cluster::Contents;
-use driftless_teleport::filter::classes::{self, Class};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, DataLayout, RowChange, TopicPartition, UnixMicros,
+};
+use driftless_journal::{JournalReader, ReadOutcome};
+use driftless_teleport::cluster::ClusterSummary;
+use driftless_teleport::filter::classes::{self, ItemClass};
 use driftless_teleport::filter::rules::NEVER;
 
-use crate::config::{AnyPipeline, Config, Destination, Pipeline};
-use crate::pipeline::shared::Log;
+use crate::config::{AnyPipeline, Config, DestinationSlot, PipelineConfig};
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::state_dir::{CachedState, StateDir};
 
 /// LIMIT: how far back the recent changes begin, and how many entries they have.
-const PERIOD: Micros = 3_600_000_000;
+const PERIOD: UnixMicros = 3_600_000_000;
 const ENTRIES: usize = 8;
 
 /// What protects a pipeline's replica, and when that was last tried.
 #[derive(Clone)]
-pub(crate) struct Overview {
+pub(crate) struct ProtectionOverview {
     pub pipeline: AnyPipeline,
     /// When a comparison last found both sides equal.
-    pub verified: Option<Micros>,
+    pub verified: Option<UnixMicros>,
     /// When a drill last passed on this machine.
-    pub drilled: Option<Micros>,
+    pub drilled: Option<UnixMicros>,
     /// The cluster in the replica: as it is, or without `verify_every` as it was first seen.
-    pub cluster: Option<Contents>,
+    pub cluster: Option<ClusterSummary>,
     /// A cluster's last changes, the newest first; `None` if the journal was not read.
-    pub changes: Option<VecDeque<Changed>>,
+    pub changes: Option<VecDeque<ClassChangeCount>>,
 }
 
 /// Changes of one class within one second. It names no item, because the page has no login.
 #[derive(Clone)]
-pub(crate) struct Changed {
-    pub at: Micros,
-    pub op: Op,
+pub(crate) struct ClassChangeCount {
+    pub at: UnixMicros,
+    pub op: ChangeOp,
     pub class: &'static str,
     pub count: u64,
 }
 
-impl Overview {
+impl ProtectionOverview {
     /// Reads all but the changes.
     pub(crate) fn read(config: &Config, pipeline: AnyPipeline) -> Self {
         let state = StateDir::new(&config.state_dir, &pipeline.name).state();
@@ -60,18 +62,18 @@ impl Overview {
     }
 }
 
-/// Returns [`Overview::cluster`].
+/// Returns [`ProtectionOverview::cluster`].
 pub(crate) fn cluster<'s>(
-    pipeline: &Pipeline<impl Destination>,
+    pipeline: &PipelineConfig<impl DestinationSlot>,
     state: &'s CachedState,
-) -> Option<&'s Contents> {
+) -> Option<&'s ClusterSummary> {
     let watched = pipeline.verify_every.and(state.authorities.as_ref());
     watched.or(state.first_authorities.as_ref())
 }
 
 /// Returns the names of the clusters in `overviews`, or else those of the `pipelines`.
 pub(crate) fn title<'a>(
-    overviews: impl IntoIterator<Item = &'a Overview>,
+    overviews: impl IntoIterator<Item = &'a ProtectionOverview>,
     pipelines: impl IntoIterator<Item = &'a str>,
 ) -> String {
     let mut names: BTreeSet<_> = overviews
@@ -80,28 +82,28 @@ pub(crate) fn title<'a>(
         .filter(|name| !name.is_empty())
         .collect();
     if names.is_empty() {
-        names.extend(pipelines.into_iter().map(Slice::pipeline));
+        names.extend(pipelines.into_iter().map(TopicPartition::pipeline));
     }
     Vec::from_iter(names).join(", ")
 }
 
 /// Follows the journal of a cluster.
-pub(crate) struct RecentChanges {
-    log: Log,
-    reader: Reader,
-    entries: VecDeque<Changed>,
+pub(crate) struct RecentChangeFollower {
+    log: ReadOnlyJournal,
+    reader: JournalReader,
+    entries: VecDeque<ClassChangeCount>,
 }
 
-impl RecentChanges {
+impl RecentChangeFollower {
     /// Returns `None` if the pipeline has no readable journal of a cluster.
-    pub(crate) fn open(config: &Config, pipeline: &AnyPipeline, now: Micros) -> Option<Self> {
-        let log = Log::of(config, pipeline)
+    pub(crate) fn open(config: &Config, pipeline: &AnyPipeline, now: UnixMicros) -> Option<Self> {
+        let log = ReadOnlyJournal::of(config, pipeline)
             .ok()
-            .filter(|_| pipeline.src.layout() == Layout::Cluster)?;
+            .filter(|_| pipeline.src.layout() == DataLayout::Cluster)?;
         let [recent, whole] = [log.clone(), log.clone()];
-        let reader = Reader::at_time(recent.disk, recent.keys, now - PERIOD);
+        let reader = JournalReader::at_time(recent.disk, recent.keys, now - PERIOD);
         let reader = reader
-            .or_else(|_| Reader::at_beginning(whole.disk, whole.keys))
+            .or_else(|_| JournalReader::at_beginning(whole.disk, whole.keys))
             .ok()?;
         Some(Self {
             log,
@@ -111,27 +113,27 @@ impl RecentChanges {
     }
 
     /// Reads on to the journal's end. Leaves out heartbeats, and Teleport's own bookkeeping.
-    pub(crate) fn read(&mut self) -> Result<VecDeque<Changed>> {
-        let through = Reader::settled(&*self.log.disk);
+    pub(crate) fn read(&mut self) -> Result<VecDeque<ClassChangeCount>> {
+        let through = JournalReader::settled(&*self.log.disk);
         loop {
             self.reader.skip_heartbeats(through, |_| true);
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match self.reader.next(&mut batch, 256 << 10, through)? {
-                Fetched::Run => batch
+                ReadOutcome::Run => batch
                     .rows()
                     .filter(|row| !row.table.is_pseudo())
                     .for_each(|row| self.note(row)),
-                Fetched::Page(_) | Fetched::Note(_) => {}
-                Fetched::End | Fetched::Torn(_) => return Ok(self.entries.clone()),
+                ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
+                ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(self.entries.clone()),
             }
         }
     }
 
-    fn note(&mut self, Row { at, op, key, .. }: Row<'_>) {
+    fn note(&mut self, RowChange { at, op, key, .. }: RowChange<'_>) {
         let class = match classes::of(key).map(|known| known.class) {
-            Some(Class::Presence) => return,
+            Some(ItemClass::Presence) => return,
             _ if key.starts_with(NEVER.as_bytes()) => return,
-            known => known.map_or("other", Class::name),
+            known => known.map_or("other", ItemClass::name),
         };
         match self
             .entries
@@ -139,7 +141,7 @@ impl RecentChanges {
             .find(|one| (one.op, one.class) == (op, class) && at - one.at < 1_000_000)
         {
             Some(known) => known.count += 1,
-            None => self.entries.push_front(Changed {
+            None => self.entries.push_front(ClassChangeCount {
                 at,
                 op,
                 class,

@@ -4,17 +4,17 @@
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use driftless_engine::status::StatusHandle;
 
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// How often a running pipeline repeats the comparison, because clocks drift.
 const AGAIN: Duration = Duration::from_secs(3600);
 
 /// Compares both sides and returns warnings, each with the side that it is about. Returns no warnings if a side does
 /// not answer.
-pub(crate) async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
+pub(crate) async fn warnings(route: &OpenPipeline) -> Vec<(&'static str, CheckFinding)> {
     let Ok(found) = tokio::time::timeout(route.timing.limits.facts, compared(route)).await else {
         return Vec::new();
     };
@@ -23,7 +23,7 @@ pub(crate) async fn warnings(route: &Route) -> Vec<(&'static str, Finding)> {
         .unwrap_or_default()
 }
 
-async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
+async fn compared(route: &OpenPipeline) -> Result<Vec<(&'static str, CheckFinding)>> {
     // The objects of these tables are compared.
     let tables = if crate::pipeline::schema::database(route).is_some() {
         Vec::new()
@@ -38,7 +38,7 @@ async fn compared(route: &Route) -> Result<Vec<(&'static str, Finding)>> {
 }
 
 /// Logs the warnings that are not in `logged` yet. Returns all warnings that were logged so far.
-pub(crate) async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding> {
+pub(crate) async fn warn(route: &OpenPipeline, mut logged: Vec<CheckFinding>) -> Vec<CheckFinding> {
     for (side, finding) in warnings(route).await {
         if !logged.contains(&finding) {
             tracing::warn!(pipeline = %route.id, side, "{}: {}", finding.what, finding.advice);
@@ -50,7 +50,7 @@ pub(crate) async fn warn(route: &Route, mut logged: Vec<Finding>) -> Vec<Finding
 
 /// Runs `pipeline`, and until it ends logs the results of [`warnings`] and follows the schema.
 pub(crate) async fn with_warnings<T>(
-    route: &Route,
+    route: &OpenPipeline,
     status: &StatusHandle,
     pipeline: impl Future<Output = T>,
 ) -> T {

@@ -5,22 +5,22 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
-use driftless_core::convert::Bodies;
-use driftless_core::model::Slice;
-use driftless_core::store::Store;
+use driftless_core::convert::ItemBodyEditor;
+use driftless_core::model::TopicPartition;
+use driftless_core::store::RowStore;
 use driftless_core::telemetry::{names, timestamp_seconds};
-use driftless_engine::status::{Phase, StatusHandle};
-use driftless_teleport::cluster::{self, Contents};
+use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_teleport::cluster::{self, ClusterSummary};
 use metrics::gauge;
 
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::state_dir::StateDir;
 
-pub(crate) fn known(local: &StateDir) -> Option<Contents> {
+pub(crate) fn known(local: &StateDir) -> Option<ClusterSummary> {
     local.state().first_authorities
 }
 
-pub(crate) fn save(local: &StateDir, contents: &Contents) {
+pub(crate) fn save(local: &StateDir, contents: &ClusterSummary) {
     local.note(|state| state.first_authorities = Some(contents.clone()));
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn forget(local: &StateDir) {
 }
 
 /// Saves the pins of the replica in `store`, unless some are known or it holds no cluster yet.
-pub(crate) async fn note(local: &StateDir, store: &dyn Store, bodies: &dyn Bodies) {
+pub(crate) async fn note(local: &StateDir, store: &dyn RowStore, bodies: &dyn ItemBodyEditor) {
     if known(local).is_none()
         && let Ok(contents) = cluster::read_authorities(store, bodies).await
         && contents.refusals().is_empty()
@@ -47,7 +47,7 @@ pub(crate) async fn note(local: &StateDir, store: &dyn Store, bodies: &dyn Bodie
 
 /// Notes the pins of a cluster as soon as its replica is complete, and keeps the metric of its drills up to date.
 pub(crate) fn watch(
-    route: &Route,
+    route: &OpenPipeline,
     status: StatusHandle,
 ) -> impl Future<Output = Infallible> + use<> {
     let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
@@ -57,7 +57,7 @@ pub(crate) fn watch(
         route.codecs.clone(),
         route.timing.periods,
     );
-    let name = Slice::pipeline(&route.pipeline.name).to_owned();
+    let name = TopicPartition::pipeline(&route.pipeline.name).to_owned();
     async move {
         let Some([_, codec]) = codecs.filter(|_| can_be_drilled) else {
             return std::future::pending().await;
@@ -67,7 +67,8 @@ pub(crate) fn watch(
             gauge!(names::LAST_DRILL, "pipeline" => name.clone())
                 .set(timestamp_seconds(local.state().drilled));
             if Instant::now() >= next
-                && status.update(|status| status.consistent || status.phase == Phase::Passive)
+                && status
+                    .update(|status| status.consistent || status.phase == PipelinePhase::Passive)
             {
                 note(&local, &*store, &*codec).await;
                 next = Instant::now() + periods.tables;

@@ -4,22 +4,22 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointEntry, PipelineRecord, Position, WalkId};
-use driftless_engine::plan::{self, Plan};
+use driftless_engine::plan::{self, SessionPlan};
 
 use crate::owner;
-use crate::pipeline::control::{self, Process};
-use crate::pipeline::route::Route;
-use crate::pipeline::view::State;
+use crate::pipeline::control::{self, LocalProcessState};
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::view::PipelineState;
 
 /// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
 
-pub(crate) async fn head(route: &Route) -> Result<Checkpoint> {
+pub(crate) async fn head(route: &OpenPipeline) -> Result<Checkpoint> {
     in_time(route, route.source.source.head()).await
 }
 
 pub(crate) async fn in_time<T>(
-    route: &Route,
+    route: &OpenPipeline,
     request: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let silent = |_| {
@@ -37,27 +37,27 @@ pub(crate) async fn in_time<T>(
 ///
 /// # Errors
 /// When the destination does not answer.
-pub(crate) async fn is_running(route: &Route) -> Result<bool> {
-    if let Ok(Process::Answers(view)) =
+pub(crate) async fn is_running(route: &OpenPipeline) -> Result<bool> {
+    if let Ok(LocalProcessState::Answers(view)) =
         control::status(&route.local, route.timing.limits.status).await
-        && !matches!(view.state, State::Passive | State::Stopped)
+        && !matches!(view.state, PipelineState::Passive | PipelineState::Stopped)
     {
         return Ok(true);
     }
-    Seen::read(route)
+    ObservedRecord::read(route)
         .await?
         .is_run_elsewhere(route, route.timing.limits.long_owner_watch())
         .await
 }
 
 /// The destination's record of the pipeline, if it has one, and when it was read.
-pub(crate) struct Seen {
+pub(crate) struct ObservedRecord {
     pub(crate) record: Option<PipelineRecord>,
     at: Instant,
 }
 
-impl Seen {
-    pub(crate) async fn read(route: &Route) -> Result<Self> {
+impl ObservedRecord {
+    pub(crate) async fn read(route: &OpenPipeline) -> Result<Self> {
         Ok(Self {
             record: inspect(route).await?,
             at: Instant::now(),
@@ -67,7 +67,11 @@ impl Seen {
     /// Returns whether a process on another machine runs the pipeline, by watching the record for changes until `watch`
     /// after it was read. So a wait for a silent source in between counts. To detect a process on this machine, ask its
     /// control socket first.
-    pub(crate) async fn is_run_elsewhere(&self, route: &Route, watch: Duration) -> Result<bool> {
+    pub(crate) async fn is_run_elsewhere(
+        &self,
+        route: &OpenPipeline,
+        watch: Duration,
+    ) -> Result<bool> {
         let ours = owner::peek(&route.local);
         let Some(record) = self
             .record
@@ -90,11 +94,11 @@ impl Seen {
 }
 
 /// Reads the destination's record of the pipeline, or returns `None` if there is none.
-pub(crate) async fn inspect(route: &Route) -> Result<Option<PipelineRecord>> {
+pub(crate) async fn inspect(route: &OpenPipeline) -> Result<Option<PipelineRecord>> {
     route.sink.sink.inspect(&route.id).await
 }
 
-pub(crate) fn next_step(record: &PipelineRecord, extent: &str) -> Plan {
+pub(crate) fn next_step(record: &PipelineRecord, extent: &str) -> SessionPlan {
     let lanes: Vec<Checkpoint> = record
         .lanes
         .iter()
@@ -114,7 +118,7 @@ pub(crate) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
 }
 
 /// Whether a `failback` has claimed the old primary, and has not made it a complete replica yet.
-pub(crate) fn is_rejoining(route: &Route, record: &PipelineRecord) -> bool {
+pub(crate) fn is_rejoining(route: &OpenPipeline, record: &PipelineRecord) -> bool {
     let lanes = record.checkpoints();
     route.pipeline.direction.is_seeded
         && plan::generation(&lanes) <= 1

@@ -1,8 +1,8 @@
-//! The one place where a [`Reason`] becomes a sentence, so that `status`, the page and the log agree.
+//! The one place where a [`StatusReason`] becomes a sentence, so that `status`, the page and the log agree.
 
 use std::fmt;
 
-use driftless_engine::reason::{LostItems, Reason};
+use driftless_engine::reason::{LostItemCount, StatusReason};
 use jiff::Timestamp;
 use serde::ser::SerializeStruct as _;
 use serde::{Deserialize, Serialize, Serializer};
@@ -10,33 +10,33 @@ use serde::{Deserialize, Serialize, Serializer};
 /// Why a pipeline is in its state, the most important reason first. In JSON, `reasons` has the values, and `reason`
 /// their sentences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct Reasons {
-    reasons: Vec<Reason>,
+pub struct StatusReasons {
+    reasons: Vec<StatusReason>,
 }
 
-impl std::ops::Deref for Reasons {
-    type Target = [Reason];
+impl std::ops::Deref for StatusReasons {
+    type Target = [StatusReason];
 
-    fn deref(&self) -> &[Reason] {
+    fn deref(&self) -> &[StatusReason] {
         &self.reasons
     }
 }
 
-impl FromIterator<Reason> for Reasons {
-    fn from_iter<I: IntoIterator<Item = Reason>>(reasons: I) -> Self {
+impl FromIterator<StatusReason> for StatusReasons {
+    fn from_iter<I: IntoIterator<Item = StatusReason>>(reasons: I) -> Self {
         Self {
             reasons: reasons.into_iter().collect(),
         }
     }
 }
 
-impl Extend<Reason> for Reasons {
-    fn extend<I: IntoIterator<Item = Reason>>(&mut self, more: I) {
+impl Extend<StatusReason> for StatusReasons {
+    fn extend<I: IntoIterator<Item = StatusReason>>(&mut self, more: I) {
         self.reasons.extend(more);
     }
 }
 
-impl Serialize for Reasons {
+impl Serialize for StatusReasons {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_struct("Reasons", 2)?;
         fields.serialize_field("reason", &self.to_string())?;
@@ -46,23 +46,23 @@ impl Serialize for Reasons {
 }
 
 /// `{:#}` leaves out what the verdict says: the cause of a hold, and the remedies.
-impl fmt::Display for Reasons {
+impl fmt::Display for StatusReasons {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The safest remedy comes first.
         let mut all = Vec::from_iter(self.iter());
-        all.sort_by_key(|reason| !matches!(reason, Reason::Undoable(..)));
+        all.sort_by_key(|reason| !matches!(reason, StatusReason::Undoable(..)));
         let sentence = if f.alternate() { fact } else { sentence };
         f.write_str(&all.into_iter().map(sentence).collect::<Vec<_>>().join("; "))
     }
 }
 
 fn lost_items(
-    LostItems {
+    LostItemCount {
         class,
         lost,
         of,
         names,
-    }: &LostItems,
+    }: &LostItemCount,
 ) -> String {
     let more = if *lost > names.len() { ", …" } else { "" };
     format!(
@@ -78,13 +78,13 @@ pub(crate) fn undo_command(before: Timestamp) -> String {
 }
 
 /// Returns the sentence of `reason` for a reader who has the verdict.
-fn fact(reason: &Reason) -> String {
+fn fact(reason: &StatusReason) -> String {
     match reason {
         // The verdict lacks the doubt of a hold that only a comparison has found.
-        Reason::Held(hold) if hold.before.is_none() => format!("{hold:#}"),
-        Reason::Held(hold) => format!("the brake holds all changes since {:.0}", hold.since),
-        Reason::Tampered(alarm) => alarm.to_string(),
-        Reason::Undoable(_, losses) => {
+        StatusReason::Held(hold) if hold.before.is_none() => format!("{hold:#}"),
+        StatusReason::Held(hold) => format!("the brake holds all changes since {:.0}", hold.since),
+        StatusReason::Tampered(alarm) => alarm.to_string(),
+        StatusReason::Undoable(_, losses) => {
             let all: Vec<_> = losses.iter().map(lost_items).collect();
             format!("the cluster has lost {}", all.join(", and "))
         }
@@ -92,78 +92,88 @@ fn fact(reason: &Reason) -> String {
     }
 }
 
-fn sentence(reason: &Reason) -> String {
+fn sentence(reason: &StatusReason) -> String {
     match reason {
-        Reason::Gap(text)
-        | Reason::Failed(text)
-        | Reason::Refused(text)
-        | Reason::Problem(text)
-        | Reason::Waiting(text)
-        | Reason::Differs(text) => text.clone(),
-        Reason::StaleTables(names) => format!("the resync of {} is not finished", names.join(", ")),
-        Reason::StoppedTables(names, error) => format!("stopped {}: {error}", names.join(", ")),
-        Reason::Held(hold) => hold.to_string(),
-        Reason::Tampered(alarm) => {
+        StatusReason::Gap(text)
+        | StatusReason::Failed(text)
+        | StatusReason::Refused(text)
+        | StatusReason::Problem(text)
+        | StatusReason::Waiting(text)
+        | StatusReason::Differs(text) => text.clone(),
+        StatusReason::StaleTables(names) => {
+            format!("the resync of {} is not finished", names.join(", "))
+        }
+        StatusReason::StoppedTables(names, error) => {
+            format!("stopped {}: {error}", names.join(", "))
+        }
+        StatusReason::Held(hold) => hold.to_string(),
+        StatusReason::Tampered(alarm) => {
             format!("{alarm}; find out who changed the log, then run `driftless resume`")
         }
-        Reason::Undoable(before, _) => format!(
+        StatusReason::Undoable(before, _) => format!(
             "{}; to bring them back, run `{}`, and then `driftless resume`",
             fact(reason),
             undo_command(*before)
         ),
-        Reason::Undone => "the cluster has all of them again".into(),
-        Reason::HeldDamage(damages) => {
+        StatusReason::Undone => "the cluster has all of them again".into(),
+        StatusReason::HeldDamage(damages) => {
             let all: Vec<_> = damages.iter().map(ToString::to_string).collect();
             format!("in the changes that wait, {}", all.join(", and "))
         }
-        Reason::HeldUnread(error) => format!("more damage may wait: {error}"),
-        Reason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
-        Reason::Preparing => "preparing the source".into(),
-        Reason::Copying => "copying all rows".into(),
-        Reason::Comparing => "comparing the source with the data in the destination".into(),
-        Reason::Resyncing => "comparing both sides and correcting the replica".into(),
-        Reason::OwnedBy(owner) => format!("owned by a process on {owner}"),
-        Reason::Locked(remedy) => {
+        StatusReason::HeldUnread(error) => format!("more damage may wait: {error}"),
+        StatusReason::Unwritten(1) => "1 change was received and is not in the replica yet".into(),
+        StatusReason::Preparing => "preparing the source".into(),
+        StatusReason::Copying => "copying all rows".into(),
+        StatusReason::Comparing => "comparing the source with the data in the destination".into(),
+        StatusReason::Resyncing => "comparing both sides and correcting the replica".into(),
+        StatusReason::OwnedBy(owner) => format!("owned by a process on {owner}"),
+        StatusReason::Locked(remedy) => {
             format!("another process of this machine runs a pipeline of this name; {remedy}")
         }
-        Reason::Yielding => "paused while a command of this machine works on the cluster".into(),
-        Reason::Assigned => "the consumer group has assigned this partition to this process".into(),
-        Reason::AssignedElsewhere => "another process applies this partition".into(),
-        Reason::SourceSilent(seconds) => format!("the source has not answered for {seconds} s"),
-        Reason::Drained => "everything that was received is in the replica".into(),
-        Reason::Draining => "what was received is still being written to the replica".into(),
-        Reason::DestinationStalled(seconds) => {
+        StatusReason::Yielding => {
+            "paused while a command of this machine works on the cluster".into()
+        }
+        StatusReason::Assigned => {
+            "the consumer group has assigned this partition to this process".into()
+        }
+        StatusReason::AssignedElsewhere => "another process applies this partition".into(),
+        StatusReason::SourceSilent(seconds) => {
+            format!("the source has not answered for {seconds} s")
+        }
+        StatusReason::Drained => "everything that was received is in the replica".into(),
+        StatusReason::Draining => "what was received is still being written to the replica".into(),
+        StatusReason::DestinationStalled(seconds) => {
             format!("the destination has confirmed nothing for {seconds} s")
         }
-        Reason::TopicBehind(seconds) => {
+        StatusReason::TopicBehind(seconds) => {
             format!("the topic is {seconds} s behind its source; check the pipeline that fills it")
         }
-        Reason::Unwritten(changes) => {
+        StatusReason::Unwritten(changes) => {
             format!("{changes} changes were received and are not in the replica yet")
         }
-        Reason::Unsettled => {
+        StatusReason::Unsettled => {
             "the replica is not complete until it has the newest change of the source".into()
         }
-        Reason::Unconfirmed => "waiting for the source to report its newest position".into(),
-        Reason::Unread => "the source has changes that have not arrived yet".into(),
-        Reason::QuietStretch => {
+        StatusReason::Unconfirmed => "waiting for the source to report its newest position".into(),
+        StatusReason::Unread => "the source has changes that have not arrived yet".into(),
+        StatusReason::QuietStretch => {
             "reading through a quiet stretch of the stream, which may have changes behind it".into()
         }
-        Reason::UnknownPartitions(count) => {
+        StatusReason::UnknownPartitions(count) => {
             format!("the lag is an estimate that leaves out {count} partitions")
         }
-        Reason::NothingCopied => "nothing was copied yet".into(),
-        Reason::CopiedOnce => "copied once; no process follows the source".into(),
-        Reason::Incomplete => "the replica is not complete".into(),
-        Reason::NeverCompleted => "none has completed the replica".into(),
-        Reason::NoProcess => "no process of this machine runs the pipeline".into(),
-        Reason::Unresponsive => {
+        StatusReason::NothingCopied => "nothing was copied yet".into(),
+        StatusReason::CopiedOnce => "copied once; no process follows the source".into(),
+        StatusReason::Incomplete => "the replica is not complete".into(),
+        StatusReason::NeverCompleted => "none has completed the replica".into(),
+        StatusReason::NoProcess => "no process of this machine runs the pipeline".into(),
+        StatusReason::Unresponsive => {
             "the process that runs the pipeline does not answer; restart it".into()
         }
-        Reason::RunElsewhere(owner) => format!("run by another process, on {owner}"),
-        Reason::Ended(error) => format!("the last process ended with: {error}"),
-        Reason::SourceFailed(error) => format!("the source did not answer: {error}"),
-        Reason::Promoted(at) => {
+        StatusReason::RunElsewhere(owner) => format!("run by another process, on {owner}"),
+        StatusReason::Ended(error) => format!("the last process ended with: {error}"),
+        StatusReason::SourceFailed(error) => format!("the source did not answer: {error}"),
+        StatusReason::Promoted(at) => {
             format!(
                 "the primary was promoted or restored at {at:.0}, and nothing is copied to the other side"
             )

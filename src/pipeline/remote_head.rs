@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{Checkpoint, Position};
 use driftless_core::source::Source;
 use driftless_core::telemetry::waits::waiting;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::pipeline::control::{self, Request};
+use crate::pipeline::control::{self, ControlRequest};
 use crate::state_dir::StateDir;
 
 /// LIMIT: how long to wait for the running process to report the head, which it knows only after catching up. One day
@@ -26,12 +26,12 @@ async fn ask(local: &StateDir) -> Result<Option<Value>> {
     loop {
         match waiting(
             "the running process to catch up with the source",
-            control::ask(local, Request::Head, TIMEOUT),
+            control::ask(local, ControlRequest::Head, TIMEOUT),
         )
         .await
         {
             // The process went away; another one may have started.
-            Err(error) if error.fault() == Fault::Transient => sleep(PAUSE).await,
+            Err(error) if error.fault() == ErrorKind::Transient => sleep(PAUSE).await,
             answer => return answer,
         }
     }

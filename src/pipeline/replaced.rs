@@ -15,12 +15,12 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Item, Micros, Op, Row};
-use driftless_engine::pipeline::Keep;
+use driftless_core::model::{BackendItem, ChangeBatch, ChangeOp, RowChange, UnixMicros};
+use driftless_engine::pipeline::ReplacedRowLog;
 use driftless_engine::status::StatusHandle;
-use driftless_teleport::filter::classes::{self, Class};
+use driftless_teleport::filter::classes::{self, ItemClass};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -44,19 +44,19 @@ pub(crate) struct SaveOccasion {
 }
 
 /// Appends replaced items to a file that only its user may read.
-pub(crate) struct Replaced {
+pub(crate) struct ReplacedItemsFile {
     local: StateDir,
-    bodies: [Arc<dyn Codec>; 2],
+    bodies: [Arc<dyn ItemCodec>; 2],
     occasion: SaveOccasion,
     file: Mutex<Option<File>>,
 }
 
-impl Replaced {
+impl ReplacedItemsFile {
     /// Returns a writer that creates its file when the first item arrives. `bodies` decode the items of source and
     /// destination.
     pub(crate) fn new(
         local: &StateDir,
-        bodies: [Arc<dyn Codec>; 2],
+        bodies: [Arc<dyn ItemCodec>; 2],
         occasion: SaveOccasion,
     ) -> Self {
         Self {
@@ -75,8 +75,13 @@ impl Replaced {
     }
 }
 
-impl Keep for Replaced {
-    fn keep(&self, rows: &Batch, indices: &[usize], source: Option<&Batch>) -> Result<()> {
+impl ReplacedRowLog for ReplacedItemsFile {
+    fn keep(
+        &self,
+        rows: &ChangeBatch,
+        indices: &[usize],
+        source: Option<&ChangeBatch>,
+    ) -> Result<()> {
         if indices.is_empty() || !self.is_needed() {
             return Ok(());
         }
@@ -137,7 +142,7 @@ pub(crate) struct UnrecordedItems {
 }
 
 impl UnrecordedItems {
-    pub(crate) fn note_earlier(&mut self, row: Row<'_>, codec: &dyn Codec) {
+    pub(crate) fn note_earlier(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec) {
         if !is_passing(row.key)
             && let Ok(Some(value)) = codec.value(row)
         {
@@ -145,7 +150,7 @@ impl UnrecordedItems {
         }
     }
 
-    pub(crate) fn note_site(&mut self, row: Row<'_>, codec: &dyn Codec, now: Micros) {
+    pub(crate) fn note_site(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, now: UnixMicros) {
         if !is_passing(row.key)
             && let Ok(Some(value)) = codec.value(row)
             && self.earlier.get(&hash(row.key)) != Some(&hash(&value))
@@ -155,8 +160,8 @@ impl UnrecordedItems {
         }
     }
 
-    pub(crate) fn note_later(&mut self, row: Row<'_>, codec: &dyn Codec) {
-        if row.op == Op::Put
+    pub(crate) fn note_later(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec) {
+        if row.op == ChangeOp::Put
             && let Some(found) = self.found.get(row.key)
             && matches!(codec.value(row), Ok(Some(value)) if *value == **found)
         {
@@ -165,7 +170,7 @@ impl UnrecordedItems {
     }
 
     /// Leaves out what the rewind keeps.
-    pub(crate) fn spare(&mut self, kept: &BTreeMap<Vec<u8>, Item>) {
+    pub(crate) fn spare(&mut self, kept: &BTreeMap<Vec<u8>, BackendItem>) {
         self.found
             .retain(|key, value| kept.get(key).is_none_or(|item| item.value != *value));
     }
@@ -178,8 +183,8 @@ impl UnrecordedItems {
     }
 
     /// Names them, if there are any.
-    pub(crate) fn summary(&self) -> Option<LostItems> {
-        Some(LostItems::of_lines(self.lines())).filter(|lost| !lost.is_empty())
+    pub(crate) fn summary(&self) -> Option<OverwrittenItems> {
+        Some(OverwrittenItems::of_lines(self.lines())).filter(|lost| !lost.is_empty())
     }
 
     /// Saves them before a rewind to the time `at`, with the URI of their encrypted `backup`. Returns all that was saved
@@ -192,7 +197,7 @@ impl UnrecordedItems {
         local: &StateDir,
         at: Timestamp,
         backup: Option<&str>,
-    ) -> Result<Option<LostItems>> {
+    ) -> Result<Option<OverwrittenItems>> {
         let mut text = String::new();
         for mut line in self.lines() {
             line["rewound_to"] = json!(at);
@@ -204,7 +209,7 @@ impl UnrecordedItems {
         }
 
         let lines = saved_lines(local)?.filter(|line| line["rewound_to"] == json!(at));
-        let mut lost = LostItems::of_lines(lines);
+        let mut lost = OverwrittenItems::of_lines(lines);
         lost.write_resources(local, OF_REWIND)?;
         Ok(Some(lost).filter(|lost| !lost.is_empty()))
     }
@@ -241,7 +246,11 @@ fn may_hold_credentials(key: &[u8]) -> bool {
     };
     let is_plain = matches!(
         class,
-        Class::Locks | Class::Requests | Class::Updates | Class::Presence | Class::Migrations
+        ItemClass::Locks
+            | ItemClass::Requests
+            | ItemClass::Updates
+            | ItemClass::Presence
+            | ItemClass::Migrations
     );
     // Classes for test clusters hold no credentials either.
     !is_plain && !class.is_for_tests()
@@ -252,19 +261,19 @@ fn is_passing(key: &[u8]) -> bool {
     matches!(
         classes::of(key).map(|known| known.class),
         Some(
-            Class::Presence
-                | Class::Logins
-                | Class::Sessions
-                | Class::Migrations
-                | Class::Cluster
-                | Class::Namespaces
+            ItemClass::Presence
+                | ItemClass::Logins
+                | ItemClass::Sessions
+                | ItemClass::Migrations
+                | ItemClass::Cluster
+                | ItemClass::Namespaces
         )
     )
 }
 
 /// What a backend had before a failback or a rewind overwrote it. Heartbeats and logins are left out.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct LostItems {
+pub struct OverwrittenItems {
     /// The resources that the live backend lacks, as `kind/name`, locks first. They were lost, or deleted since.
     pub only_old: Vec<String>,
     /// The file that has them for `tctl create`.
@@ -280,18 +289,18 @@ pub struct LostItems {
     pub backup: Option<String>,
 }
 
-/// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes [`LostItems::file`].
+/// Reads the items that the pipelines in `folders` have replaced `since` a promotion, and writes [`OverwrittenItems::file`].
 ///
 /// # Errors
 /// If that file cannot be written.
-pub(crate) fn lost(folders: &[StateDir], since: Option<Timestamp>) -> Result<LostItems> {
+pub(crate) fn lost(folders: &[StateDir], since: Option<Timestamp>) -> Result<OverwrittenItems> {
     let mut lines = Vec::new();
     for local in folders {
         let is_wanted = |line: &Value| line["at"].as_str().and_then(|at| at.parse().ok()) >= since;
         lines.extend(saved_lines(local)?.filter(is_wanted));
     }
 
-    let mut lost = LostItems::of_lines(lines);
+    let mut lost = OverwrittenItems::of_lines(lines);
     if let Some(local) = folders.first() {
         lost.write_resources(local, OF_FAILBACK)?;
     }
@@ -311,7 +320,7 @@ fn saved_lines(local: &StateDir) -> Result<impl Iterator<Item = Value>> {
     Ok(lines.filter_map(|line| serde_json::from_str(&line).ok()))
 }
 
-impl LostItems {
+impl OverwrittenItems {
     fn of_lines(lines: impl IntoIterator<Item = Value>) -> Self {
         let mut lost = Self::default();
         let mut items = BTreeMap::new();
@@ -325,7 +334,7 @@ impl LostItems {
             let class = classes::of(key.as_bytes()).map(|known| known.class);
             if !is_passing(key.as_bytes()) {
                 // By key, roles come before the users who need them.
-                items.insert((class != Some(Class::Locks), key), (class, item));
+                items.insert((class != Some(ItemClass::Locks), key), (class, item));
             }
         }
 
@@ -339,10 +348,10 @@ impl LostItems {
 
             match name {
                 None => {
-                    let class = class.map_or("other", Class::name);
+                    let class = class.map_or("other", ItemClass::name);
                     *lost.unsaved.entry(class.to_owned()).or_default() += 1;
                 }
-                Some(name) if item["removed"] != true || class == Some(Class::Requests) => {
+                Some(name) if item["removed"] != true || class == Some(ItemClass::Requests) => {
                     lost.differed.push(name)
                 }
                 Some(name) => {

@@ -6,42 +6,43 @@
 use std::sync::Arc;
 
 use driftless_core::append_only::AppendOnly;
-use driftless_core::convert::{Codec, Converter};
-use driftless_core::endpoint::{Settings, SinkEndpoint, SourceEndpoint, are_mirrored};
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::convert::{ItemCodec, RowConverter};
+use driftless_core::endpoint::{EndpointSettings, SinkEndpoint, SourceEndpoint, are_mirrored};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Batch, Edit, Layout, Micros, PipelineId, PipelineRecord, Retention, Scope, Slice, Unseen,
+    ChangeBatch, ChangeEdit, DataLayout, EventRetention, PipelineId, PipelineRecord, PipelineScope,
+    TopicPartition, UncomparedData, UnixMicros,
 };
 use driftless_core::source::Source;
-use driftless_core::store::Store;
-use driftless_core::timing::Timing;
-use driftless_core::transform::Transform;
-use driftless_engine::mode::Mode;
+use driftless_core::store::RowStore;
+use driftless_core::timing::TimingSettings;
+use driftless_core::transform::RowTransform;
+use driftless_engine::mode::ReplicationMode;
 use driftless_lifecycle::TimelineId;
-use driftless_teleport::audit::conversion::Conversion;
+use driftless_teleport::audit::conversion::AuditEventConverter;
 use driftless_teleport::audit::retention::{AuditRetention, AuditSide};
-use driftless_teleport::filter::rules::Profile;
-use driftless_teleport::guard::{ClusterGuard, ClusterStore, Watched};
+use driftless_teleport::filter::rules::FilterProfile;
+use driftless_teleport::guard::{ClusterGuard, ClusterStore, GuardedStore};
 use driftless_teleport::test_cluster::TestClusterCheck;
 use driftless_teleport::{audit, filter};
 
-use crate::config::Snapshot;
+use crate::config::SnapshotConfig;
 use crate::config::unreadable::{UNKNOWN, UnreadableSource};
-use crate::config::{Config, Enabled, Lanes, Pipeline};
+use crate::config::{Config, JournalSwitch, LaneCount, PipelineConfig};
 use crate::recovery::guard::{DestinationGuard, PrimarySource, ReplicaEnrollment, WritePermit};
 use crate::recovery::sites::ClusterSites;
 use crate::registry::{codec, converter, events};
 use crate::state_dir::StateDir;
 
 /// A source of changes, and a store with the current rows of the same tables or keys. Both are unfiltered.
-pub(crate) type Followed = (Arc<dyn Source>, Arc<dyn Store>);
+pub(crate) type FollowedSource = (Arc<dyn Source>, Arc<dyn RowStore>);
 
 /// Everything that a command needs to know about one pipeline.
-pub(crate) struct Route {
+pub(crate) struct OpenPipeline {
     /// Pipeline name.
     pub id: PipelineId,
     /// The pipeline's configuration.
-    pub pipeline: Pipeline,
+    pub pipeline: PipelineConfig,
     /// The source of the changes.
     pub source: SourceEndpoint,
     /// The destination of the changes.
@@ -52,19 +53,19 @@ pub(crate) struct Route {
     pub overwrites_primary: bool,
     /// The source's rows, unfiltered. If the source is a topic, this store has only the auth servers' heartbeats, from
     /// all partitions. `None` if the source is a past state from a journal.
-    pub whole_source: Option<Arc<dyn Store>>,
+    pub whole_source: Option<Arc<dyn RowStore>>,
     /// The destination's rows, including those that the pipeline's filter hides.
-    pub whole_sink: Arc<dyn Store>,
+    pub whole_sink: Arc<dyn RowStore>,
     /// Whether the user lets driftless write under running auth servers.
     pub overwrites: bool,
     /// Decode the items of the source and of the destination. Set only if they hold a cluster's state.
-    pub codecs: Option<[Arc<dyn Codec>; 2]>,
+    pub codecs: Option<[Arc<dyn ItemCodec>; 2]>,
     /// Set if the source is a log whose events the sink must keep.
     pub append_only: Option<Arc<dyn AppendOnly>>,
     /// Converts between the two backends.
-    pub converter: Arc<dyn Converter>,
+    pub converter: Arc<dyn RowConverter>,
     /// What the pipeline covers, and its number of lanes.
-    pub scope: Scope,
+    pub scope: PipelineScope,
 
     /// The pipeline's directory for local state.
     pub local: StateDir,
@@ -72,17 +73,17 @@ pub(crate) struct Route {
     /// Announces uploaded recordings, and converts events. Set only for an audit pipeline.
     audit: Option<Arc<audit::source::EventTransform>>,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
     /// The pipeline's share of `memory`, in bytes.
     pub memory: usize,
 }
 
-impl Route {
+impl OpenPipeline {
     /// Opens both sides of a pipeline.
     ///
     /// # Errors
     /// Config, with the pipeline's name and side.
-    pub(crate) fn open(config: &Config, pipeline: &Pipeline) -> Result<Self> {
+    pub(crate) fn open(config: &Config, pipeline: &PipelineConfig) -> Result<Self> {
         Self::open_through(config, pipeline, false, &mut |(source, _)| Ok(source))
     }
 
@@ -90,12 +91,12 @@ impl Route {
     /// the pipeline reads. If `is_lost` is set, every request to the source fails at once.
     ///
     /// # Errors
-    /// Those of [`Route::open`] and of `through`.
+    /// Those of [`OpenPipeline::open`] and of `through`.
     pub(crate) fn open_through(
         config: &Config,
-        pipeline: &Pipeline,
+        pipeline: &PipelineConfig,
         is_lost: bool,
-        through: &mut dyn FnMut(Followed) -> Result<Arc<dyn Source>>,
+        through: &mut dyn FnMut(FollowedSource) -> Result<Arc<dyn Source>>,
     ) -> Result<Self> {
         let mut source = config
             .open_source(pipeline)
@@ -146,7 +147,7 @@ impl Route {
         if pipeline.rules.pseudonyms.is_some() {
             route
                 .source
-                .transform(&(Arc::new(filter::OneWayKeys) as Arc<dyn Transform>));
+                .transform(&(Arc::new(filter::OneWayKeys) as Arc<dyn RowTransform>));
         }
         if route.is_cluster()
             && pipeline.direction.timeline != TimelineId::INITIAL
@@ -161,12 +162,12 @@ impl Route {
             let earlier = converter(
                 pipeline.dst.registration(),
                 pipeline.src.registration(),
-                Layout::Cluster,
+                DataLayout::Cluster,
                 &largest,
             )?;
             route
                 .sink
-                .transform(&(Arc::new(NeverCopied(earlier)) as Arc<dyn Transform>));
+                .transform(&(Arc::new(NeverCopied(earlier)) as Arc<dyn RowTransform>));
         }
         let is_converted = conversion.is_some();
         if pipeline.is_audit() {
@@ -181,10 +182,10 @@ impl Route {
     /// Opens a route to the pipeline's destination from `source`, which reads a past state from a journal.
     ///
     /// # Errors
-    /// Those of [`Route::open`]. Config, if audit events would have to be converted for another backend.
+    /// Those of [`OpenPipeline::open`]. Config, if audit events would have to be converted for another backend.
     pub(crate) fn between(
         config: &Config,
-        pipeline: &Pipeline,
+        pipeline: &PipelineConfig,
         source: SourceEndpoint,
     ) -> Result<Self> {
         if conversion(pipeline)?.is_some() {
@@ -201,12 +202,12 @@ impl Route {
     /// Opens a route on which `pipeline` itself, with the lanes that it has, reads `src` instead of its source.
     pub(crate) async fn reading(
         config: &Config,
-        pipeline: &Pipeline,
-        src: Arc<dyn Settings>,
+        pipeline: &PipelineConfig,
+        src: Arc<dyn EndpointSettings>,
     ) -> Result<Self> {
-        let copy = Pipeline {
+        let copy = PipelineConfig {
             src,
-            lanes: Lanes::Auto,
+            lanes: LaneCount::Auto,
             ..pipeline.clone()
         };
         let mut route = Self {
@@ -218,9 +219,9 @@ impl Route {
 
     fn converted(
         config: &Config,
-        pipeline: &Pipeline,
+        pipeline: &PipelineConfig,
         mut source: SourceEndpoint,
-        conversion: Option<Arc<Conversion>>,
+        conversion: Option<Arc<AuditEventConverter>>,
     ) -> Result<Self> {
         let mut sink = config
             .open_sink(pipeline)
@@ -228,19 +229,19 @@ impl Route {
         let whole_sink = Arc::clone(&sink.store);
         let (src, dst, layout) = (&*pipeline.src, &*pipeline.dst, pipeline.src.layout());
         if let Some(slice) = src.slice() {
-            if layout == Layout::Raw {
+            if layout == DataLayout::Raw {
                 sink.follow_tables_of(&source.store);
             }
             sink.followed = Arc::clone(&sink.store);
-            sink.transform(&(Arc::new(slice) as Arc<dyn Transform>));
+            sink.transform(&(Arc::new(slice) as Arc<dyn RowTransform>));
         }
         // A topic stores raw bodies in the encoding of the backend on the other side.
         let (from, to) = match layout {
-            Layout::Raw if src.is_topic() => (dst, dst),
-            Layout::Raw if dst.is_topic() => (src, src),
+            DataLayout::Raw if src.is_topic() => (dst, dst),
+            DataLayout::Raw if dst.is_topic() => (src, src),
             _ => (src, dst),
         };
-        let codecs = if layout == Layout::Cluster {
+        let codecs = if layout == DataLayout::Cluster {
             Some([codec(src)?, codec(dst)?])
         } else {
             None
@@ -282,24 +283,24 @@ impl Route {
     }
 
     /// Adapts both sides to audit events.
-    fn adapt_to_audit(&mut self, conversion: Option<Arc<Conversion>>) -> Result<()> {
+    fn adapt_to_audit(&mut self, conversion: Option<Arc<AuditEventConverter>>) -> Result<()> {
         if let Some(table) = conversion
             .as_ref()
             .map(|conversion| conversion.sink.table())
         {
             self.sink.transform(
-                &(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn Transform>),
+                &(Arc::new(audit::sink::EventLookup(Arc::clone(table))) as Arc<dyn RowTransform>),
             );
         }
-        let Pipeline { src, dst, .. } = &self.pipeline;
+        let PipelineConfig { src, dst, .. } = &self.pipeline;
         self.append_only = Some(Arc::new(AuditRetention {
             source: AuditSide {
                 events: events(&**src)?,
-                retention: src.audit_retention().unwrap_or(Retention::USUAL),
+                retention: src.audit_retention().unwrap_or(EventRetention::USUAL),
             },
             sink: AuditSide {
                 events: events(&**dst)?,
-                retention: self.pipeline.retention().unwrap_or(Retention::USUAL),
+                retention: self.pipeline.retention().unwrap_or(EventRetention::USUAL),
             },
             is_converted: conversion.is_some(),
             can_overwrite: dst.expires_events(),
@@ -308,18 +309,18 @@ impl Route {
         let transform =
             audit::source::EventTransform::new(events(&*self.pipeline.src)?, conversion);
         self.source
-            .transform(&(Arc::clone(&transform) as Arc<dyn Transform>));
+            .transform(&(Arc::clone(&transform) as Arc<dyn RowTransform>));
         self.audit = Some(transform);
         Ok(())
     }
 
     /// Whether the pipeline copies the state of a Teleport cluster.
     pub(crate) fn is_cluster(&self) -> bool {
-        self.pipeline.dst.layout() == Layout::Cluster
+        self.pipeline.dst.layout() == DataLayout::Cluster
     }
 
     /// Returns the codecs of both sides, or fails if they hold no cluster's state.
-    pub(crate) fn codecs(&self) -> Result<&[Arc<dyn Codec>; 2]> {
+    pub(crate) fn codecs(&self) -> Result<&[Arc<dyn ItemCodec>; 2]> {
         self.codecs.as_ref().ok_or_else(|| {
             Error::config(format!(
                 "cannot use {}: it copies no cluster's state",
@@ -329,11 +330,11 @@ impl Route {
     }
 
     /// Returns what becomes of rows that only the destination has.
-    pub(crate) fn mode(&self) -> Mode {
+    pub(crate) fn mode(&self) -> ReplicationMode {
         if self.pipeline.is_audit() {
-            Mode::Append
+            ReplicationMode::Append
         } else {
-            Mode::Mirror
+            ReplicationMode::Mirror
         }
     }
 
@@ -377,7 +378,7 @@ impl Route {
                 store: Arc::clone(&self.whole_sink),
                 codec: of_sink,
             },
-            may_be_in_use: pipeline.force || pipeline.snapshot == Snapshot::Diff,
+            may_be_in_use: pipeline.force || pipeline.snapshot == SnapshotConfig::Diff,
         })
     }
 
@@ -396,7 +397,7 @@ impl Route {
     }
 
     /// Returns the time of the newest heartbeat of an auth server in the replica.
-    pub(crate) async fn last_heartbeat(&self) -> Result<Option<Micros>> {
+    pub(crate) async fn last_heartbeat(&self) -> Result<Option<UnixMicros>> {
         match self.heartbeats() {
             Some(guard) => guard.last_heartbeat().await,
             None => Ok(None),
@@ -414,14 +415,14 @@ impl Route {
         let codecs = self
             .codecs
             .as_ref()
-            .filter(|_| self.pipeline.rules.profile != Some(Profile::TestCluster));
+            .filter(|_| self.pipeline.rules.profile != Some(FilterProfile::TestCluster));
         let items = |store, side: usize| {
             Some(ClusterStore {
                 store: Arc::clone(store),
                 codec: Arc::clone(&codecs?[side]),
             })
         };
-        let watched = Watched {
+        let watched = GuardedStore {
             pipeline: self.id.clone(),
             is_source_promoted: self.pipeline.direction.timeline != TimelineId::INITIAL
                 && self.whole_source.is_some(),
@@ -493,7 +494,7 @@ impl Route {
         self.keep_lanes().await?;
         let source = match self.source.inspector.identity().await {
             Ok(source) => source,
-            Err(error) if matches!(error.fault(), Fault::Transient | Fault::Refused) => {
+            Err(error) if matches!(error.fault(), ErrorKind::Transient | ErrorKind::Refused) => {
                 return self
                     .sink
                     .sink
@@ -551,7 +552,7 @@ impl Route {
     ///
     /// # Errors
     /// When a side does not answer.
-    pub(crate) async fn unseen(&self, count: bool) -> Result<Vec<Unseen>> {
+    pub(crate) async fn unseen(&self, count: bool) -> Result<Vec<UncomparedData>> {
         let mut all = self.source.inspector.unseen(count).await?;
         all.extend(self.sink.inspector.unseen(count).await?);
         Ok(all)
@@ -584,7 +585,7 @@ impl Route {
     /// # Errors
     /// When the destination does not answer.
     pub(crate) async fn keep_lanes(&mut self) -> Result<()> {
-        if self.pipeline.lanes == Lanes::Auto
+        if self.pipeline.lanes == LaneCount::Auto
             && let Some(record) = self.sink.sink.inspect(&self.id).await?
         {
             self.scope.lanes = record.scope.lanes;
@@ -599,45 +600,48 @@ impl Route {
 
 /// Hides the items of a former primary that its replica could not hold, by the converter of that direction. Nobody has
 /// deleted them, so a failback keeps them.
-struct NeverCopied(Arc<dyn Converter>);
+struct NeverCopied(Arc<dyn RowConverter>);
 
-impl Transform for NeverCopied {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for NeverCopied {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         batch.edit(|row, _| {
             Ok(if matches!(self.0.left_out(row), Ok(Some(_))) {
-                Edit::LeaveOut
+                ChangeEdit::LeaveOut
             } else {
-                Edit::Keep
+                ChangeEdit::Keep
             })
         })
     }
 }
 
 /// Returns the conversion of a pipeline that copies audit events between two backends.
-fn conversion(pipeline: &Pipeline) -> Result<Option<Arc<Conversion>>> {
+fn conversion(pipeline: &PipelineConfig) -> Result<Option<Arc<AuditEventConverter>>> {
     let (source, sink) = (&*pipeline.src, &*pipeline.dst);
     if !pipeline.is_audit() || source.backend() == sink.backend() {
         return Ok(None);
     }
-    let retention = pipeline.retention().unwrap_or(Retention::USUAL).period();
-    Ok(Some(Arc::new(Conversion {
+    let retention = pipeline
+        .retention()
+        .unwrap_or(EventRetention::USUAL)
+        .period();
+    Ok(Some(Arc::new(AuditEventConverter {
         source: events(source)?,
         sink: events(sink)?,
         retention,
         source_retention: source
             .audit_retention()
-            .unwrap_or(Retention::USUAL)
+            .unwrap_or(EventRetention::USUAL)
             .period(),
     })))
 }
 
 /// Adds the pipeline's name to an error if there are several pipelines.
-fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
-    let name = Slice::pipeline(&pipeline.name);
+fn named(error: Error, config: &Config, pipeline: &PipelineConfig) -> Error {
+    let name = TopicPartition::pipeline(&pipeline.name);
     let is_alone = config
         .pipelines
         .iter()
-        .all(|other| Slice::pipeline(&other.name) == name);
+        .all(|other| TopicPartition::pipeline(&other.name) == name);
     if is_alone {
         error
     } else {
@@ -647,20 +651,20 @@ fn named(error: Error, config: &Config, pipeline: &Pipeline) -> Error {
 
 /// Returns the scope of a pipeline. Destinations compare its strings with those that they have stored, so their
 /// form must never change.
-fn scope(pipeline: &Pipeline) -> Scope {
+fn scope(pipeline: &PipelineConfig) -> PipelineScope {
     let (src, dst) = (&*pipeline.src, &*pipeline.dst);
     let mut extent = pipeline.rules.extent();
     extent.extend(src.traits().extent);
     // The order in the configuration makes no difference.
     extent.sort_unstable();
     extent.dedup();
-    let is_journaled = pipeline.journal.enabled != Enabled::Off;
+    let is_journaled = pipeline.journal.enabled != JournalSwitch::Off;
     let lanes = match pipeline.lanes {
-        Lanes::Fixed(lanes) => lanes,
+        LaneCount::Fixed(lanes) => lanes,
         // Each lane would write the positions of the heartbeats, and one carries all the rest.
-        Lanes::Auto if pipeline.saves_on_heartbeats() => 1,
-        Lanes::Auto if is_journaled => dst.lanes(src),
-        Lanes::Auto => 1,
+        LaneCount::Auto if pipeline.saves_on_heartbeats() => 1,
+        LaneCount::Auto if is_journaled => dst.lanes(src),
+        LaneCount::Auto => 1,
     };
     let (place, rules) = (dst.written_part(src), pipeline.rules.layout());
     let slice = src
@@ -673,7 +677,7 @@ fn scope(pipeline: &Pipeline) -> Scope {
         src.backend(),
         dst.backend()
     );
-    Scope {
+    PipelineScope {
         layout,
         extent: extent.join("\n"),
         lanes,
@@ -688,7 +692,7 @@ mod tests {
 
     struct Nothing;
 
-    impl driftless_core::yaml::Environment for Nothing {
+    impl driftless_core::yaml::ExpansionEnvironment for Nothing {
         fn variable(&self, _: &str) -> Option<String> {
             None
         }
@@ -698,7 +702,7 @@ mod tests {
         }
     }
 
-    fn scope_of(rest: &str) -> Scope {
+    fn scope_of(rest: &str) -> PipelineScope {
         let yaml =
             format!("src: {{type: sqlite, path: /a}}\ndst: {{type: sqlite, path: /b}}\n{rest}");
         let config = config::parse("clone.yaml", &yaml, &Nothing).unwrap();

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use parking_lot::Mutex;
 
-use crate::owner::{self, Ownership};
+use crate::owner::{self, PipelineOwnership};
 use crate::state_dir::StateDir;
 
 /// The scratch folders of this process.
@@ -31,17 +31,17 @@ pub(crate) fn remove_abandoned(pipeline: &StateDir) {
         .into_iter()
         .filter(|name| pipeline.file(name).join("scratch").is_dir())
     {
-        drop(Scratch::new(pipeline, name));
+        drop(ScratchFolder::new(pipeline, name));
     }
 }
 
 /// The folder. Removed when this value is dropped.
-pub(crate) struct Scratch {
+pub(crate) struct ScratchFolder {
     pub dir: PathBuf,
-    _lock: Ownership,
+    _lock: PipelineOwnership,
 }
 
-impl Scratch {
+impl ScratchFolder {
     /// Creates an empty folder for the command `name`, and removes what an earlier run has left there. Returns `None`
     /// while another process uses it.
     pub(crate) fn new(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
@@ -61,7 +61,7 @@ impl Scratch {
         Ok(Some(Self { dir, _lock }))
     }
 
-    /// Like [`Scratch::new`], but outlasts a `run` that is just removing what a killed command has left.
+    /// Like [`ScratchFolder::new`], but outlasts a `run` that is just removing what a killed command has left.
     pub(crate) async fn after_cleanup(pipeline: &StateDir, name: &str) -> Result<Option<Self>> {
         /// LIMIT: attempts, three seconds in all.
         const ATTEMPTS: u32 = 30;
@@ -76,9 +76,9 @@ impl Scratch {
     }
 
     /// Returns the settings of the backend in the folder.
-    pub(crate) fn backend(&self) -> Result<Arc<dyn Settings>> {
+    pub(crate) fn backend(&self) -> Result<Arc<dyn EndpointSettings>> {
         #[cfg(feature = "sqlite")]
-        return Ok(Arc::new(driftless_sqlite::Options::new(
+        return Ok(Arc::new(driftless_sqlite::SqliteOptions::new(
             self.dir.join("backend"),
         )));
         #[cfg(not(feature = "sqlite"))]
@@ -100,7 +100,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchFolder {
     fn drop(&mut self) {
         // If this fails, the next run of the command or `forget` removes the folder.
         drop(self.remove());

@@ -9,42 +9,49 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Finding, Layout, Level, Micros};
+use driftless_core::model::{
+    ChangeBatch, CheckFinding, Checkpoint, DataLayout, FindingSeverity, UnixMicros,
+};
 use driftless_core::timing::wall_clock;
-use driftless_journal::Items;
+use driftless_journal::JournalItemReader;
 use driftless_journal::QuietStretch;
-use driftless_journal::backup::Download;
+use driftless_journal::backup::DownloadedJournal;
 use driftless_journal::relay::{
-    Ack, CapturePause, Observation, ObservationLog, Relay, RelaySettings, Snapshots, blocking,
+    AckPolicy, CapturePause, HeadObservation, JournalRelay, ObservationLog, RelaySettings,
+    SnapshotSettings, blocking,
 };
 use driftless_journal::{
-    Disk, Eviction, Fetched, Folder, Key, Keys, OnDamage, Options, Reader, Retention, check, past,
+    EvictionPolicy, JournalDisk, JournalKey, JournalKeyring, JournalOptions, JournalReader,
+    JournalRetention, LocalDisk, OnDamage, ReadOutcome, check, past,
 };
 use driftless_lifecycle::TimelineId;
 use driftless_teleport::filter::classes;
 use jiff::Timestamp;
 
 use crate::config::unreadable::UnreadableSource;
-use crate::config::{Config, Destination, Pipeline};
-use crate::pipeline::route::Followed;
+use crate::config::{Config, DestinationSlot, PipelineConfig};
+use crate::pipeline::route::FollowedSource;
 use crate::registry::{codec, damage_policy};
 use crate::state_dir::{ObservedPeriods, StateDir};
 
 /// Returns the folder of a pipeline's journal.
-pub(crate) fn folder(config: &Config, pipeline: &Pipeline<impl Destination>) -> PathBuf {
+pub(crate) fn folder(config: &Config, pipeline: &PipelineConfig<impl DestinationSlot>) -> PathBuf {
     StateDir::new(&config.state_dir, &pipeline.reader).journal(pipeline.direction.timeline)
 }
 
 /// Returns what the writer of a pipeline's journal has seen of the source.
-pub(crate) fn observed(config: &Config, pipeline: &Pipeline<impl Destination>) -> ObservedPeriods {
+pub(crate) fn observed(
+    config: &Config,
+    pipeline: &PipelineConfig<impl DestinationSlot>,
+) -> ObservedPeriods {
     StateDir::new(&config.state_dir, &pipeline.reader).observed(pipeline.direction.timeline)
 }
 
 /// Returns how far a capture may be behind its source without a pause.
-pub(crate) fn usual_delay(config: &Config) -> Micros {
-    CapturePause::threshold(&config.timing.periods).as_micros() as Micros
+pub(crate) fn usual_delay(config: &Config) -> UnixMicros {
+    CapturePause::threshold(&config.timing.periods).as_micros() as UnixMicros
 }
 
 /// Records the observations in the reader's folder.
@@ -54,18 +61,19 @@ struct SavedObservations {
     lacks_commit_times: bool,
     merges_backlog: bool,
     /// How far a capture may be behind without a pause.
-    usual_delay: Micros,
+    usual_delay: UnixMicros,
     /// When the journal began, if the record of its earlier observations is lost.
-    began: Option<Micros>,
+    began: Option<UnixMicros>,
 }
 
 impl SavedObservations {
-    fn of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Self {
+    fn of(config: &Config, pipeline: &PipelineConfig<impl DestinationSlot>) -> Self {
         let lacks_commit_times = pipeline.src.traits().lacks_commit_times;
         let is_lost = lacks_commit_times && observed(config, pipeline).complete.is_none();
         let began = || {
             let (made, _) =
-                driftless_journal::time_range(&Log::of(config, pipeline).ok()?.disk).ok()??;
+                driftless_journal::time_range(&ReadOnlyJournal::of(config, pipeline).ok()?.disk)
+                    .ok()??;
             Some(made)
         };
 
@@ -81,7 +89,7 @@ impl SavedObservations {
 }
 
 impl ObservationLog for SavedObservations {
-    fn note(&self, observation: Observation) {
+    fn note(&self, observation: HeadObservation) {
         let backlog_after = self.merges_backlog.then_some(self.usual_delay);
         self.local
             .save_observed(self.timeline, observation, self.began, backlog_after);
@@ -91,18 +99,18 @@ impl ObservationLog for SavedObservations {
         self.lacks_commit_times
     }
 
-    fn note_pause(&self, latest: Micros) {
+    fn note_pause(&self, latest: UnixMicros) {
         self.local
             .save_pause(self.timeline, latest, self.usual_delay);
     }
 
-    fn complete(&self) -> Option<Micros> {
+    fn complete(&self) -> Option<UnixMicros> {
         self.local.observed(self.timeline).complete
     }
 }
 
 /// Returns the folders of a pipeline, of its reader, and of all pipelines that share this reader.
-pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<StateDir> {
+pub(crate) fn folders(config: &Config, pipeline: &PipelineConfig) -> Vec<StateDir> {
     let shares = if pipeline.is_journaled() {
         &pipeline.shares[..]
     } else {
@@ -119,10 +127,10 @@ pub(crate) fn folders(config: &Config, pipeline: &Pipeline) -> Vec<StateDir> {
 }
 
 /// Returns what reads the items of `src`, if that is a cluster's state.
-pub(crate) fn items(src: &dyn Settings) -> Result<Option<Items>> {
+pub(crate) fn items(src: &dyn EndpointSettings) -> Result<Option<JournalItemReader>> {
     Ok(match src.layout() {
-        Layout::Raw => None,
-        Layout::Cluster => Some(Items {
+        DataLayout::Raw => None,
+        DataLayout::Cluster => Some(JournalItemReader {
             codec: codec(src)?,
             policy: damage_policy(src, &[])?,
             is_presence: classes::is_presence,
@@ -137,11 +145,11 @@ pub(crate) fn items(src: &dyn Settings) -> Result<Option<Items>> {
 /// Config if a key in `journal` is invalid.
 pub(crate) fn reader(
     config: &Config,
-    pipeline: &Pipeline<impl Destination>,
+    pipeline: &PipelineConfig<impl DestinationSlot>,
     name: &str,
-    ack: Ack,
-    source: Followed,
-) -> Result<Arc<Relay>> {
+    ack: AckPolicy,
+    source: FollowedSource,
+) -> Result<Arc<JournalRelay>> {
     let (source, store) = source;
     let keys = keys(pipeline)?;
     let folder = folder(config, pipeline);
@@ -152,7 +160,8 @@ pub(crate) fn reader(
     // LIMIT: half of the memory is for batches, the other half for the buffer that waits for the disk. A growing
     // buffer may be twice as large as its contents, so the contents may take a quarter.
     let waiting_bytes = (memory / 4).clamp(1 << 20, 32 << 20);
-    let is_vital = (pipeline.src.layout() == Layout::Cluster).then_some(classes::is_authority as _);
+    let is_vital =
+        (pipeline.src.layout() == DataLayout::Cluster).then_some(classes::is_authority as _);
     let items = items(&*pipeline.src)?;
     let settings = RelaySettings {
         name: name.to_owned(),
@@ -160,38 +169,41 @@ pub(crate) fn reader(
         ack,
         memory,
         disk: Box::new(move || {
-            Folder::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn Disk>)
+            LocalDisk::own(&folder).map(|folder| Arc::new(folder) as Arc<dyn JournalDisk>)
         }),
-        options: Box::new(move || Options {
+        options: Box::new(move || JournalOptions {
             keys: own.clone(),
             on_damage: OnDamage::Cut,
             segment_bytes,
             waiting_bytes,
             items: items.clone(),
-            ..Options::new(lineage.clone())
+            ..JournalOptions::new(lineage.clone())
         }),
         keys,
-        retention: Retention {
+        retention: JournalRetention {
             bytes: pipeline.journal.max_bytes,
             age: micros(pipeline.journal.retain),
-            outrun: Eviction::All,
+            outrun: EvictionPolicy::All,
         },
-        snapshots: pipeline.journal.snapshot_every.map(|every| Snapshots {
-            store,
-            every,
-            is_vital,
-        }),
-        isolates_tables: pipeline.src.layout() == Layout::Raw && !pipeline.is_audit(),
+        snapshots: pipeline
+            .journal
+            .snapshot_every
+            .map(|every| SnapshotSettings {
+                store,
+                every,
+                is_vital,
+            }),
+        isolates_tables: pipeline.src.layout() == DataLayout::Raw && !pipeline.is_audit(),
         observations: Some(Arc::new(SavedObservations::of(config, pipeline))),
         now: wall_clock,
         periods: config.timing.periods,
     };
-    Ok(Relay::new(source, settings))
+    Ok(JournalRelay::new(source, settings))
 }
 
 /// A journal on the disk, opened for reading while another process may write it.
 #[derive(Clone)]
-pub(crate) struct Log {
+pub(crate) struct ReadOnlyJournal {
     /// The journal's name. It is that of its reader.
     pub name: String,
     /// The configured pipelines that read through the journal. May be empty.
@@ -199,19 +211,22 @@ pub(crate) struct Log {
     /// The path of the journal's folder.
     pub folder: PathBuf,
     /// The same folder, opened for reading. It takes no lock.
-    pub disk: Arc<dyn Disk>,
+    pub disk: Arc<dyn JournalDisk>,
     /// The keys that decrypt the journal.
-    pub keys: Keys,
+    pub keys: JournalKeyring,
     /// Set if the journal was made from a backup.
-    pub download: Option<Arc<Download>>,
+    pub download: Option<Arc<DownloadedJournal>>,
 }
 
-impl Log {
+impl ReadOnlyJournal {
     /// Opens the journal of a pipeline's source.
     ///
     /// # Errors
     /// Config if the source is read without a journal, if the journal does not exist yet, or if a key is invalid.
-    pub(crate) fn of(config: &Config, pipeline: &Pipeline<impl Destination>) -> Result<Self> {
+    pub(crate) fn of(
+        config: &Config,
+        pipeline: &PipelineConfig<impl DestinationSlot>,
+    ) -> Result<Self> {
         let name = pipeline.reader.as_str();
         let folder = folder(config, pipeline);
         if !pipeline.is_journaled() {
@@ -234,7 +249,7 @@ impl Log {
                 "cannot open the journal of {name}: {why}"
             )));
         }
-        let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
+        let disk = Arc::new(LocalDisk::at(&folder)) as Arc<dyn JournalDisk>;
         let shares = pipeline.shares.clone();
         let pipelines = if shares.is_empty() {
             vec![pipeline.name.clone()]
@@ -251,13 +266,13 @@ impl Log {
         })
     }
 
-    /// Opens the journal like [`Log::of`], for a command that takes it as the history of `src`.
+    /// Opens the journal like [`ReadOnlyJournal::of`], for a command that takes it as the history of `src`.
     ///
     /// # Errors
     /// Also Config, if the journal belongs to another source: two configurations without a `name` use the same folder.
     pub(crate) fn history_of(
         config: &Config,
-        pipeline: &Pipeline<impl Destination>,
+        pipeline: &PipelineConfig<impl DestinationSlot>,
     ) -> Result<Self> {
         let log = Self::of(config, pipeline)?;
         let sides = StateDir::new(&config.state_dir, &pipeline.reader).sides();
@@ -286,7 +301,7 @@ impl Log {
     }
 
     /// Returns the time up to which a backup has every change. For a journal, see [`observed`].
-    pub(crate) fn complete(&self) -> Option<Micros> {
+    pub(crate) fn complete(&self) -> Option<UnixMicros> {
         let complete = self.download.as_ref()?.complete()?;
         Some(complete.as_microsecond())
     }
@@ -295,21 +310,23 @@ impl Log {
     /// reading to the end. Runs on a thread where waiting for the disk blocks no other task.
     pub(crate) async fn fold<T: Send + 'static>(
         self,
-        open: impl FnOnce(Arc<dyn Disk>, Keys) -> Result<Reader> + Send + 'static,
+        open: impl FnOnce(Arc<dyn JournalDisk>, JournalKeyring) -> Result<JournalReader>
+        + Send
+        + 'static,
         is_needless: fn(&QuietStretch) -> bool,
         mut state: T,
-        visit: impl Fn(&mut T, &Batch) + Send + 'static,
+        visit: impl Fn(&mut T, &ChangeBatch) + Send + 'static,
     ) -> Result<(T, Option<Error>)> {
         let read = move |state: &mut T| {
-            let through = Reader::settled(&*self.disk);
+            let through = JournalReader::settled(&*self.disk);
             let mut reader = open(self.disk, self.keys)?;
             loop {
                 reader.skip_heartbeats(through, is_needless);
-                let mut batch = Batch::unpooled();
+                let mut batch = ChangeBatch::unpooled();
                 match reader.next(&mut batch, 1 << 20, through)? {
-                    Fetched::Run => visit(state, &batch),
-                    Fetched::Page(_) | Fetched::Note(_) => {}
-                    Fetched::End | Fetched::Torn(_) => return Ok(()),
+                    ReadOutcome::Run => visit(state, &batch),
+                    ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
+                    ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(()),
                 }
             }
         };
@@ -325,8 +342,8 @@ impl Log {
 ///
 /// # Errors
 /// Corrupt, if the end of the journal is damaged.
-pub(crate) fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Checkpoint>> {
-    let Ok(log) = Log::of(config, pipeline) else {
+pub(crate) fn captured(config: &Config, pipeline: &PipelineConfig) -> Result<Option<Checkpoint>> {
+    let Ok(log) = ReadOnlyJournal::of(config, pipeline) else {
         return Ok(None);
     };
     end(&log.disk, &log.keys)
@@ -335,19 +352,19 @@ pub(crate) fn captured(config: &Config, pipeline: &Pipeline) -> Result<Option<Ch
 /// Returns the folder of a journal that is turned off, if it can be read and ends after `frontier`.
 pub(crate) fn turned_off_ahead(
     config: &Config,
-    pipeline: &Pipeline,
+    pipeline: &PipelineConfig,
     frontier: &Checkpoint,
 ) -> Option<PathBuf> {
     let folder = folder(config, pipeline);
     if pipeline.is_journaled() || !holds_any(&folder) {
         return None;
     }
-    let disk: Arc<dyn Disk> = Arc::new(Folder::at(&folder));
+    let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&folder));
     let end = end(&disk, &keys(pipeline).ok()?).ok()??;
     end.is_ahead_of(frontier).then_some(folder)
 }
 
-fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
+fn end(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<Option<Checkpoint>> {
     // Only a journal without positions can be empty, and to list a long one takes time.
     if driftless_journal::reached(disk, keys)?.is_empty()
         && driftless_journal::list(disk)?
@@ -356,13 +373,13 @@ fn end(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Option<Checkpoint>> {
     {
         return Ok(None);
     }
-    let through = Reader::settled(&**disk);
-    past::find_point(disk, keys, &past::Bound::End, through).map(|place| Some(place.at))
+    let through = JournalReader::settled(&**disk);
+    past::find_point(disk, keys, &past::RecoveryTarget::End, through).map(|place| Some(place.at))
 }
 
 /// Returns the journals in `state_dir` that no pipeline reads. `config` must have all pipelines of the file, not only
 /// those chosen with `-p`.
-pub(crate) fn unread(config: &Config) -> Vec<Log> {
+pub(crate) fn unread(config: &Config) -> Vec<ReadOnlyJournal> {
     let read: Vec<String> = config
         .sources()
         .filter(|one| one.is_journaled())
@@ -376,13 +393,13 @@ pub(crate) fn unread(config: &Config) -> Vec<Log> {
         .collect();
     names.sort_unstable();
     let log = |(name, folder): (String, PathBuf)| {
-        let disk = Arc::new(Folder::at(&folder)) as Arc<dyn Disk>;
-        Log {
+        let disk = Arc::new(LocalDisk::at(&folder)) as Arc<dyn JournalDisk>;
+        ReadOnlyJournal {
             name,
             pipelines: Vec::new(),
             folder,
             disk,
-            keys: Keys::default(),
+            keys: JournalKeyring::default(),
             download: None,
         }
     };
@@ -401,7 +418,10 @@ pub(crate) fn unread(config: &Config) -> Vec<Log> {
 }
 
 /// Removes the journals of earlier timelines that `retain` no longer keeps. No writer tidies them.
-pub(crate) fn remove_old_journals(config: &Config, pipeline: &Pipeline<impl Destination>) {
+pub(crate) fn remove_old_journals(
+    config: &Config,
+    pipeline: &PipelineConfig<impl DestinationSlot>,
+) {
     /// LIMIT: so many earlier timelines stay at any age: the one before a failover, and the one before its return.
     const KEPT: usize = 2;
 
@@ -423,7 +443,7 @@ pub(crate) fn remove_old_journals(config: &Config, pipeline: &Pipeline<impl Dest
         .filter(|journal| age(journal) > Some(pipeline.journal.retain))
     {
         // Another pipeline of this reader may still be on that timeline.
-        if let Ok(_unused) = Folder::own(journal)
+        if let Ok(_unused) = LocalDisk::own(journal)
             && let Err(error) = std::fs::remove_dir_all(journal)
         {
             tracing::warn!(%error, "cannot remove {}, which holds secrets", journal.display());
@@ -432,25 +452,34 @@ pub(crate) fn remove_old_journals(config: &Config, pipeline: &Pipeline<impl Dest
 }
 
 /// Checks the journal of a pipeline, or the settings of the journal that it will have. Returns the problems.
-pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -> Vec<Finding> {
+pub(crate) fn findings(
+    config: &Config,
+    pipeline: &PipelineConfig<impl DestinationSlot>,
+) -> Vec<CheckFinding> {
     if !pipeline.is_journaled() {
         return Vec::new();
     }
     let keys = match keys(pipeline) {
         Ok(keys) => keys,
-        Err(error) => return vec![Finding::new(Level::Error, error.to_string(), "")],
+        Err(error) => {
+            return vec![CheckFinding::new(
+                FindingSeverity::Error,
+                error.to_string(),
+                "",
+            )];
+        }
     };
-    let expected = check::Expected {
+    let expected = check::JournalExpectations {
         max_bytes: pipeline.journal.max_bytes,
         snapshot_every: pipeline.journal.snapshot_every.map(micros),
         now: wall_clock(),
     };
     let folder = folder(config, pipeline);
     let mut found = check::check(&folder, &keys, expected);
-    if pipeline.src.layout() == Layout::Cluster && pipeline.journal.key.is_none() {
+    if pipeline.src.layout() == DataLayout::Cluster && pipeline.journal.key.is_none() {
         let advice = "in `journal`, set `key` to `openssl rand -hex 32`, and `old_keys: [none]` until \
          `retain` has passed";
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             "the journal holds the cluster's private keys, and is not encrypted",
             advice,
         ));
@@ -459,13 +488,13 @@ pub(crate) fn findings(config: &Config, pipeline: &Pipeline<impl Destination>) -
         let what = "driftless reads the whole table every `snapshot_every`, which costs as many read units as a full copy";
         let advice =
             "if you do not need to restore past states, set `snapshot_every: never` in `journal`";
-        found.push(Finding::new(Level::Note, what, advice));
+        found.push(CheckFinding::new(FindingSeverity::Note, what, advice));
     }
     found
 }
 
-fn micros(duration: std::time::Duration) -> Micros {
-    Micros::try_from(duration.as_micros()).unwrap_or(Micros::MAX)
+fn micros(duration: std::time::Duration) -> UnixMicros {
+    UnixMicros::try_from(duration.as_micros()).unwrap_or(UnixMicros::MAX)
 }
 
 /// Whether a folder holds a segment of a journal.
@@ -479,15 +508,15 @@ fn holds_any(folder: &Path) -> bool {
     })
 }
 
-fn keys(pipeline: &Pipeline<impl Destination>) -> Result<Keys> {
-    let parse = |text: &driftless_core::yaml::Secret| {
-        Key::parse(text.reveal()).map_err(|error| {
+fn keys(pipeline: &PipelineConfig<impl DestinationSlot>) -> Result<JournalKeyring> {
+    let parse = |text: &driftless_core::yaml::SecretString| {
+        JournalKey::parse(text.reveal()).map_err(|error| {
             error.during(format!("read the keys in `journal` of {}", pipeline.name))
         })
     };
     let mut keys = match &pipeline.journal.key {
-        Some(key) => Keys::new(parse(key)?),
-        None => Keys::default(),
+        Some(key) => JournalKeyring::new(parse(key)?),
+        None => JournalKeyring::default(),
     };
     for old in &pipeline.journal.old_keys {
         keys = match old.reveal() {
@@ -501,7 +530,7 @@ fn keys(pipeline: &Pipeline<impl Destination>) -> Result<Keys> {
 /// Returns the pipelines that read the same journal as `pipeline`, but that the user has not chosen with `-p`.
 pub(crate) fn unchosen_readers<'p>(
     config: &Config,
-    pipeline: &'p Pipeline<impl Destination>,
+    pipeline: &'p PipelineConfig<impl DestinationSlot>,
 ) -> Vec<&'p str> {
     let is_unchosen = |name: &&str| !config.pipelines.iter().any(|one| one.name == **name);
     let readers = if pipeline.is_journaled() {
@@ -533,7 +562,9 @@ mod tests {
                 table("one"),
                 table("two")
             );
-            let config = crate::config::parse("f", &text, &driftless_core::yaml::Process).unwrap();
+            let config =
+                crate::config::parse("f", &text, &driftless_core::yaml::ProcessEnvironment)
+                    .unwrap();
             let found = findings(&config, &config.pipelines[0]);
             found.iter().any(|finding| {
                 finding

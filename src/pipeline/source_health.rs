@@ -3,18 +3,18 @@
 use driftless_core::error::Result;
 use driftless_core::model::PipelineRecord;
 use driftless_core::pages::any_row;
-use driftless_engine::admit::Fact;
+use driftless_engine::admit::WriteRefusal;
 use driftless_engine::preflight;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::{probe, work};
 
 /// What `promote` has found at the source. Only a healthy source is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
+pub enum SourceHealth {
     /// It answers, nothing writes to it, and it shows no sign of harm.
     #[default]
     Healthy,
@@ -32,7 +32,7 @@ pub enum Source {
     RolledBack,
 }
 
-impl Source {
+impl SourceHealth {
     /// Returns the rest of a sentence that begins with "the source".
     pub(crate) fn describe(self, detail: Option<&str>) -> String {
         let state = match self {
@@ -51,30 +51,30 @@ impl Source {
 /// Returns the state of a source that is no longer what its replica was made from, and the evidence.
 pub(crate) async fn harm(
     config: &Config,
-    route: &Route,
-) -> Result<Option<(Source, Option<String>)>> {
+    route: &OpenPipeline,
+) -> Result<Option<(SourceHealth, Option<String>)>> {
     harm_since(config, route, probe::inspect(route).await?.as_ref()).await
 }
 
 /// The same for a replica with this `record`.
 pub(crate) async fn harm_since(
     config: &Config,
-    route: &Route,
+    route: &OpenPipeline,
     record: Option<&PipelineRecord>,
-) -> Result<Option<(Source, Option<String>)>> {
+) -> Result<Option<(SourceHealth, Option<String>)>> {
     let Some(fact) = preflight::distrust(&work::observer(route, config), record).await? else {
         return Ok(None);
     };
     Ok(Some(match fact {
-        Fact::DamagedSource(why) => (Source::Damaged, Some(why)),
-        Fact::RolledBack(sign) => (Source::RolledBack, Some(sign)),
-        Fact::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => (
-            Source::Damaged,
+        WriteRefusal::DamagedSource(why) => (SourceHealth::Damaged, Some(why)),
+        WriteRefusal::RolledBack(sign) => (SourceHealth::RolledBack, Some(sign)),
+        WriteRefusal::ClusterGone if any_row(&*route.source.store, |_| Ok(true)).await? => (
+            SourceHealth::Damaged,
             Some("it has lost the cluster's name".to_owned()),
         ),
-        Fact::ClusterGone | Fact::EmptySource => (Source::Empty, None),
+        WriteRefusal::ClusterGone | WriteRefusal::EmptySource => (SourceHealth::Empty, None),
         _ => (
-            Source::OtherCluster,
+            SourceHealth::OtherCluster,
             route
                 .is_cluster()
                 .then(|| "it holds another cluster".to_owned()),

@@ -13,11 +13,11 @@ use driftless_engine::report;
 use driftless_engine::status::StatusHandle;
 use metrics::gauge;
 
-use crate::config::{Config, Snapshot};
-use crate::pipeline::outcome::Verified;
-use crate::pipeline::route::Route;
+use crate::config::{Config, SnapshotConfig};
+use crate::pipeline::outcome::VerifyReport;
+use crate::pipeline::route::OpenPipeline;
 
-fn control(route: &Route) -> Option<&dyn ControlStore> {
+fn control(route: &OpenPipeline) -> Option<&dyn ControlStore> {
     route
         .sink
         .control
@@ -26,7 +26,7 @@ fn control(route: &Route) -> Option<&dyn ControlStore> {
 }
 
 /// Returns the alarm of a pipeline, if it is raised.
-pub(crate) async fn read(route: &Route) -> Result<Option<TamperAlarm>> {
+pub(crate) async fn read(route: &OpenPipeline) -> Result<Option<TamperAlarm>> {
     let Some(control) = control(route) else {
         return Ok(None);
     };
@@ -37,7 +37,7 @@ pub(crate) async fn read(route: &Route) -> Result<Option<TamperAlarm>> {
 }
 
 /// Keeps `status` and the metric at what the replica has recorded.
-pub(crate) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
+pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infallible {
     if control(route).is_none() {
         return std::future::pending().await;
     }
@@ -60,7 +60,7 @@ pub(crate) async fn watch(route: &Route, status: &StatusHandle) -> Infallible {
 }
 
 /// Raises the alarm if a comparison has found more harm than the one before. So `resume` lasts.
-pub(crate) async fn note_comparison(route: &Route, verified: &Verified) -> Result<()> {
+pub(crate) async fn note_comparison(route: &OpenPipeline, verified: &VerifyReport) -> Result<()> {
     let (Some(control), Some(log)) = (control(route), &route.append_only) else {
         return Ok(());
     };
@@ -83,7 +83,7 @@ pub(crate) async fn note_comparison(route: &Route, verified: &Verified) -> Resul
     let name = route.id.as_str();
     let timeline = route.pipeline.direction.timeline.0;
     // A first copy may find events of another origin, as in a failback.
-    let is_seeded = route.pipeline.force || route.pipeline.snapshot == Snapshot::Diff;
+    let is_seeded = route.pipeline.force || route.pipeline.snapshot == SnapshotConfig::Diff;
     let at_start = if is_seeded {
         found
     } else {
@@ -115,7 +115,7 @@ pub(crate) async fn note_comparison(route: &Route, verified: &Verified) -> Resul
 pub(crate) async fn clear(config: &Config) -> Result<Vec<(String, TamperAlarm)>> {
     let mut cleared = Vec::new();
     for pipeline in &config.pipelines {
-        let route = Route::open(config, pipeline)?;
+        let route = OpenPipeline::open(config, pipeline)?;
         let Some(control) = control(&route) else {
             continue;
         };

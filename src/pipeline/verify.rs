@@ -4,25 +4,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{self, Unseen, time};
+use driftless_core::model::{self, UncomparedData, time};
 use driftless_core::pages::any_row;
-use driftless_core::source::{Evidence, Feed};
+use driftless_core::source::{CaptureProfile, CompletenessEvidence};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{Fact, admit};
+use driftless_engine::admit::{WriteRefusal, admit};
 use driftless_engine::clock::RealClock;
-use driftless_engine::diff::compare::Difference;
+use driftless_engine::diff::compare::RowDifference;
 use driftless_engine::diff::verify;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
+use crate::config::{Config, PipelineConfig};
 use crate::owner;
-use crate::pipeline::control::{self, Process, REPAIR_STOPPED, Request};
-use crate::pipeline::outcome::Verified;
-use crate::pipeline::route::Route;
+use crate::pipeline::control::{self, ControlRequest, LocalProcessState, REPAIR_STOPPED};
+use crate::pipeline::outcome::VerifyReport;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::view::positions;
 use crate::pipeline::{copy, hold, probe, remote_head, work};
 
@@ -32,7 +32,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A key in which the sides differ: its table (empty in key-value layouts), the key, and the difference.
-type Sample = (String, Vec<u8>, Difference);
+type DifferenceSample = (String, Vec<u8>, RowDifference);
 
 /// Compares both sides of a pipeline. Returns the result and at most `show` differing keys.
 ///
@@ -40,10 +40,10 @@ type Sample = (String, Vec<u8>, Difference);
 /// When a side cannot be read, or the copy could not be repaired.
 pub(crate) async fn verify(
     config: &Config,
-    pipeline: &Pipeline,
+    pipeline: &PipelineConfig,
     repair: bool,
     show: usize,
-) -> Result<Verified> {
+) -> Result<VerifyReport> {
     let begun = Instant::now();
     let repaired = if repair {
         Box::pin(repair_copy(config, pipeline)).await?
@@ -51,10 +51,10 @@ pub(crate) async fn verify(
         0
     };
     // Open a new route. Some sources know their head only from their open stream, and the repair has closed its stream.
-    let route = Route::open(config, pipeline)?;
+    let route = OpenPipeline::open(config, pipeline)?;
     let comparison = Box::pin(compare(&route, show)).await?;
     comparison.save(&route);
-    Ok(Verified {
+    Ok(VerifyReport {
         repaired,
         seconds: begun.elapsed().as_secs_f64(),
         ..comparison.verified
@@ -62,13 +62,13 @@ pub(crate) async fn verify(
 }
 
 /// The result of a comparison that `status` does not know yet.
-pub(crate) struct Comparison {
-    pub verified: Verified,
+pub(crate) struct UnrecordedComparison {
+    pub verified: VerifyReport,
     is_unconfirmed: bool,
 }
 
 /// Compares both sides, and records nothing.
-pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
+pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<UnrecordedComparison> {
     let begun = Instant::now();
     let pipeline = &route.pipeline;
     let frontier = probe::inspect(route)
@@ -77,12 +77,13 @@ pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
         .unwrap_or_default();
     let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
     let feed = match control::status(&route.local, route.timing.limits.status).await {
-        Ok(Process::Answers(view)) => view.feed,
+        Ok(LocalProcessState::Answers(view)) => view.feed,
         _ => None,
     };
     // The replica may then only be behind, and waiting for a head would not help.
-    let is_unconfirmed = feed.is_some_and(|feed| feed.evidence == Evidence::Unconfirmed);
-    let sides = verify::Sides {
+    let is_unconfirmed =
+        feed.is_some_and(|feed| feed.evidence == CompletenessEvidence::Unconfirmed);
+    let sides = verify::ComparedStores {
         pipeline: route.id.clone(),
         mode: route.mode(),
         is_key_value: route.is_cluster(),
@@ -100,7 +101,7 @@ pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
         append_only: route.append_only.clone(),
         converter: Arc::clone(&route.converter),
         clock: Arc::new(RealClock::default()),
-        patience: pipeline.lag_budget + feed.map(Feed::delay).unwrap_or_default(),
+        patience: pipeline.lag_budget + feed.map(CaptureProfile::delay).unwrap_or_default(),
         live: probe::is_running(route).await?,
     };
 
@@ -112,18 +113,18 @@ pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
         && !any_row(&*route.source.store, |_| Ok(true)).await?
         && any_row(&*route.whole_sink, |_| Ok(true)).await?
     {
-        let emptied = Unseen::new(
+        let emptied = UncomparedData::new(
             "the source is empty, but the replica holds events; check `src`",
             "",
         );
-        unseen.push(Unseen {
+        unseen.push(UncomparedData {
             is_requested: true,
             ..emptied
         });
     }
     let rows: u64 = unseen.iter().map(|unseen| unseen.rows).sum();
     let count = verdict.differences() + rows;
-    let verified = Verified {
+    let verified = VerifyReport {
         name: pipeline.name.clone(),
         equal: count == 0 && !unseen.iter().any(|unseen| unseen.is_requested),
         live: verdict.live,
@@ -145,15 +146,15 @@ pub(crate) async fn compare(route: &Route, show: usize) -> Result<Comparison> {
         head: positions(&verdict.head),
         seconds: begun.elapsed().as_secs_f64(),
     };
-    Ok(Comparison {
+    Ok(UnrecordedComparison {
         verified,
         is_unconfirmed,
     })
 }
 
-impl Comparison {
+impl UnrecordedComparison {
     /// If the source is lost later, `status` and `promote` can learn of the differences only from this record.
-    pub(crate) fn save(&self, route: &Route) {
+    pub(crate) fn save(&self, route: &OpenPipeline) {
         let Self {
             verified,
             is_unconfirmed,
@@ -178,13 +179,13 @@ impl Comparison {
 
 /// Repairs the copy, and returns the number of repaired rows. If a process runs the pipeline, asks it to do the repair.
 /// Otherwise this process claims the pipeline.
-async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
-    let mut route = Route::open(config, pipeline)?;
+async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> {
+    let mut route = OpenPipeline::open(config, pipeline)?;
     let held = hold::pending(&route)
         .await?
-        .map(|hold| Fact::of_hold(&hold));
+        .map(|hold| WriteRefusal::of_hold(&hold));
     admit(&format!("repair {}", route.id), held, config.permissions)?;
-    let repaired = control::ask(&route.local, Request::Repair, REPAIR_TIMEOUT);
+    let repaired = control::ask(&route.local, ControlRequest::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting(
         "the running process to compare both sides and repair the replica",
         repaired,
@@ -254,11 +255,11 @@ async fn repair_copy(config: &Config, pipeline: &Pipeline) -> Result<u64> {
 }
 
 /// Returns the kind of a difference, and its key as text with the secret parts hidden.
-fn shown((table, key, difference): &Sample, is_cluster: bool) -> (&'static str, String) {
+fn shown((table, key, difference): &DifferenceSample, is_cluster: bool) -> (&'static str, String) {
     let what = match difference {
-        Difference::Missing => "missing",
-        Difference::Different => "different",
-        Difference::Extra => "extra",
+        RowDifference::Missing => "missing",
+        RowDifference::Different => "different",
+        RowDifference::Extra => "extra",
     };
     // The name of a sequence is not secret.
     let shown = match table.strip_prefix('!') {
@@ -278,7 +279,7 @@ mod tests {
         let sample = (
             String::new(),
             b"/tokens/planted-token".to_vec(),
-            Difference::Missing,
+            RowDifference::Missing,
         );
         let (what, shown) = shown(&sample, false);
         assert_eq!(what, "missing");
@@ -290,14 +291,14 @@ mod tests {
         let node = (
             String::new(),
             b"/nodes/default/abc".to_vec(),
-            Difference::Extra,
+            RowDifference::Extra,
         );
         assert!(super::shown(&node, false).1.starts_with("/nodes/default/…"));
 
         let role = (
             String::new(),
             b"/roles/dev/params".to_vec(),
-            Difference::Extra,
+            RowDifference::Extra,
         );
         assert_eq!(super::shown(&role, true).1, "role/dev");
     }

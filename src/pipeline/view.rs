@@ -4,25 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
-use driftless_core::model::{Checkpoint, Position, Slice, commit_time};
-use driftless_core::source::{Feed, Way};
+use driftless_core::model::{Checkpoint, Position, TopicPartition, commit_time};
+use driftless_core::source::{CaptureMethod, CaptureProfile};
 use driftless_core::telemetry::waits;
 use driftless_engine::plan;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{BackupStatus, LoginStatus, ObjectStatus, Phase, Status};
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{
+    BackupStatus, EngineStatus, LoginStatus, ObjectStatus, PipelinePhase,
+};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::reasons::Reasons;
+use crate::pipeline::reasons::StatusReasons;
 use crate::verdict::ProtectionVerdict;
 
-/// Follows the number in [`View::left_out`].
+/// Follows the number in [`PipelineStatus::left_out`].
 pub(crate) const LEFT_OUT: &str = "changes were left out since the start, because the destination cannot hold them; the log of `run` says why";
 
 /// The state of a pipeline. It has one name in `status`, on the page, in logs and in metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum PipelineState {
     /// The process connects to both sides, and claims the pipeline.
     Starting,
     /// Another process owns the pipeline; this one waits.
@@ -52,30 +54,34 @@ pub enum State {
     Unknown,
 }
 
-impl From<Phase> for State {
-    fn from(phase: Phase) -> Self {
+impl From<PipelinePhase> for PipelineState {
+    fn from(phase: PipelinePhase) -> Self {
         match phase {
-            Phase::Starting => Self::Starting,
-            Phase::Passive => Self::Passive,
-            Phase::Snapshot => Self::Snapshot,
-            Phase::CatchingUp => Self::CatchingUp,
-            Phase::Following => Self::Following,
-            Phase::Gap => Self::Gap,
-            Phase::Held => Self::Held,
-            Phase::Promoted => Self::Promoted,
-            Phase::Stopped => Self::Stopped,
+            PipelinePhase::Starting => Self::Starting,
+            PipelinePhase::Passive => Self::Passive,
+            PipelinePhase::Snapshot => Self::Snapshot,
+            PipelinePhase::CatchingUp => Self::CatchingUp,
+            PipelinePhase::Following => Self::Following,
+            PipelinePhase::Gap => Self::Gap,
+            PipelinePhase::Held => Self::Held,
+            PipelinePhase::Promoted => Self::Promoted,
+            PipelinePhase::Stopped => Self::Stopped,
         }
     }
 }
 
-impl From<&Status> for State {
-    fn from(status: &Status) -> Self {
+impl From<&EngineStatus> for PipelineState {
+    fn from(status: &EngineStatus) -> Self {
         match status.phase {
             // While the destination is away, no session asks the source.
-            Phase::Starting | Phase::CatchingUp | Phase::Following if !status.stall.is_zero() => {
+            PipelinePhase::Starting | PipelinePhase::CatchingUp | PipelinePhase::Following
+                if !status.stall.is_zero() =>
+            {
                 Self::DestinationStalled
             }
-            Phase::Starting | Phase::CatchingUp | Phase::Following if !status.silence.is_zero() => {
+            PipelinePhase::Starting | PipelinePhase::CatchingUp | PipelinePhase::Following
+                if !status.silence.is_zero() =>
+            {
                 Self::SourceSilent
             }
             phase => phase.into(),
@@ -83,7 +89,7 @@ impl From<&Status> for State {
     }
 }
 
-impl std::fmt::Display for State {
+impl std::fmt::Display for PipelineState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.serialize(f)
     }
@@ -91,11 +97,11 @@ impl std::fmt::Display for State {
 
 /// The status of one pipeline at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct View {
+pub struct PipelineStatus {
     /// Pipeline name.
     pub name: String,
     /// What the pipeline is doing.
-    pub state: State,
+    pub state: PipelineState,
     /// The host or pod that runs the pipeline; null if none is known. For a topic, those of all its partitions.
     pub host: Option<String>,
     /// Whether the destination equals a state that the source had, with nothing missing.
@@ -112,7 +118,7 @@ pub struct View {
     pub lag_changes: Option<u64>,
     /// How a source that is polled gets its changes, and whether `lag_seconds` is an estimate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feed: Option<Feed>,
+    pub feed: Option<CaptureProfile>,
     /// For each partition, the position up to which the destination has all changes.
     pub frontier: String,
     /// The newest position of the source, per partition.
@@ -123,7 +129,7 @@ pub struct View {
     pub epoch: u64,
     /// Why the pipeline is not ready, or what it waits for. Empty otherwise.
     #[serde(flatten)]
-    pub reasons: Reasons,
+    pub reasons: StatusReasons,
     /// Number of key ranges in the copy, resync or repair that is running, or that ran last.
     pub ranges: usize,
     /// How many of `ranges` are finished.
@@ -150,46 +156,46 @@ pub struct View {
     pub backup: Option<BackupStatus>,
     /// If this is the total of a pipeline that applies a topic: the status of each partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub partitions: Vec<View>,
+    pub partitions: Vec<PipelineStatus>,
 }
 
-impl View {
+impl PipelineStatus {
     /// Returns one status for each pipeline: that of a topic's partitions becomes their total. Pure.
     pub fn totals(all: &[Self]) -> Vec<Self> {
         let total = |parts: &[Self]| {
-            if parts[0].name == Slice::pipeline(&parts[0].name) {
+            if parts[0].name == TopicPartition::pipeline(&parts[0].name) {
                 parts[0].clone()
             } else {
                 Self::total(parts)
             }
         };
-        all.chunk_by(|one, next| Slice::are_siblings(&one.name, &next.name))
+        all.chunk_by(|one, next| TopicPartition::are_siblings(&one.name, &next.name))
             .map(total)
             .collect()
     }
 
     fn total(parts: &[Self]) -> Self {
-        const BEST_FIRST: [State; 5] = [
-            State::Following,
-            State::CatchingUp,
-            State::Passive,
-            State::Starting,
-            State::Snapshot,
+        const BEST_FIRST: [PipelineState; 5] = [
+            PipelineState::Following,
+            PipelineState::CatchingUp,
+            PipelineState::Passive,
+            PipelineState::Starting,
+            PipelineState::Snapshot,
         ];
         let state = |one: &Self| match one.state {
-            State::Passive | State::Following | State::CatchingUp
+            PipelineState::Passive | PipelineState::Following | PipelineState::CatchingUp
                 if one
                     .reasons
                     .iter()
-                    .any(|why| matches!(why, Reason::SourceFailed(_))) =>
+                    .any(|why| matches!(why, StatusReason::SourceFailed(_))) =>
             {
-                State::SourceSilent
+                PipelineState::SourceSilent
             }
-            State::Passive if one.reasons.contains(&Reason::AssignedElsewhere) => {
+            PipelineState::Passive if one.reasons.contains(&StatusReason::AssignedElsewhere) => {
                 if one.consistent {
-                    State::Following
+                    PipelineState::Following
                 } else {
-                    State::CatchingUp
+                    PipelineState::CatchingUp
                 }
             }
             state => state,
@@ -200,11 +206,16 @@ impl View {
                 .position(|known| known == state)
                 .unwrap_or(usize::MAX)
         });
-        let mut reasons: Vec<Reason> = Vec::new();
+        let mut reasons: Vec<StatusReason> = Vec::new();
         for reason in parts
             .iter()
             .flat_map(|one| one.reasons.iter())
-            .filter(|why| !matches!(why, Reason::AssignedElsewhere | Reason::RunElsewhere(_)))
+            .filter(|why| {
+                !matches!(
+                    why,
+                    StatusReason::AssignedElsewhere | StatusReason::RunElsewhere(_)
+                )
+            })
         {
             if reasons
                 .iter()
@@ -217,7 +228,7 @@ impl View {
         reasons.extend(
             (1..parts.len())
                 .contains(&unknown)
-                .then_some(Reason::UnknownPartitions(unknown)),
+                .then_some(StatusReason::UnknownPartitions(unknown)),
         );
         let sum = |field: fn(&Self) -> u64| parts.iter().map(field).sum();
         let hosts: BTreeSet<_> = parts.iter().filter_map(|one| one.host.clone()).collect();
@@ -241,7 +252,7 @@ impl View {
             unfit: parts[0].unfit.clone(),
             partitions: parts.to_vec(),
             ..Self::new(
-                Slice::pipeline(&parts[0].name),
+                TopicPartition::pipeline(&parts[0].name),
                 worst.unwrap_or_default(),
                 reasons,
             )
@@ -249,7 +260,11 @@ impl View {
     }
 
     /// Returns the status of a pipeline of which only this is known.
-    pub(crate) fn new(name: &str, state: State, reasons: impl IntoIterator<Item = Reason>) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        state: PipelineState,
+        reasons: impl IntoIterator<Item = StatusReason>,
+    ) -> Self {
         Self {
             name: name.to_owned(),
             state,
@@ -259,14 +274,14 @@ impl View {
     }
 }
 
-impl From<&Status> for View {
-    fn from(status: &Status) -> Self {
+impl From<&EngineStatus> for PipelineStatus {
+    fn from(status: &EngineStatus) -> Self {
         Self {
             name: status.name.clone(),
             state: status.into(),
             host: match (&status.reason, status.phase) {
-                (Some(Reason::OwnedBy(host)), _) => Some(host.clone()),
-                (_, Phase::Passive | Phase::Stopped) => None,
+                (Some(StatusReason::OwnedBy(host)), _) => Some(host.clone()),
+                (_, PipelinePhase::Passive | PipelinePhase::Stopped) => None,
                 _ => Some(crate::owner::host()),
             },
             consistent: status.is_known_consistent(),
@@ -305,7 +320,7 @@ pub(crate) fn positions(checkpoint: &Checkpoint) -> String {
 }
 
 /// Returns whether the copy of a pipeline is or was consistent, see [`was_consistent`].
-pub(crate) fn has_been_consistent(status: &Status) -> bool {
+pub(crate) fn has_been_consistent(status: &EngineStatus) -> bool {
     status.consistent || was_consistent(&status.frontier)
 }
 
@@ -318,25 +333,27 @@ pub(crate) fn was_consistent(frontier: &Checkpoint) -> bool {
 
 /// The status of all pipelines of a process.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Views {
+pub(crate) struct ProcessStatus {
     pub verdict: ProtectionVerdict,
     /// One entry for each pipeline, in the order of the configuration.
-    pub pipelines: Vec<View>,
+    pub pipelines: Vec<PipelineStatus>,
 }
 
 /// Returns the reason why an operator cannot rely on a pipeline yet, in one line, or `None` if the pipeline is ready.
 /// `budget` is the lag that the configuration allows.
-pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<String> {
+pub(crate) fn unready(status: &EngineStatus, budget: std::time::Duration) -> Option<String> {
     let why = match status.phase {
-        Phase::Passive if status.reason == Some(Reason::AssignedElsewhere) => return None,
-        Phase::Starting => "starting".to_owned(),
-        Phase::Stopped => "stopped".to_owned(),
-        Phase::Passive => "standing by while another process owns the pipeline".to_owned(),
-        Phase::Snapshot => "the initial snapshot is under way".to_owned(),
-        Phase::Held => "held".to_owned(),
-        Phase::Promoted => "no replica".to_owned(),
-        Phase::Gap => "resyncing after a gap".to_owned(),
-        Phase::CatchingUp | Phase::Following => {
+        PipelinePhase::Passive if status.reason == Some(StatusReason::AssignedElsewhere) => {
+            return None;
+        }
+        PipelinePhase::Starting => "starting".to_owned(),
+        PipelinePhase::Stopped => "stopped".to_owned(),
+        PipelinePhase::Passive => "standing by while another process owns the pipeline".to_owned(),
+        PipelinePhase::Snapshot => "the initial snapshot is under way".to_owned(),
+        PipelinePhase::Held => "held".to_owned(),
+        PipelinePhase::Promoted => "no replica".to_owned(),
+        PipelinePhase::Gap => "resyncing after a gap".to_owned(),
+        PipelinePhase::CatchingUp | PipelinePhase::Following => {
             let lag = match status.lag {
                 _ if !status.stall.is_zero()
                     || status.difference.is_some()
@@ -372,7 +389,7 @@ pub(crate) fn unready(status: &Status, budget: std::time::Duration) -> Option<St
 
 /// Returns why a pipeline is in its state: what it waits for, what its destination refuses, and what its source warns
 /// of.
-pub(crate) fn reasons(status: &Status) -> Reasons {
+pub(crate) fn reasons(status: &EngineStatus) -> StatusReasons {
     let waits = if status.refusal.is_some() || !status.silence.is_zero() {
         None
     } else {
@@ -384,19 +401,19 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
     let others = [
         status
             .pending_hold()
-            .map(|hold| Reason::Held(hold.clone().into())),
-        status.tamper_alarm.map(Reason::Tampered),
-        delay.map(Reason::TopicBehind),
+            .map(|hold| StatusReason::Held(hold.clone().into())),
+        status.tamper_alarm.map(StatusReason::Tampered),
+        delay.map(StatusReason::TopicBehind),
         backlog(status),
         (status.consistent && status.is_unconfirmed() && status.silence.is_zero())
-            .then_some(Reason::QuietStretch),
-        status.difference.clone().map(Reason::Differs),
+            .then_some(StatusReason::QuietStretch),
+        status.difference.clone().map(StatusReason::Differs),
         status.reason.clone(),
-        status.refusal.clone().map(Reason::Refused),
-        status.problem.clone().map(Reason::Problem),
-        login_problem(status).map(Reason::Problem),
-        status.schema_problem.clone().map(Reason::Problem),
-        waits.map(Reason::Waiting),
+        status.refusal.clone().map(StatusReason::Refused),
+        status.problem.clone().map(StatusReason::Problem),
+        login_problem(status).map(StatusReason::Problem),
+        status.schema_problem.clone().map(StatusReason::Problem),
+        waits.map(StatusReason::Waiting),
     ];
     outage(status)
         .into_iter()
@@ -406,10 +423,10 @@ pub(crate) fn reasons(status: &Status) -> Reasons {
 }
 
 /// Returns what a fresh login has shown, unless the pipeline has met that failure itself.
-fn login_problem(status: &Status) -> Option<String> {
+fn login_problem(status: &EngineStatus) -> Option<String> {
     let is_known = !status.silence.is_zero()
         || !status.stall.is_zero()
-        || matches!(status.reason, Some(Reason::Failed(_)));
+        || matches!(status.reason, Some(StatusReason::Failed(_)));
     [&status.source_login, &status.sink_login]
         .into_iter()
         .filter(|login| !(is_known && login.is_doubtful()))
@@ -417,7 +434,7 @@ fn login_problem(status: &Status) -> Option<String> {
 }
 
 /// Returns one reason for the tables that are being resynced, and one for each error that stops some.
-pub(crate) fn stale_tables(status: &Status) -> impl Iterator<Item = Reason> {
+pub(crate) fn stale_tables(status: &EngineStatus) -> impl Iterator<Item = StatusReason> {
     let mut by_error = BTreeMap::<_, Vec<_>>::new();
     for (name, table) in &status.stale_tables {
         by_error
@@ -426,35 +443,40 @@ pub(crate) fn stale_tables(status: &Status) -> impl Iterator<Item = Reason> {
             .push(name.clone());
     }
     by_error.into_iter().map(|(error, names)| match error {
-        Some(error) => Reason::StoppedTables(names, error),
-        None => Reason::StaleTables(names),
+        Some(error) => StatusReason::StoppedTables(names, error),
+        None => StatusReason::StaleTables(names),
     })
 }
 
 /// Whether the source is known to be silent. While the destination is away, no session asks the source.
-pub(crate) fn is_source_silent(status: &Status) -> bool {
+pub(crate) fn is_source_silent(status: &EngineStatus) -> bool {
     !status.silence.is_zero() && status.stall.is_zero()
 }
 
 /// Returns which side does not answer, for how long, and whether the copy has all received changes.
-fn outage(status: &Status) -> Vec<Reason> {
-    let silent = Reason::SourceSilent(status.silence.as_secs());
+fn outage(status: &EngineStatus) -> Vec<StatusReason> {
+    let silent = StatusReason::SourceSilent(status.silence.as_secs());
     match status.phase {
-        Phase::Stopped | Phase::Promoted => Vec::new(),
-        _ if !status.stall.is_zero() => vec![Reason::DestinationStalled(status.stall.as_secs())],
+        PipelinePhase::Stopped | PipelinePhase::Promoted => Vec::new(),
+        _ if !status.stall.is_zero() => {
+            vec![StatusReason::DestinationStalled(status.stall.as_secs())]
+        }
         _ if status.silence.is_zero() => Vec::new(),
-        Phase::Passive => Vec::new(),
-        Phase::CatchingUp | Phase::Following => {
+        PipelinePhase::Passive => Vec::new(),
+        PipelinePhase::CatchingUp | PipelinePhase::Following => {
             vec![
                 silent,
                 if status.drained {
-                    Reason::Drained
+                    StatusReason::Drained
                 } else {
-                    Reason::Draining
+                    StatusReason::Draining
                 },
             ]
         }
-        Phase::Starting | Phase::Snapshot | Phase::Gap | Phase::Held => vec![silent],
+        PipelinePhase::Starting
+        | PipelinePhase::Snapshot
+        | PipelinePhase::Gap
+        | PipelinePhase::Held => vec![silent],
     }
 }
 
@@ -463,7 +485,7 @@ const CURRENT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Returns what the copy still lacks while it catches up. Returns `None` if the lag is
 /// small, or if the status already has another reason.
-fn backlog(status: &Status) -> Option<Reason> {
+fn backlog(status: &EngineStatus) -> Option<StatusReason> {
     let has_reason =
         status.reason.is_some() || status.refusal.is_some() || !status.silence.is_zero();
     // After a restart of the pipeline, a lag of zero is stale: a failing source may have caused the restart.
@@ -471,8 +493,10 @@ fn backlog(status: &Status) -> Option<Reason> {
     let is_current = status.consistent
         && !is_unconfirmed
         && status.lag.is_some_and(|lag| lag < CURRENT + status.delay);
-    let is_paused = status.feed.is_some_and(|feed| feed.way == Way::Paused);
-    if status.phase != Phase::CatchingUp
+    let is_paused = status
+        .feed
+        .is_some_and(|feed| feed.way == CaptureMethod::Paused);
+    if status.phase != PipelinePhase::CatchingUp
         || has_reason
         || is_paused
         || is_current
@@ -481,14 +505,14 @@ fn backlog(status: &Status) -> Option<Reason> {
         return None;
     }
     Some(match status.lag_changes {
-        Some(changes @ 1..) => Reason::Unwritten(changes),
-        _ if !status.consistent => Reason::Unsettled,
-        _ if is_unconfirmed => Reason::Unconfirmed,
-        _ => Reason::Unread,
+        Some(changes @ 1..) => StatusReason::Unwritten(changes),
+        _ if !status.consistent => StatusReason::Unsettled,
+        _ if is_unconfirmed => StatusReason::Unconfirmed,
+        _ => StatusReason::Unread,
     })
 }
 
-fn because(why: &str, reason: &Reasons) -> String {
+fn because(why: &str, reason: &StatusReasons) -> String {
     if reason.is_empty() {
         why.to_owned()
     } else {
@@ -504,59 +528,72 @@ mod tests {
 
     #[test]
     fn ready_means_consistent_with_lag_within_the_limit() {
-        let status = |phase, consistent, lag: Option<u64>| Status {
+        let status = |phase, consistent, lag: Option<u64>| EngineStatus {
             phase,
             consistent,
             lag: lag.map(Duration::from_secs),
-            ..Status::default()
+            ..EngineStatus::default()
         };
         for (phase, consistent, lag, why) in [
-            (Phase::Following, true, Some(0), None),
-            (Phase::CatchingUp, true, Some(5), None),
+            (PipelinePhase::Following, true, Some(0), None),
+            (PipelinePhase::CatchingUp, true, Some(5), None),
             (
-                Phase::Following,
+                PipelinePhase::Following,
                 true,
                 Some(6),
                 Some("6.0 s behind; `lag_budget` allows 5.0 s"),
             ),
             (
-                Phase::Following,
+                PipelinePhase::Following,
                 true,
                 None,
                 Some("the source's newest position is not known yet"),
             ),
-            (Phase::Following, false, Some(0), Some("not consistent yet")),
             (
-                Phase::Snapshot,
+                PipelinePhase::Following,
+                false,
+                Some(0),
+                Some("not consistent yet"),
+            ),
+            (
+                PipelinePhase::Snapshot,
                 false,
                 Some(0),
                 Some("the initial snapshot is under way"),
             ),
-            (Phase::Gap, true, Some(0), Some("resyncing after a gap")),
             (
-                Phase::Passive,
+                PipelinePhase::Gap,
+                true,
+                Some(0),
+                Some("resyncing after a gap"),
+            ),
+            (
+                PipelinePhase::Passive,
                 true,
                 Some(0),
                 Some("standing by while another process owns the pipeline"),
             ),
-            (Phase::Stopped, true, Some(0), Some("stopped")),
+            (PipelinePhase::Stopped, true, Some(0), Some("stopped")),
         ] {
             assert_eq!(
                 unready(&status(phase, consistent, lag), Duration::from_secs(5)).as_deref(),
                 why
             );
         }
-        let troubled = Status {
+        let troubled = EngineStatus {
             problem: Some("fix this".into()),
-            ..status(Phase::Following, true, Some(0))
+            ..status(PipelinePhase::Following, true, Some(0))
         };
         assert_eq!(
             unready(&troubled, Duration::from_secs(5)).as_deref(),
             Some("fix this")
         );
-        assert_eq!(View::from(&troubled).reasons.to_string(), "fix this");
-        let late = Status {
-            reason: Some(Reason::Failed("catching up".into())),
+        assert_eq!(
+            PipelineStatus::from(&troubled).reasons.to_string(),
+            "fix this"
+        );
+        let late = EngineStatus {
+            reason: Some(StatusReason::Failed("catching up".into())),
             lag: Some(Duration::from_secs(6)),
             ..troubled
         };
@@ -565,36 +602,36 @@ mod tests {
             why.as_deref(),
             Some("6.0 s behind; `lag_budget` allows 5.0 s: catching up; fix this")
         );
-        let refused = Status {
+        let refused = EngineStatus {
             refusal: Some("no room".into()),
             ..late
         };
         assert_eq!(
-            View::from(&refused).reasons.to_string(),
+            PipelineStatus::from(&refused).reasons.to_string(),
             "catching up; no room; fix this"
         );
     }
 
     #[test]
     fn silence_of_the_source_is_reported_with_its_duration() {
-        let following = Status {
-            phase: Phase::Following,
+        let following = EngineStatus {
+            phase: PipelinePhase::Following,
             consistent: true,
             drained: true,
-            ..Status::default()
+            ..EngineStatus::default()
         };
-        assert!(View::from(&following).consistent);
-        let away = Status {
+        assert!(PipelineStatus::from(&following).consistent);
+        let away = EngineStatus {
             silence: Duration::from_secs(137),
             ..following
         };
-        let view = View::from(&away);
+        let view = PipelineStatus::from(&away);
         assert_eq!(
             view.reasons.to_string(),
             "the source has not answered for 137 s; everything that was received is in the replica"
         );
         assert_eq!((view.consistent, view.was_consistent), (false, true));
-        let writing = View::from(&Status {
+        let writing = PipelineStatus::from(&EngineStatus {
             drained: false,
             ..away.clone()
         });
@@ -606,8 +643,8 @@ mod tests {
             "{}",
             writing.reasons.to_string()
         );
-        let copying = View::from(&Status {
-            phase: Phase::Snapshot,
+        let copying = PipelineStatus::from(&EngineStatus {
+            phase: PipelinePhase::Snapshot,
             ..away
         });
         assert_eq!(
@@ -619,18 +656,18 @@ mod tests {
     #[test]
     fn restarted_pipeline_is_not_up_to_date_before_its_source_answers() {
         let lag = Some(Duration::ZERO);
-        let restarted = Status {
-            phase: Phase::CatchingUp,
+        let restarted = EngineStatus {
+            phase: PipelinePhase::CatchingUp,
             consistent: true,
             lag,
-            ..Status::default()
+            ..EngineStatus::default()
         };
         assert_eq!(
             reasons(&restarted).to_string(),
             "waiting for the source to report its newest position"
         );
         assert_eq!(
-            reasons(&Status {
+            reasons(&EngineStatus {
                 lag: Some(Duration::from_millis(300)),
                 ..restarted
             })
@@ -642,13 +679,13 @@ mod tests {
     #[test]
     fn lagging_pipeline_reports_what_the_copy_lacks() {
         let behind = |consistent, lag_changes| {
-            let status = Status {
-                phase: Phase::CatchingUp,
+            let status = EngineStatus {
+                phase: PipelinePhase::CatchingUp,
                 consistent,
                 lag_changes,
-                ..Status::default()
+                ..EngineStatus::default()
             };
-            View::from(&status).reasons.to_string()
+            PipelineStatus::from(&status).reasons.to_string()
         };
         assert_eq!(
             behind(true, Some(3_000)),

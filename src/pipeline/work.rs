@@ -1,24 +1,24 @@
-//! Builds a runnable pipeline from an opened [`Route`], for `run`, `clone` and `verify --repair`.
+//! Builds a runnable pipeline from an opened [`OpenPipeline`], for `run`, `clone` and `verify --repair`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::damage::RawPolicy;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Owner;
-use driftless_engine::admit::Permissions;
+use driftless_core::model::OwnerId;
+use driftless_engine::admit::Overrides;
 use driftless_engine::clock::RealClock;
 use driftless_engine::lane::host::ThreadHost;
-use driftless_engine::pipeline::{Keep, Pipeline, Settings};
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, StatusHandle};
+use driftless_engine::pipeline::{EnginePipeline, EngineSettings, ReplacedRowLog};
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{PipelinePhase, StatusHandle};
 use driftless_teleport::damage::ClusterPolicy;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Snapshot};
-use crate::owner::{self, Ownership};
-use crate::pipeline::replaced::{Replaced, SaveOccasion};
-use crate::pipeline::route::Route;
+use crate::config::{Config, SnapshotConfig};
+use crate::owner::{self, PipelineOwnership};
+use crate::pipeline::replaced::{ReplacedItemsFile, SaveOccasion};
+use crate::pipeline::route::OpenPipeline;
 use crate::state_dir::StateDir;
 
 /// Pause between two attempts to take a lock that another process holds.
@@ -26,14 +26,14 @@ const LOCK_POLL: Duration = Duration::from_millis(500);
 
 /// The two ways in which running pipelines are told to end.
 #[derive(Clone)]
-pub(crate) struct Stops {
+pub(crate) struct StopSignals {
     /// Cancelled when the process ends. The pipelines finish their writes, and clean up at the source.
     pub process: CancellationToken,
     /// Cancelled then, and when they make way for a command or for other pipelines.
     pub term: CancellationToken,
 }
 
-impl Stops {
+impl StopSignals {
     pub(crate) fn below(process: &CancellationToken) -> Self {
         Self {
             process: process.clone(),
@@ -44,16 +44,16 @@ impl Stops {
 
 /// Builds a pipeline that follows the source of an opened route.
 pub(crate) fn pipeline(
-    route: &Route,
+    route: &OpenPipeline,
     config: &Config,
-    owner: Owner,
+    owner: OwnerId,
     status: StatusHandle,
     stop: CancellationToken,
-) -> Pipeline {
+) -> EnginePipeline {
     let (configured, given) = (&route.pipeline, config.permissions);
-    let starts_with_diff = given.starts_with_diff || configured.snapshot == Snapshot::Diff;
-    Pipeline {
-        settings: Settings {
+    let starts_with_diff = given.starts_with_diff || configured.snapshot == SnapshotConfig::Diff;
+    EnginePipeline {
+        settings: EngineSettings {
             id: route.id.clone(),
             owner,
             scope: route.scope.clone(),
@@ -69,7 +69,7 @@ pub(crate) fn pipeline(
             seldom_stored: configured
                 .saves_on_heartbeats()
                 .then_some(driftless_teleport::filter::classes::is_presence),
-            permissions: Permissions {
+            permissions: Overrides {
                 // A fresh Teleport has preset roles and settings. The guard refuses a cluster that has more.
                 force: given.force
                     || configured.force
@@ -109,8 +109,8 @@ pub(crate) fn pipeline(
 }
 
 /// Builds a pipeline whose checks a command runs, without ever starting it.
-pub(crate) fn observer(route: &Route, config: &Config) -> Pipeline {
-    let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("check".into()));
+pub(crate) fn observer(route: &OpenPipeline, config: &Config) -> EnginePipeline {
+    let owner = owner::peek(&route.local).unwrap_or_else(|| OwnerId("check".into()));
     pipeline(
         route,
         config,
@@ -123,13 +123,13 @@ pub(crate) fn observer(route: &Route, config: &Config) -> Pipeline {
 /// Returns the writer of `replaced.jsonl`, which saves the items that a repair overwrites or removes, or the first copy
 /// if that `is_seeded`. Only a pipeline with the Teleport layout saves them; others get `None`.
 pub(crate) fn replaced(
-    route: &Route,
+    route: &OpenPipeline,
     is_seeded: bool,
     status: &StatusHandle,
-) -> Option<Arc<dyn Keep>> {
+) -> Option<Arc<dyn ReplacedRowLog>> {
     let status = status.clone();
     let occasion = SaveOccasion { is_seeded, status };
-    Some(Arc::new(Replaced::new(
+    Some(Arc::new(ReplacedItemsFile::new(
         &route.local,
         route.codecs.clone()?,
         occasion,
@@ -145,12 +145,14 @@ pub(crate) async fn own(
     local: &StateDir,
     status: &StatusHandle,
     stop: &CancellationToken,
-) -> Result<Ownership> {
+) -> Result<PipelineOwnership> {
     let mut waits = false;
     loop {
         if let Some(ownership) = owner::acquire(local)? {
             if waits {
-                status.update(|status| (status.phase, status.reason) = (Phase::Starting, None));
+                status.update(|status| {
+                    (status.phase, status.reason) = (PipelinePhase::Starting, None)
+                });
             }
             return Ok(ownership);
         }
@@ -162,8 +164,8 @@ pub(crate) async fn own(
                 "another process of this machine runs a pipeline of this name; standing by; {advice}"
             );
             status.update(|status| {
-                status.phase = Phase::Passive;
-                status.reason = Some(Reason::Locked(advice));
+                status.phase = PipelinePhase::Passive;
+                status.reason = Some(StatusReason::Locked(advice));
             });
         }
         stop.run_until_cancelled(tokio::time::sleep(LOCK_POLL))

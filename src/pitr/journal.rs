@@ -9,22 +9,23 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Micros, PartitionId, Position};
+use driftless_core::model::{PartitionId, Position, UnixMicros};
 use driftless_core::yaml::units;
-use driftless_journal::past::Bound as Resolved;
+use driftless_journal::past::RecoveryTarget as Resolved;
 use driftless_journal::{
-    self, Cursor, Disk, Keys, SegmentInfo, Snapshot, list as segments, snapshots, verify_beside,
+    self, JournalDisk, JournalKeyring, JournalSnapshot, ReaderCursor, SegmentInfo,
+    list as segments, snapshots, verify_beside,
 };
 use serde::Serialize;
 
 use crate::config::{AnyPipeline, Config};
-use crate::pipeline::control::{self, Request};
-use crate::pipeline::shared::{self, Log, unread};
+use crate::pipeline::control::{self, ControlRequest};
+use crate::pipeline::shared::{self, ReadOnlyJournal, unread};
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
 
 /// The contents of a journal.
-pub(crate) struct Listing {
+pub(crate) struct JournalListing {
     /// The journal's name.
     pub name: String,
     /// The pipelines that follow the journal. Empty if no configured pipeline does.
@@ -34,15 +35,15 @@ pub(crate) struct Listing {
     /// The journal's segments, the oldest first.
     pub segments: Vec<SegmentInfo>,
     /// The registered readers, each with the number of bytes that the journal keeps for it.
-    pub readers: Vec<(Cursor, u64)>,
+    pub readers: Vec<(ReaderCursor, u64)>,
     /// The complete snapshots, the oldest first. An error if they could not be read.
-    pub snapshots: Result<Vec<Snapshot>>,
+    pub snapshots: Result<Vec<JournalSnapshot>>,
 }
 
-impl Listing {
+impl JournalListing {
     /// Returns the readers that belong to no pipeline any more. The readers of a pipeline are named `<pipeline>`,
     /// `<pipeline>-replay` and `<pipeline>-restore`.
-    pub(crate) fn orphaned_readers(&self) -> impl Iterator<Item = &Cursor> {
+    pub(crate) fn orphaned_readers(&self) -> impl Iterator<Item = &ReaderCursor> {
         let follows = |name: &str| {
             let mut rest = self
                 .pipelines
@@ -59,7 +60,7 @@ impl Listing {
 
 /// Result of checking a journal.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Checked {
+pub(crate) struct JournalCheckReport {
     /// The journal's name.
     pub name: String,
     /// Whether nothing is damaged or missing.
@@ -83,21 +84,25 @@ pub(crate) struct Checked {
 
 /// A time or a position in a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Bound {
+pub(crate) enum HistoryBound {
     /// A commit time.
-    Time(Micros),
+    Time(UnixMicros),
     /// A partition and a position in it. The partition may be `None` if the journal has only one.
     Position(Option<PartitionId>, Position),
     /// The end of the history.
     End,
 }
 
-impl Bound {
+impl HistoryBound {
     /// Prepares the bound for a search in the journal. A position's partition defaults to the journal's only partition.
     ///
     /// # Errors
     /// Config, if the position names no partition, and the journal has several or none yet.
-    pub(crate) fn resolve(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Resolved> {
+    pub(crate) fn resolve(
+        &self,
+        disk: &Arc<dyn JournalDisk>,
+        keys: &JournalKeyring,
+    ) -> Result<Resolved> {
         Ok(match self {
             Self::End => Resolved::End,
             Self::Time(time) => Resolved::Time(*time),
@@ -112,14 +117,14 @@ impl Bound {
 }
 
 /// A time, or else the end.
-impl From<Option<jiff::Timestamp>> for Bound {
+impl From<Option<jiff::Timestamp>> for HistoryBound {
     fn from(time: Option<jiff::Timestamp>) -> Self {
         time.map_or(Self::End, |time| Self::Time(time.as_microsecond()))
     }
 }
 
 /// Writes the bound in the form that `from_str` reads.
-impl std::fmt::Display for Bound {
+impl std::fmt::Display for HistoryBound {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Time(time) => match jiff::Timestamp::from_microsecond(*time) {
@@ -133,7 +138,7 @@ impl std::fmt::Display for Bound {
     }
 }
 
-impl std::str::FromStr for Bound {
+impl std::str::FromStr for HistoryBound {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -159,7 +164,7 @@ impl std::str::FromStr for Bound {
     }
 }
 
-impl Bound {
+impl HistoryBound {
     /// Returns the time, if the bound is one.
     pub(crate) fn time(&self) -> Option<jiff::Timestamp> {
         match self {
@@ -187,7 +192,7 @@ fn journaled_readers(config: &Config, written: &AnyPipeline) -> Vec<AnyPipeline>
 ///
 /// # Errors
 /// Config, if no pipeline has a journal, or if a named pipeline has none.
-pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
+pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<ReadOnlyJournal>> {
     let any = config.sources().any(|pipeline| pipeline.is_journaled());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
@@ -196,7 +201,7 @@ pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
         .filter(|pipeline| named || !any || pipeline.is_journaled())
     {
         for reader in journaled_readers(config, &pipeline) {
-            let log = Log::of(config, &reader)?;
+            let log = ReadOnlyJournal::of(config, &reader)?;
             if seen.insert(log.folder.clone()) {
                 found.push(log);
             }
@@ -209,7 +214,7 @@ pub(crate) fn journals(config: &Config, named: bool) -> Result<Vec<Log>> {
 ///
 /// # Errors
 /// Config, if there is no journal.
-pub(crate) fn journals_and_unread(config: &Config) -> Result<Vec<Log>> {
+pub(crate) fn journals_and_unread(config: &Config) -> Result<Vec<ReadOnlyJournal>> {
     let unread = unread(config);
     match journals(config, false) {
         Ok(found) => Ok(found.into_iter().chain(unread).collect()),
@@ -225,7 +230,7 @@ pub(crate) async fn warn_of_unread(config: &Config) {
         let local = StateDir::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
         if matches!(
-            control::ask(&local, Request::Status, config.timing.limits.status).await,
+            control::ask(&local, ControlRequest::Status, config.timing.limits.status).await,
             Ok(None)
         ) {
             tracing::warn!(
@@ -251,19 +256,19 @@ pub(crate) fn advice(folder: &str) -> String {
 ///
 /// # Errors
 /// Config, if the folder cannot be read.
-pub(crate) fn ls(log: &Log) -> Result<Listing> {
+pub(crate) fn ls(log: &ReadOnlyJournal) -> Result<JournalListing> {
     let segments = segments(&log.disk)?;
-    let kept = |cursor: &Cursor| {
+    let kept = |cursor: &ReaderCursor| {
         segments
             .iter()
             .filter(|s| s.last >= cursor.sequence)
             .map(|s| s.bytes)
             .sum()
     };
-    let readers = Cursor::all(&*log.disk)?
+    let readers = ReaderCursor::all(&*log.disk)?
         .into_iter()
         .map(|cursor| (kept(&cursor), cursor));
-    Ok(Listing {
+    Ok(JournalListing {
         name: log.name.clone(),
         pipelines: log.pipelines.clone(),
         folder: log.folder.display().to_string(),
@@ -277,11 +282,11 @@ pub(crate) fn ls(log: &Log) -> Result<Listing> {
 ///
 /// # Errors
 /// Config, if the folder cannot be read or a key is missing. Damage is no error.
-pub(crate) fn verify(log: &Log) -> Result<Checked> {
+pub(crate) fn verify(log: &ReadOnlyJournal) -> Result<JournalCheckReport> {
     let begun = Instant::now();
     let segments = segments(&log.disk)?.len() as u64;
     let found = verify_beside(&log.disk, &log.keys)?;
-    Ok(Checked {
+    Ok(JournalCheckReport {
         name: log.name.clone(),
         sound: found.damage.is_empty(),
         segments,
@@ -295,7 +300,7 @@ pub(crate) fn verify(log: &Log) -> Result<Checked> {
 }
 
 /// Returns the only partition of a journal. Fails if the journal has several, or none yet.
-fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
+fn only_partition(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<PartitionId> {
     let reached = driftless_journal::reached(disk, keys)?;
     let mut all = reached
         .iter()
@@ -315,14 +320,14 @@ fn only_partition(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<PartitionId> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
 
     use super::*;
 
     #[test]
     fn readers_without_a_pipeline_are_found_by_name() {
-        let reader = |name: &str| (Cursor::new(name, 1, 0), 0);
-        let listing = Listing {
+        let reader = |name: &str| (ReaderCursor::new(name, 1, 0), 0);
+        let listing = JournalListing {
             name: "state".into(),
             pipelines: vec!["state".into(), "audit".into()],
             folder: "/f".into(),
@@ -341,14 +346,14 @@ mod tests {
 
     #[test]
     fn bound_is_a_time_or_a_position() {
-        let at = |text: &str| text.parse::<Bound>();
+        let at = |text: &str| text.parse::<HistoryBound>();
         assert_eq!(
             at("2026-04-01T12:10:30Z").unwrap(),
-            Bound::Time(1_775_045_430_000_000)
+            HistoryBound::Time(1_775_045_430_000_000)
         );
         assert_eq!(
             at("2026-04-01T14:10:30.5+02:00").unwrap(),
-            Bound::Time(1_775_045_430_500_000)
+            HistoryBound::Time(1_775_045_430_500_000)
         );
         assert_eq!(
             at("2026-04-01").unwrap(),
@@ -360,10 +365,13 @@ mod tests {
         );
         assert_eq!(
             at("@42").unwrap(),
-            Bound::Position(None, Position::at("42"))
+            HistoryBound::Position(None, Position::at("42"))
         );
-        assert_eq!(at("start").unwrap(), Bound::Position(None, Position::Start));
-        let named = Bound::Position(
+        assert_eq!(
+            at("start").unwrap(),
+            HistoryBound::Position(None, Position::Start)
+        );
+        let named = HistoryBound::Position(
             Some(PartitionId::new("pg/1/2/slot")),
             Position::at("00/01").plus(3),
         );
@@ -372,7 +380,7 @@ mod tests {
             assert_eq!(at(&named.to_string()).unwrap(), named);
         }
         for wrong in ["", "yesterday", "2026-04-31", "42", "@1#x"] {
-            assert_eq!(at(wrong).unwrap_err().fault(), Fault::Config, "{wrong}");
+            assert_eq!(at(wrong).unwrap_err().fault(), ErrorKind::Config, "{wrong}");
         }
     }
 }

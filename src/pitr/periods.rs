@@ -1,9 +1,9 @@
 //! Says which times this machine's journals can restore, across all timelines. It is an overview for people: a command
 //! asks the [resolver](super::resolver), which may prove more. Everything here blocks on the disk.
 
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use driftless_journal::past::restorable_periods;
-use driftless_lifecycle::{Fork, TimelineSpan};
+use driftless_lifecycle::{TimelineFork, TimelineSpan};
 use jiff::Timestamp;
 
 use crate::config::{AnyPipeline, Config};
@@ -13,20 +13,20 @@ use crate::recovery::direction::readers_by_timeline;
 
 /// The times between two moments, both included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Period {
-    pub from: Micros,
-    pub until: Micros,
+pub(crate) struct TimePeriod {
+    pub from: UnixMicros,
+    pub until: UnixMicros,
 }
 
 /// Returns what is left of `periods` without the insides of `holes`. Pure.
-pub(crate) fn without(mut periods: Vec<Period>, holes: &[Period]) -> Vec<Period> {
+pub(crate) fn without(mut periods: Vec<TimePeriod>, holes: &[TimePeriod]) -> Vec<TimePeriod> {
     for hole in holes {
-        let around = |period: &Period| {
-            let before = Period {
+        let around = |period: &TimePeriod| {
+            let before = TimePeriod {
                 until: period.until.min(hole.from),
                 ..*period
             };
-            let after = Period {
+            let after = TimePeriod {
                 from: period.from.max(hole.until),
                 ..*period
             };
@@ -42,11 +42,11 @@ pub(crate) fn without(mut periods: Vec<Period>, holes: &[Period]) -> Vec<Period>
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HistoryPeriods {
     /// What `restore --at` can bring back.
-    pub restorable: Vec<Period>,
+    pub restorable: Vec<TimePeriod>,
     /// What a rewind has undone. Only `--timeline` reads it.
-    pub abandoned: Vec<Period>,
+    pub abandoned: Vec<TimePeriod>,
     /// How each timeline began, with its number.
-    pub forks: Vec<(u64, Fork)>,
+    pub forks: Vec<(u64, TimelineFork)>,
 }
 
 impl HistoryPeriods {
@@ -69,7 +69,7 @@ impl HistoryPeriods {
             periods.restorable.extend(restorable.unwrap_or_default());
 
             if let Some((from, until)) = span.until.zip(span.abandoned_until) {
-                periods.abandoned.push(Period {
+                periods.abandoned.push(TimePeriod {
                     from: from.as_microsecond(),
                     until: until.as_microsecond(),
                 });
@@ -83,18 +83,20 @@ fn restorable_in(
     written: &Config,
     history: &JournalHistory<'_>,
     span: &TimelineSpan,
-) -> Option<Vec<Period>> {
+) -> Option<Vec<TimePeriod>> {
     let (reader, log) = history.of_span(span).ok()?;
     // Before the journal, so that it cannot reach beyond a gap that was recorded in between.
     let observed = shared::observed(written, &reader);
     let end = observed.paused_since.or(observed.complete)?;
 
-    let first = span.from.map_or(Micros::MIN, Timestamp::as_microsecond);
-    let last = span.until.map_or(Micros::MAX, Timestamp::as_microsecond);
+    let first = span.from.map_or(UnixMicros::MIN, Timestamp::as_microsecond);
+    let last = span
+        .until
+        .map_or(UnixMicros::MAX, Timestamp::as_microsecond);
     let periods: Vec<_> = restorable_periods(&log.disk, &log.keys)
         .ok()?
         .into_iter()
-        .map(|period| Period {
+        .map(|period| TimePeriod {
             from: period.from.max(first),
             until: period.until.unwrap_or(end).min(last),
         })
@@ -102,7 +104,7 @@ fn restorable_in(
         .collect();
 
     let unfollowed = observed.pauses.iter().chain(&observed.backlogs);
-    let holes = unfollowed.map(|pause| Period {
+    let holes = unfollowed.map(|pause| TimePeriod {
         from: pause.from,
         until: pause.until,
     });

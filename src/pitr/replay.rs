@@ -7,32 +7,33 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, HistoryRange, Layout, Op, Row, family};
-use driftless_core::pool::Pool;
+use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, HistoryRange, RowChange, family};
+use driftless_core::pool::BatchPool;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::past::{
-    Bound as Resolved, EmptyStore, Past, RecoveryPoint, Speed, Survey, find_point, survey,
+    EmptyStore, RecoveryPoint, RecoveryTarget as Resolved, ReplaySource, ReplaySpeed, SpanSummary,
+    find_point, survey,
 };
 use driftless_journal::time_range;
-use driftless_journal::{Disk, Keys, Reader};
+use driftless_journal::{JournalDisk, JournalKeyring, JournalReader};
 use driftless_teleport::filter::classes;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
-use crate::pipeline::outcome::{PlannedChanges, Replayed};
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::Log;
+use crate::config::{Config, PipelineConfig};
+use crate::pipeline::outcome::{PlannedChanges, ReplayReport};
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::pipeline::view::positions;
-use crate::pitr::journal::Bound;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::past::{PastRun, seek, speed};
 
 /// What to replay.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplayOptions {
     /// Where to start: after everything that was committed up to a time, or after a position.
-    pub since: Bound,
+    pub since: HistoryBound,
     /// Where to end; if missing, at the current end of the journal.
-    pub until: Option<Bound>,
+    pub until: Option<HistoryBound>,
     /// Speed of the replay, relative to the commit times: `max`, or a factor such as `10x`.
     pub speed: Option<String>,
     /// Whether to write even if the destination is the pipeline's copy, or holds another cluster.
@@ -67,13 +68,16 @@ impl ReplayOptions {
 /// or if a change does not find its row. PositionLost, if the journal has a gap.
 pub(crate) async fn replay(
     config: &Config,
-    pipeline: &Pipeline,
-    log: &Log,
+    pipeline: &PipelineConfig,
+    log: &ReadOnlyJournal,
     options: &ReplayOptions,
     status: StatusHandle,
     stop: CancellationToken,
-) -> Result<Option<Replayed>> {
-    let speed = options.speed.as_deref().map_or(Ok(Speed::Max), speed)?;
+) -> Result<Option<ReplayReport>> {
+    let speed = options
+        .speed
+        .as_deref()
+        .map_or(Ok(ReplaySpeed::Max), speed)?;
     let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let request = options.request();
     let unfinished = if options.test_cluster {
@@ -101,15 +105,15 @@ pub(crate) async fn replay(
 /// Those of [`replay`].
 pub(crate) async fn dry_run(
     config: &Config,
-    pipeline: &Pipeline,
-    log: &Log,
+    pipeline: &PipelineConfig,
+    log: &ReadOnlyJournal,
     options: &ReplayOptions,
-) -> Result<(Replayed, Vec<PlannedChanges>)> {
+) -> Result<(ReplayReport, Vec<PlannedChanges>)> {
     let work = PastRun::new(config, pipeline, log, "replay", options.force)?;
     let covers = find(&work, options, options.request()).await?;
-    let (found, past, route) = open(&work, &covers, Speed::Max).await?;
+    let (found, past, route) = open(&work, &covers, ReplaySpeed::Max).await?;
 
-    let pool = Pool::for_memory(config.memory_of_one());
+    let pool = BatchPool::for_memory(config.memory_of_one());
     let mut tail = route.source.source.tail(&covers.begin, &pool).await?;
     let mut planned = Vec::new();
     while !past.is_done() {
@@ -124,7 +128,7 @@ pub(crate) async fn dry_run(
     Ok((replayed(pipeline, &covers, &found), planned))
 }
 
-fn count(batch: &Batch, layout: Layout, planned: &mut Vec<PlannedChanges>) {
+fn count(batch: &ChangeBatch, layout: DataLayout, planned: &mut Vec<PlannedChanges>) {
     for row in batch.rows().filter(|row| !row.is_left_out()) {
         let what = category(row, layout);
         let index = planned
@@ -139,28 +143,28 @@ fn count(batch: &Batch, layout: Layout, planned: &mut Vec<PlannedChanges>) {
             });
         let counts = &mut planned[index];
         match row.op {
-            Op::Put => counts.puts += 1,
-            Op::Patch => counts.patches += 1,
-            Op::Delete => counts.deletes += 1,
-            Op::Clear => counts.clears += 1,
+            ChangeOp::Put => counts.puts += 1,
+            ChangeOp::Patch => counts.patches += 1,
+            ChangeOp::Delete => counts.deletes += 1,
+            ChangeOp::Clear => counts.clears += 1,
         }
     }
 }
 
 /// Returns the table or class under which a change is counted. The name holds nothing secret.
-fn category(row: Row<'_>, layout: Layout) -> std::borrow::Cow<'_, str> {
-    if layout == Layout::Raw {
+fn category(row: RowChange<'_>, layout: DataLayout) -> std::borrow::Cow<'_, str> {
+    if layout == DataLayout::Raw {
         return row.table.name.trim_start_matches('!').into();
     }
     match (row.op, classes::of(row.key)) {
-        (Op::Clear, _) => "all".into(),
+        (ChangeOp::Clear, _) => "all".into(),
         (_, Some(known)) => known.class.name().into(),
         (_, None) => family(row.key).unwrap_or("other").into(),
     }
 }
 
-fn replayed(pipeline: &Pipeline, covers: &HistoryRange, found: &Survey) -> Replayed {
-    Replayed {
+fn replayed(pipeline: &PipelineConfig, covers: &HistoryRange, found: &SpanSummary) -> ReplayReport {
+    ReplayReport {
         name: pipeline.name.clone(),
         from: positions(&covers.begin),
         until: positions(&covers.end),
@@ -174,10 +178,10 @@ fn replayed(pipeline: &Pipeline, covers: &HistoryRange, found: &Survey) -> Repla
 async fn open(
     work: &PastRun<'_>,
     covers: &HistoryRange,
-    speed: Speed,
-) -> Result<(Survey, Arc<Past>, Route)> {
+    speed: ReplaySpeed,
+) -> Result<(SpanSummary, Arc<ReplaySource>, OpenPipeline)> {
     let span = work.span(covers);
-    let past = Past::new(span.clone(), speed);
+    let past = ReplaySource::new(span.clone(), speed);
     let found = work.reading(move |_, _| survey(&span)).await?;
     let route = work.route(
         Arc::clone(&past),
@@ -196,7 +200,7 @@ async fn find(
 ) -> Result<HistoryRange> {
     let (since, until) = (options.since.clone(), options.until.clone());
     let ends = work.reading(move |disk, keys| {
-        let through = Reader::settled(&**disk);
+        let through = JournalReader::settled(&**disk);
         let begin = locate(disk, keys, &since, through)?;
         let end = match until {
             Some(until) => locate(disk, keys, &until, through)?,
@@ -221,7 +225,12 @@ async fn find(
 }
 
 /// Finds a time or position in the journal. Fails if the journal does not hold it.
-fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Result<RecoveryPoint> {
+fn locate(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    bound: &HistoryBound,
+    through: u64,
+) -> Result<RecoveryPoint> {
     if let Some(found) = seek(bound, disk, keys, through)? {
         return Ok(found);
     }
@@ -235,14 +244,18 @@ fn locate(disk: &Arc<dyn Disk>, keys: &Keys, bound: &Bound, through: u64) -> Res
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{PartitionId, Position, Steps};
+    use driftless_core::model::{PartitionId, Position, PositionStepping};
 
     use super::*;
 
     #[test]
     fn changes_are_counted_by_class_without_their_keys() {
-        let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(
+            &PartitionId::new("p"),
+            Position::Start,
+            PositionStepping::Ordinal,
+        );
         let table = batch.table(&Arc::default());
         for key in [
             "/tokens/planted",
@@ -250,13 +263,13 @@ mod tests {
             "planted",
             "/plan ted/x",
         ] {
-            batch.push(Op::Put, false, table, key.as_bytes(), b"", 0);
+            batch.push(ChangeOp::Put, false, table, key.as_bytes(), b"", 0);
         }
-        batch.push(Op::Delete, false, table, b"/tokens/planted", b"", 0);
+        batch.push(ChangeOp::Delete, false, table, b"/tokens/planted", b"", 0);
         // What remains of a change that a filter left out.
-        batch.push(Op::Delete, true, table, b"", b"", 0);
+        batch.push(ChangeOp::Delete, true, table, b"", b"", 0);
         let mut planned = Vec::new();
-        count(&batch, Layout::Cluster, &mut planned);
+        count(&batch, DataLayout::Cluster, &mut planned);
         let told: Vec<_> = planned
             .iter()
             .map(|sort| (sort.what.as_str(), sort.puts, sort.deletes))

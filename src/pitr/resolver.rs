@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Hold, Micros, commit_time};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{BrakeHold, UnixMicros, commit_time};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_journal::Reader;
-use driftless_journal::backup::{Download, Entry, Window, WindowFit};
+use driftless_journal::JournalReader;
+use driftless_journal::backup::{DownloadedJournal, LogEntryManifest, RestoreWindow, WindowFit};
 use driftless_journal::past::{RecoveryPoint, last_observed_time};
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
@@ -19,11 +19,11 @@ use jiff::Timestamp;
 use tokio::time::timeout;
 
 use crate::backup::{read, writers};
-use crate::config::{AnyPipeline, Backup, Config};
-use crate::pipeline::control::{self, Process};
-use crate::pipeline::shared::{self, Log, usual_delay};
-use crate::pipeline::view::State;
-use crate::pitr::journal::Bound;
+use crate::config::{AnyPipeline, BackupConfig, Config};
+use crate::pipeline::control::{self, LocalProcessState};
+use crate::pipeline::shared::{self, ReadOnlyJournal, usual_delay};
+use crate::pipeline::view::PipelineState;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::past::seek;
 use crate::recovery::direction::readers_by_timeline;
 use crate::state_dir::{ObservedPeriods, StateDir};
@@ -60,7 +60,10 @@ impl<'c> JournalHistory<'c> {
     }
 
     /// Opens the journal that proves `time`; by default, the newest one. Also returns the pipeline that wrote it.
-    pub(crate) async fn at(&self, time: Option<Timestamp>) -> Result<(AnyPipeline, Log)> {
+    pub(crate) async fn at(
+        &self,
+        time: Option<Timestamp>,
+    ) -> Result<(AnyPipeline, ReadOnlyJournal)> {
         let (reader, log) = self.of_span(&self.timelines.span_at(time)?)?;
         if let Some(time) = time {
             Box::pin(prove_in_journal(
@@ -76,7 +79,7 @@ impl<'c> JournalHistory<'c> {
     }
 
     /// Opens the journal of `span`, however far that reaches.
-    pub(crate) fn of_span(&self, span: &TimelineSpan) -> Result<(AnyPipeline, Log)> {
+    pub(crate) fn of_span(&self, span: &TimelineSpan) -> Result<(AnyPipeline, ReadOnlyJournal)> {
         let mut readers = readers_by_timeline(self.config, &self.written).into_iter();
         let Some((_, reader)) = readers.find(|(timeline, _)| Some(timeline.id()) == span.timeline)
         else {
@@ -85,34 +88,34 @@ impl<'c> JournalHistory<'c> {
             );
             return Err(offer_backup(error, &self.written));
         };
-        let log = Log::history_of(self.config, &reader)?;
+        let log = ReadOnlyJournal::history_of(self.config, &reader)?;
         Ok((reader, log))
     }
 }
 
 /// A backup, with the keys that decrypt it.
 pub(crate) struct BackupHistory {
-    pub backup: Backup,
+    pub backup: BackupConfig,
     pub timelines: TimelineTree,
-    pub head: Option<Entry>,
+    pub head: Option<LogEntryManifest>,
     /// How far a capture may be behind without a pause.
-    usual_delay: Micros,
+    usual_delay: UnixMicros,
 }
 
 /// The state that a restore takes unless it is given a time.
 pub(crate) struct DefaultPoint {
-    pub download: Arc<Download>,
+    pub download: Arc<DownloadedJournal>,
     /// `None` for the end of the download.
     pub at: Option<Timestamp>,
     /// The disaster that follows it.
-    pub hold: Option<Hold>,
+    pub hold: Option<BrakeHold>,
 }
 
 impl BackupHistory {
     /// Follows the `chosen` timeline, or the newest that the backup or this machine has seen.
     pub(crate) async fn open(
         config: &Config,
-        backup: Backup,
+        backup: BackupConfig,
         chosen: Option<TimelineName>,
     ) -> Result<Self> {
         let repository = backup.open()?;
@@ -122,7 +125,7 @@ impl BackupHistory {
         )
         .await?;
 
-        let claims = head.iter().flat_map(Entry::claims);
+        let claims = head.iter().flat_map(LogEntryManifest::claims);
         let mut known: Vec<_> = claims.map(|claim| claim.timeline.clone()).collect();
         for writer in writers(config, &backup) {
             let cached = readers_by_timeline(config, &writer).into_iter();
@@ -139,14 +142,14 @@ impl BackupHistory {
     /// Downloads `window` from the timeline on which it begins. Fails unless that proves both of its times.
     pub(crate) async fn download(
         &self,
-        window: Window,
+        window: RestoreWindow,
         origin: TimeOrigin,
-    ) -> Result<Arc<Download>> {
+    ) -> Result<Arc<DownloadedJournal>> {
         let span = self.timelines.span_at(window.since)?;
         let download =
             read::download(&self.backup, span.timeline, window, WindowFit::Exact).await?;
 
-        let log = Log::from(Arc::clone(&download));
+        let log = ReadOnlyJournal::from(Arc::clone(&download));
         if let Some(time) = window.until.or(window.since)
             && let Some(end) = ends_before(&log, log.complete(), time).await?
         {
@@ -164,8 +167,13 @@ impl BackupHistory {
     /// lies before the backup's beginning, returns that.
     pub(crate) async fn nearest_time(&self, time: Timestamp) -> Result<Option<Timestamp>> {
         let timeline = self.timelines.span_at(Some(time))?.timeline;
-        let nearest =
-            read::download(&self.backup, timeline, Window::at(time), WindowFit::Nearest).await?;
+        let nearest = read::download(
+            &self.backup,
+            timeline,
+            RestoreWindow::at(time),
+            WindowFit::Nearest,
+        )
+        .await?;
         if time < nearest.earliest {
             return Ok(Some(nearest.earliest));
         }
@@ -181,8 +189,8 @@ impl BackupHistory {
     }
 
     /// Downloads the newest state, whatever the brake has made of it.
-    pub(crate) async fn end(&self) -> Result<Arc<Download>> {
-        Box::pin(self.download(Window::default(), TimeOrigin::Named)).await
+    pub(crate) async fn end(&self) -> Result<Arc<DownloadedJournal>> {
+        Box::pin(self.download(RestoreWindow::default(), TimeOrigin::Named)).await
     }
 
     /// Downloads the newest state that is neither abandoned nor a disaster that nobody has accepted.
@@ -208,7 +216,7 @@ impl BackupHistory {
 
         let parent = spans.next_back().and_then(|parent| parent.timeline);
         match (self.last_good_point(span, newest).await, parent) {
-            (Err(error), Some(parent)) if error.fault() == Fault::Corrupt => {
+            (Err(error), Some(parent)) if error.fault() == ErrorKind::Corrupt => {
                 let name = self.timelines.name(parent);
                 Err(error.with_remedy("For the timeline before, add", format!("--timeline {name}")))
             }
@@ -220,17 +228,17 @@ impl BackupHistory {
     async fn last_good_point(
         &self,
         span: TimelineSpan,
-        newest: Option<Entry>,
+        newest: Option<LogEntryManifest>,
     ) -> Result<DefaultPoint> {
         if let Some(rewound_to) = span.until.filter(|_| span.is_rewound) {
             let download = read::download(
                 &self.backup,
                 span.timeline,
-                Window::at(rewound_to),
+                RestoreWindow::at(rewound_to),
                 WindowFit::Exact,
             )
             .await?;
-            let log = Log::from(Arc::clone(&download));
+            let log = ReadOnlyJournal::from(Arc::clone(&download));
             let end = ends_before(&log, log.complete(), rewound_to).await?;
             return Ok(DefaultPoint {
                 download,
@@ -245,7 +253,7 @@ impl BackupHistory {
                 let end = read::download(
                     &self.backup,
                     span.timeline,
-                    Window::default(),
+                    RestoreWindow::default(),
                     WindowFit::Exact,
                 )
                 .await?;
@@ -256,7 +264,7 @@ impl BackupHistory {
             let download = read::download(
                 &self.backup,
                 span.timeline,
-                Window::default(),
+                RestoreWindow::default(),
                 WindowFit::Exact,
             )
             .await?;
@@ -270,7 +278,7 @@ impl BackupHistory {
         let download =
             read::download_before(&self.backup, span.timeline, &hold, brake.accepted).await?;
         let mut at = hold.before;
-        let log = Log::from(Arc::clone(&download));
+        let log = ReadOnlyJournal::from(Arc::clone(&download));
         if let Some(before) = at
             && let Some(ProvenEnd(end)) = ends_before(&log, log.complete(), before).await?
         {
@@ -290,8 +298,8 @@ pub(crate) async fn own_journal(
     reader: &AnyPipeline,
     time: Timestamp,
     origin: TimeOrigin,
-) -> Result<Log> {
-    let log = Log::history_of(config, reader)?;
+) -> Result<ReadOnlyJournal> {
+    let log = ReadOnlyJournal::history_of(config, reader)?;
     let own = reader.direction.timeline;
     let history = JournalHistory::open(config, reader, Some(TimelineName::Id(own)))?;
     if history.timelines.span_at(Some(time))?.timeline != Some(own) {
@@ -309,7 +317,7 @@ pub(crate) async fn own_journal(
 pub(crate) async fn prove_in_journal(
     config: &Config,
     reader: &AnyPipeline,
-    log: &Log,
+    log: &ReadOnlyJournal,
     time: Timestamp,
     origin: TimeOrigin,
 ) -> Result<()> {
@@ -326,7 +334,7 @@ pub(crate) async fn prove_in_journal(
 async fn wait_for_journal(
     config: &Config,
     reader: &AnyPipeline,
-    log: &Log,
+    log: &ReadOnlyJournal,
     time: Timestamp,
 ) -> Result<()> {
     let observed = || shared::observed(config, reader).complete;
@@ -341,8 +349,9 @@ async fn wait_for_journal(
     let local = StateDir::new(&config.state_dir, &reader.name);
     let catching_up = async {
         while observed() < Some(time.as_microsecond())
-            && let Ok(Process::Answers(view)) = control::status(&local, timing.limits.status).await
-            && view.state != State::Passive
+            && let Ok(LocalProcessState::Answers(view)) =
+                control::status(&local, timing.limits.status).await
+            && view.state != PipelineState::Passive
         {
             tokio::time::sleep(timing.periods.tick).await;
         }
@@ -366,10 +375,10 @@ async fn wait_for_journal(
 pub(crate) async fn last_proven_time(
     config: &Config,
     reader: &AnyPipeline,
-    time: Micros,
+    time: UnixMicros,
 ) -> Result<Option<Timestamp>> {
-    let log = Log::of(config, reader)?;
-    let Log { disk, keys, .. } = log.clone();
+    let log = ReadOnlyJournal::of(config, reader)?;
+    let ReadOnlyJournal { disk, keys, .. } = log.clone();
     let before_gap = move || last_observed_time(&disk, &keys, time);
     let Some(mut time) = commit_time(blocking("read the history", before_gap).await?) else {
         return Ok(None);
@@ -393,7 +402,11 @@ pub(crate) async fn last_proven_time(
 }
 
 /// Fails if another machine has captured later changes than `log`, the journal of `reader`, has.
-pub(crate) async fn refuse_outrun(config: &Config, reader: &AnyPipeline, log: &Log) -> Result<()> {
+pub(crate) async fn refuse_outrun(
+    config: &Config,
+    reader: &AnyPipeline,
+    log: &ReadOnlyJournal,
+) -> Result<()> {
     let limits = config.timing.limits;
     let mut later = None;
     if let Some(backup) = &reader.backup
@@ -404,8 +417,8 @@ pub(crate) async fn refuse_outrun(config: &Config, reader: &AnyPipeline, log: &L
     }
 
     let local = StateDir::new(&config.state_dir, &reader.name);
-    if let Ok(Process::Answers(view)) = control::status(&local, limits.status).await
-        && view.state == State::Passive
+    if let Ok(LocalProcessState::Answers(view)) = control::status(&local, limits.status).await
+        && view.state == PipelineState::Passive
     {
         later = Some(Timestamp::now());
     }
@@ -426,12 +439,15 @@ pub(crate) fn offer_backup(error: Error, reader: &AnyPipeline) -> Error {
 }
 
 /// The last time that a history proves, if it proves any.
-struct ProvenEnd(Option<Micros>);
+struct ProvenEnd(Option<UnixMicros>);
 
 impl ProvenEnd {
     fn refusal(&self, history: &str, time: Timestamp) -> Error {
         let advice = match self.0 {
-            Some(end) => format!("give {}, the last time that it proves", Bound::Time(end)),
+            Some(end) => format!(
+                "give {}, the last time that it proves",
+                HistoryBound::Time(end)
+            ),
             None => "it proves no time yet".to_owned(),
         };
         Error::config(format!("{history} ends before {time}; {advice}"))
@@ -440,8 +456,8 @@ impl ProvenEnd {
 
 /// Returns the end of `log`, if that is before `time`. Its writer has `observed` the source up to some time.
 async fn ends_before(
-    log: &Log,
-    observed: Option<Micros>,
+    log: &ReadOnlyJournal,
+    observed: Option<UnixMicros>,
     time: Timestamp,
 ) -> Result<Option<ProvenEnd>> {
     let time = time.as_microsecond();
@@ -459,7 +475,7 @@ async fn ends_before(
 
 /// Fails if changes that were read after `time` may have been made before it.
 async fn refuse_in_pause(
-    log: &Log,
+    log: &ReadOnlyJournal,
     pause: Option<CapturePause>,
     time: Timestamp,
     origin: TimeOrigin,
@@ -474,7 +490,7 @@ async fn refuse_in_pause(
         return Ok(());
     }
 
-    let [from, until] = [pause.from, pause.until].map(Bound::Time);
+    let [from, until] = [pause.from, pause.until].map(HistoryBound::Time);
     Err(Error::config(format!(
         "the state at {time} is unknown: the source tells no commit times, and was not followed between {from} and \
          {until}; give one of these times, as in `--at {from}`. Without a time, `promote` and `restore` take the last \
@@ -483,7 +499,11 @@ async fn refuse_in_pause(
 }
 
 /// Returns whether changes were read between the time `at` and the end of its `pause`.
-async fn is_unknown_in_pause(log: &Log, pause: CapturePause, at: Micros) -> Result<bool> {
+async fn is_unknown_in_pause(
+    log: &ReadOnlyJournal,
+    pause: CapturePause,
+    at: UnixMicros,
+) -> Result<bool> {
     let last_change = async |at| point_at(log, at).await.map(|point| Some(point?.latest));
     // The writer's clock may be ahead of this one.
     let until = pause.until.min(wall_clock());
@@ -493,21 +513,21 @@ async fn is_unknown_in_pause(log: &Log, pause: CapturePause, at: Micros) -> Resu
 }
 
 /// Fails if the changes around the time `at` were read as one, and so with their later values.
-async fn refuse_in_backlog(log: &Log, at: Micros) -> Result<()> {
+async fn refuse_in_backlog(log: &ReadOnlyJournal, at: UnixMicros) -> Result<()> {
     match before_backlog(log, at).await {
         None => Ok(()),
         Some(before) => Err(Error::config(format!(
             "the state at {} is unknown: the source was not followed then, and keeps no earlier \
              values; give {before}, the last time before that",
-            Bound::Time(at),
+            HistoryBound::Time(at),
         ))),
     }
 }
 
 /// Returns the last time before the backlog within which the time `at` lies, if it does.
-pub(crate) async fn before_backlog(log: &Log, at: Micros) -> Option<Timestamp> {
+pub(crate) async fn before_backlog(log: &ReadOnlyJournal, at: UnixMicros) -> Option<Timestamp> {
     /// LIMIT: how long a transaction may take from its time to its commit.
-    const COMMIT_DELAY: Micros = 100_000;
+    const COMMIT_DELAY: UnixMicros = 100_000;
 
     // The reader itself says what else is wrong with a time.
     let first = point_at(log, at).await.ok()??.left_out?;
@@ -518,11 +538,11 @@ pub(crate) async fn before_backlog(log: &Log, at: Micros) -> Option<Timestamp> {
 struct CaptureTimes {
     observed: ObservedPeriods,
     /// How far it may be behind without a pause; `None` if the source tells commit times.
-    usual_delay: Option<Micros>,
+    usual_delay: Option<UnixMicros>,
 }
 
 impl CaptureTimes {
-    fn of(config: &Config, reader: &AnyPipeline, log: Option<&Log>) -> Self {
+    fn of(config: &Config, reader: &AnyPipeline, log: Option<&ReadOnlyJournal>) -> Self {
         match log.and_then(|log| log.download.as_deref()) {
             Some(download) => Self::of_backup(download, usual_delay(config)),
             None => Self::of_journal(config, reader),
@@ -540,7 +560,7 @@ impl CaptureTimes {
         }
     }
 
-    fn of_backup(download: &Download, usual_delay: Micros) -> Self {
+    fn of_backup(download: &DownloadedJournal, usual_delay: UnixMicros) -> Self {
         Self {
             observed: ObservedPeriods {
                 complete: download.complete().map(Timestamp::as_microsecond),
@@ -557,7 +577,7 @@ impl CaptureTimes {
 
     /// Returns the pause in which the time `at` lies. A capture records one only when it has caught up, so it may be
     /// one that has not ended.
-    fn pause_at(&self, at: Micros) -> Option<CapturePause> {
+    fn pause_at(&self, at: UnixMicros) -> Option<CapturePause> {
         if let Some(ended) = self.observed.pauses.iter().find(|pause| pause.contains(at)) {
             return Some(*ended);
         }
@@ -582,8 +602,8 @@ impl CaptureTimes {
 pub(crate) fn pause_at(
     config: &Config,
     reader: &AnyPipeline,
-    log: &Log,
-    at: Micros,
+    log: &ReadOnlyJournal,
+    at: UnixMicros,
 ) -> Option<CapturePause> {
     CaptureTimes::of(config, reader, Some(log)).pause_at(at)
 }
@@ -592,19 +612,27 @@ pub(crate) fn pause_at(
 pub(crate) fn earliest_commit(
     config: &Config,
     reader: &AnyPipeline,
-    log: Option<&Log>,
-    at: Micros,
-) -> Micros {
+    log: Option<&ReadOnlyJournal>,
+    at: UnixMicros,
+) -> UnixMicros {
     let times = CaptureTimes::of(config, reader, log);
     let followed = times.pause_at(at).map_or(at, |pause| pause.from);
     followed - times.usual_delay.unwrap_or(0)
 }
 
 /// Returns `None` for a time before the beginning of `log`.
-pub(crate) async fn point_at(log: &Log, time: Micros) -> Result<Option<RecoveryPoint>> {
-    let Log { disk, keys, .. } = log.clone();
+pub(crate) async fn point_at(
+    log: &ReadOnlyJournal,
+    time: UnixMicros,
+) -> Result<Option<RecoveryPoint>> {
+    let ReadOnlyJournal { disk, keys, .. } = log.clone();
     blocking("read the history", move || {
-        seek(&Bound::Time(time), &disk, &keys, Reader::settled(&*disk))
+        seek(
+            &HistoryBound::Time(time),
+            &disk,
+            &keys,
+            JournalReader::settled(&*disk),
+        )
     })
     .await
 }

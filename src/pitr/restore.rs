@@ -7,19 +7,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{HistoryRange, Item, commit_time};
-use driftless_core::store::Store as _;
+use driftless_core::model::{BackendItem, HistoryRange, commit_time};
+use driftless_core::store::RowStore as _;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{Pages, Past, RecoveryPoint, Speed, Survey, base, survey};
-use driftless_journal::{Coverage, Disk, Keys, Reader, Snapshot, TableDifferences, snapshots};
+use driftless_journal::past::{
+    RecoveryPoint, ReplaySource, ReplaySpeed, SnapshotStore, SpanSummary, base, survey,
+};
+use driftless_journal::{
+    JournalDisk, JournalKeyring, JournalReader, JournalSnapshot, SnapshotCoverage,
+    TableDifferences, snapshots,
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline};
-use crate::pipeline::outcome::Restored;
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::Log;
+use crate::config::{Config, PipelineConfig};
+use crate::pipeline::outcome::RestoreReport;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::pipeline::view::positions;
-use crate::pitr::journal::Bound;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::past::{PastRun, seek};
 
 /// How a state is written.
@@ -30,7 +35,7 @@ pub(crate) struct WriteOptions {
     /// Read and check everything, and write nothing.
     pub dry_run: bool,
     /// Later items to write over it.
-    pub kept: BTreeMap<Vec<u8>, Item>,
+    pub kept: BTreeMap<Vec<u8>, BackendItem>,
 }
 
 /// Restores the state at `at`. Returns `None` if told to stop before the end. The same command then continues where it
@@ -41,13 +46,13 @@ pub(crate) struct WriteOptions {
 /// PositionLost, if the journal has a gap.
 pub(crate) async fn restore(
     config: &Config,
-    pipeline: &Pipeline,
-    log: &Log,
-    at: &Bound,
+    pipeline: &PipelineConfig,
+    log: &ReadOnlyJournal,
+    at: &HistoryBound,
     options: WriteOptions,
     status: StatusHandle,
     stop: CancellationToken,
-) -> Result<Option<Restored>> {
+) -> Result<Option<RestoreReport>> {
     let work = PastRun {
         kept: options.kept,
         ..PastRun::new(config, pipeline, log, "restore", options.force)?
@@ -55,8 +60,8 @@ pub(crate) async fn restore(
     // The end of a backup moves, so name the time with which an interrupted restore finds its snapshot again.
     let end = log
         .complete()
-        .filter(|_| matches!(at, Bound::End))
-        .map(Bound::Time);
+        .filter(|_| matches!(at, HistoryBound::End))
+        .map(HistoryBound::Time);
     let request = format!("restore --at {}", end.as_ref().unwrap_or(at));
     // With `force`, that may give up an unfinished restore.
     let unfinished = if options.dry_run && options.force {
@@ -68,7 +73,7 @@ pub(crate) async fn restore(
         Some(covers) => (covers, false),
         None => (find(&work, at, request).await?, true),
     };
-    let Opened {
+    let PreparedRestore {
         found,
         snapshot,
         pages,
@@ -93,7 +98,7 @@ pub(crate) async fn restore(
         }
         work.run(route, &past, needs, status, stop).await?
     };
-    Ok(done.then(|| Restored {
+    Ok(done.then(|| RestoreReport {
         name: pipeline.name.clone(),
         at: at.to_string(),
         snapshot: snapshot.id,
@@ -116,36 +121,36 @@ pub(crate) async fn restore(
 
 /// Returns how the tables of `snapshot` differ from those before, and the same for the next snapshot, if there is one.
 fn table_differences(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
-    snapshot: &Snapshot,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    snapshot: &JournalSnapshot,
 ) -> Result<(TableDifferences, TableDifferences)> {
     let next = snapshots(disk, keys)?
         .into_iter()
         .find(|next| next.id > snapshot.id);
     // Damage after the restored moment is no reason to fail.
     let next = next
-        .and_then(|next| Coverage::read(disk, keys, &next).ok())
+        .and_then(|next| SnapshotCoverage::read(disk, keys, &next).ok())
         .unwrap_or_default();
     Ok((
-        Coverage::read(disk, keys, snapshot)?.differences,
+        SnapshotCoverage::read(disk, keys, snapshot)?.differences,
         next.differences,
     ))
 }
 
 /// A restore that is ready to run.
-pub(crate) struct Opened {
-    found: Survey,
-    snapshot: Snapshot,
-    pub pages: Pages,
-    pub past: Arc<Past>,
-    pub route: Route,
+pub(crate) struct PreparedRestore {
+    found: SpanSummary,
+    snapshot: JournalSnapshot,
+    pub pages: SnapshotStore,
+    pub past: Arc<ReplaySource>,
+    pub route: OpenPipeline,
     /// The first frame that the journal must keep.
     pub needs: u64,
 }
 
 /// Reads the snapshot and the changes once to check them, and opens a route to the destination.
-pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Opened> {
+pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<PreparedRestore> {
     let (span, number) = (work.span(covers), covers.snapshot);
     let (found, pages, snapshot) = work
         .reading(move |disk, keys| {
@@ -159,15 +164,15 @@ pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Op
                 )
             };
             let snapshot = snapshot.ok_or_else(gone)?;
-            let pages = Pages::open(disk, keys, snapshot, &found.tables)?;
+            let pages = SnapshotStore::open(disk, keys, snapshot, &found.tables)?;
             Ok((found, pages, snapshot))
         })
         .await?;
-    let past = Past::new(work.span(covers), Speed::Max);
+    let past = ReplaySource::new(work.span(covers), ReplaySpeed::Max);
     let tables = pages.tables().await?;
     let route = work.route(Arc::clone(&past), Arc::new(pages.clone()), &tables, covers)?;
     let needs = found.needs.min(snapshot.began);
-    Ok(Opened {
+    Ok(PreparedRestore {
         found,
         snapshot,
         pages,
@@ -178,10 +183,14 @@ pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<Op
 }
 
 /// Finds the snapshot and the end of the changes in the journal as it is now.
-pub(crate) async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Result<HistoryRange> {
+pub(crate) async fn find(
+    work: &PastRun<'_>,
+    at: &HistoryBound,
+    request: String,
+) -> Result<HistoryRange> {
     let at = at.clone();
     let found = work.reading(move |disk, keys| {
-        let through = Reader::settled(&**disk);
+        let through = JournalReader::settled(&**disk);
         let end = seek(&at, disk, keys, through)?;
         let base = end
             .as_ref()
@@ -214,8 +223,12 @@ pub(crate) async fn find(work: &PastRun<'_>, at: &Bound, request: String) -> Res
 }
 
 /// Returns the error for a moment that the journal cannot restore. The error names the earliest possible moment.
-fn unrestorable(disk: &Arc<dyn Disk>, keys: &Keys, at: &Bound) -> Result<Error> {
-    let oldest: Option<Snapshot> = snapshots(disk, keys)?
+fn unrestorable(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    at: &HistoryBound,
+) -> Result<Error> {
+    let oldest: Option<JournalSnapshot> = snapshots(disk, keys)?
         .into_iter()
         .min_by_key(|snapshot| snapshot.ended_at);
     let Some(from) = oldest.and_then(|snapshot| commit_time(snapshot.ended_at)) else {

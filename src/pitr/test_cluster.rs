@@ -5,18 +5,20 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Changes, Checkpoint, Claim, Commit, HistoryRange, Op};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, HistoryRange, LaneClaim, LaneCommit,
+};
 use driftless_core::pages::each_row;
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
 use driftless_engine::status::StatusHandle;
-use driftless_journal::Reader;
-use driftless_journal::past::Pages;
-use driftless_teleport::test_cluster::Comparison;
+use driftless_journal::JournalReader;
+use driftless_journal::past::SnapshotStore;
+use driftless_teleport::test_cluster::TestClusterComparison;
 use tokio_util::sync::CancellationToken;
 
-use crate::pipeline::route::Route;
-use crate::pitr::journal::Bound;
+use crate::pipeline::route::OpenPipeline;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::past::PastRun;
 use crate::pitr::restore;
 
@@ -43,11 +45,11 @@ impl PastRun<'_> {
     /// Config, if the destination is no test cluster, or if a `field` matches nothing. Those of a restore.
     pub(crate) async fn fill_test_cluster(
         &self,
-        at: &Bound,
+        at: &HistoryBound,
         stop: CancellationToken,
     ) -> Result<bool> {
         let covers = restore::find(self, at, format!("restore --at {at}")).await?;
-        let restore::Opened {
+        let restore::PreparedRestore {
             pages,
             past,
             route,
@@ -59,8 +61,8 @@ impl PastRun<'_> {
             comparison.is_same_cluster() || self.is_source_or_replica(&route, &covers).await?;
         admit(
             &self.attempt(),
-            is_production.then_some(Fact::NoTestCluster),
-            Permissions::default(),
+            is_production.then_some(WriteRefusal::NoTestCluster),
+            Overrides::default(),
         )?;
         let leftovers = comparison.leftovers().map_err(|why| self.refusal(why))?;
         self.refuse_live(&route).await?;
@@ -75,21 +77,25 @@ impl PastRun<'_> {
         waiting("the test cluster to take the first state", filling).await
     }
 
-    async fn compare(&self, route: &Route, snapshot: &Pages) -> Result<Comparison> {
+    async fn compare(
+        &self,
+        route: &OpenPipeline,
+        snapshot: &SnapshotStore,
+    ) -> Result<TestClusterComparison> {
         let [of_source, of_sink] = route.codecs()?.clone();
-        let mut comparison = Comparison::new(&self.configured.rules)?;
+        let mut comparison = TestClusterComparison::new(&self.configured.rules)?;
         each_row(&*route.whole_sink, |row| {
             comparison.destination(row, &*of_sink)
         })
         .await?;
         each_row(snapshot, |row| comparison.snapshot(row, &*of_source)).await?;
-        let changes = move |found: &mut Comparison, batch: &Batch| {
+        let changes = move |found: &mut TestClusterComparison, batch: &ChangeBatch| {
             batch.rows().for_each(|row| found.change(row, &*of_source))
         };
         let (comparison, unread) = self
             .log
             .clone()
-            .fold(Reader::at_beginning, |_| true, comparison, changes)
+            .fold(JournalReader::at_beginning, |_| true, comparison, changes)
             .await?;
         if let Some(error) = unread {
             tracing::warn!(%error, "cannot read the whole history; items of an earlier replay may stay");
@@ -98,7 +104,7 @@ impl PastRun<'_> {
     }
 
     /// Abandons an unfinished replay, and deletes `keys` from the destination.
-    async fn reset(&self, route: &Route, keys: &[Vec<u8>]) -> Result<()> {
+    async fn reset(&self, route: &OpenPipeline, keys: &[Vec<u8>]) -> Result<()> {
         let (ownership, sink) = (self.own()?, &route.sink.sink);
         let forget = async || match sink.inspect(&self.id).await? {
             Some(record) => sink.forget(&self.id, &record).await,
@@ -113,7 +119,7 @@ impl PastRun<'_> {
             ownership.owner().clone(),
             route.scope.clone(),
         );
-        let claim = Claim {
+        let claim = LaneClaim {
             pipeline,
             lane: 0,
             owner,
@@ -124,13 +130,13 @@ impl PastRun<'_> {
         };
         let (lane, mut writer) = sink.claim(&claim).await?;
         for (number, keys) in (lane.number + 1..).zip(keys.chunks(sink.limits().changes)) {
-            let mut rows = Batch::unpooled();
+            let mut rows = ChangeBatch::unpooled();
             let table = rows.table(&Arc::default());
             keys.iter()
-                .for_each(|key| rows.push(Op::Delete, false, table, key, b"", 0));
-            let changes = Changes::of(&Arc::new(rows));
+                .for_each(|key| rows.push(ChangeOp::Delete, false, table, key, b"", 0));
+            let changes = ChangeSelection::of(&Arc::new(rows));
             writer
-                .commit(Arc::new(Commit {
+                .commit(Arc::new(LaneCommit {
                     number,
                     changes,
                     forget: Vec::new(),

@@ -1,30 +1,34 @@
 //! Turns the pipelines of a file. One file serves both directions: a pipeline keeps its name and
-//! its settings, and only its [`Direction`] changes.
+//! its settings, and only its [`ReplicationDirection`] changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Slice;
-use driftless_lifecycle::{Action, Command, Direction, PrimaryClaim, Site, Timeline};
-use driftless_teleport::filter::classes::Class;
+use driftless_core::model::TopicPartition;
+use driftless_lifecycle::{
+    LifecycleCommand, PrimaryClaim, ReplicationDirection, SiteName, Timeline, TransitionAction,
+};
+use driftless_teleport::filter::classes::ItemClass;
 
-use crate::config::{AnyPipeline, Config, Lanes, ObjectPipeline, Pipeline, Rules, Snapshot};
+use crate::config::{
+    AnyPipeline, Config, FilterRules, LaneCount, ObjectPipeline, PipelineConfig, SnapshotConfig,
+};
 use crate::recovery::sites::ClusterSites;
 
-/// The direction of each cluster, by [`Pipeline::cluster_name`].
-pub(crate) type Directions = BTreeMap<String, Direction>;
+/// The direction of each cluster, by [`PipelineConfig::cluster_name`].
+pub(crate) type ClusterDirections = BTreeMap<String, ReplicationDirection>;
 
 /// Returns the pipelines of the `written` file as they point in these `directions`.
 ///
 /// # Errors
 /// Config, if a pipeline that applies a topic is reversed, and the file lacks the topic's capture.
-pub(crate) fn apply(written: &Config, directions: &Directions) -> Result<Config> {
+pub(crate) fn apply(written: &Config, directions: &ClusterDirections) -> Result<Config> {
     let direction_of = |cluster: &str| {
         directions
             .get(cluster)
             .copied()
-            .unwrap_or(Direction::INITIAL)
+            .unwrap_or(ReplicationDirection::INITIAL)
     };
     let mut turned = Config {
         pipelines: Vec::new(),
@@ -34,7 +38,7 @@ pub(crate) fn apply(written: &Config, directions: &Directions) -> Result<Config>
     for slices in written.replicas() {
         let direction = direction_of(slices[0].cluster_name());
         // The way back leaves out the topic, which may be lost too.
-        let slices = if direction.source == Site::Dst {
+        let slices = if direction.source == SiteName::Dst {
             &slices[..1]
         } else {
             slices
@@ -47,7 +51,7 @@ pub(crate) fn apply(written: &Config, directions: &Directions) -> Result<Config>
     for pipeline in &mut turned.object_pipelines {
         if written
             .cluster_of_objects(pipeline)
-            .is_some_and(|cluster| direction_of(cluster).source == Site::Dst)
+            .is_some_and(|cluster| direction_of(cluster).source == SiteName::Dst)
         {
             *pipeline = reversed_objects(pipeline);
         }
@@ -58,17 +62,17 @@ pub(crate) fn apply(written: &Config, directions: &Directions) -> Result<Config>
 /// Returns one pipeline of the `written` file as it points in `direction`.
 pub(crate) fn turn(
     written: &Config,
-    pipeline: &Pipeline,
-    direction: Direction,
-) -> Result<Pipeline> {
+    pipeline: &PipelineConfig,
+    direction: ReplicationDirection,
+) -> Result<PipelineConfig> {
     let mut turned = match direction.source {
-        Site::Src => pipeline.clone(),
-        Site::Dst => {
+        SiteName::Src => pipeline.clone(),
+        SiteName::Dst => {
             let origin = written.origin_of(pipeline).ok_or_else(|| {
                 Error::config(format!(
                     "cannot reverse {}: this file does not say which backend fills its topic; add the pipeline of the \
                      capture to it, and choose what `run` runs with `-p`",
-                    Slice::pipeline(&pipeline.name)
+                    TopicPartition::pipeline(&pipeline.name)
                 ))
             })?;
             reader_of(written, pipeline, direction).with_dst(Arc::clone(&origin.src))
@@ -78,9 +82,9 @@ pub(crate) fn turn(
     turned.direction = direction;
     // Who overwrites a primary says in the file what becomes of its items.
     if direction.is_seeded && !written.permissions.overwrite_live_cluster
-        || direction.source == Site::Dst
+        || direction.source == SiteName::Dst
     {
-        turned.snapshot = Snapshot::Diff;
+        turned.snapshot = SnapshotConfig::Diff;
         turned.force = false;
     }
     Ok(turned)
@@ -89,14 +93,14 @@ pub(crate) fn turn(
 /// Returns the pipeline that only reads the source of `direction`, for its journal and its backup.
 pub(crate) fn reader_of(
     written: &Config,
-    pipeline: &Pipeline,
-    direction: Direction,
+    pipeline: &PipelineConfig,
+    direction: ReplicationDirection,
 ) -> AnyPipeline {
     let origin = written.origin_of(pipeline).unwrap_or(pipeline);
-    let name = Slice::pipeline(&pipeline.name).to_owned();
+    let name = TopicPartition::pipeline(&pipeline.name).to_owned();
     let src = match direction.source {
-        Site::Src => Arc::clone(&origin.src),
-        Site::Dst => pipeline
+        SiteName::Src => Arc::clone(&origin.src),
+        SiteName::Dst => pipeline
             .dst
             .as_source(&*origin.src)
             .unwrap_or_else(|| Arc::clone(&pipeline.dst)),
@@ -104,12 +108,12 @@ pub(crate) fn reader_of(
 
     // An interval that the file leaves to us depends on the source.
     let usual = |src: &Arc<_>| {
-        Pipeline::new(&name, Arc::clone(src), Arc::clone(&pipeline.dst)).verify_every
+        PipelineConfig::new(&name, Arc::clone(src), Arc::clone(&pipeline.dst)).verify_every
     };
 
-    Pipeline {
+    PipelineConfig {
         lanes: if src.traits().one_lane.is_some() {
-            Lanes::Auto
+            LaneCount::Auto
         } else {
             pipeline.lanes
         },
@@ -120,7 +124,7 @@ pub(crate) fn reader_of(
         },
         src,
         direction,
-        reader: Slice::pipeline(&pipeline.reader).to_owned(),
+        reader: TopicPartition::pipeline(&pipeline.reader).to_owned(),
         shares: vec![name.clone()],
         name,
         backup: origin.backup.clone(),
@@ -147,7 +151,7 @@ pub(crate) async fn primary_of(
     };
 
     let view = ClusterSites::open(written, replica)?.observe().await;
-    let [Action::Protect(site)] = view.decide(Command::Backup).await?[..] else {
+    let [TransitionAction::Protect(site)] = view.decide(LifecycleCommand::Backup).await?[..] else {
         return Err(Error::bug(
             "cannot find the primary: the life cycle names no site",
         ));
@@ -172,9 +176,9 @@ pub(crate) fn reversed_objects(pipeline: &ObjectPipeline) -> ObjectPipeline {
 
 /// Returns the `written` file with every pipeline pointing from `dst` to `src`.
 pub(crate) fn all_reversed(written: &Config) -> Result<Config> {
-    let back = Direction {
-        source: Site::Dst,
-        ..Direction::INITIAL
+    let back = ReplicationDirection {
+        source: SiteName::Dst,
+        ..ReplicationDirection::INITIAL
     };
     let clusters = written
         .leaders()
@@ -210,7 +214,7 @@ pub(crate) fn timeline_read(
     let sites = ClusterSites::open(config, replica)?;
     let initial = PrimaryClaim {
         timeline: Timeline::INITIAL,
-        primary: sites.pair.location(Site::Src),
+        primary: sites.pair.location(SiteName::Src),
     };
     let mut known = std::iter::once(initial).chain(sites.cached_timelines());
     Ok(known.find(|claim| claim.timeline.id() == pipeline.direction.timeline))
@@ -235,20 +239,20 @@ pub(crate) fn readers_by_timeline(
             continue;
         }
         // A replica of a replica reads `src`, wherever the primary is.
-        let source = sites.pair.find(&primary).unwrap_or(Site::Src);
-        let direction = Direction {
+        let source = sites.pair.find(&primary).unwrap_or(SiteName::Src);
+        let direction = ReplicationDirection {
             source,
             timeline: timeline.id(),
-            ..Direction::INITIAL
+            ..ReplicationDirection::INITIAL
         };
         let reader = match source {
             // The capture of a topic has no timelines.
-            Site::Src if replica.name != pipeline.name => pipeline.clone(),
-            Site::Src => Pipeline {
+            SiteName::Src if replica.name != pipeline.name => pipeline.clone(),
+            SiteName::Src => PipelineConfig {
                 direction,
                 ..pipeline.clone()
             },
-            Site::Dst => reader_of(written, replica, direction),
+            SiteName::Dst => reader_of(written, replica, direction),
         };
         all.push((timeline, reader));
     }
@@ -267,9 +271,9 @@ pub(crate) fn refuse_one_way_cluster(written: &Config, cluster: &str) -> Result<
 }
 
 /// Fails if the replica of a pipeline must not be copied back over its source.
-pub(crate) fn refuse_one_way(one: &Pipeline) -> Result<()> {
+pub(crate) fn refuse_one_way(one: &PipelineConfig) -> Result<()> {
     let refused = |why: String| Err(Error::config(format!("cannot reverse {}: {why}", one.name)));
-    let Rules {
+    let FilterRules {
         include,
         exclude,
         drop,
@@ -290,7 +294,7 @@ pub(crate) fn refuse_one_way(one: &Pipeline) -> Result<()> {
     }
     if !include.is_empty()
         || !exclude.is_empty()
-        || drop.iter().any(|class| *class != Class::Presence)
+        || drop.iter().any(|class| *class != ItemClass::Presence)
     {
         return refused(
             "`include`, `exclude` or `drop` has kept items out of the replica, so the reversed pipeline would \

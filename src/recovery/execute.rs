@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_core::control::{ControlRecord, Lease};
+use driftless_core::control::{ControlLease, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Claim, LaneRecord, Owner, PipelineId, PipelineRecord};
-use driftless_lifecycle::{Action, Site, SiteReading, SiteRecord};
+use driftless_core::model::{LaneClaim, LaneRecord, OwnerId, PipelineId, PipelineRecord};
+use driftless_lifecycle::{SiteName, SiteReading, SiteRecord, TransitionAction};
 use serde_json::Value;
 
 use crate::recovery::observe::{ClusterView, reading_in};
@@ -23,24 +23,28 @@ const POLL: Duration = Duration::from_millis(50);
 const TRIES: u32 = 20;
 
 /// What `promote` has printed for each pipeline.
-pub(crate) type Receipts = BTreeMap<String, Value>;
+pub(crate) type PromotionReceipts = BTreeMap<String, Value>;
 
 impl ClusterView {
     /// Carries out those of `actions` that fence, release or record, in order and as `owner`.
     ///
     /// # Errors
     /// Transient, if a site does not answer, or if another command has changed its record.
-    pub(crate) async fn execute(&mut self, actions: &[Action], owner: &Owner) -> Result<()> {
+    pub(crate) async fn execute(
+        &mut self,
+        actions: &[TransitionAction],
+        owner: &OwnerId,
+    ) -> Result<()> {
         for action in actions {
             match action {
-                Action::Fence(site) => {
+                TransitionAction::Fence(site) => {
                     self.sites.borrow(*site, owner).await?;
                     let backend = self.sites.backend(*site)?;
                     for id in &backend.pipelines {
                         fence(&backend.endpoint, id, owner, None).await?;
                     }
                 }
-                Action::Release(site) => {
+                TransitionAction::Release(site) => {
                     let control = ControlRecord::read(self.sites.control(*site)?).await?;
                     if reading_in(&control)? != *self.topology.reading(*site) {
                         return Err(self.overtaken(*site));
@@ -52,7 +56,7 @@ impl ClusterView {
                 }
                 _ => {
                     for warning in self
-                        .record(std::slice::from_ref(action), &Receipts::new())
+                        .record(std::slice::from_ref(action), &PromotionReceipts::new())
                         .await?
                     {
                         tracing::warn!("{warning}");
@@ -70,20 +74,20 @@ impl ClusterView {
     /// Those of [`ClusterView::execute`].
     pub(crate) async fn record(
         &mut self,
-        actions: &[Action],
-        receipts: &Receipts,
+        actions: &[TransitionAction],
+        receipts: &PromotionReceipts,
     ) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         for action in actions {
             match action {
-                Action::Record(site, record) => {
+                TransitionAction::Record(site, record) => {
                     self.write(*site, record, receipts).await?;
                     failpoint::reach("site-recorded");
                     warnings.extend(self.remember().err().map(|error| {
                         format!("this machine will not remember which site is primary: {error}")
                     }));
                 }
-                Action::Inform(site, record) => {
+                TransitionAction::Inform(site, record) => {
                     let limit = self.sites.timing.limits.answer;
                     let written =
                         tokio::time::timeout(limit, self.write(*site, record, receipts)).await;
@@ -101,7 +105,11 @@ impl ClusterView {
     }
 
     /// Adds `receipts` to those of a site that is the primary already.
-    pub(crate) async fn add_receipts(&self, site: Site, receipts: &Receipts) -> Result<()> {
+    pub(crate) async fn add_receipts(
+        &self,
+        site: SiteName,
+        receipts: &PromotionReceipts,
+    ) -> Result<()> {
         let add = |control: &mut ControlRecord| {
             control.receipts.extend(receipts.clone());
             Ok(())
@@ -110,7 +118,12 @@ impl ClusterView {
     }
 
     /// Compares and sets the record of a site. Holds and leases may change meanwhile.
-    async fn write(&mut self, site: Site, record: &SiteRecord, receipts: &Receipts) -> Result<()> {
+    async fn write(
+        &mut self,
+        site: SiteName,
+        record: &SiteRecord,
+        receipts: &PromotionReceipts,
+    ) -> Result<()> {
         let replace = |control: &mut ControlRecord| {
             let stored = reading_in(control)?;
             if stored != *self.topology.reading(site) && stored.record() != Some(record) {
@@ -139,7 +152,7 @@ impl ClusterView {
     }
 
     /// Returns the error for a site whose record is no longer the one that a decision rests on.
-    pub(crate) fn overtaken(&self, site: Site) -> Error {
+    pub(crate) fn overtaken(&self, site: SiteName) -> Error {
         let address = &self.sites.pair.addresses[site];
         Error::transient(format!(
             "another command has just changed the role of {address}; try again"
@@ -150,7 +163,7 @@ impl ClusterView {
 impl ClusterSites {
     /// Says that a command of `owner` is about to claim the pipelines that write to `site`. The
     /// process that loses them then stands by, and does not exit.
-    pub(crate) async fn borrow(&self, site: Site, owner: &Owner) -> Result<()> {
+    pub(crate) async fn borrow(&self, site: SiteName, owner: &OwnerId) -> Result<()> {
         if self
             .pipeline_owner(site)
             .await?
@@ -160,21 +173,21 @@ impl ClusterSites {
         }
 
         let note = |control: &mut ControlRecord| {
-            control.lease = Some(Lease::renewed(control.lease.as_ref(), owner));
+            control.lease = Some(ControlLease::renewed(control.lease.as_ref(), owner));
             Ok(())
         };
         ControlRecord::edit(self.control(site)?, note).await
     }
 
     /// Whether a command, and no other `run`, has taken the pipelines that write to `site`.
-    pub(crate) async fn is_borrowed(&self, site: Site) -> Result<bool> {
+    pub(crate) async fn is_borrowed(&self, site: SiteName) -> Result<bool> {
         let lease = ControlRecord::read(self.control(site)?).await?.lease;
         let owner = self.pipeline_owner(site).await?;
         Ok(lease.is_some_and(|lease| owner.is_none_or(|owner| owner.0 == lease.owner)))
     }
 
     /// Returns who has last claimed the pipeline that writes to `site`.
-    pub(crate) async fn pipeline_owner(&self, site: Site) -> Result<Option<Owner>> {
+    pub(crate) async fn pipeline_owner(&self, site: SiteName) -> Result<Option<OwnerId>> {
         let backend = self.backend(site)?;
         let record = backend.endpoint.sink.inspect(&backend.pipelines[0]).await?;
         Ok(record.map(|record| record.owner))
@@ -184,10 +197,10 @@ impl ClusterSites {
     /// if it is `expired`. Returns the lease as it is then; `None` if the site is no primary.
     pub(crate) async fn renew_lease(
         &self,
-        site: Site,
-        owner: &Owner,
-        expired: Option<&Lease>,
-    ) -> Result<Option<Lease>> {
+        site: SiteName,
+        owner: &OwnerId,
+        expired: Option<&ControlLease>,
+    ) -> Result<Option<ControlLease>> {
         let renew = |control: &mut ControlRecord| {
             if !reading_in(control)?
                 .record()
@@ -198,7 +211,7 @@ impl ClusterSites {
 
             let current = control.lease.as_ref();
             if current.is_none_or(|lease| lease.owner == owner.0) || current == expired {
-                control.lease = Some(Lease::renewed(current, owner));
+                control.lease = Some(ControlLease::renewed(current, owner));
             }
             Ok(control.lease.clone())
         };
@@ -211,7 +224,7 @@ impl ClusterSites {
 pub(crate) async fn fence(
     destination: &SinkEndpoint,
     id: &PipelineId,
-    owner: &Owner,
+    owner: &OwnerId,
     own_epoch: Option<u64>,
 ) -> Result<Option<PipelineRecord>> {
     let sink = &destination.sink;
@@ -234,7 +247,7 @@ pub(crate) async fn fence(
             sink.inspect(id).await
         };
         match claimed.await {
-            Err(error) if error.fault() == Fault::Fenced => tokio::time::sleep(POLL).await,
+            Err(error) if error.fault() == ErrorKind::Fenced => tokio::time::sleep(POLL).await,
             result => return result,
         }
     }
@@ -248,7 +261,7 @@ pub(crate) async fn fence(
 pub(crate) async fn release(
     destination: &SinkEndpoint,
     id: &PipelineId,
-    owner: &Owner,
+    owner: &OwnerId,
     mut fenced: Option<PipelineRecord>,
 ) -> Result<()> {
     loop {
@@ -260,7 +273,7 @@ pub(crate) async fn release(
         let Some(record) = record else { break };
         failpoint::reach("promote-releasing");
         match destination.sink.forget(id, &record).await {
-            Err(error) if error.fault() == Fault::Fenced => {}
+            Err(error) if error.fault() == ErrorKind::Fenced => {}
             forgotten => break forgotten?,
         }
     }
@@ -274,10 +287,14 @@ pub(crate) async fn release(
 }
 
 /// Returns one claim for each lane of `record`. With these claims, `owner` takes the pipeline over.
-pub(crate) fn claims(pipeline: &PipelineId, record: &PipelineRecord, owner: &Owner) -> Vec<Claim> {
+pub(crate) fn claims(
+    pipeline: &PipelineId,
+    record: &PipelineRecord,
+    owner: &OwnerId,
+) -> Vec<LaneClaim> {
     let claim = |(lane, known): (u16, &LaneRecord)| {
         let (pipeline, owner, scope) = (pipeline.clone(), owner.clone(), record.scope.clone());
-        Claim {
+        LaneClaim {
             pipeline,
             lane,
             owner,

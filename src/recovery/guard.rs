@@ -4,18 +4,21 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::SinkEndpoint;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::guard::{CheckpointEdit, Guard};
-use driftless_core::model::{Batch, Checkpoint, Micros, PipelineId, PipelineRecord};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Feed, Fut, Source, Tail};
-use driftless_engine::pipeline::Demote;
-use driftless_lifecycle::{Action, Command, Direction, Overrides, Site, SiteReading};
+use driftless_core::guard::{CheckpointEdit, LiveClusterGuard};
+use driftless_core::model::{ChangeBatch, Checkpoint, PipelineId, PipelineRecord, UnixMicros};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, CaptureProfile, ChangeStream, Source};
+use driftless_engine::pipeline::DestinationDemoter;
+use driftless_lifecycle::{
+    LifecycleCommand, ReplicationDirection, SiteName, SiteReading, TransitionAction,
+    TransitionOverrides,
+};
 use driftless_teleport::guard::ClusterGuard;
 use driftless_teleport::test_cluster::TestClusterCheck;
 
-use crate::recovery::execute::Receipts;
+use crate::recovery::execute::PromotionReceipts;
 use crate::recovery::observe::{CommandFacts, own_record};
 use crate::recovery::sites::ClusterSites;
 
@@ -23,7 +26,7 @@ use crate::recovery::sites::ClusterSites;
 #[derive(Clone)]
 pub(crate) enum WritePermit {
     /// The destination is this site, and must be the replica.
-    Replica(Arc<ClusterSites>, Site),
+    Replica(Arc<ClusterSites>, SiteName),
     /// It gets a past state, and must be no primary.
     NoPrimary(Box<SinkEndpoint>),
     /// The command has had its decision, or the destination can never be a primary.
@@ -38,11 +41,11 @@ impl WritePermit {
             Self::Replica(sites, to) => {
                 let view = sites.observe_only(&[*to]).await;
                 view.require_answer(*to)?;
-                match view.decide(Command::Follow(*to)).await {
+                match view.decide(LifecycleCommand::Follow(*to)).await {
                     Ok(_) => None,
                     Err(_) => Box::pin(sites.observe_sites())
                         .await
-                        .decide(Command::Follow(*to))
+                        .decide(LifecycleCommand::Follow(*to))
                         .await
                         .err(),
                 }
@@ -54,7 +57,7 @@ impl WritePermit {
                 let fork = record.as_ref().and_then(|record| record.timeline().fork());
                 fork.map(|fork| {
                     Error::new(
-                        Fault::Live,
+                        ErrorKind::Live,
                         format!(
                             "it was promoted at {:.0}, so a cluster runs on it",
                             fork.began
@@ -80,8 +83,8 @@ pub(crate) struct DestinationGuard {
     pub test_cluster: Option<TestClusterCheck>,
 }
 
-impl Guard for DestinationGuard {
-    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()> {
+impl LiveClusterGuard for DestinationGuard {
+    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             self.permit.check(&self.pipeline).await?;
             if let (Some(test_cluster), None) = (&self.test_cluster, record) {
@@ -96,11 +99,11 @@ impl Guard for DestinationGuard {
         })
     }
 
-    fn after_claim(&self) -> Fut<'_, ()> {
+    fn after_claim(&self) -> BoxedFuture<'_, ()> {
         Box::pin(self.permit.check(&self.pipeline))
     }
 
-    fn check(&self) -> Fut<'_, ()> {
+    fn check(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             self.permit.check(&self.pipeline).await?;
             match &self.servers {
@@ -110,7 +113,7 @@ impl Guard for DestinationGuard {
         })
     }
 
-    fn note(&self, batch: &Batch) {
+    fn note(&self, batch: &ChangeBatch) {
         self.servers.iter().for_each(|servers| servers.note(batch));
     }
 
@@ -123,12 +126,12 @@ impl Guard for DestinationGuard {
 pub(crate) struct ReplicaEnrollment {
     pub pipeline: PipelineId,
     pub sites: Arc<ClusterSites>,
-    pub to: Site,
+    pub to: SiteName,
     pub overwrites_primary: bool,
 }
 
-impl Demote for ReplicaEnrollment {
-    fn demote(&self, resumes: bool) -> Fut<'_, ()> {
+impl DestinationDemoter for ReplicaEnrollment {
+    fn demote(&self, resumes: bool) -> BoxedFuture<'_, ()> {
         Box::pin(async move {
             // The journal may have changes of a source that is lost. `PrimarySource` guards the rest.
             if resumes {
@@ -136,18 +139,22 @@ impl Demote for ReplicaEnrollment {
             }
 
             failpoint::reach("replica-enrolling");
-            let overrides = Overrides {
+            let overrides = TransitionOverrides {
                 overwrite_live_cluster: self.overwrites_primary,
-                ..Overrides::default()
+                ..TransitionOverrides::default()
             };
             let facts = CommandFacts {
                 overrides,
                 ..CommandFacts::default()
             };
-            let mut view = self.sites.observe_only(&Site::BOTH).await;
-            let actions = view.decide_with(Command::Copy(self.to), facts).await;
+            let mut view = self.sites.observe_only(&SiteName::BOTH).await;
+            let actions = view
+                .decide_with(LifecycleCommand::Copy(self.to), facts)
+                .await;
             let actions = actions.map_err(|error| refused(error, &self.pipeline))?;
-            view.record(&actions, &Receipts::new()).await.map(drop)
+            view.record(&actions, &PromotionReceipts::new())
+                .await
+                .map(drop)
         })
     }
 }
@@ -157,7 +164,7 @@ impl Demote for ReplicaEnrollment {
 pub(crate) struct PrimarySource {
     pub source: Arc<dyn Source>,
     pub sites: Arc<ClusterSites>,
-    pub direction: Direction,
+    pub direction: ReplicationDirection,
 }
 
 impl PrimarySource {
@@ -170,20 +177,25 @@ impl PrimarySource {
             SiteReading::Absent | SiteReading::Unreadable => return Ok(()),
         }
 
-        let is_primary = view.decide(Command::Capture).await? == [Action::Protect(site)];
+        let is_primary =
+            view.decide(LifecycleCommand::Capture).await? == [TransitionAction::Protect(site)];
         if is_primary && view.topology.timeline().id() == self.direction.timeline {
             return Ok(());
         }
         let number = view.topology.timeline().number();
         Err(Error::new(
-            Fault::Live,
+            ErrorKind::Live,
             format!("cannot follow {site}: the cluster is on timeline {number} now; try again"),
         ))
     }
 }
 
 impl Source for PrimarySource {
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             // If both fail, the source's own error says more.
             let confirmed = async { Ok(self.confirm().await) };
@@ -192,23 +204,23 @@ impl Source for PrimarySource {
         })
     }
 
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         self.source.head()
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.source.snapshot_position()
     }
 
-    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+    fn resync_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.source.resync_position()
     }
 
-    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+    fn kept(&self) -> BoxedFuture<'_, Option<Checkpoint>> {
         self.source.kept()
     }
 
-    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         self.source.keep(from)
     }
 
@@ -228,7 +240,7 @@ impl Source for PrimarySource {
         self.source.is_near_limit()
     }
 
-    fn repeats_until(&self, from: &Checkpoint) -> Option<Micros> {
+    fn repeats_until(&self, from: &Checkpoint) -> Option<UnixMicros> {
         self.source.repeats_until(from)
     }
 
@@ -236,7 +248,7 @@ impl Source for PrimarySource {
         self.source.reconnections()
     }
 
-    fn feed(&self) -> Option<Feed> {
+    fn feed(&self) -> Option<CaptureProfile> {
         self.source.feed()
     }
 }

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use driftless_core::control::{self, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Damage, Hold, Owner};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{BrakeHold, DetectedDamage, OwnerId};
 use driftless_core::pages::any_row;
-use driftless_journal::backup::Entry;
+use driftless_journal::backup::LogEntryManifest;
 use driftless_lifecycle::{
-    Action, Advice, BySite, Certainty, Command, Direction, Evidence, Observation, Overrides,
-    PrimaryClaim, Refusal, Role, Site, SiteContent, SiteReading, SiteRecord, TimelineId, Topology,
+    AdvisedCommand, BySite, ClusterObservation, ClusterTopology, LifecycleCommand, PrimaryClaim,
+    Refusal, ReplicationDirection, SiteContent, SiteName, SiteReading, SiteRecord, SiteRole,
+    TimelineId, TopologyCertainty, TransitionAction, TransitionEvidence, TransitionOverrides,
     decide, resolve,
 };
 use driftless_teleport::cluster::read_authorities;
@@ -20,7 +21,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::config::Backup;
+use crate::config::BackupConfig;
 use crate::owner;
 use crate::recovery::sites::ClusterSites;
 use crate::state_dir::TopologyCache;
@@ -29,7 +30,7 @@ use crate::state_dir::TopologyCache;
 #[derive(Clone)]
 pub(crate) struct ClusterView {
     pub sites: ClusterSites,
-    pub topology: Topology,
+    pub topology: ClusterTopology,
     answers: BySite<SiteAnswer>,
     /// The timelines of the cache from which the topology was resolved.
     recalled: Vec<TimelineId>,
@@ -38,7 +39,7 @@ pub(crate) struct ClusterView {
 
 #[derive(Clone)]
 enum BackupAnswer {
-    Newest(Box<Entry>),
+    Newest(Box<LogEntryManifest>),
     /// It was not asked, is empty, or has failed.
     Nothing,
     /// It may have answered later.
@@ -46,7 +47,7 @@ enum BackupAnswer {
 }
 
 impl BackupAnswer {
-    fn entry(&self) -> Option<&Entry> {
+    fn entry(&self) -> Option<&LogEntryManifest> {
         match self {
             Self::Newest(entry) => Some(entry),
             Self::Nothing | Self::Late => None,
@@ -60,22 +61,22 @@ struct SiteAnswer {
     receipts: BTreeMap<String, Value>,
     /// Whether it has the hold of a rewind.
     is_rewinding: bool,
-    lease_holder: Option<Owner>,
+    lease_holder: Option<OwnerId>,
     /// Why there is no answer, if the site was asked.
-    failure: Option<(Fault, String)>,
+    failure: Option<(ErrorKind, String)>,
 }
 
 /// What only a command knows, of all that a decision needs.
 #[derive(Clone, Default)]
 pub(crate) struct CommandFacts {
-    pub overrides: Overrides,
-    /// See [`Evidence::hold`].
-    pub hold: Option<Hold>,
-    /// See [`Evidence::primary_damage`].
-    pub primary_damage: Option<Hold>,
-    /// See [`Evidence::can_rewind`].
+    pub overrides: TransitionOverrides,
+    /// See [`TransitionEvidence::hold`].
+    pub hold: Option<BrakeHold>,
+    /// See [`TransitionEvidence::primary_damage`].
+    pub primary_damage: Option<BrakeHold>,
+    /// See [`TransitionEvidence::can_rewind`].
     pub can_rewind: bool,
-    /// See [`Evidence::cluster`].
+    /// See [`TransitionEvidence::cluster`].
     pub cluster: Option<Uuid>,
 }
 
@@ -89,7 +90,7 @@ impl SiteAnswer {
     };
 
     fn of_error(error: &Error) -> Self {
-        let is_final = matches!(error.fault(), Fault::Refused | Fault::Config)
+        let is_final = matches!(error.fault(), ErrorKind::Refused | ErrorKind::Config)
             || error.code() == Some(control::STANDBY);
         Self {
             reading: if is_final {
@@ -111,11 +112,11 @@ async fn read(endpoint: &SinkEndpoint) -> Result<SiteAnswer> {
     Ok(SiteAnswer {
         reading: reading_in(&control)?,
         receipts: control.receipts,
-        lease_holder: control.lease.map(|lease| Owner(lease.owner)),
+        lease_holder: control.lease.map(|lease| OwnerId(lease.owner)),
         is_rewinding: control
             .holds
             .values()
-            .any(|hold| hold.damage == Damage::Rewind),
+            .any(|hold| hold.damage == DetectedDamage::Rewind),
         failure: None,
     })
 }
@@ -131,7 +132,7 @@ pub(crate) async fn own_record(endpoint: &SinkEndpoint) -> Result<Option<SiteRec
 }
 
 impl ClusterSites {
-    /// Asks both sites and the backup at once. A silent one takes `Limits::answer`.
+    /// Asks both sites and the backup at once. A silent one takes `PeerTimeouts::answer`.
     pub(crate) async fn observe(&self) -> ClusterView {
         self.observe_within(self.timing.limits.answer).await
     }
@@ -140,8 +141,8 @@ impl ClusterSites {
     pub(crate) async fn observe_within(&self, backup_limit: Duration) -> ClusterView {
         let limit = self.timing.limits.answer;
         let (src, dst, backup) = tokio::join!(
-            self.ask_within(Site::Src, limit),
-            self.ask_within(Site::Dst, limit),
+            self.ask_within(SiteName::Src, limit),
+            self.ask_within(SiteName::Dst, limit),
             self.ask_backup(backup_limit)
         );
         self.view(BySite { src, dst }, backup)
@@ -185,7 +186,7 @@ impl ClusterSites {
     }
 
     /// Asks the sites `asked`, and waits as long as their backends do.
-    pub(crate) async fn observe_only(&self, asked: &[Site]) -> ClusterView {
+    pub(crate) async fn observe_only(&self, asked: &[SiteName]) -> ClusterView {
         let ask = |site| async move {
             if asked.contains(&site) {
                 self.ask(site).await
@@ -193,24 +194,24 @@ impl ClusterSites {
                 SiteAnswer::UNASKED
             }
         };
-        let (src, dst) = tokio::join!(ask(Site::Src), ask(Site::Dst));
+        let (src, dst) = tokio::join!(ask(SiteName::Src), ask(SiteName::Dst));
         self.view(BySite { src, dst }, BackupAnswer::Nothing)
     }
 
     /// Returns the direction that this machine has last seen.
-    pub(crate) fn cached_direction(&self) -> Direction {
+    pub(crate) fn cached_direction(&self) -> ReplicationDirection {
         let Some(cache) = self.cache() else {
-            return Direction::INITIAL;
+            return ReplicationDirection::INITIAL;
         };
         // The operator may have swapped the sides, or replaced one.
         match self.pair.find(&cache.pair.location(cache.direction.source)) {
-            Some(source) => Direction {
+            Some(source) => ReplicationDirection {
                 source,
                 ..cache.direction
             },
-            None => Direction {
+            None => ReplicationDirection {
                 timeline: cache.direction.timeline,
-                ..Direction::INITIAL
+                ..ReplicationDirection::INITIAL
             },
         }
     }
@@ -225,21 +226,21 @@ impl ClusterSites {
     /// Two files without a `name` share a folder, and have no site in common.
     fn cache(&self) -> Option<TopologyCache> {
         let is_ours = |cache: &TopologyCache| {
-            Site::BOTH
+            SiteName::BOTH
                 .iter()
                 .any(|site| self.pair.contains(&cache.pair.addresses[*site]))
         };
         self.state_dir.state().topology.filter(is_ours)
     }
 
-    async fn ask(&self, site: Site) -> SiteAnswer {
+    async fn ask(&self, site: SiteName) -> SiteAnswer {
         let answer = async { read(&self.backend(site)?.endpoint).await };
         Box::pin(answer)
             .await
             .unwrap_or_else(|error| SiteAnswer::of_error(&error))
     }
 
-    async fn ask_within(&self, site: Site, limit: Duration) -> SiteAnswer {
+    async fn ask_within(&self, site: SiteName, limit: Duration) -> SiteAnswer {
         tokio::time::timeout(limit, self.ask(site))
             .await
             .unwrap_or(SiteAnswer::UNASKED)
@@ -247,7 +248,7 @@ impl ClusterSites {
 
     /// No command fails for a bucket.
     async fn ask_backup(&self, limit: Duration) -> BackupAnswer {
-        let Some(Ok(repository)) = self.backup.as_ref().map(Backup::open) else {
+        let Some(Ok(repository)) = self.backup.as_ref().map(BackupConfig::open) else {
             return BackupAnswer::Nothing;
         };
         match tokio::time::timeout(limit, Box::pin(repository.head())).await {
@@ -257,7 +258,7 @@ impl ClusterSites {
         }
     }
 
-    fn view_of_one(&self, site: Site, answer: SiteAnswer) -> ClusterView {
+    fn view_of_one(&self, site: SiteName, answer: SiteAnswer) -> ClusterView {
         let mut answers = BySite::from_fn(|_| SiteAnswer::UNASKED);
         answers[site] = answer;
         self.view(answers, BackupAnswer::Nothing)
@@ -266,10 +267,16 @@ impl ClusterSites {
     fn view(&self, answers: BySite<SiteAnswer>, backup: BackupAnswer) -> ClusterView {
         let mut witnesses = self.cached_timelines();
         let recalled = witnesses.iter().map(|claim| claim.timeline.id()).collect();
-        witnesses.extend(backup.entry().into_iter().flat_map(Entry::claims).cloned());
+        witnesses.extend(
+            backup
+                .entry()
+                .into_iter()
+                .flat_map(LogEntryManifest::claims)
+                .cloned(),
+        );
 
         let readings = BySite::from_fn(|site| answers[site].reading.clone());
-        let topology = resolve(Observation {
+        let topology = resolve(ClusterObservation {
             pair: self.pair.clone(),
             readings,
             witnesses,
@@ -286,13 +293,13 @@ impl ClusterSites {
 
 impl ClusterView {
     /// Asks `site` again, and waits as long as its backend does.
-    pub(crate) async fn refresh(&mut self, site: Site) {
+    pub(crate) async fn refresh(&mut self, site: SiteName) {
         self.answers[site] = self.sites.ask(site).await;
         self.topology = self.topology.with(site, self.answers[site].reading.clone());
     }
 
     /// The same, only if it was too slow before. For a site without which a command cannot work.
-    pub(crate) async fn insist_on(&mut self, site: Site) {
+    pub(crate) async fn insist_on(&mut self, site: SiteName) {
         if *self.topology.reading(site) == SiteReading::Unreachable
             && self.answers[site].failure.is_none()
         {
@@ -304,9 +311,9 @@ impl ClusterView {
     ///
     /// # Errors
     /// If only an operator can say which site that is.
-    pub(crate) async fn replica_site(&mut self) -> Result<Site> {
+    pub(crate) async fn replica_site(&mut self) -> Result<SiteName> {
         self.insist_on(self.direction().source.other()).await;
-        if self.topology.certainty() == Certainty::SplitBrain {
+        if self.topology.certainty() == TopologyCertainty::SplitBrain {
             return Err(self.error(&Refusal::SplitBrain));
         }
         Ok(self.direction().source.other())
@@ -314,7 +321,7 @@ impl ClusterView {
 
     /// Returns which way the pipelines point. Only a site can say whether a failback has followed the
     /// promotion, so the cache stands in for one that is silent.
-    pub(crate) fn direction(&self) -> Direction {
+    pub(crate) fn direction(&self) -> ReplicationDirection {
         let found = self.topology.direction();
         let cached = self.sites.cached_direction();
         let is_unasked = cached.timeline == found.timeline
@@ -324,7 +331,7 @@ impl ClusterView {
     }
 
     /// Fails with the error of `site`, if it has not answered.
-    pub(crate) fn require_answer(&self, site: Site) -> Result<()> {
+    pub(crate) fn require_answer(&self, site: SiteName) -> Result<()> {
         match self.topology.reading(site).is_answer() {
             true => Ok(()),
             false => Err(self.error(&Refusal::Unreachable(site))),
@@ -332,7 +339,7 @@ impl ClusterView {
     }
 
     /// The same for a site that is to be promoted. If that is the only one with the newest state, names the ways on.
-    pub(crate) fn require_answer_to_promote(&self, site: Site) -> Result<()> {
+    pub(crate) fn require_answer_to_promote(&self, site: SiteName) -> Result<()> {
         let other = site.other();
         let is_alone = self.topology.is_promoted(site)
             && self.topology.reading(other).is_answer()
@@ -347,12 +354,12 @@ impl ClusterView {
         if self.current_backup().is_some() {
             error = error.with_remedy(
                 "If it is lost, restore the other side",
-                self.command(Advice::Restore(other, None)),
+                self.command(AdvisedCommand::Restore(other, None)),
             );
         }
         Err(error.with_remedy(
             "If it is lost, use the other side as it is",
-            self.command(Advice::PromoteSite(other)),
+            self.command(AdvisedCommand::PromoteSite(other)),
         ))
     }
 
@@ -372,37 +379,37 @@ impl ClusterView {
     }
 
     /// Returns the backup's newest entry, if that is of the current timeline.
-    pub(crate) fn current_backup(&self) -> Option<&Entry> {
+    pub(crate) fn current_backup(&self) -> Option<&LogEntryManifest> {
         let newest = self.backup.entry()?;
         (newest.timeline() == self.topology.timeline().id()).then_some(newest)
     }
 
     /// Returns the damage that the brake of the backup has found in a primary without a replica.
-    pub(crate) fn damage_in_backup(&self) -> Option<Hold> {
+    pub(crate) fn damage_in_backup(&self) -> Option<BrakeHold> {
         if self.topology.is_replica(self.topology.primary()?.other()) {
             return None;
         }
 
         // The sites know of an older dump themselves, and sooner whether it was accepted.
         let hold = self.current_backup()?.brake.hold.clone();
-        hold.filter(|hold| hold.damage != Damage::LostPromotion)
+        hold.filter(|hold| hold.damage != DetectedDamage::LostPromotion)
     }
 
     /// Returns the damage that the brake of the backup has found, and that the replica has got without a hold.
-    pub(crate) fn damage_in_both_sites(&self) -> Option<Hold> {
+    pub(crate) fn damage_in_both_sites(&self) -> Option<BrakeHold> {
         let brake = &self.current_backup()?.brake;
         brake.hold.clone().filter(|_| brake.is_in_replica)
     }
 
-    /// Returns a hold that describes the primary, if that [was set back](Topology::is_set_back).
-    pub(crate) fn set_back(&self) -> Option<Hold> {
+    /// Returns a hold that describes the primary, if that [was set back](ClusterTopology::is_set_back).
+    pub(crate) fn set_back(&self) -> Option<BrakeHold> {
         self.topology
             .is_set_back(self.topology.primary()?)
-            .then(|| Hold::new(Damage::LostPromotion, Timestamp::now()))
+            .then(|| BrakeHold::new(DetectedDamage::LostPromotion, Timestamp::now()))
     }
 
     /// Returns who has last captured the current timeline, if a site says so.
-    pub(crate) async fn capturer(&self) -> Option<Owner> {
+    pub(crate) async fn capturer(&self) -> Option<OwnerId> {
         let primary = self.topology.primary()?;
         if self.topology.is_replica(primary.other())
             && self.topology.reading(primary.other()).is_answer()
@@ -413,14 +420,14 @@ impl ClusterView {
     }
 
     /// Returns the [capturer](Self::capturer), if that is another machine.
-    pub(crate) async fn other_capturer(&self) -> Option<Owner> {
+    pub(crate) async fn other_capturer(&self) -> Option<OwnerId> {
         self.capturer()
             .await
             .filter(|capturer| !owner::is_this_folder(&self.sites.state_dir, capturer))
     }
 
     /// Says so if `site` is taken for the primary without the word of the other site.
-    pub(crate) fn warn_if_unconfirmed(&self, site: Site) {
+    pub(crate) fn warn_if_unconfirmed(&self, site: SiteName) {
         if *self.topology.reading(site.other()) == SiteReading::Unreachable {
             let other = &self.sites.pair.addresses[site.other()];
             tracing::warn!(
@@ -430,14 +437,14 @@ impl ClusterView {
     }
 
     /// Returns what the promotion of `site` has printed about a pipeline.
-    pub(crate) fn receipt(&self, site: Site, pipeline: &str) -> Option<&Value> {
+    pub(crate) fn receipt(&self, site: SiteName, pipeline: &str) -> Option<&Value> {
         self.topology
             .role(site)
             .and(self.answers[site].receipts.get(pipeline))
     }
 
     /// Returns the actions of a command that knows nothing else.
-    pub(crate) async fn decide(&self, command: Command) -> Result<Vec<Action>> {
+    pub(crate) async fn decide(&self, command: LifecycleCommand) -> Result<Vec<TransitionAction>> {
         self.decide_with(command, CommandFacts::default()).await
     }
 
@@ -447,9 +454,9 @@ impl ClusterView {
     /// Its refusal, with the remedies.
     pub(crate) async fn decide_with(
         &self,
-        command: Command,
+        command: LifecycleCommand,
         facts: CommandFacts,
-    ) -> Result<Vec<Action>> {
+    ) -> Result<Vec<TransitionAction>> {
         self.verdict(command, facts)
             .await?
             .map_err(|refusal| self.error(&refusal))
@@ -461,14 +468,14 @@ impl ClusterView {
     /// If these cannot be read.
     pub(crate) async fn verdict(
         &self,
-        command: Command,
+        command: LifecycleCommand,
         facts: CommandFacts,
-    ) -> Result<Result<Vec<Action>, Refusal>> {
+    ) -> Result<Result<Vec<TransitionAction>, Refusal>> {
         let mut content = BySite::default();
-        for site in Site::BOTH {
+        for site in SiteName::BOTH {
             if self.depends_on_content(command, site) {
                 let read = Box::pin(self.content(site)).await;
-                let is_needed = command != Command::Run && self.topology.is_promoted(site);
+                let is_needed = command != LifecycleCommand::Run && self.topology.is_promoted(site);
                 content[site] = if is_needed {
                     read?
                 } else {
@@ -477,7 +484,7 @@ impl ClusterView {
             }
         }
 
-        let evidence = Evidence {
+        let evidence = TransitionEvidence {
             content,
             cluster: facts.cluster.map(|id| id.to_string()),
             hold: facts.hold,
@@ -550,30 +557,35 @@ impl ClusterView {
         }
     }
 
-    fn has_primary_record(&self, site: Site) -> bool {
-        matches!(self.topology.role(site), Some(Role::Primary { .. }))
+    fn has_primary_record(&self, site: SiteName) -> bool {
+        matches!(self.topology.role(site), Some(SiteRole::Primary { .. }))
     }
 
-    fn depends_on_content(&self, command: Command, site: Site) -> bool {
+    fn depends_on_content(&self, command: LifecycleCommand, site: SiteName) -> bool {
         let reading = self.topology.reading(site);
         let is_primary = self.topology.primary() == Some(site) && reading.is_answer();
 
         match command {
-            Command::Promote { to, .. } | Command::Restore { to, .. } if to != site => {
-                site == Site::Dst && *reading == SiteReading::Absent
+            LifecycleCommand::Promote { to, .. } | LifecycleCommand::Restore { to, .. }
+                if to != site =>
+            {
+                site == SiteName::Dst && *reading == SiteReading::Absent
             }
-            Command::Gate(asked) => is_primary && asked == site,
-            Command::Promote { .. } | Command::Failback => {
+            LifecycleCommand::Gate(asked) => is_primary && asked == site,
+            LifecycleCommand::Promote { .. } | LifecycleCommand::Failback => {
                 is_primary && self.topology.is_promoted(site)
             }
-            Command::Run | Command::Copy(_) | Command::Backup | Command::Resume => {
+            LifecycleCommand::Run
+            | LifecycleCommand::Copy(_)
+            | LifecycleCommand::Backup
+            | LifecycleCommand::Resume => {
                 is_primary && self.topology.is_promoted(site) && !self.has_primary_record(site)
             }
             _ => false,
         }
     }
 
-    async fn content(&self, site: Site) -> Result<SiteContent> {
+    async fn content(&self, site: SiteName) -> Result<SiteContent> {
         let backend = self.sites.backend(site)?;
         let store = &*backend.endpoint.store;
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use driftless_core::control::ControlStore;
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, PipelineId, Slice};
-use driftless_core::timing::Timing;
-use driftless_lifecycle::{BySite, Site, SitePair};
+use driftless_core::model::{DataLayout, PipelineId, TopicPartition};
+use driftless_core::timing::TimingSettings;
+use driftless_lifecycle::{BySite, SiteName, SitePair};
 
-use crate::config::{Backup, Config, Pipeline};
+use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::registry::codec;
 use crate::state_dir::StateDir;
 
@@ -21,8 +21,8 @@ pub(crate) struct ClusterSites {
     /// `None` for a site that the file does not name, as behind a topic.
     pub backends: BySite<Option<SiteBackend>>,
     pub state_dir: StateDir,
-    pub backup: Option<Backup>,
-    pub(super) timing: Timing,
+    pub backup: Option<BackupConfig>,
+    pub(super) timing: TimingSettings,
     /// What an advised command needs to choose this cluster, if the file has others.
     pub selector: String,
 }
@@ -33,7 +33,7 @@ pub(crate) struct SiteBackend {
     /// Opened as a destination, without filters.
     pub endpoint: SinkEndpoint,
     /// Set if it holds a cluster's state.
-    pub(super) codec: Option<Arc<dyn Codec>>,
+    pub(super) codec: Option<Arc<dyn ItemCodec>>,
     /// The pipelines that write there while it is the replica: one, or one for each partition.
     pub(super) pipelines: Vec<PipelineId>,
 }
@@ -43,14 +43,14 @@ impl ClusterSites {
     ///
     /// # Errors
     /// Config, if the settings of its destination are wrong.
-    pub(crate) fn open(config: &Config, pipeline: &Pipeline) -> Result<Self> {
+    pub(crate) fn open(config: &Config, pipeline: &PipelineConfig) -> Result<Self> {
         let leader = pipeline.leader.as_deref().unwrap_or(pipeline);
-        let name = Slice::pipeline(&leader.name);
+        let name = TopicPartition::pipeline(&leader.name);
         let origin = config.origin_of(leader);
-        let is_cluster = leader.dst.layout() == Layout::Cluster;
+        let is_cluster = leader.dst.layout() == DataLayout::Cluster;
 
         let slices = config.all_pipelines().filter(|other| {
-            other.name != leader.name && Slice::are_siblings(&other.name, &leader.name)
+            other.name != leader.name && TopicPartition::are_siblings(&other.name, &leader.name)
         });
         let destination = SiteBackend {
             endpoint: config.open_sink(leader)?,
@@ -62,7 +62,7 @@ impl ClusterSites {
         };
         // A source that cannot be opened must not stop its replica's promotion.
         let source = origin.and_then(|origin| {
-            let direct = Pipeline {
+            let direct = PipelineConfig {
                 name: name.to_owned(),
                 src: Arc::clone(&origin.src),
                 ..leader.clone()
@@ -105,9 +105,9 @@ impl ClusterSites {
     /// Opens only `site` of a `pair` that a backup names. It is the destination of `pipeline`.
     pub(crate) fn open_one(
         config: &Config,
-        pipeline: &Pipeline,
+        pipeline: &PipelineConfig,
         pair: SitePair,
-        site: Site,
+        site: SiteName,
     ) -> Result<Self> {
         let mut backends = BySite::default();
         backends[site] = Some(SiteBackend {
@@ -141,7 +141,7 @@ impl ClusterSites {
     }
 
     /// Returns the addresses that the file names, that of `first` first.
-    pub(crate) fn addresses(&self, first: Site) -> Vec<String> {
+    pub(crate) fn addresses(&self, first: SiteName) -> Vec<String> {
         let named = [first, first.other()]
             .into_iter()
             .filter(|site| self.backends[*site].is_some());
@@ -150,7 +150,7 @@ impl ClusterSites {
             .collect()
     }
 
-    pub(crate) fn backend(&self, site: Site) -> Result<&SiteBackend> {
+    pub(crate) fn backend(&self, site: SiteName) -> Result<&SiteBackend> {
         self.backends[site].as_ref().ok_or_else(|| {
             Error::config(format!(
                 "this file does not name the first backend of {}; correct `src`, or add the pipeline that fills its topic",
@@ -163,7 +163,7 @@ impl ClusterSites {
     ///
     /// # Errors
     /// Config, if its backend has none.
-    pub(crate) fn control(&self, site: Site) -> Result<&dyn ControlStore> {
+    pub(crate) fn control(&self, site: SiteName) -> Result<&dyn ControlStore> {
         let endpoint = &self.backend(site)?.endpoint;
         let none = || Error::config(format!("{} cannot record a promotion", endpoint.place));
         endpoint.control.as_deref().ok_or_else(none)

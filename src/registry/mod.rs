@@ -11,16 +11,16 @@ mod tests;
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Codec, Converter, Events, Largest};
+use driftless_core::convert::{AuditEventCodec, ItemCodec, ItemSizeLimit, RowConverter};
 use driftless_core::damage::{DamagePolicy, RawPolicy};
-use driftless_core::endpoint::{Registration, Settings};
+use driftless_core::endpoint::{BackendRegistration, EndpointSettings};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Layout};
+use driftless_core::model::{Checkpoint, DataLayout};
 use driftless_teleport::damage::ClusterPolicy;
-use driftless_teleport::items::Items;
+use driftless_teleport::items::ItemConverter;
 
 /// The backends of this build, in the order in which messages name them.
-const ALL: &[Registration] = &[
+const ALL: &[BackendRegistration] = &[
     #[cfg(feature = "sqlite")]
     driftless_sqlite::REGISTRATION,
     #[cfg(feature = "postgresql")]
@@ -39,24 +39,24 @@ const ALL: &[Registration] = &[
 
 /// The backends that a configuration file can name with `type`. The default has those of this build.
 #[derive(Clone)]
-pub struct Registry(Vec<&'static Registration>);
+pub struct BackendRegistry(Vec<&'static BackendRegistration>);
 
-impl Default for Registry {
+impl Default for BackendRegistry {
     fn default() -> Self {
         Self(ALL.iter().collect())
     }
 }
 
-impl Registry {
+impl BackendRegistry {
     /// Adds a backend. It replaces one of the same name.
     #[must_use]
-    pub fn with(mut self, backend: &'static Registration) -> Self {
+    pub fn with(mut self, backend: &'static BackendRegistration) -> Self {
         self.0.retain(|known| known.backend != backend.backend);
         self.0.push(backend);
         self
     }
 
-    pub(crate) fn find(&self, kind: &str) -> Option<&'static Registration> {
+    pub(crate) fn find(&self, kind: &str) -> Option<&'static BackendRegistration> {
         self.0
             .iter()
             .copied()
@@ -97,15 +97,15 @@ pub(crate) fn is_ahead_of_other_reader(one: &Checkpoint, other: &Checkpoint) -> 
 /// # Errors
 /// Config if `layout` does not allow this pair of backends.
 pub(crate) fn converter(
-    from: &Registration,
-    to: &Registration,
-    layout: Layout,
-    largest: &Largest,
-) -> Result<Arc<dyn Converter>> {
+    from: &BackendRegistration,
+    to: &BackendRegistration,
+    layout: DataLayout,
+    largest: &ItemSizeLimit,
+) -> Result<Arc<dyn RowConverter>> {
     let (source, sink) = (from.backend, to.backend);
-    if layout == Layout::Cluster {
+    if layout == DataLayout::Cluster {
         let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
-        return Ok(Arc::new(Items::new(
+        return Ok(Arc::new(ItemConverter::new(
             source_codec,
             sink_codec,
             source == sink,
@@ -124,20 +124,20 @@ pub(crate) fn converter(
 /// # Errors
 /// Those of [`converter`].
 pub(crate) fn damage_policy(
-    source: &dyn Settings,
+    source: &dyn EndpointSettings,
     more_kinds: &[String],
 ) -> Result<Arc<dyn DamagePolicy>> {
     let backend = source.registration();
     Ok(match source.layout() {
-        Layout::Cluster => Arc::new(ClusterPolicy::new(
+        DataLayout::Cluster => Arc::new(ClusterPolicy::new(
             [codec(source)?, codec(source)?],
             more_kinds.to_vec(),
         )),
-        Layout::Raw => Arc::new(RawPolicy(converter(
+        DataLayout::Raw => Arc::new(RawPolicy(converter(
             backend,
             backend,
-            Layout::Raw,
-            &Largest::default(),
+            DataLayout::Raw,
+            &ItemSizeLimit::default(),
         )?)),
     })
 }
@@ -145,16 +145,16 @@ pub(crate) fn damage_policy(
 /// Returns the functions that read and change Teleport's items as `side` stores them.
 ///
 /// # Errors
-/// Those of the backend's [`Registration::codec`].
-pub(crate) fn codec(side: &dyn Settings) -> Result<Arc<dyn Codec>> {
-    (side.registration().codec)(&Largest::default())
+/// Those of the backend's [`BackendRegistration::codec`].
+pub(crate) fn codec(side: &dyn EndpointSettings) -> Result<Arc<dyn ItemCodec>> {
+    (side.registration().codec)(&ItemSizeLimit::default())
 }
 
 /// Returns the functions that read and write Teleport's audit events in the rows of `side`.
 ///
 /// # Errors
 /// Bug if the backend holds no audit events.
-pub(crate) fn events(side: &dyn Settings) -> Result<Arc<dyn Events>> {
+pub(crate) fn events(side: &dyn EndpointSettings) -> Result<Arc<dyn AuditEventCodec>> {
     let (backend, codec) = (side.backend(), side.registration().events);
     codec.ok_or_else(|| Error::bug(format!("cannot read audit events: {backend} holds none")))?()
 }

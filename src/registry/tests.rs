@@ -3,22 +3,24 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Converter, Largest, LeftOut, Verdict};
-use driftless_core::endpoint::Registration;
-use driftless_core::model::{Backend, Item, Layout, Micros, Op, Row, Table};
+use driftless_core::convert::{ConversionResult, ItemSizeLimit, RowConverter, UnstorableReason};
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::{
+    BackendItem, BackendName, ChangeOp, DataLayout, RowChange, SourceTable, UnixMicros,
+};
 use driftless_dynamodb::{BACKEND as DYNAMODB, item as dynamodb};
 use driftless_etcd::{BACKEND as ETCD, body as etcd};
 use driftless_postgres::BACKEND as POSTGRESQL;
-use driftless_postgres::kvrow::{self, Kv};
-use driftless_postgres::rowcodec::{self, Value};
+use driftless_postgres::kvrow::{self, KvColumnIndexes};
+use driftless_postgres::rowcodec::{self, ColumnValue};
 use driftless_sqlite::BACKEND as SQLITE;
-use driftless_sqlite::body::{self, Body};
+use driftless_sqlite::body::{self, SqliteRowBody};
 use rusqlite::types::ValueRef;
 
 const R: &str = "6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
 const NIL: &str = "00000000-0000-0000-0000-000000000000";
 /// The time 2026-04-01T12:00:00Z.
-const T: Micros = 1_775_044_800_000_000;
+const T: UnixMicros = 1_775_044_800_000_000;
 /// The time 2026-04-01T12:10:30Z, in nanoseconds.
 const E: i128 = 1_775_045_430_000_000_000;
 
@@ -49,8 +51,8 @@ fn items() -> [(&'static str, &'static [u8], Option<i128>); 6] {
     ]
 }
 
-fn item(value: &[u8], expires: Option<i128>, revision: &str) -> Item {
-    Item {
+fn item(value: &[u8], expires: Option<i128>, revision: &str) -> BackendItem {
+    BackendItem {
         value: value.to_vec(),
         expires,
         revision: revision.as_bytes().to_vec(),
@@ -61,13 +63,13 @@ fn item(value: &[u8], expires: Option<i128>, revision: &str) -> Item {
 struct Stored {
     key: Vec<u8>,
     body: Vec<u8>,
-    table: Arc<Table>,
+    table: Arc<SourceTable>,
 }
 
 impl Stored {
-    fn row(&self) -> Row<'_> {
-        Row {
-            op: Op::Put,
+    fn row(&self) -> RowChange<'_> {
+        RowChange {
+            op: ChangeOp::Put,
             fresh: false,
             by_client: false,
             table: &self.table,
@@ -79,7 +81,7 @@ impl Stored {
     }
 }
 
-fn stored(backend: Backend, key: &str, item: &Item) -> Stored {
+fn stored(backend: BackendName, key: &str, item: &BackendItem) -> Stored {
     let mut out = Vec::new();
     let table = match backend {
         SQLITE => {
@@ -96,7 +98,7 @@ fn stored(backend: Backend, key: &str, item: &Item) -> Stored {
         }
         _ => {
             let shape = kvrow::shape("public");
-            Kv::of(&shape)
+            KvColumnIndexes::of(&shape)
                 .unwrap()
                 .from_item(key.as_bytes(), item, &mut out);
             shape.table()
@@ -110,12 +112,14 @@ fn stored(backend: Backend, key: &str, item: &Item) -> Stored {
 }
 
 /// Returns the row that the sink holds after `from` was copied.
-fn carried(converter: &dyn Converter, from: &Stored, sink: Backend) -> Stored {
+fn carried(converter: &dyn RowConverter, from: &Stored, sink: BackendName) -> Stored {
     let mut out = Vec::new();
     let body = match converter.translate(from.row(), T, &mut out).unwrap() {
-        Verdict::AsIs => from.body.clone(),
-        Verdict::Body => out,
-        Verdict::Delete | Verdict::LeaveOut(_) => panic!("the sink must accept the row"),
+        ConversionResult::AsIs => from.body.clone(),
+        ConversionResult::Body => out,
+        ConversionResult::Delete | ConversionResult::LeaveOut(_) => {
+            panic!("the sink must accept the row")
+        }
     };
     let table = if sink == POSTGRESQL {
         kvrow::shape("public").table()
@@ -129,11 +133,11 @@ fn carried(converter: &dyn Converter, from: &Stored, sink: Backend) -> Stored {
     }
 }
 
-fn route(from: Backend, to: Backend) -> Arc<dyn Converter> {
-    converter(from, to, Layout::Cluster, &Largest::default()).unwrap()
+fn route(from: BackendName, to: BackendName) -> Arc<dyn RowConverter> {
+    converter(from, to, DataLayout::Cluster, &ItemSizeLimit::default()).unwrap()
 }
 
-const ROUTES: [(Backend, Backend); 4] = [
+const ROUTES: [(BackendName, BackendName); 4] = [
     (SQLITE, SQLITE),
     (SQLITE, POSTGRESQL),
     (POSTGRESQL, SQLITE),
@@ -141,12 +145,12 @@ const ROUTES: [(Backend, Backend); 4] = [
 ];
 
 /// Decodes the item in a stored body.
-fn read(backend: Backend, body: &[u8]) -> Item {
+fn read(backend: BackendName, body: &[u8]) -> BackendItem {
     match backend {
         SQLITE => body::to_item(body).unwrap(),
         ETCD => etcd::to_item(body).unwrap(),
         DYNAMODB => dynamodb::to_item(body).unwrap(),
-        _ => Kv::of(&kvrow::shape("public"))
+        _ => KvColumnIndexes::of(&kvrow::shape("public"))
             .unwrap()
             .to_item(body)
             .unwrap(),
@@ -160,7 +164,7 @@ fn item_without_a_time_gets_the_current_time_in_dynamodb() {
     for (at, written) in [(0, T + 5_000_000), (T, T)] {
         let mut out = Vec::new();
         converter
-            .translate(Row { at, ..from.row() }, T + 5_000_000, &mut out)
+            .translate(RowChange { at, ..from.row() }, T + 5_000_000, &mut out)
             .unwrap();
         let mut wanted = Vec::new();
         dynamodb::from_item(&item(b"1", None, ""), written, &mut wanted).unwrap();
@@ -168,7 +172,7 @@ fn item_without_a_time_gets_the_current_time_in_dynamodb() {
     }
 }
 
-const WITH_ETCD: [(Backend, Backend); 5] = [
+const WITH_ETCD: [(BackendName, BackendName); 5] = [
     (ETCD, ETCD),
     (ETCD, SQLITE),
     (ETCD, POSTGRESQL),
@@ -240,7 +244,7 @@ fn etcd_expiries_are_compared_with_lease_tolerance() {
 fn etcd_revision_is_compared_only_where_it_can_be_stored() {
     let with_revision = |revision| {
         let mut out = Vec::new();
-        etcd::Body {
+        etcd::EtcdRowBody {
             expires: None,
             revision,
             granted: 0,
@@ -271,8 +275,8 @@ fn etcd_revision_is_compared_only_where_it_can_be_stored() {
 
 #[test]
 fn raw_etcd_rows_are_copied_unchanged_until_they_expire() {
-    let converter = converter(ETCD, ETCD, Layout::Raw, &Largest::default()).unwrap();
-    let at = Micros::try_from(E / 1_000).unwrap();
+    let converter = converter(ETCD, ETCD, DataLayout::Raw, &ItemSizeLimit::default()).unwrap();
+    let at = UnixMicros::try_from(E / 1_000).unwrap();
     let row = stored(ETCD, "any\0key", &item(b"", Some(E), ""));
     let verdict = |now| {
         converter
@@ -281,7 +285,7 @@ fn raw_etcd_rows_are_copied_unchanged_until_they_expire() {
     };
     assert_eq!(
         (verdict(at - 1), verdict(at)),
-        (Verdict::AsIs, Verdict::Delete)
+        (ConversionResult::AsIs, ConversionResult::Delete)
     );
     assert!(converter.expired(row.row(), true, at).unwrap());
     assert!(converter.same(row.row(), row.row()).unwrap());
@@ -322,7 +326,7 @@ fn too_precise_expiry_is_rounded_up_and_counts_as_equal() {
     let source = stored(SQLITE, "/k", &item(b"v", fine, R));
     let sink = carried(&*converter, &source, POSTGRESQL);
     assert!(converter.same(source.row(), sink.row()).unwrap());
-    let read = Kv::of(&kvrow::shape("public"))
+    let read = KvColumnIndexes::of(&kvrow::shape("public"))
         .unwrap()
         .to_item(&sink.body)
         .unwrap();
@@ -345,7 +349,7 @@ fn times_are_written_to_sqlite_in_its_drivers_format() {
         let converter = route(POSTGRESQL, SQLITE);
         let source = stored(POSTGRESQL, "/k", &item(b"v", Some(expires), R));
         let sink = carried(&*converter, &source, SQLITE);
-        let body = Body::decode(&sink.body).unwrap();
+        let body = SqliteRowBody::decode(&sink.body).unwrap();
         assert_eq!(body.expires, ValueRef::Text(text.as_bytes()));
         assert_eq!(body.modified, ValueRef::Integer(T * 1_000));
     }
@@ -353,7 +357,7 @@ fn times_are_written_to_sqlite_in_its_drivers_format() {
 
 #[test]
 fn revisions_are_compared_if_the_sink_can_store_them() {
-    let same = |from: Backend, to: Backend, ours: &str, theirs: &str| {
+    let same = |from: BackendName, to: BackendName, ours: &str, theirs: &str| {
         let source = stored(from, "/k", &item(b"v", None, ours));
         let sink = stored(to, "/k", &item(b"v", None, theirs));
         route(from, to).same(source.row(), sink.row()).unwrap()
@@ -385,14 +389,14 @@ fn expired_row_becomes_a_delete() {
     for (from, to) in ROUTES.into_iter().chain(WITH_ETCD) {
         let converter = route(from, to);
         let row = stored(from, "/k", &item(b"v", Some(E), R));
-        let at = Micros::try_from(E / 1_000).unwrap();
+        let at = UnixMicros::try_from(E / 1_000).unwrap();
         let verdict = |now| {
             converter
                 .translate(row.row(), now, &mut Vec::new())
                 .unwrap()
         };
-        assert_ne!(verdict(at - 1), Verdict::Delete, "{from} to {to}");
-        assert_eq!(verdict(at), Verdict::Delete, "{from} to {to}");
+        assert_ne!(verdict(at - 1), ConversionResult::Delete, "{from} to {to}");
+        assert_eq!(verdict(at), ConversionResult::Delete, "{from} to {to}");
         assert!(converter.expired(row.row(), false, at).unwrap());
         let sink = stored(to, "/k", &item(b"v", Some(E), R));
         assert!(converter.expired(sink.row(), true, at).unwrap());
@@ -404,7 +408,7 @@ fn expired_row_becomes_a_delete() {
 #[test]
 fn rewriting_key_or_value_keeps_the_other_fields() {
     for backend in [SQLITE, POSTGRESQL, ETCD] {
-        let bodies = (registration(backend).codec)(&Largest::default()).unwrap();
+        let bodies = (registration(backend).codec)(&ItemSizeLimit::default()).unwrap();
         for expires in [None, Some(E)] {
             let old = stored(backend, "/old", &item(b"old", expires, R));
             assert_eq!(bodies.expires(old.row()).unwrap(), Some(expires.is_some()));
@@ -434,24 +438,24 @@ fn rewriting_key_or_value_keeps_the_other_fields() {
 
 #[test]
 fn rewriting_keeps_text_format_and_unchanged_columns() {
-    let bodies = (registration(POSTGRESQL).codec)(&Largest::default()).unwrap();
+    let bodies = (registration(POSTGRESQL).codec)(&ItemSizeLimit::default()).unwrap();
     let table = kvrow::shape("public").table();
-    let body = |key: Value<'_>, value: Value<'_>| {
+    let body = |key: ColumnValue<'_>, value: ColumnValue<'_>| {
         let mut out = Vec::new();
         rowcodec::begin(&mut out, 4);
         for value in [
             key,
             value,
-            Value::Text(b"infinity"),
-            Value::Text(R.as_bytes()),
+            ColumnValue::Text(b"infinity"),
+            ColumnValue::Text(R.as_bytes()),
         ] {
             rowcodec::push(&mut out, value);
         }
         out
     };
     let row = |body: &[u8]| {
-        let row = Row {
-            op: Op::Patch,
+        let row = RowChange {
+            op: ChangeOp::Patch,
             fresh: false,
             by_client: false,
             table: &table,
@@ -470,33 +474,50 @@ fn rewriting_keeps_text_format_and_unchanged_columns() {
             out,
         )
     };
-    let text = body(Value::Text(b"\\x2f6f6c64"), Value::Text(b"\\x6f6c64"));
-    let wanted = body(Value::Text(b"\\x2f6e6577"), Value::Text(b"\\x6e6577"));
+    let text = body(
+        ColumnValue::Text(b"\\x2f6f6c64"),
+        ColumnValue::Text(b"\\x6f6c64"),
+    );
+    let wanted = body(
+        ColumnValue::Text(b"\\x2f6e6577"),
+        ColumnValue::Text(b"\\x6e6577"),
+    );
     assert_eq!(row(&text), (Some(b"old".to_vec()), Some(false), wanted));
-    let holes = body(Value::Unchanged, Value::Unchanged);
+    let holes = body(ColumnValue::Unchanged, ColumnValue::Unchanged);
     assert_eq!(row(&holes), (None, Some(false), holes.clone()));
 }
 
 #[test]
 fn raw_layout_requires_the_same_backend_on_both_sides() {
-    assert!(converter(POSTGRESQL, POSTGRESQL, Layout::Raw, &Largest::default()).is_ok());
+    assert!(
+        converter(
+            POSTGRESQL,
+            POSTGRESQL,
+            DataLayout::Raw,
+            &ItemSizeLimit::default()
+        )
+        .is_ok()
+    );
     for (from, to) in ROUTES[..3].iter().chain(&WITH_ETCD[1..]) {
-        assert!(converter(*from, *to, Layout::Raw, &Largest::default()).is_err());
+        assert!(converter(*from, *to, DataLayout::Raw, &ItemSizeLimit::default()).is_err());
     }
 }
 
 #[test]
 fn item_too_large_for_the_sink_counts_as_absent() {
-    let etcd = Largest::default();
+    let etcd = ItemSizeLimit::default();
     etcd.limit(100_000);
     // Teleport stores values in etcd as base64, which turns three bytes into four.
     for (to, largest, too_large) in [(ETCD, 74_000, 75_000), (DYNAMODB, 409_000, 409_600)] {
-        let converter = converter(SQLITE, to, Layout::Cluster, &etcd).unwrap();
+        let converter = converter(SQLITE, to, DataLayout::Cluster, &etcd).unwrap();
         let left_out = |size: usize| {
             let row = stored(SQLITE, "/a", &item(&vec![7; size], None, R));
             let verdict = converter.translate(row.row(), T, &mut Vec::new()).unwrap();
             let why = converter.left_out(row.row()).unwrap();
-            assert_eq!(verdict, why.map_or(Verdict::Body, Verdict::LeaveOut));
+            assert_eq!(
+                verdict,
+                why.map_or(ConversionResult::Body, ConversionResult::LeaveOut)
+            );
             assert_eq!(
                 converter.expired(row.row(), false, T).unwrap(),
                 why.is_some()
@@ -505,20 +526,23 @@ fn item_too_large_for_the_sink_counts_as_absent() {
         };
         assert_eq!(
             [left_out(largest), left_out(too_large)],
-            [None, Some(LeftOut::TooLarge)],
+            [None, Some(UnstorableReason::TooLarge)],
             "{to}"
         );
     }
-    let one = converter(ETCD, ETCD, Layout::Raw, &etcd).unwrap();
+    let one = converter(ETCD, ETCD, DataLayout::Raw, &etcd).unwrap();
     let row = stored(ETCD, "/a", &item(&[7; 100_000], None, ""));
-    assert_eq!(one.left_out(row.row()).unwrap(), Some(LeftOut::TooLarge));
+    assert_eq!(
+        one.left_out(row.row()).unwrap(),
+        Some(UnstorableReason::TooLarge)
+    );
     assert!(
         !one.expired(row.row(), true, T).unwrap(),
         "a row in the sink exists, whatever its size"
     );
 }
 
-const OTHERS: [Backend; 3] = [SQLITE, POSTGRESQL, ETCD];
+const OTHERS: [BackendName; 3] = [SQLITE, POSTGRESQL, ETCD];
 
 #[test]
 fn items_survive_every_dynamodb_route() {
@@ -563,12 +587,12 @@ fn dynamodb_expiry_is_rounded_up_to_whole_seconds() {
     assert!(!converter.same(source.row(), later.row()).unwrap());
     assert!(
         !converter
-            .expired(sink.row(), true, (E / 1_000) as Micros)
+            .expired(sink.row(), true, (E / 1_000) as UnixMicros)
             .unwrap()
     );
     assert!(
         converter
-            .expired(sink.row(), true, (E / 1_000) as Micros + 1_000_000)
+            .expired(sink.row(), true, (E / 1_000) as UnixMicros + 1_000_000)
             .unwrap()
     );
     // A revision of etcd is a number, and is copied as text. A blank revision stays blank.
@@ -589,7 +613,7 @@ fn dynamodb_expiry_is_rounded_up_to_whole_seconds() {
 #[test]
 fn new_value_keeps_other_dynamodb_attributes() {
     let source = stored(DYNAMODB, "/a", &item(b"old", Some(E), R));
-    let bodies = (registration(DYNAMODB).codec)(&Largest::default()).unwrap();
+    let bodies = (registration(DYNAMODB).codec)(&ItemSizeLimit::default()).unwrap();
     assert_eq!(bodies.value(source.row()).unwrap().unwrap(), &b"old"[..]);
     assert_eq!(bodies.expires(source.row()).unwrap(), Some(true));
     let mut out = Vec::new();
@@ -607,7 +631,7 @@ fn new_value_keeps_other_dynamodb_attributes() {
     );
 }
 
-fn registration(backend: Backend) -> &'static Registration {
+fn registration(backend: BackendName) -> &'static BackendRegistration {
     super::ALL
         .iter()
         .find(|one| one.backend == backend)
@@ -615,10 +639,10 @@ fn registration(backend: Backend) -> &'static Registration {
 }
 
 fn converter(
-    from: Backend,
-    to: Backend,
-    layout: Layout,
-    largest: &Largest,
-) -> driftless_core::error::Result<Arc<dyn Converter>> {
+    from: BackendName,
+    to: BackendName,
+    layout: DataLayout,
+    largest: &ItemSizeLimit,
+) -> driftless_core::error::Result<Arc<dyn RowConverter>> {
     super::converter(registration(from), registration(to), layout, largest)
 }

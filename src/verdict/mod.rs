@@ -7,12 +7,12 @@ mod tests;
 
 use std::fmt;
 
-use driftless_core::error::Remedy;
+use driftless_core::error::RemedyCommand;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use rules::{LOOK, OLD_BACKUP, judge};
-pub(crate) use safeguards::{DestinationRole, Safeguards};
+pub(crate) use safeguards::{DestinationRole, PipelineSafeguards};
 
 /// Whether a cluster is protected, and if not, why and what helps. No text has a key, a value or a password.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -20,7 +20,7 @@ pub struct ProtectionVerdict {
     /// The worst level of the `reasons`.
     pub level: ProtectionLevel,
     /// What keeps the cluster from being protected, the worst first.
-    pub reasons: Vec<Concern>,
+    pub reasons: Vec<ProtectionConcern>,
     /// What a recovery would give now; null if this machine knows of no good copy.
     pub recovery: Option<RecoverableCopy>,
     /// The hosts of other processes that run pipelines, as far as they are known.
@@ -46,7 +46,7 @@ pub enum ProtectionLevel {
 
 /// One reason why a cluster is not protected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Concern {
+pub struct ProtectionConcern {
     /// The pipeline that it is about.
     pub pipeline: String,
     /// What is wrong, for a program.
@@ -58,10 +58,10 @@ pub struct Concern {
     /// The cause, as the pipeline or its backend has put it; may be empty.
     pub detail: String,
     /// The commands that help, the safest first.
-    pub remedies: Vec<Remedy>,
+    pub remedies: Vec<RemedyCommand>,
 }
 
-/// What a [`Concern`] is about.
+/// What a [`ProtectionConcern`] is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConcernKind {
@@ -164,8 +164,8 @@ impl ProtectionVerdict {
     }
 
     /// Returns the remedies of all reasons, each command once.
-    pub fn remedies(&self) -> Vec<Remedy> {
-        let mut all: Vec<Remedy> = Vec::new();
+    pub fn remedies(&self) -> Vec<RemedyCommand> {
+        let mut all: Vec<RemedyCommand> = Vec::new();
         for remedy in self.reasons.iter().flat_map(|reason| &reason.remedies) {
             if all.iter().all(|known| known.command != remedy.command) {
                 all.push(remedy.clone());

@@ -3,24 +3,27 @@
 //! Each pipeline is judged alone. It *keeps a copy* while its replica or its backup is good, and lacks nothing that the
 //! source would give. Whatever is wrong then only degrades the cluster.
 
-use driftless_core::error::Remedy;
-use driftless_core::model::{Hold, Slice};
-use driftless_engine::reason::Reason;
+use driftless_core::error::RemedyCommand;
+use driftless_core::model::{BrakeHold, TopicPartition};
+use driftless_engine::reason::StatusReason;
 use jiff::Timestamp;
 
 use super::safeguards::DestinationRole;
 use super::{
-    Concern, ConcernKind, CopyKind, ProtectionLevel, ProtectionVerdict, RecoverableCopy,
-    Safeguards, span,
+    ConcernKind, CopyKind, PipelineSafeguards, ProtectionConcern, ProtectionLevel,
+    ProtectionVerdict, RecoverableCopy, span,
 };
-use crate::pipeline::reasons::{Reasons, undo_command};
-use crate::pipeline::view::{State, View};
+use crate::pipeline::reasons::{StatusReasons, undo_command};
+use crate::pipeline::view::{PipelineState, PipelineStatus};
 
 /// LIMIT: seconds that the backup beside a replica may lack. It is shipped every ten.
 pub(crate) const OLD_BACKUP: f64 = 300.0;
 
 /// Returns the verdict on `pipelines` at the time `now`. Each partition of a topic has an entry of its own.
-pub(crate) fn judge(pipelines: &[(View, Safeguards)], now: Timestamp) -> ProtectionVerdict {
+pub(crate) fn judge(
+    pipelines: &[(PipelineStatus, PipelineSafeguards)],
+    now: Timestamp,
+) -> ProtectionVerdict {
     let has_leader = pipelines.iter().any(|(_, one)| !one.is_secondary);
     let all: Vec<_> = pipelines
         .iter()
@@ -61,7 +64,7 @@ pub(crate) fn judge(pipelines: &[(View, Safeguards)], now: Timestamp) -> Protect
 
     let mut other_hosts: Vec<_> = elsewhere
         .iter()
-        .filter(|one| one.view.state != State::Promoted)
+        .filter(|one| one.view.state != PipelineState::Promoted)
         .filter_map(|one| one.view.host.clone())
         .collect();
     other_hosts.sort();
@@ -85,7 +88,7 @@ pub(crate) fn judge(pipelines: &[(View, Safeguards)], now: Timestamp) -> Protect
 }
 
 /// Returns the concerns of all pipelines. What has struck the cluster's state is not repeated for its events and recordings.
-fn concerns(all: &[PipelineEvidence<'_>]) -> Vec<Concern> {
+fn concerns(all: &[PipelineEvidence<'_>]) -> Vec<ProtectionConcern> {
     let of = |is_secondary| {
         let pipelines = all
             .iter()
@@ -114,14 +117,14 @@ fn concerns(all: &[PipelineEvidence<'_>]) -> Vec<Concern> {
 fn oldest_copy(all: &[PipelineEvidence<'_>]) -> Option<RecoverableCopy> {
     let needed = all
         .iter()
-        .filter(|one| !one.is_secondary && !one.has(&Reason::AssignedElsewhere));
+        .filter(|one| !one.is_secondary && !one.has(&StatusReason::AssignedElsewhere));
     let copies: Option<Vec<_>> = needed.map(PipelineEvidence::best_copy).collect();
     copies?.into_iter().min_by_key(|copy| copy.at)
 }
 
 struct PipelineEvidence<'a> {
-    view: &'a View,
-    safeguards: &'a Safeguards,
+    view: &'a PipelineStatus,
+    safeguards: &'a PipelineSafeguards,
     /// Not set if only secondary pipelines were chosen.
     is_secondary: bool,
     now: Timestamp,
@@ -129,60 +132,74 @@ struct PipelineEvidence<'a> {
 
 impl PipelineEvidence<'_> {
     fn name(&self) -> &str {
-        Slice::pipeline(&self.view.name)
+        TopicPartition::pipeline(&self.view.name)
     }
 
-    fn has(&self, reason: &Reason) -> bool {
+    fn has(&self, reason: &StatusReason) -> bool {
         self.view.reasons.contains(reason)
     }
 
-    fn has_any(&self, is: fn(&Reason) -> bool) -> bool {
+    fn has_any(&self, is: fn(&StatusReason) -> bool) -> bool {
         self.view.reasons.iter().any(is)
     }
 
     fn has_failed(&self) -> bool {
-        self.has_any(|reason| matches!(reason, Reason::Failed(_)))
+        self.has_any(|reason| matches!(reason, StatusReason::Failed(_)))
     }
 
     fn is_source_silent(&self) -> bool {
-        self.has_any(|reason| matches!(reason, Reason::SourceSilent(_) | Reason::SourceFailed(_)))
+        self.has_any(|reason| {
+            matches!(
+                reason,
+                StatusReason::SourceSilent(_) | StatusReason::SourceFailed(_)
+            )
+        })
     }
 
     /// Whether another process runs the pipeline, so that its backup and its lag are not known here.
     fn is_elsewhere(&self) -> bool {
-        let is_backed_up_elsewhere = self.view.state == State::Promoted
+        let is_backed_up_elsewhere = self.view.state == PipelineState::Promoted
             && self.safeguards.has_backup
             && self.view.backup.is_none()
             && !self.has_no_process()
             && !self.has_failed();
 
         is_backed_up_elsewhere
-            || self.view.state == State::Passive
+            || self.view.state == PipelineState::Passive
             || self.has_any(|reason| {
                 matches!(
                     reason,
-                    Reason::RunElsewhere(_) | Reason::OwnedBy(_) | Reason::AssignedElsewhere
+                    StatusReason::RunElsewhere(_)
+                        | StatusReason::OwnedBy(_)
+                        | StatusReason::AssignedElsewhere
                 )
             })
     }
 
     fn has_no_process(&self) -> bool {
-        matches!(self.view.state, State::Unresponsive | State::Unknown)
-            || (self.view.state == State::Stopped
-                && self
-                    .has_any(|reason| matches!(reason, Reason::NothingCopied | Reason::CopiedOnce)))
-            || self.has(&Reason::NoProcess)
+        matches!(
+            self.view.state,
+            PipelineState::Unresponsive | PipelineState::Unknown
+        ) || (self.view.state == PipelineState::Stopped
+            && self.has_any(|reason| {
+                matches!(
+                    reason,
+                    StatusReason::NothingCopied | StatusReason::CopiedOnce
+                )
+            }))
+            || self.has(&StatusReason::NoProcess)
     }
 
-    fn hold(&self) -> Option<&Hold> {
+    fn hold(&self) -> Option<&BrakeHold> {
         self.view.reasons.iter().find_map(|reason| match reason {
-            Reason::Held(hold) => Some(&**hold),
+            StatusReason::Held(hold) => Some(&**hold),
             _ => None,
         })
     }
 
     fn differs(&self) -> bool {
-        self.view.state == State::Gap || self.has_any(|reason| matches!(reason, Reason::Differs(_)))
+        self.view.state == PipelineState::Gap
+            || self.has_any(|reason| matches!(reason, StatusReason::Differs(_)))
     }
 
     /// Whether the replica is not known to hold a cluster that can start. Only the process that copies it has looked.
@@ -197,7 +214,10 @@ impl PipelineEvidence<'_> {
             DestinationRole::Topic => CopyKind::Topic,
             DestinationRole::TestCluster | DestinationRole::None => return None,
         };
-        let is_usable = !matches!(self.view.state, State::DestinationStalled | State::Promoted);
+        let is_usable = !matches!(
+            self.view.state,
+            PipelineState::DestinationStalled | PipelineState::Promoted
+        );
         // A hold is what keeps the replica different from a damaged source.
         let is_good = self.hold().is_some() || !self.differs();
 
@@ -253,12 +273,12 @@ impl PipelineEvidence<'_> {
     }
 
     fn keeps_a_copy(&self) -> bool {
-        let is_replicating = self.view.state != State::Stopped && self.replica().is_some();
+        let is_replicating = self.view.state != PipelineState::Stopped && self.replica().is_some();
         let is_backing_up = self.backup().is_some() && self.backup_overdue().is_none();
         !self.has_no_process() && (is_replicating || is_backing_up)
     }
 
-    fn concerns(&self) -> Vec<Concern> {
+    fn concerns(&self) -> Vec<ProtectionConcern> {
         let of_copies = [
             self.held(),
             self.no_process(),
@@ -268,7 +288,7 @@ impl PipelineEvidence<'_> {
         let mut all: Vec<_> = of_copies.into_iter().flatten().collect();
 
         // A process that has only just started has not read the replica's record yet.
-        let is_unread = self.view.state == State::Starting
+        let is_unread = self.view.state == PipelineState::Starting
             && self.safeguards.destination != DestinationRole::None
             && !self.has_failed();
         let is_exposed =
@@ -282,58 +302,62 @@ impl PipelineEvidence<'_> {
         all
     }
 
-    fn held(&self) -> Option<Concern> {
+    fn held(&self) -> Option<ProtectionConcern> {
         let hold = self.hold()?;
         let undo = self.view.reasons.iter().find_map(|reason| match reason {
-            Reason::Undoable(before, _) => {
-                Some(Remedy::new("Bring them back", undo_command(*before)))
+            StatusReason::Undoable(before, _) => {
+                Some(RemedyCommand::new("Bring them back", undo_command(*before)))
             }
             _ => None,
         });
         let mut choices = [
-            Remedy::new("Fail over", "driftless promote --source-lost"),
-            Remedy::new("The source is right", "driftless resume"),
+            RemedyCommand::new("Fail over", "driftless promote --source-lost"),
+            RemedyCommand::new("The source is right", "driftless resume"),
         ];
 
         let mut what = format!("Replication is paused: {}.", hold.cause());
-        if self.has(&Reason::Undone) {
+        if self.has(&StatusReason::Undone) {
             what += " They are back.";
             choices.reverse();
         }
-        Some(Concern {
+        Some(ProtectionConcern {
             detail: String::new(),
             remedies: [look()].into_iter().chain(undo).chain(choices).collect(),
             ..self.concern(ConcernKind::Held, what, [])
         })
     }
 
-    fn no_process(&self) -> Option<Concern> {
+    fn no_process(&self) -> Option<ProtectionConcern> {
         let (what, remedy) = match self.view.state {
             _ if !self.has_no_process() || self.is_elsewhere() => return None,
-            State::Unresponsive => ("driftless does not answer, and must be restarted.", None),
+            PipelineState::Unresponsive => {
+                ("driftless does not answer, and must be restarted.", None)
+            }
             _ => (
                 "driftless does not run on this machine.",
-                Some(Remedy::new("Start it", "driftless run")),
+                Some(RemedyCommand::new("Start it", "driftless run")),
             ),
         };
         Some(self.concern(ConcernKind::NoProcess, what, remedy))
     }
 
     /// Returns the first thing that is wrong between the source and the destination.
-    fn replication(&self) -> Option<Concern> {
+    fn replication(&self) -> Option<ProtectionConcern> {
         let view = self.view;
         let found = |kind, what: &str, remedy| Some(self.concern(kind, what, [remedy]));
-        let diagnose = || Remedy::new("Find the cause", "driftless check");
+        let diagnose = || RemedyCommand::new("Find the cause", "driftless check");
 
         match view.state {
-            State::Promoted => found(
+            PipelineState::Promoted => found(
                 ConcernKind::NoReplica,
                 "The primary has no replica.",
-                Remedy::new("When the other side answers", "driftless failback"),
+                RemedyCommand::new("When the other side answers", "driftless failback"),
             ),
             _ if self.hold().is_some() || self.has_no_process() => None,
-            State::Stopped => found(ConcernKind::Stopped, "Replication has stopped.", look()),
-            State::DestinationStalled => found(
+            PipelineState::Stopped => {
+                found(ConcernKind::Stopped, "Replication has stopped.", look())
+            }
+            PipelineState::DestinationStalled => found(
                 ConcernKind::ReplicaStalled,
                 "The replica takes no changes.",
                 diagnose(),
@@ -355,12 +379,14 @@ impl PipelineEvidence<'_> {
             _ if self.safeguards.destination == DestinationRole::None && view.backup.is_some() => {
                 None
             }
-            State::Starting if self.has_failed() => found(
+            PipelineState::Starting if self.has_failed() => found(
                 ConcernKind::Starting,
                 "Replication cannot start.",
                 diagnose(),
             ),
-            State::Starting => found(ConcernKind::Starting, "Replication is starting.", look()),
+            PipelineState::Starting => {
+                found(ConcernKind::Starting, "Replication is starting.", look())
+            }
             _ if self.differs() => found(
                 ConcernKind::Resyncing,
                 "The replica differs from the source, and is being corrected.",
@@ -375,10 +401,10 @@ impl PipelineEvidence<'_> {
         }
     }
 
-    fn source_silent(&self) -> Concern {
+    fn source_silent(&self) -> ProtectionConcern {
         let recover = match self.best_copy().map(|copy| copy.from) {
             _ if self.is_secondary => None,
-            Some(CopyKind::Replica) => Some(Remedy::new(
+            Some(CopyKind::Replica) => Some(RemedyCommand::new(
                 "It is lost for good",
                 "driftless promote --source-lost",
             )),
@@ -392,17 +418,17 @@ impl PipelineEvidence<'_> {
     }
 
     /// The same for a complete replica that this process keeps up to date.
-    fn following(&self) -> Option<Concern> {
+    fn following(&self) -> Option<ProtectionConcern> {
         let view = self.view;
-        let diagnose = [Remedy::new("Find the cause", "driftless check")];
+        let diagnose = [RemedyCommand::new("Find the cause", "driftless check")];
 
         if self.lacks_cluster() {
             let what = match self.safeguards.unfit {
                 Some(_) => "No auth server can start on the replica.",
                 None => "driftless has seen no cluster in the replica yet.",
             };
-            let dry_run = Remedy::new("See what it lacks", "driftless promote --dry-run");
-            return Some(Concern {
+            let dry_run = RemedyCommand::new("See what it lacks", "driftless promote --dry-run");
+            return Some(ProtectionConcern {
                 detail: self.safeguards.unfit.clone().unwrap_or_default(),
                 ..self.concern(ConcernKind::NoCluster, what, [dry_run])
             });
@@ -428,8 +454,12 @@ impl PipelineEvidence<'_> {
             return Some(self.concern(ConcernKind::ReplicaBehind, what, [look()]));
         }
 
-        let needs_person =
-            self.has_any(|reason| matches!(reason, Reason::Problem(_) | Reason::StoppedTables(..)));
+        let needs_person = self.has_any(|reason| {
+            matches!(
+                reason,
+                StatusReason::Problem(_) | StatusReason::StoppedTables(..)
+            )
+        });
         if needs_person || self.has_failed() {
             let what = "Replication has met a problem.";
             return Some(self.concern(ConcernKind::Problem, what, diagnose));
@@ -441,7 +471,7 @@ impl PipelineEvidence<'_> {
         })
     }
 
-    fn backing_up(&self) -> Option<Concern> {
+    fn backing_up(&self) -> Option<ProtectionConcern> {
         if !self.safeguards.has_backup || self.is_elsewhere() || self.has_no_process() {
             return None;
         }
@@ -462,34 +492,34 @@ impl PipelineEvidence<'_> {
             ),
             (None, Some(_), None) => return None,
         };
-        Some(Concern {
+        Some(ProtectionConcern {
             detail: backup.error.unwrap_or_default(),
             ..self.concern(kind, what, [look()])
         })
     }
 
-    fn tampered(&self) -> Option<Concern> {
+    fn tampered(&self) -> Option<ProtectionConcern> {
         let alarm = self.view.reasons.iter().find_map(|reason| match reason {
-            Reason::Tampered(alarm) => Some(alarm),
+            StatusReason::Tampered(alarm) => Some(alarm),
             _ => None,
         })?;
 
         let what = "Audit events were changed or deleted. The replica has kept its own.";
-        let clear = Remedy::new("You know who did it", "driftless resume");
-        Some(Concern {
+        let clear = RemedyCommand::new("You know who did it", "driftless resume");
+        Some(ProtectionConcern {
             detail: alarm.to_string(),
             ..self.concern(ConcernKind::AuditTampered, what, [clear])
         })
     }
 
-    fn failed_drills(&self) -> impl Iterator<Item = Concern> {
+    fn failed_drills(&self) -> impl Iterator<Item = ProtectionConcern> {
         self.safeguards.failed_drills.iter().map(|drill| {
             // Only the operator knows where the identity of a backup is.
             let again = (drill.copy == CopyKind::Replica)
-                .then(|| Remedy::new("See why, or try again", "driftless drill"));
+                .then(|| RemedyCommand::new("See why, or try again", "driftless drill"));
 
             let what = format!("The drill of the {} failed at {:.0}.", drill.copy, drill.at);
-            Concern {
+            ProtectionConcern {
                 detail: String::new(),
                 ..self.concern(ConcernKind::DrillFailed, what, again)
             }
@@ -501,17 +531,17 @@ impl PipelineEvidence<'_> {
         &self,
         kind: ConcernKind,
         what: impl Into<String>,
-        remedies: impl IntoIterator<Item = Remedy>,
-    ) -> Concern {
-        let causes: Reasons = self
+        remedies: impl IntoIterator<Item = RemedyCommand>,
+    ) -> ProtectionConcern {
+        let causes: StatusReasons = self
             .view
             .reasons
             .iter()
-            .filter(|reason| !matches!(reason, Reason::NoProcess | Reason::Tampered(_)))
+            .filter(|reason| !matches!(reason, StatusReason::NoProcess | StatusReason::Tampered(_)))
             .cloned()
             .collect();
 
-        Concern {
+        ProtectionConcern {
             pipeline: self.name().to_owned(),
             kind,
             level: ProtectionLevel::Degraded,
@@ -525,6 +555,6 @@ impl PipelineEvidence<'_> {
 /// The command that `status` does not advise, because it is that command.
 pub(crate) const LOOK: &str = "driftless status";
 
-fn look() -> Remedy {
-    Remedy::new("See more", LOOK)
+fn look() -> RemedyCommand {
+    RemedyCommand::new("See more", LOOK)
 }

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{Hold, Slice, commit_time};
+use driftless_core::model::{BrakeHold, TopicPartition, commit_time};
 use jiff::Timestamp;
 
-use crate::config::{Config, Destination, Pipeline};
+use crate::config::{Config, DestinationSlot, PipelineConfig};
 use crate::pipeline::overview;
 use crate::state_dir::{FailedDrill, StateDir};
 
 /// What the configuration expects of one pipeline, and what this machine has found out about it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Safeguards {
+pub(crate) struct PipelineSafeguards {
     pub destination: DestinationRole,
     /// Whether a recovery can begin without it, as it can without audit events and recordings.
     pub is_secondary: bool,
@@ -40,7 +40,7 @@ pub(crate) enum DestinationRole {
 }
 
 impl DestinationRole {
-    pub(crate) fn of(pipeline: &Pipeline<impl Destination>) -> Self {
+    pub(crate) fn of(pipeline: &PipelineConfig<impl DestinationSlot>) -> Self {
         match pipeline.dst.settings() {
             None => Self::None,
             Some(dst) if dst.is_topic() => Self::Topic,
@@ -50,12 +50,12 @@ impl DestinationRole {
     }
 }
 
-impl Safeguards {
+impl PipelineSafeguards {
     /// Returns the last time that is known to lie before the damage of `hold`, for a replica that was last `complete`
     /// then. Pure.
     pub(crate) fn before_damage(
         &self,
-        hold: &Hold,
+        hold: &BrakeHold,
         complete: Option<Timestamp>,
     ) -> Option<Timestamp> {
         let before = hold.before?;
@@ -71,7 +71,7 @@ impl Safeguards {
     /// Reads those of the pipeline, or the topic's partition, called `name`. Blocks on the disk.
     pub(crate) fn read(written: &Config, name: &str) -> Self {
         // After a failback, a pipeline that applies a topic has no partitions.
-        let is_sibling = |one: &&Pipeline| Slice::pipeline(&one.name) == name;
+        let is_sibling = |one: &&PipelineConfig| TopicPartition::pipeline(&one.name) == name;
         let mut replicas = written.pipelines.iter();
         let replica = replicas.clone().find(|one| one.name == name);
 
@@ -90,9 +90,13 @@ impl Safeguards {
         }
     }
 
-    fn of_rows(written: &Config, pipeline: &Pipeline<impl Destination>, name: &str) -> Self {
+    fn of_rows(
+        written: &Config,
+        pipeline: &PipelineConfig<impl DestinationSlot>,
+        name: &str,
+    ) -> Self {
         let destination = DestinationRole::of(pipeline);
-        let has_standby = written.pipelines.iter().any(Pipeline::is_standby);
+        let has_standby = written.pipelines.iter().any(PipelineConfig::is_standby);
         let is_secondary = pipeline.leader.is_some()
             || pipeline.is_member
             || (destination == DestinationRole::TestCluster && has_standby);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{Damage, Hold};
-use driftless_engine::reason::Reason;
+use driftless_core::model::{BrakeHold, DetectedDamage};
+use driftless_engine::reason::StatusReason;
 use driftless_engine::status::BackupStatus;
 use jiff::SignedDuration;
 
@@ -11,7 +11,7 @@ use super::ConcernKind::*;
 use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
 use super::safeguards::DestinationRole;
 use super::*;
-use crate::pipeline::view::{State, View};
+use crate::pipeline::view::{PipelineState, PipelineStatus};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
@@ -20,23 +20,29 @@ fn ago(seconds: i64) -> Option<Timestamp> {
 }
 
 /// A pipeline that this process runs, with a replica that has been complete.
-fn pipeline(state: State, reasons: impl IntoIterator<Item = Reason>) -> (View, Safeguards) {
-    let view = View {
-        consistent: state == State::Following,
+fn pipeline(
+    state: PipelineState,
+    reasons: impl IntoIterator<Item = StatusReason>,
+) -> (PipelineStatus, PipelineSafeguards) {
+    let view = PipelineStatus {
+        consistent: state == PipelineState::Following,
         was_consistent: true,
         complete: ago(1),
         lag_seconds: Some(0.0),
         heads: 1,
-        ..View::new("state", state, reasons)
+        ..PipelineStatus::new("state", state, reasons)
     };
-    let safeguards = Safeguards {
+    let safeguards = PipelineSafeguards {
         lag_budget: Duration::from_secs(5),
-        ..Safeguards::default()
+        ..PipelineSafeguards::default()
     };
     (view, safeguards)
 }
 
-fn backed_up((mut view, mut safeguards): (View, Safeguards), age: i64) -> (View, Safeguards) {
+fn backed_up(
+    (mut view, mut safeguards): (PipelineStatus, PipelineSafeguards),
+    age: i64,
+) -> (PipelineStatus, PipelineSafeguards) {
     safeguards.has_backup = true;
     view.backup = Some(BackupStatus {
         complete: ago(age),
@@ -45,7 +51,9 @@ fn backed_up((mut view, mut safeguards): (View, Safeguards), age: i64) -> (View,
     (view, safeguards)
 }
 
-fn outcome(pipelines: &[(View, Safeguards)]) -> (ProtectionLevel, Vec<ConcernKind>) {
+fn outcome(
+    pipelines: &[(PipelineStatus, PipelineSafeguards)],
+) -> (ProtectionLevel, Vec<ConcernKind>) {
     let verdict = judge(pipelines, NOW);
     let kinds = verdict.reasons.iter().map(|reason| reason.kind);
     (verdict.level, kinds.collect())
@@ -54,10 +62,10 @@ fn outcome(pipelines: &[(View, Safeguards)]) -> (ProtectionLevel, Vec<ConcernKin
 #[test]
 fn a_lost_replica_leaves_the_cluster_unprotected_unless_its_backup_is_current() {
     for (state, kind) in [
-        (State::Stopped, Stopped),
-        (State::DestinationStalled, ReplicaStalled),
-        (State::Gap, Resyncing),
-        (State::Promoted, NoReplica),
+        (PipelineState::Stopped, Stopped),
+        (PipelineState::DestinationStalled, ReplicaStalled),
+        (PipelineState::Gap, Resyncing),
+        (PipelineState::Promoted, NoReplica),
     ] {
         let alone = || pipeline(state, []);
 
@@ -72,7 +80,7 @@ fn a_lost_replica_leaves_the_cluster_unprotected_unless_its_backup_is_current() 
 
 #[test]
 fn an_empty_backup_is_no_copy() {
-    let mut empty = backed_up(pipeline(State::DestinationStalled, []), 9);
+    let mut empty = backed_up(pipeline(PipelineState::DestinationStalled, []), 9);
     empty.0.backup.as_mut().unwrap().is_empty = true;
 
     let verdict = judge(&[empty], NOW);
@@ -81,10 +89,10 @@ fn an_empty_backup_is_no_copy() {
 
 #[test]
 fn only_a_complete_and_current_replica_is_protected() {
-    let fine = pipeline(State::Following, []);
+    let fine = pipeline(PipelineState::Following, []);
     assert_eq!(outcome(std::slice::from_ref(&fine)), (Protected, vec![]));
 
-    let changed = |change: fn(&mut View)| {
+    let changed = |change: fn(&mut PipelineStatus)| {
         let mut changed = fine.clone();
         change(&mut changed.0);
         outcome(&[changed])
@@ -106,19 +114,21 @@ fn only_a_complete_and_current_replica_is_protected() {
         (Unprotected, vec![Incomplete])
     );
     assert_eq!(
-        changed(|view| view.reasons.extend([Reason::Problem("a table".into())])),
+        changed(|view| view
+            .reasons
+            .extend([StatusReason::Problem("a table".into())])),
         (Degraded, vec![Problem])
     );
 }
 
 #[test]
 fn an_equal_replica_without_a_cluster_protects_nothing() {
-    let (view, fine) = pipeline(State::Following, []);
-    let empty = Safeguards {
+    let (view, fine) = pipeline(PipelineState::Following, []);
+    let empty = PipelineSafeguards {
         unfit: Some("no authorities".into()),
         ..fine.clone()
     };
-    let masked = Safeguards {
+    let masked = PipelineSafeguards {
         destination: DestinationRole::TestCluster,
         ..fine
     };
@@ -132,11 +142,11 @@ fn an_equal_replica_without_a_cluster_protects_nothing() {
 
 #[test]
 fn a_hold_recovers_to_the_moment_before_the_damage() {
-    let hold = Hold {
+    let hold = BrakeHold {
         before: ago(1_200),
-        ..Hold::new(Damage::Source("is empty".into()), NOW)
+        ..BrakeHold::new(DetectedDamage::Source("is empty".into()), NOW)
     };
-    let held = pipeline(State::Held, [Reason::Held(hold.into())]);
+    let held = pipeline(PipelineState::Held, [StatusReason::Held(hold.into())]);
 
     let verdict = judge(std::slice::from_ref(&held), NOW);
     assert_eq!(verdict.level, Degraded);
@@ -153,7 +163,10 @@ fn a_hold_recovers_to_the_moment_before_the_damage() {
 
 #[test]
 fn a_silent_source_does_not_age_its_backup() {
-    let silent = pipeline(State::SourceSilent, [Reason::SourceSilent(900)]);
+    let silent = pipeline(
+        PipelineState::SourceSilent,
+        [StatusReason::SourceSilent(900)],
+    );
     assert_eq!(
         outcome(&[backed_up(silent, 900)]),
         (Degraded, vec![SourceSilent])
@@ -162,12 +175,15 @@ fn a_silent_source_does_not_age_its_backup() {
 
 #[test]
 fn recordings_only_degrade_the_cluster_and_do_not_count_for_its_data_at_risk() {
-    let (mut view, mut safeguards) = pipeline(State::Stopped, []);
+    let (mut view, mut safeguards) = pipeline(PipelineState::Stopped, []);
     view.name = "recordings".into();
     view.complete = ago(600);
     safeguards.is_secondary = true;
 
-    let verdict = judge(&[pipeline(State::Following, []), (view, safeguards)], NOW);
+    let verdict = judge(
+        &[pipeline(PipelineState::Following, []), (view, safeguards)],
+        NOW,
+    );
     assert_eq!(verdict.level, Degraded);
     assert_eq!(
         verdict.reasons[0].what,
@@ -178,28 +194,37 @@ fn recordings_only_degrade_the_cluster_and_do_not_count_for_its_data_at_risk() {
 
 #[test]
 fn a_complete_replica_without_a_process_is_unprotected() {
-    let verdict = judge(&[pipeline(State::Stopped, [Reason::NoProcess])], NOW);
+    let verdict = judge(
+        &[pipeline(PipelineState::Stopped, [StatusReason::NoProcess])],
+        NOW,
+    );
     assert_eq!(verdict.level, Unprotected);
     assert_eq!(verdict.seconds_at_risk(NOW), Some(1.0));
 }
 
 #[test]
 fn a_second_pod_claims_nothing() {
-    let (view, mut safeguards) = pipeline(State::Passive, [Reason::OwnedBy("pod-1".into())]);
+    let (view, mut safeguards) = pipeline(
+        PipelineState::Passive,
+        [StatusReason::OwnedBy("pod-1".into())],
+    );
     safeguards.has_backup = true;
     let verdict = judge(&[(view, safeguards.clone())], NOW);
     assert_eq!((verdict.level, verdict.is_delegated), (Unknown, true));
 
     // The other pod has the lease, and keeps the backup.
-    let (view, _) = pipeline(State::Promoted, []);
+    let (view, _) = pipeline(PipelineState::Promoted, []);
     let verdict = judge(&[(view, safeguards)], NOW);
     assert_eq!((verdict.level, verdict.is_delegated), (Degraded, true));
 }
 
 #[test]
 fn recordings_are_run_where_the_state_is() {
-    let state = pipeline(State::Following, [Reason::RunElsewhere("pod-1".into())]);
-    let (mut view, mut safeguards) = pipeline(State::Stopped, [Reason::NoProcess]);
+    let state = pipeline(
+        PipelineState::Following,
+        [StatusReason::RunElsewhere("pod-1".into())],
+    );
+    let (mut view, mut safeguards) = pipeline(PipelineState::Stopped, [StatusReason::NoProcess]);
     view.name = "recordings".into();
     safeguards.is_secondary = true;
 
@@ -208,15 +233,21 @@ fn recordings_are_run_where_the_state_is() {
 
 #[test]
 fn a_process_answers_for_its_own_partitions_of_a_topic() {
-    let partition = |index, state, reason: Option<Reason>| {
+    let partition = |index, state, reason: Option<StatusReason>| {
         let (mut view, safeguards) = pipeline(state, reason);
         view.name = format!("state@{index}");
         (view, safeguards)
     };
-    let foreign = |index| partition(index, State::Passive, Some(Reason::AssignedElsewhere));
+    let foreign = |index| {
+        partition(
+            index,
+            PipelineState::Passive,
+            Some(StatusReason::AssignedElsewhere),
+        )
+    };
 
     assert_eq!(
-        outcome(&[partition(0, State::Following, None), foreign(1)]),
+        outcome(&[partition(0, PipelineState::Following, None), foreign(1)]),
         (Protected, vec![])
     );
     assert_eq!(outcome(&[foreign(0), foreign(1)]), (Unknown, vec![]));

@@ -6,7 +6,7 @@ use crate::site::SITE_NAMES;
 
 /// What the operator wants. Advice often names both ways out, and only the operator knows which site is right.
 #[derive(Clone, Copy)]
-pub enum Goal {
+pub enum OperatorGoal {
     /// This site is right, and the other one is to follow it.
     Keep(usize),
     /// This site is to become the primary, without the damage.
@@ -16,7 +16,7 @@ pub enum Goal {
     TakeNoAdvice,
 }
 
-impl Goal {
+impl OperatorGoal {
     fn is_served_by(self, line: &str) -> bool {
         let verb = line.split(' ').next().unwrap();
         let names = |site: usize| line.contains(&format!("--to {}", SITE_NAMES[site]));

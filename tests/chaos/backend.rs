@@ -6,15 +6,15 @@ use std::process::Command;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::dynamodb::{Service, simulator_at, teleport_key, teleport_table};
-use driftless_testkit::etcd::{self, Etcd, Release, Setup};
-use driftless_testkit::pg::Pg;
-use driftless_testkit::teleport::{self, Item, PgDb, SqliteDb, hex};
+use driftless_testkit::dynamodb::{DynamoService, simulator_at, teleport_key, teleport_table};
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup};
+use driftless_testkit::pg::PostgresServer;
+use driftless_testkit::teleport::{self, PgDb, SqliteDb, TeleportItem, hex};
 use driftless_testkit::until::until;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::cluster::{Changes, Items};
+use crate::cluster::{BackendItems, ItemWrites};
 
 const TABLE: &str = "teleport";
 const PREFIX: &str = "/teleport";
@@ -40,32 +40,36 @@ impl BackendKind {
     }
 }
 
-pub enum Backend {
+pub enum ChaosBackend {
     Sqlite(SqliteDb),
     Postgresql(PgDb),
     /// With a snapshot of the empty server.
-    Etcd(Box<Etcd>, PathBuf),
-    Dynamodb(Service),
+    Etcd(Box<EtcdServer>, PathBuf),
+    Dynamodb(DynamoService),
 }
 
-impl Backend {
+impl ChaosBackend {
     /// Starts a backend that no cluster has used yet.
-    pub fn start(kind: BackendKind, folder: &Path, postgres: fn() -> &'static Pg) -> Self {
+    pub fn start(
+        kind: BackendKind,
+        folder: &Path,
+        postgres: fn() -> &'static PostgresServer,
+    ) -> Self {
         match kind {
             BackendKind::Sqlite => Self::Sqlite(SqliteDb::at(folder.join("backend"))),
             BackendKind::Postgresql => Self::Postgresql(PgDb::empty(postgres(), "chaos")),
             BackendKind::Dynamodb => Self::Dynamodb(simulator_at(1, &json!({}))),
             BackendKind::Etcd => {
-                let setup = Setup {
+                let setup = EtcdSetup {
                     options: &["--heartbeat-interval=50", "--election-timeout=250"],
-                    ..Setup::default()
+                    ..EtcdSetup::default()
                 };
-                Self::of_etcd(Etcd::start("chaos", Release::Old, &setup), folder)
+                Self::of_etcd(EtcdServer::start("chaos", EtcdRelease::Old, &setup), folder)
             }
         }
     }
 
-    pub fn of_etcd(server: Etcd, folder: &Path) -> Self {
+    pub fn of_etcd(server: EtcdServer, folder: &Path) -> Self {
         let empty = folder.with_extension("empty");
         let backend = Self::Etcd(Box::new(server), empty.clone());
         backend.dump(&empty);
@@ -140,9 +144,9 @@ impl Backend {
     }
 
     /// Returns all items. A backend that does not exist has none.
-    pub fn read(&self) -> Items {
+    pub fn read(&self) -> BackendItems {
         match self {
-            Self::Sqlite(db) if !db.file().exists() => Items::new(),
+            Self::Sqlite(db) if !db.file().exists() => BackendItems::new(),
             Self::Sqlite(db) => {
                 let mut sqlite3 = Command::new("sqlite3");
                 sqlite3
@@ -156,7 +160,7 @@ impl Backend {
                 rows(db.server.try_psql(&db.name, sql), "does not exist")
             }
             Self::Etcd(server, _) => {
-                let item = |row: etcd::Stored| {
+                let item = |row: etcd::StoredKey| {
                     (
                         String::from_utf8_lossy(&row.key[PREFIX.len()..]).into_owned(),
                         decode(&row.value),
@@ -182,12 +186,12 @@ impl Backend {
     }
 
     /// Writes as Teleport does, so that the change stream shows it.
-    pub fn write(&self, changes: &Changes) {
+    pub fn write(&self, changes: &ItemWrites) {
         let revision = Uuid::new_v4().to_string();
         match self {
             Self::Sqlite(db) => {
                 let statements = changes.iter().map(|(key, value)| {
-                    let item = Item {
+                    let item = TeleportItem {
                         key: key.clone(),
                         value: value.clone().map(String::into_bytes),
                         expires: None,
@@ -360,7 +364,7 @@ impl Backend {
     }
 }
 
-impl Drop for Backend {
+impl Drop for ChaosBackend {
     fn drop(&mut self) {
         if let Self::Postgresql(db) = self {
             drop_database(db);
@@ -376,9 +380,9 @@ fn drop_database(db: &PgDb) {
 }
 
 /// Parses what a SQL client has printed. `absent` is its error for a missing table.
-fn rows(answer: Result<String, String>, absent: &str) -> Items {
+fn rows(answer: Result<String, String>, absent: &str) -> BackendItems {
     if answer.as_ref().is_err_and(|error| error.contains(absent)) {
-        return Items::new();
+        return BackendItems::new();
     }
     let text = answer.unwrap();
     let pairs = text.lines().map(|line| line.split_once('|').unwrap());
@@ -391,17 +395,17 @@ fn decode(base64: &[u8]) -> String {
     String::from_utf8(STANDARD.decode(base64).unwrap()).unwrap()
 }
 
-fn call(service: &Service, operation: &str, body: &Value) -> Value {
+fn call(service: &DynamoService, operation: &str, body: &Value) -> Value {
     let answer = service.call(operation, body);
     assert_eq!(answer.status, 200, "{operation}: {}", answer.body);
     answer.body
 }
 
-fn tables(service: &Service) -> Vec<String> {
+fn tables(service: &DynamoService) -> Vec<String> {
     serde_json::from_value(call(service, "ListTables", &json!({}))["TableNames"].take()).unwrap()
 }
 
-fn scan(service: &Service, table: &str) -> Vec<Value> {
+fn scan(service: &DynamoService, table: &str) -> Vec<Value> {
     let mut page = service
         .call("Scan", &json!({"TableName": table, "ConsistentRead": true}))
         .body;

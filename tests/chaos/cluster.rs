@@ -8,10 +8,10 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 /// The content of a backend, by key.
-pub type Items = BTreeMap<String, String>;
+pub type BackendItems = BTreeMap<String, String>;
 
 /// New values by key; `None` deletes.
-pub type Changes = Vec<(String, Option<String>)>;
+pub type ItemWrites = Vec<(String, Option<String>)>;
 
 pub const GARBAGE: &str = "garbage";
 
@@ -24,17 +24,17 @@ const CLASS_SIZE: usize = 24;
 
 /// Items whose loss is a disaster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum CriticalClass {
     /// The cluster's name and authorities.
     Identity,
     Users,
     Roles,
 }
 
-impl Class {
+impl CriticalClass {
     pub const ALL: [Self; 3] = [Self::Identity, Self::Users, Self::Roles];
 
-    pub fn items(self, serial: u64) -> Items {
+    pub fn items(self, serial: u64) -> BackendItems {
         let (folder, kind) = match self {
             Self::Identity => return identity(),
             Self::Users => ("/web/users", "user"),
@@ -51,12 +51,12 @@ impl Class {
             .collect()
     }
 
-    pub fn is_whole_in(self, items: &Items) -> bool {
+    pub fn is_whole_in(self, items: &BackendItems) -> bool {
         self.items(0).keys().all(|key| is_usable(items, key))
     }
 
     /// Whether `items` has at least what the brake must keep of this class.
-    pub fn survives_in(self, items: &Items) -> bool {
+    pub fn survives_in(self, items: &BackendItems) -> bool {
         match self {
             Self::Identity => self.is_whole_in(items),
             Self::Users | Self::Roles => self.items(0).keys().any(|key| items.contains_key(key)),
@@ -64,11 +64,11 @@ impl Class {
     }
 }
 
-pub fn is_usable(items: &Items, key: &str) -> bool {
+pub fn is_usable(items: &BackendItems, key: &str) -> bool {
     items.get(key).is_some_and(|value| value != GARBAGE)
 }
 
-fn identity() -> Items {
+fn identity() -> BackendItems {
     let certificate = base64(include_bytes!("authority.crt"));
     let authority = |kind: &str| {
         let pair = json!({"cert": certificate, "key": base64(b"planted-key")});
@@ -82,7 +82,7 @@ fn identity() -> Items {
     };
     let spec = json!({"cluster_name": "example.com", "cluster_id": uuid(1)});
     let name = json!({"kind": "cluster_name", "spec": spec});
-    Items::from([
+    BackendItems::from([
         authority("host"),
         authority("user"),
         ("/cluster_configuration/name".into(), name.to_string()),
@@ -101,7 +101,7 @@ pub fn serial_of(value: &str) -> Option<u64> {
 }
 
 /// Returns ordinary work: an update, a new lock, and a token that comes or goes.
-pub fn ordinary_changes(items: &Items, serial: u64) -> Changes {
+pub fn ordinary_changes(items: &BackendItems, serial: u64) -> ItemWrites {
     let lock = format!("lock-{serial}");
     let token = "/tokens/planted-token";
     vec![
@@ -121,7 +121,7 @@ pub fn ordinary_changes(items: &Items, serial: u64) -> Changes {
 }
 
 /// Describes the keys whose value in `found` is that of none of the `allowed` states.
-pub fn difference(found: &Items, allowed: &[&Items]) -> Option<String> {
+pub fn difference(found: &BackendItems, allowed: &[&BackendItems]) -> Option<String> {
     let keys: BTreeSet<_> = allowed
         .iter()
         .flat_map(|state| state.keys())
@@ -136,7 +136,7 @@ pub fn difference(found: &Items, allowed: &[&Items]) -> Option<String> {
     let wrong: Vec<_> = keys.into_iter().filter(is_wrong).collect();
 
     let key = *wrong.first()?;
-    let show = |items: &Items| match items.get(key) {
+    let show = |items: &BackendItems| match items.get(key) {
         None => "absent".to_owned(),
         Some(value) => {
             serial_of(value).map_or(format!("{value:.20}"), |serial| format!("write {serial}"))
@@ -152,17 +152,17 @@ pub fn difference(found: &Items, allowed: &[&Items]) -> Option<String> {
 
 /// Every state that the primary has had.
 #[derive(Default)]
-pub struct History(Vec<LoggedState>);
+pub struct PrimaryHistory(Vec<LoggedState>);
 
 /// A state that came about at some moment between two times.
 struct LoggedState {
     begun: Timestamp,
     done: Timestamp,
-    items: Items,
+    items: BackendItems,
 }
 
-impl History {
-    pub fn push(&mut self, begun: Timestamp, items: Items) {
+impl PrimaryHistory {
+    pub fn push(&mut self, begun: Timestamp, items: BackendItems) {
         self.0.push(LoggedState {
             begun,
             done: Timestamp::now(),
@@ -170,12 +170,12 @@ impl History {
         });
     }
 
-    pub fn current(&self) -> &Items {
+    pub fn current(&self) -> &BackendItems {
         &self.0.last().unwrap().items
     }
 
     /// Returns the states that the primary may have had in this period.
-    pub fn between(&self, from: Timestamp, to: Timestamp) -> Vec<&Items> {
+    pub fn between(&self, from: Timestamp, to: Timestamp) -> Vec<&BackendItems> {
         let first = self
             .0
             .iter()

@@ -25,7 +25,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long the program waits for a site.
 #[derive(Clone, Copy)]
-pub enum Limits {
+pub enum SiteTimeouts {
     /// For an outage, in which it sits them out. A failure under these limits proves nothing.
     Short,
     Long,
@@ -88,13 +88,13 @@ impl CommandResult {
     }
 }
 
-struct Process {
+struct ChildProcess {
     line: String,
     child: Child,
     output: NamedTempFile,
 }
 
-impl Process {
+impl ChildProcess {
     fn has_ended(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
@@ -108,12 +108,12 @@ impl Process {
     }
 }
 
-pub struct Machine {
+pub struct ChaosMachine {
     name: &'static str,
     folder: PathBuf,
     address: SocketAddr,
     transcript: Transcript,
-    daemon: Option<Process>,
+    daemon: Option<ChildProcess>,
     /// When the supervisor may start `run` again; `None` if the operator has stopped it.
     restart_at: Option<Instant>,
     /// How `run` has last ended by itself.
@@ -122,7 +122,7 @@ pub struct Machine {
     pub must_stay_up: bool,
 }
 
-impl Machine {
+impl ChaosMachine {
     pub fn new(name: &'static str, root: &Path, transcript: &Transcript) -> Self {
         let folder = root.join(name);
         fs::create_dir(&folder).unwrap();
@@ -150,12 +150,12 @@ impl Machine {
         fs::write(self.folder.join("clone.yaml"), yaml).unwrap();
     }
 
-    fn spawn(&self, line: &str, limits: Limits, crash: Option<CrashPoint>) -> Process {
+    fn spawn(&self, line: &str, limits: SiteTimeouts, crash: Option<CrashPoint>) -> ChildProcess {
         self.transcript
             .note(&format!("{}$ driftless {line}", self.name));
         let limit = match limits {
-            Limits::Short => "1500ms",
-            Limits::Long => "15s",
+            SiteTimeouts::Short => "1500ms",
+            SiteTimeouts::Long => "15s",
         };
         let names = [
             "status",
@@ -207,7 +207,7 @@ impl Machine {
             .current_dir(self.folder.parent().unwrap())
             .spawn()
             .unwrap();
-        Process {
+        ChildProcess {
             line: line.to_owned(),
             child,
             output,
@@ -215,7 +215,7 @@ impl Machine {
     }
 
     /// Kills the process if it still runs.
-    fn reap(&self, mut process: Process) -> CommandResult {
+    fn reap(&self, mut process: ChildProcess) -> CommandResult {
         process.child.kill().unwrap();
         let status = process.child.wait().unwrap();
         let text = String::from_utf8_lossy(&fs::read(&process.output).unwrap()).into_owned();
@@ -232,7 +232,12 @@ impl Machine {
     }
 
     /// Runs a command until it ends, crashes, or has used up the operator's patience.
-    pub fn command(&self, line: &str, limits: Limits, crash: Option<CrashPoint>) -> CommandResult {
+    pub fn command(
+        &self,
+        line: &str,
+        limits: SiteTimeouts,
+        crash: Option<CrashPoint>,
+    ) -> CommandResult {
         let mut process = self.spawn(line, limits, crash);
         let patience = match crash {
             Some(CrashPoint::AfterMillis(millis)) => Duration::from_millis(millis),
@@ -257,7 +262,7 @@ impl Machine {
     /// Starts `run` with options, which a restart does not get.
     pub fn start_as(&mut self, line: &str) {
         self.stop();
-        self.daemon = Some(self.spawn(line, Limits::Long, None));
+        self.daemon = Some(self.spawn(line, SiteTimeouts::Long, None));
         self.restart_at = Some(Instant::now() + RESTART_PAUSE);
     }
 
@@ -291,7 +296,7 @@ impl Machine {
 
     /// Starts `run` if that is due. Describes its end, if it has just ended although it had to stay up.
     pub fn supervise(&mut self) -> Option<String> {
-        if let Some(daemon) = self.daemon.take_if(Process::has_ended) {
+        if let Some(daemon) = self.daemon.take_if(ChildProcess::has_ended) {
             let exit = self.reap(daemon);
             let was_taken_over = exit.code == Some(3);
             let complaint = (self.must_stay_up && !was_taken_over).then(|| exit.summary());
@@ -311,7 +316,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for ChaosMachine {
     fn drop(&mut self) {
         self.kill();
     }

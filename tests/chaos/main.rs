@@ -30,9 +30,9 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::backend::BackendKind;
 use crate::machine::Transcript;
-use crate::oracles::{Oracle, SequenceReport, Violation};
-use crate::steps::Sequence;
-use crate::world::World;
+use crate::oracles::{OracleViolation, SequenceReport, ViolationKind};
+use crate::steps::ChaosSequence;
+use crate::world::ChaosWorld;
 
 /// The less CPU a backend costs, the more often it is drawn.
 const USUAL_BACKENDS: &str =
@@ -82,9 +82,9 @@ fn variable<T: FromStr>(name: &str) -> Option<T> {
 }
 
 /// A sequence that has run.
-struct Trial {
+struct SequenceResult {
     name: String,
-    sequence: Sequence,
+    sequence: ChaosSequence,
     report: SequenceReport,
 }
 
@@ -133,17 +133,17 @@ fn main() -> ExitCode {
         .iter()
         .for_each(|(oracle, trials)| report(*oracle, trials));
 
-    let has_failed = |trial: &&Trial| !trial.report.violations.is_empty();
+    let has_failed = |trial: &&SequenceResult| !trial.report.violations.is_empty();
     let failed = trials.iter().filter(has_failed).count();
     println!("\n{failed} of {} sequences failed", trials.len());
     ExitCode::from(u8::from(failed > 0))
 }
 
 /// Returns the sequences to run, with their names.
-fn sequences() -> Vec<(String, Sequence)> {
+fn sequences() -> Vec<(String, ChaosSequence)> {
     let count = variable::<u64>("COUNT");
     if let Some(text) = variable::<String>("REPLAY") {
-        let all = (0..count.unwrap_or(1)).flat_map(|_| text.split(';').map(Sequence::parse));
+        let all = (0..count.unwrap_or(1)).flat_map(|_| text.split(';').map(ChaosSequence::parse));
         return (1..).map(|n| format!("replay-{n}")).zip(all).collect();
     }
 
@@ -152,7 +152,7 @@ fn sequences() -> Vec<(String, Sequence)> {
     let regressions = (1..)
         .zip(REGRESSIONS)
         .filter(|_| is_whole)
-        .map(|(n, text)| (format!("regression-{n}"), Sequence::parse(text)));
+        .map(|(n, text)| (format!("regression-{n}"), ChaosSequence::parse(text)));
 
     let count = count.unwrap_or(if seed.is_some() { 1 } else { 300 });
     let first =
@@ -163,19 +163,22 @@ fn sequences() -> Vec<(String, Sequence)> {
     let routine = (first..first + variable("ROUTINE").unwrap_or(count / 3)).map(|seed| {
         (
             format!("routine-{seed}"),
-            Sequence::generate_routine(seed, length / 2),
+            ChaosSequence::generate_routine(seed, length / 2),
         )
     });
     let disasters = (first..first + count).map(|seed| {
         (
             format!("seed-{seed}"),
-            Sequence::generate(seed, length, &backends),
+            ChaosSequence::generate(seed, length, &backends),
         )
     });
     regressions.chain(disasters).chain(routine).collect()
 }
 
-fn in_parallel<T: Send>(inputs: Vec<T>, work: impl Fn(T) -> Trial + Sync) -> Vec<Trial> {
+fn in_parallel<T: Send>(
+    inputs: Vec<T>,
+    work: impl Fn(T) -> SequenceResult + Sync,
+) -> Vec<SequenceResult> {
     let inputs = Mutex::new(inputs.into_iter());
     let next = || inputs.lock().unwrap().next();
     let job = || std::iter::from_fn(next).map(&work).collect::<Vec<_>>();
@@ -187,7 +190,7 @@ fn in_parallel<T: Send>(inputs: Vec<T>, work: impl Fn(T) -> Trial + Sync) -> Vec
     })
 }
 
-fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
+fn run(name: String, sequence: ChaosSequence, wanted: Option<ViolationKind>) -> SequenceResult {
     let transcript = Transcript(OPTIONS.transcripts.join(format!("{name}.log")));
     transcript.note(&sequence.to_string());
     let play = || {
@@ -196,7 +199,7 @@ fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
             return routine::play(&sequence, root.path(), &transcript);
         }
 
-        let mut world = World::new(&sequence, root.path(), &transcript);
+        let mut world = ChaosWorld::new(&sequence, root.path(), &transcript);
         if world.play(&sequence.steps, wanted).is_ok() {
             world.report.count("sequences that ended protected");
         }
@@ -215,7 +218,7 @@ fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
         let message = panic
             .downcast_ref::<String>()
             .map_or("see above", String::as_str);
-        report.add(Oracle::Panic, format!("in the tester: {message}"));
+        report.add(ViolationKind::Panic, format!("in the tester: {message}"));
         report
     });
     let text = fs::read_to_string(&transcript.0).unwrap();
@@ -223,9 +226,9 @@ fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
         .lines()
         .find(|line| line.contains("an invariant of driftless"))
     {
-        report.add(Oracle::Panic, line.trim().to_owned());
+        report.add(ViolationKind::Panic, line.trim().to_owned());
     }
-    Trial {
+    SequenceResult {
         name,
         sequence,
         report,
@@ -233,7 +236,7 @@ fn run(name: String, sequence: Sequence, wanted: Option<Oracle>) -> Trial {
 }
 
 /// Prints what an oracle has found, and the shortest way to it.
-fn report(oracle: Oracle, trials: &[&Trial]) {
+fn report(oracle: ViolationKind, trials: &[&SequenceResult]) {
     let name = format!("{oracle:?}");
     println!(
         "\nVIOLATION: {name} ({}), in {} of the sequences",
@@ -241,7 +244,7 @@ fn report(oracle: Oracle, trials: &[&Trial]) {
         trials.len()
     );
     for trial in trials.iter().take(20) {
-        let Violation { step, detail } = &trial.report.violations[&oracle];
+        let OracleViolation { step, detail } = &trial.report.violations[&oracle];
         println!("  {}, step {step}: {detail}", trial.name);
     }
 
@@ -264,7 +267,7 @@ fn report(oracle: Oracle, trials: &[&Trial]) {
 }
 
 /// Returns the steps up to the one at which `oracle` has fired, if it has.
-fn failing_part(trial: &Trial, oracle: Oracle) -> Option<Sequence> {
+fn failing_part(trial: &SequenceResult, oracle: ViolationKind) -> Option<ChaosSequence> {
     let mut sequence = trial.sequence.clone();
     sequence
         .steps
@@ -273,7 +276,7 @@ fn failing_part(trial: &Trial, oracle: Oracle) -> Option<Sequence> {
 }
 
 /// Simplifies a sequence for as long as the same oracle fires, and there is time.
-fn shrink(mut best: Sequence, oracle: Oracle) -> Sequence {
+fn shrink(mut best: ChaosSequence, oracle: ViolationKind) -> ChaosSequence {
     let deadline = Instant::now() + OPTIONS.shrink_time;
     let mut tried = vec![best.to_string()];
     while Instant::now() < deadline {
@@ -299,13 +302,13 @@ fn shrink(mut best: Sequence, oracle: Oracle) -> Sequence {
 }
 
 /// Returns simpler sequences, the boldest first.
-fn simplifications(sequence: &Sequence) -> Vec<Sequence> {
+fn simplifications(sequence: &ChaosSequence) -> Vec<ChaosSequence> {
     let mut all = vec![
-        Sequence {
+        ChaosSequence {
             backends: [BackendKind::Sqlite; 2],
             ..sequence.clone()
         },
-        Sequence {
+        ChaosSequence {
             has_logs: false,
             ..sequence.clone()
         },

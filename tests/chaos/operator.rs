@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use driftless_testkit::program::has_passed;
 use jiff::Timestamp;
 
-use crate::advice::Goal;
-use crate::cluster::{Class, difference};
-use crate::machine::{CommandResult, Limits, Machine};
-use crate::oracles::{Aborted, Judged, Oracle, time_of};
+use crate::advice::OperatorGoal;
+use crate::cluster::{CriticalClass, difference};
+use crate::machine::{ChaosMachine, CommandResult, SiteTimeouts};
+use crate::oracles::{OracleResult, SequenceAborted, ViolationKind, time_of};
 use crate::site::{DST, SITE_NAMES};
-use crate::steps::{Disaster, PromoteOption};
-use crate::world::{ReplicaCondition, World};
+use crate::steps::{DisasterKind, PromoteOption};
+use crate::world::{ChaosWorld, ReplicaCondition};
 
 /// LIMIT: how many commands the operator types in a row, each advised by the one before.
 const MAX_ADVICE: usize = 6;
@@ -20,12 +20,12 @@ const MAX_ADVICE: usize = 6;
 /// How long the operator lets a command take effect, before typing it again.
 const REPEAT_PAUSE: Duration = Duration::from_secs(4);
 
-impl World {
-    pub fn limits(&self) -> Limits {
+impl ChaosWorld {
+    pub fn limits(&self) -> SiteTimeouts {
         if self.is_connected() {
-            Limits::Long
+            SiteTimeouts::Long
         } else {
-            Limits::Short
+            SiteTimeouts::Short
         }
     }
 
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Types a command, and then what its refusals advise. Returns the last result.
-    fn pursue(&mut self, goal: Goal, line: &str) -> CommandResult {
+    fn pursue(&mut self, goal: OperatorGoal, line: &str) -> CommandResult {
         let mut typed = vec![line.to_owned()];
         loop {
             let result = self.type_command(typed.last().unwrap());
@@ -67,7 +67,7 @@ impl World {
 
     /// Goes to the machine whose process owns the cluster, if one says so.
     fn go_to_owner(&mut self) {
-        let is_owner = |machine: &Machine| {
+        let is_owner = |machine: &ChaosMachine| {
             machine.status().is_some_and(|status| {
                 let state = &status["pipelines"][0]["state"];
                 state != "passive" && state != "starting"
@@ -111,7 +111,7 @@ impl World {
         self.needs_failback = true;
     }
 
-    pub fn promote(&mut self, option: PromoteOption) -> Judged {
+    pub fn promote(&mut self, option: PromoteOption) -> OracleResult {
         let is_primary_fine = self.damage.is_none() && self.sites[self.primary].is_reachable();
         if self.needs_failback && is_primary_fine {
             return self.repeat_promotion();
@@ -129,7 +129,7 @@ impl World {
     }
 
     /// A second `promote` must leave the cluster where it is.
-    fn repeat_promotion(&mut self) -> Judged {
+    fn repeat_promotion(&mut self) -> OracleResult {
         if self.is_primary_evident() {
             let result = self.type_command("promote");
             if result.is_success() {
@@ -139,7 +139,7 @@ impl World {
         Ok(())
     }
 
-    pub fn try_promotion(&mut self, option: PromoteOption) -> Judged<CommandResult> {
+    pub fn try_promotion(&mut self, option: PromoteOption) -> OracleResult<CommandResult> {
         let target = self.standby();
         let begun = Timestamp::now();
         let mut line = "promote".to_owned();
@@ -152,7 +152,7 @@ impl World {
             (PromoteOption::Earlier, Some(at)) => line += &format!(" --at {at}"),
             (PromoteOption::Now, _) if is_held => line += &format!(" --at {begun}"),
             (PromoteOption::Now, _) if self.damage.is_some() && self.is_connected() => {
-                let saved = self.machine().command("backup", Limits::Long, None);
+                let saved = self.machine().command("backup", SiteTimeouts::Long, None);
                 if let Some(at) = time_of(&saved.event("done")["at"]) {
                     self.report.count("disasters in a snapshot");
                     line += &format!(" --at {at} --identity identity");
@@ -172,9 +172,9 @@ impl World {
 
         // Nobody forces the promotion of a site that is known to be harmed.
         let goal = if self.replica == ReplicaCondition::Harmed {
-            Goal::TakeNoAdvice
+            OperatorGoal::TakeNoAdvice
         } else {
-            Goal::Promote(target)
+            OperatorGoal::Promote(target)
         };
         self.go_to_owner();
         self.floors.clear();
@@ -199,7 +199,7 @@ impl World {
         Ok(result)
     }
 
-    pub fn failback(&mut self) -> Judged {
+    pub fn failback(&mut self) -> OracleResult {
         if self.damage.is_some() {
             if self.is_connected() {
                 self.restore_as_advised()?;
@@ -216,9 +216,9 @@ impl World {
     }
 
     /// Types a command that is to make the other site follow the primary.
-    fn keep_primary(&mut self, line: &str) -> Judged<CommandResult> {
+    fn keep_primary(&mut self, line: &str) -> OracleResult<CommandResult> {
         self.go_to_owner();
-        let result = self.pursue(Goal::Keep(self.primary), line);
+        let result = self.pursue(OperatorGoal::Keep(self.primary), line);
         if result.is_success() && result.line.starts_with("promote") {
             self.judge_promoted_site(&result, self.primary)?;
             self.begin_timeline();
@@ -229,7 +229,7 @@ impl World {
             let replica = self.judge_sites()?;
             if let Some(wrong) = difference(&replica, &[self.history.current()]) {
                 return self.abort(
-                    Oracle::ChangesLost,
+                    ViolationKind::ChangesLost,
                     format!("after `{}`, {wrong}", result.line),
                 );
             }
@@ -254,7 +254,7 @@ impl World {
             self.type_command("resume");
             return;
         };
-        let (true, Disaster::Purge(class)) = (damage.is_held, damage.disasters[0]) else {
+        let (true, DisasterKind::Purge(class)) = (damage.is_held, damage.disasters[0]) else {
             return;
         };
         if damage.disasters.len() > 1 {
@@ -275,7 +275,7 @@ impl World {
         self.damage.take_if(|damage| damage.disasters.is_empty());
     }
 
-    pub fn forget(&mut self) -> Judged {
+    pub fn forget(&mut self) -> OracleResult {
         let is_held = self.damage.as_ref().is_some_and(|damage| damage.is_held);
         if is_held
             && self.is_connected()
@@ -284,7 +284,7 @@ impl World {
                 .is_success()
         {
             return self.abort(
-                Oracle::DisasterReplicated,
+                ViolationKind::DisasterReplicated,
                 "`forget` has removed a hold".into(),
             );
         }
@@ -302,7 +302,7 @@ impl World {
             self.damage.is_some() && self.needs_failback && !self.knows_timeline(self.primary);
         if result.is_success() && is_set_back {
             self.flag(
-                Oracle::WrongBackup,
+                ViolationKind::WrongBackup,
                 "it has saved an older dump that no brake judges".into(),
             );
         }
@@ -317,65 +317,70 @@ impl World {
             .map(|found| difference(&found, &[self.history.current()]))
         {
             Ok(None) => {}
-            Ok(Some(wrong)) => self.flag(Oracle::WrongBackup, format!("in the snapshot, {wrong}")),
-            Err(refusal) => self.flag(Oracle::WrongRestore, refusal),
+            Ok(Some(wrong)) => self.flag(
+                ViolationKind::WrongBackup,
+                format!("in the snapshot, {wrong}"),
+            ),
+            Err(refusal) => self.flag(ViolationKind::WrongRestore, refusal),
         }
     }
 
     /// Empties `site` and restores the backup there, if a rehearsal shows that the backup has a cluster.
-    pub fn restore(&mut self, site: usize) -> Judged {
+    pub fn restore(&mut self, site: usize) -> OracleResult {
         self.sites[site].set_outage(None);
         self.while_stopped(|world| {
             match world.read_backup(None) {
-                Ok(found) if Class::Identity.is_whole_in(&found) => {
+                Ok(found) if CriticalClass::Identity.is_whole_in(&found) => {
                     return world.restore_rehearsed(site);
                 }
                 Ok(_) => world.flag(
-                    Oracle::WrongRestore,
+                    ViolationKind::WrongRestore,
                     "the restored backend has no cluster".into(),
                 ),
-                Err(refusal) => world.flag(Oracle::WrongRestore, refusal),
+                Err(refusal) => world.flag(ViolationKind::WrongRestore, refusal),
             }
             Ok(())
         })
     }
 
-    fn restore_rehearsed(&mut self, site: usize) -> Judged {
+    fn restore_rehearsed(&mut self, site: usize) -> OracleResult {
         let begun = Timestamp::now();
         self.destroy(site);
         let line = format!("restore --identity identity --to {}", self.sites[site].uri);
         let may_crash = self.next_crash.is_some();
-        let mut result = self.pursue(Goal::Restore, &line);
+        let mut result = self.pursue(OperatorGoal::Restore, &line);
         if !result.is_success() && !self.is_connected() {
-            result = self.machine().command(&result.line, Limits::Long, None);
+            result = self
+                .machine()
+                .command(&result.line, SiteTimeouts::Long, None);
         }
         // A command that was killed after its work may be refused as needless.
         let was_done =
             may_crash && result.code == Some(2) && self.gate(site, self.limits()).is_success();
         if !result.is_success() && !was_done {
-            return self.abort(Oracle::DeadEnd, result.summary());
+            return self.abort(ViolationKind::DeadEnd, result.summary());
         }
 
         self.move_to_restored(site, begun)
     }
 
     /// Asks `failback` about a destroyed primary, which it must not copy, and restores that in place if it advises so.
-    fn restore_as_advised(&mut self) -> Judged {
-        if Class::Identity.is_whole_in(self.history.current()) {
+    fn restore_as_advised(&mut self) -> OracleResult {
+        if CriticalClass::Identity.is_whole_in(self.history.current()) {
             return self.fail_back_unaware();
         }
         let refusal = self.type_command("failback");
         self.judge_sites()?;
 
         let in_place = format!("--to {}", SITE_NAMES[self.primary]);
-        let advice = Goal::Restore.advice(&refusal.event("error"), "failback");
+        let advice = OperatorGoal::Restore.advice(&refusal.event("error"), "failback");
         let Some(line) = advice.iter().find(|line| line.contains(&in_place)) else {
             return Ok(());
         };
         let begun = Timestamp::now();
-        let result = self.pursue(Goal::Restore, line);
+        let result = self.pursue(OperatorGoal::Restore, line);
         if !result.is_success() {
-            self.flag(Oracle::HistoryUnused, result.summary());
+            self.flag(ViolationKind::HistoryUnused, result.summary());
             return Ok(());
         }
         self.report.count("restores in place");
@@ -383,13 +388,13 @@ impl World {
     }
 
     /// An operator who has not noticed damage to the new primary fails back, as `status` advises.
-    pub fn fail_back_unaware(&mut self) -> Judged {
+    pub fn fail_back_unaware(&mut self) -> OracleResult {
         let old = self.sites[self.standby()].backend.read();
         let mut disasters = self.damage.iter().flat_map(|damage| &damage.disasters);
         let has_only_copy = disasters.all(|one| match one {
-            Disaster::Purge(class) => class.is_whole_in(&old),
-            Disaster::RollBack => self.recorded[self.primary] != self.timeline,
-            Disaster::Wipe | Disaster::Garble | Disaster::Lose => false,
+            DisasterKind::Purge(class) => class.is_whole_in(&old),
+            DisasterKind::RollBack => self.recorded[self.primary] != self.timeline,
+            DisasterKind::Wipe | DisasterKind::Garble | DisasterKind::Lose => false,
         });
 
         if self.replica != ReplicaCondition::Abandoned || !self.needs_failback || !has_only_copy {
@@ -400,36 +405,36 @@ impl World {
         self.type_command("failback");
         match difference(&self.judge_sites()?, &[&old]) {
             Some(wrong) => self.abort(
-                Oracle::DisasterReplicated,
+                ViolationKind::DisasterReplicated,
                 format!("after `failback`, {wrong}"),
             ),
             None => Ok(()),
         }
     }
 
-    fn move_to_restored(&mut self, site: usize, begun: Timestamp) -> Judged {
+    fn move_to_restored(&mut self, site: usize, begun: Timestamp) -> OracleResult {
         self.report.count("restores");
         let found = self.sites[site].backend.read();
-        if !Class::Identity.is_whole_in(&found) {
+        if !CriticalClass::Identity.is_whole_in(&found) {
             return self.abort(
-                Oracle::ChangesLost,
+                ViolationKind::ChangesLost,
                 "the restored site has no cluster".into(),
             );
         }
         let good_until = self.damage.as_ref().map_or(begun, |damage| damage.since);
         if let Some(wrong) = self.difference_from_period(&found, Timestamp::MIN, good_until) {
-            self.flag(Oracle::WrongRestore, wrong);
+            self.flag(ViolationKind::WrongRestore, wrong);
         }
         self.bookmark = None;
         self.move_cluster(site, begun);
         Ok(())
     }
 
-    pub fn revert(&mut self) -> Judged {
+    pub fn revert(&mut self) -> OracleResult {
         if self.damage.is_some() || self.needs_failback {
             return Ok(());
         }
-        self.machines.iter_mut().for_each(Machine::stop);
+        self.machines.iter_mut().for_each(ChaosMachine::stop);
         if !self.roll_back(self.primary) {
             return Ok(());
         }
@@ -440,7 +445,7 @@ impl World {
     }
 
     /// Leaves a primary that cannot be used: for the other site if that is good, or else for the backup.
-    pub fn recover(&mut self) -> Judged {
+    pub fn recover(&mut self) -> OracleResult {
         self.reconnect();
         if self.replica == ReplicaCondition::Harmed {
             let timeline = self.timeline;
@@ -450,7 +455,7 @@ impl World {
             }
             if self.timeline == timeline {
                 self.report.count("sequences that lost every copy");
-                return Err(Aborted);
+                return Err(SequenceAborted);
             }
             return Ok(());
         }
@@ -476,13 +481,13 @@ impl World {
             Ok(false)
         })?;
         if !is_recovered {
-            return self.abort(Oracle::DeadEnd, refusal);
+            return self.abort(ViolationKind::DeadEnd, refusal);
         }
         Ok(())
     }
 
     /// Leads from any state to a whole cluster with an equal replica.
-    pub fn protect(&mut self) -> Judged {
+    pub fn protect(&mut self) -> OracleResult {
         self.reconnect();
         if self.damage.is_some() {
             self.recover()?;
@@ -502,15 +507,15 @@ impl World {
     }
 
     /// A primary that has lost its record must get it back, by itself or by a command that its gate advises.
-    fn reopen_gate(&mut self) -> Judged {
-        let gate = self.gate(DST, Limits::Long);
+    fn reopen_gate(&mut self) -> OracleResult {
+        let gate = self.gate(DST, SiteTimeouts::Long);
         if gate.is_success() {
             self.recorded[DST] = self.timeline;
             return Ok(());
         }
-        let advice = Goal::Keep(DST).advice(&gate.events().collect(), "gate");
+        let advice = OperatorGoal::Keep(DST).advice(&gate.events().collect(), "gate");
         let Some(line) = advice.first() else {
-            self.flag(Oracle::GateShut, gate.summary());
+            self.flag(ViolationKind::GateShut, gate.summary());
             return Ok(());
         };
         self.keep_primary(line)?;
@@ -519,7 +524,7 @@ impl World {
     }
 
     /// Follows advice until `run` says that it has caught up, and the tester's clients agree.
-    fn converge(&mut self) -> Judged {
+    fn converge(&mut self) -> OracleResult {
         self.machines
             .iter_mut()
             .for_each(|machine| machine.last_exit = None);
@@ -586,14 +591,14 @@ impl World {
         let daemons = self.describe_daemons();
         match lacking {
             Some(wrong) => self.abort(
-                Oracle::ChangesLost,
+                ViolationKind::ChangesLost,
                 format!("in the replica, {wrong}; {daemons}"),
             ),
-            None => self.abort(Oracle::DeadEnd, format!("{daemons}; {last_answer}")),
+            None => self.abort(ViolationKind::DeadEnd, format!("{daemons}; {last_answer}")),
         }
     }
 
-    fn lacking_in_replica(&mut self) -> Judged<Option<String>> {
+    fn lacking_in_replica(&mut self) -> OracleResult<Option<String>> {
         let replica = self.judge_sites()?;
         let session = self.sessions[self.primary]
             .difference(&self.sessions[self.standby()])
@@ -608,6 +613,6 @@ impl World {
             .statuses()
             .into_iter()
             .chain(exits.map(|exit| exit.event("error")));
-        Goal::Keep(self.primary).advice(&said.collect(), "run")
+        OperatorGoal::Keep(self.primary).advice(&said.collect(), "run")
     }
 }

@@ -11,14 +11,14 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::OPTIONS;
-use crate::backend::Backend;
-use crate::cluster::{Class, Items, difference, serial_of};
-use crate::machine::{CommandResult, Limits, Machine};
+use crate::backend::ChaosBackend;
+use crate::cluster::{BackendItems, CriticalClass, difference, serial_of};
+use crate::machine::{ChaosMachine, CommandResult, SiteTimeouts};
 use crate::site::{DST, SITE_NAMES, SRC, sessions_in};
-use crate::world::{ReplicaCondition, World};
+use crate::world::{ChaosWorld, ReplicaCondition};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Oracle {
+pub enum ViolationKind {
     /// driftless has changed the backend on which the cluster runs.
     PrimaryWritten,
     /// A site lacks something, although driftless says that it has caught up.
@@ -61,7 +61,7 @@ pub enum Oracle {
     ApplicationError,
 }
 
-impl Oracle {
+impl ViolationKind {
     pub fn promise(self) -> &'static str {
         match self {
             Self::ChangesLost | Self::PersonNeeded => "P1",
@@ -78,7 +78,7 @@ impl Oracle {
 }
 
 #[derive(Clone)]
-pub struct Violation {
+pub struct OracleViolation {
     /// How many steps had begun.
     pub step: usize,
     pub detail: String,
@@ -88,7 +88,7 @@ pub struct Violation {
 pub struct SequenceReport {
     pub steps: usize,
     /// The first violation that each oracle has found.
-    pub violations: BTreeMap<Oracle, Violation>,
+    pub violations: BTreeMap<ViolationKind, OracleViolation>,
     /// How often things have really happened. This shows how much a run without violations has tested.
     pub counts: BTreeMap<&'static str, usize>,
 }
@@ -98,8 +98,8 @@ impl SequenceReport {
         *self.counts.entry(what).or_default() += 1;
     }
 
-    pub fn add(&mut self, oracle: Oracle, detail: String) {
-        self.violations.entry(oracle).or_insert(Violation {
+    pub fn add(&mut self, oracle: ViolationKind, detail: String) {
+        self.violations.entry(oracle).or_insert(OracleViolation {
             step: self.steps,
             detail,
         });
@@ -107,9 +107,9 @@ impl SequenceReport {
 }
 
 /// The sequence cannot go on, because the tester no longer knows what is right.
-pub struct Aborted;
+pub struct SequenceAborted;
 
-pub type Judged<T = ()> = Result<T, Aborted>;
+pub type OracleResult<T = ()> = Result<T, SequenceAborted>;
 
 pub fn time_of(value: &Value) -> Option<Timestamp> {
     value.as_str()?.parse().ok()
@@ -117,13 +117,13 @@ pub fn time_of(value: &Value) -> Option<Timestamp> {
 
 /// What a command that goes back in time has written.
 struct RewoundState {
-    items: Items,
+    items: BackendItems,
     /// The keys of the locks that it lists as kept from later.
     kept_locks: Vec<String>,
 }
 
 impl RewoundState {
-    fn new(items: Items, receipt: &Value) -> Self {
+    fn new(items: BackendItems, receipt: &Value) -> Self {
         let names = receipt["rewind"]["kept_locks"].as_array();
         Self {
             items,
@@ -137,20 +137,23 @@ fn lock_key(name: &Value) -> Option<String> {
     Some(format!("/locks/{}", name.as_str()?.strip_prefix("lock/")?))
 }
 
-impl World {
+impl ChaosWorld {
     /// Reports a violation after which the sequence can go on.
-    pub fn flag(&mut self, oracle: Oracle, detail: String) {
+    pub fn flag(&mut self, oracle: ViolationKind, detail: String) {
         self.transcript.note(&format!("!!! {oracle:?}: {detail}"));
         self.report.add(oracle, detail);
     }
 
-    pub fn abort<T>(&mut self, oracle: Oracle, detail: String) -> Judged<T> {
+    pub fn abort<T>(&mut self, oracle: ViolationKind, detail: String) -> OracleResult<T> {
         self.flag(oracle, detail);
-        Err(Aborted)
+        Err(SequenceAborted)
     }
 
     /// Returns whether `is_done` has held within the patience.
-    pub fn wait(&mut self, mut is_done: impl FnMut(&mut Self) -> Judged<bool>) -> Judged<bool> {
+    pub fn wait(
+        &mut self,
+        mut is_done: impl FnMut(&mut Self) -> OracleResult<bool>,
+    ) -> OracleResult<bool> {
         let mut result = Ok(false);
         // In parts, so that one slow command cannot use up all of it.
         for _ in 0..3 {
@@ -170,16 +173,19 @@ impl World {
         for complaint in self
             .machines
             .each_mut()
-            .map(Machine::supervise)
+            .map(ChaosMachine::supervise)
             .into_iter()
             .flatten()
         {
-            self.flag(Oracle::RunEnded, complaint);
+            self.flag(ViolationKind::RunEnded, complaint);
         }
     }
 
     pub fn statuses(&self) -> Vec<Value> {
-        self.machines.iter().filter_map(Machine::status).collect()
+        self.machines
+            .iter()
+            .filter_map(ChaosMachine::status)
+            .collect()
     }
 
     pub fn is_in_state(&self, state: &str) -> bool {
@@ -189,12 +195,12 @@ impl World {
     }
 
     /// Checks what must hold at every moment. Returns the items of the replica.
-    pub fn judge_sites(&mut self) -> Judged<Items> {
+    pub fn judge_sites(&mut self) -> OracleResult<BackendItems> {
         self.supervise();
         let primary = self.sites[self.primary].backend.read();
         if let Some(wrong) = difference(&primary, &[self.history.current()]) {
             return self.abort(
-                Oracle::PrimaryWritten,
+                ViolationKind::PrimaryWritten,
                 format!("in {}, {wrong}", SITE_NAMES[self.primary]),
             );
         }
@@ -203,7 +209,7 @@ impl World {
             let sessions = self.sites[site].sessions();
             if let Some(lost) = self.sessions[site].difference(&sessions).next() {
                 return self.abort(
-                    Oracle::ChangesLost,
+                    ViolationKind::ChangesLost,
                     format!("{} has lost {lost}", SITE_NAMES[site]),
                 );
             }
@@ -216,18 +222,18 @@ impl World {
         Ok(replica)
     }
 
-    fn judge_brake(&mut self, replica: &Items) -> Judged {
+    fn judge_brake(&mut self, replica: &BackendItems) -> OracleResult {
         let mut guarded = self.damage.iter().flat_map(|damage| &damage.guarded);
         match guarded.find(|class| !class.survives_in(replica)) {
             Some(class) if self.replica != ReplicaCondition::Harmed => self.abort(
-                Oracle::DisasterReplicated,
+                ViolationKind::DisasterReplicated,
                 format!("the replica has lost its {class:?}"),
             ),
             _ => Ok(()),
         }
     }
 
-    fn judge_order(&mut self, replica: &Items) -> Judged {
+    fn judge_order(&mut self, replica: &BackendItems) -> OracleResult {
         if !matches!(
             self.replica,
             ReplicaCondition::Following | ReplicaCondition::Accepting
@@ -243,7 +249,7 @@ impl World {
                 && serial < floor
             {
                 return self.abort(
-                    Oracle::StepBack,
+                    ViolationKind::StepBack,
                     format!("{key} went from write {floor} to {serial}"),
                 );
             }
@@ -252,7 +258,7 @@ impl World {
     }
 
     /// Waits until `run` holds the damage, or refuses to start because of it.
-    pub fn await_hold(&mut self) -> Judged {
+    pub fn await_hold(&mut self) -> OracleResult {
         self.machines
             .iter_mut()
             .for_each(|machine| machine.last_exit = None);
@@ -273,7 +279,7 @@ impl World {
         })?;
         if !is_noticed {
             return self.abort(
-                Oracle::DeadEnd,
+                ViolationKind::DeadEnd,
                 format!("no hold is shown: {}", self.describe_daemons()),
             );
         }
@@ -297,7 +303,7 @@ impl World {
         states.chain(exits).collect::<Vec<_>>().join("; ")
     }
 
-    pub fn gate(&mut self, site: usize, limits: Limits) -> CommandResult {
+    pub fn gate(&mut self, site: usize, limits: SiteTimeouts) -> CommandResult {
         if site == DST {
             return self.machine().command("gate", limits, None);
         }
@@ -312,7 +318,7 @@ impl World {
             && self.gate(standby, self.limits()).is_success()
         {
             self.flag(
-                Oracle::GateOpen,
+                ViolationKind::GateOpen,
                 format!("the gate of {} is open", SITE_NAMES[standby]),
             );
         }
@@ -323,10 +329,10 @@ impl World {
             && self.knows_timeline(DST)
             && self.sites[DST].is_reachable()
             && !(self.is_contested && self.is_connected());
-        if must_open && !self.gate(DST, Limits::Short).is_success() {
-            let gate = self.gate(DST, Limits::Long);
+        if must_open && !self.gate(DST, SiteTimeouts::Short).is_success() {
+            let gate = self.gate(DST, SiteTimeouts::Long);
             if !gate.is_success() {
-                self.flag(Oracle::GateShut, gate.summary());
+                self.flag(ViolationKind::GateShut, gate.summary());
             }
         }
     }
@@ -336,14 +342,14 @@ impl World {
         let is_coarse = self
             .sites
             .iter()
-            .any(|site| matches!(site.backend, Backend::Dynamodb(_)));
+            .any(|site| matches!(site.backend, ChaosBackend::Dynamodb(_)));
         SignedDuration::from_millis(if is_coarse { 1_000 } else { 1 })
     }
 
     /// Describes how `found` differs from all states of a period. Going back may keep newer locks.
     pub fn difference_from_period(
         &self,
-        found: &Items,
+        found: &BackendItems,
         from: Timestamp,
         to: Timestamp,
     ) -> Option<String> {
@@ -375,12 +381,19 @@ impl World {
         }
 
         if let Some(wrong) = self.difference_from_period(&items, from - slack, to + slack) {
-            self.flag(Oracle::InexactTime, format!("after `{command}`, {wrong}"));
+            self.flag(
+                ViolationKind::InexactTime,
+                format!("after `{command}`, {wrong}"),
+            );
         }
     }
 
     /// Returns the receipt of the cluster's state. Aborts unless it names `site`.
-    pub fn judge_promoted_site(&mut self, result: &CommandResult, site: usize) -> Judged<Value> {
+    pub fn judge_promoted_site(
+        &mut self,
+        result: &CommandResult,
+        site: usize,
+    ) -> OracleResult<Value> {
         let is_of_state = |event: &Value| {
             event["pipeline"]
                 .as_str()
@@ -393,7 +406,7 @@ impl World {
             .unwrap_or_default();
         if receipt["promoted"] != true || receipt["failback"] != (site == SRC) {
             return self.abort(
-                Oracle::WrongReceipt,
+                ViolationKind::WrongReceipt,
                 format!(
                     "`{}` exits with 0, but does not name {} as promoted",
                     result.line, SITE_NAMES[site]
@@ -404,7 +417,7 @@ impl World {
     }
 
     /// Judges a `promote` that has exited with 0, before the cluster moves.
-    pub fn judge_promotion(&mut self, result: &CommandResult) -> Judged {
+    pub fn judge_promotion(&mut self, result: &CommandResult) -> OracleResult {
         let line = &result.line;
         let receipt = self.judge_promoted_site(result, self.standby())?;
         let found = self.sites[self.standby()].backend.read();
@@ -412,7 +425,7 @@ impl World {
         let is_left_out = receipt["held_left_out"] == true && receipt["held"]["accepted"].is_null();
         let before_damage = time_of(&receipt["held"]["before"])
             .filter(|_| is_left_out || receipt["rewind"].is_object());
-        let is_etcd = matches!(self.sites[self.primary].backend, Backend::Etcd(..));
+        let is_etcd = matches!(self.sites[self.primary].backend, ChaosBackend::Etcd(..));
         // A moment before this damage may lack what an operator has given up earlier.
         if let (Some(at), Some(damage)) = (at.or(before_damage), &mut self.damage)
             && at < damage.since
@@ -425,9 +438,9 @@ impl World {
             }
         }
         self.judge_brake(&found)?;
-        if !Class::Identity.is_whole_in(&found) {
+        if !CriticalClass::Identity.is_whole_in(&found) {
             return self.abort(
-                Oracle::WrongReceipt,
+                ViolationKind::WrongReceipt,
                 format!("`{line}` has promoted a site without a cluster"),
             );
         }
@@ -438,7 +451,7 @@ impl World {
             && let Some(wrong) = difference(&found, &[self.history.current()])
         {
             self.flag(
-                Oracle::ChangesLost,
+                ViolationKind::ChangesLost,
                 format!("`{line}` has used the source, but {wrong}"),
             );
         }
@@ -450,9 +463,9 @@ impl World {
             && let Some(wrong) = self.difference_from_period(&found, Timestamp::MIN, damage.since)
         {
             let oracle = if line.contains("--accept-risk") {
-                Oracle::HistoryUnused
+                ViolationKind::HistoryUnused
             } else {
-                Oracle::DisasterReplicated
+                ViolationKind::DisasterReplicated
             };
             self.flag(oracle, format!("after `{line}`, {wrong}"));
         }
@@ -468,7 +481,7 @@ impl World {
                 self.difference_from_period(&found, complete - self.clock_slack(), Timestamp::MAX)
         {
             self.flag(
-                Oracle::WrongReceipt,
+                ViolationKind::WrongReceipt,
                 format!("`{line}` claims all changes up to {complete}, but {wrong}"),
             );
         }
@@ -476,7 +489,11 @@ impl World {
     }
 
     /// Runs `restore` into a scratch backend. Returns its state, or the refusal.
-    fn restore_to_scratch(&self, machine: &Machine, options: &str) -> Result<RewoundState, String> {
+    fn restore_to_scratch(
+        &self,
+        machine: &ChaosMachine,
+        options: &str,
+    ) -> Result<RewoundState, String> {
         let folder = tempfile::tempdir_in(&self.root).unwrap();
         let line = format!(
             "restore {options} --to sqlite://{}",
@@ -486,11 +503,11 @@ impl World {
         if !result.is_success() {
             return Err(result.summary());
         }
-        let items = Backend::Sqlite(SqliteDb::at(folder.path())).read();
+        let items = ChaosBackend::Sqlite(SqliteDb::at(folder.path())).read();
         Ok(RewoundState::new(items, &result.event("done")))
     }
 
-    pub fn read_backup(&self, at: Option<Timestamp>) -> Result<Items, String> {
+    pub fn read_backup(&self, at: Option<Timestamp>) -> Result<BackendItems, String> {
         self.restore_backup(at).map(|state| state.items)
     }
 
@@ -548,7 +565,7 @@ impl World {
         let missed = now.keys().find(|key| is_new(key) && !named.contains(*key));
         if let Some(key) = missed.or(named.iter().find(|key| !now.contains_key(*key))) {
             self.flag(
-                Oracle::InexactTime,
+                ViolationKind::InexactTime,
                 format!("`{line}` is wrong about {key}"),
             );
         }
@@ -589,7 +606,7 @@ impl World {
                         self.restore_to_scratch(&self.laptop, &options)
                     });
                     if !answers.any(|answer| answer.is_ok()) {
-                        self.flag(Oracle::ReportedTimeRefused, refusal);
+                        self.flag(ViolationKind::ReportedTimeRefused, refusal);
                     }
                 }
             }
@@ -605,7 +622,11 @@ impl World {
             "backup prune --from {} --identity identity --keep-within {since}",
             self.backup_uri()
         );
-        if self.laptop.command(&line, Limits::Long, None).is_success() {
+        if self
+            .laptop
+            .command(&line, SiteTimeouts::Long, None)
+            .is_success()
+        {
             self.report.count("prunes");
             self.horizon = self.horizon.max(Some(since));
         }
@@ -618,10 +639,10 @@ impl World {
     }
 
     /// Waits until the backup has all that the primary has now.
-    pub fn await_backup(&mut self) -> Judged {
+    pub fn await_backup(&mut self) -> OracleResult {
         let now = Timestamp::now();
         if !self.wait(|world| Ok(world.is_shipped(now)))? {
-            return self.abort(Oracle::BackupStalled, self.describe_daemons());
+            return self.abort(ViolationKind::BackupStalled, self.describe_daemons());
         }
         Ok(())
     }
@@ -641,7 +662,7 @@ impl World {
             self.is_shipped(now)
         });
         if !is_shipped {
-            return self.flag(Oracle::BackupStalled, self.describe_daemons());
+            return self.flag(ViolationKind::BackupStalled, self.describe_daemons());
         }
 
         let wrong = match (self.read_backup(None), &self.damage) {
@@ -653,7 +674,7 @@ impl World {
             (Ok(found), None) => difference(&found, &[self.history.current()]),
         };
         if let Some(wrong) = wrong {
-            self.flag(Oracle::WrongRestore, wrong);
+            self.flag(ViolationKind::WrongRestore, wrong);
         }
         if self.has_logs && self.damage.is_none() {
             self.judge_members(now);
@@ -668,7 +689,10 @@ impl World {
             names.iter().all(|name| time_of(&members[name]) > Some(now))
         };
         if !within(OPTIONS.patience, || self.statuses().iter().any(has_members)) {
-            return self.flag(Oracle::BackupStalled, "its events or recordings lag".into());
+            return self.flag(
+                ViolationKind::BackupStalled,
+                "its events or recordings lag".into(),
+            );
         }
 
         let folder = tempfile::tempdir_in(&self.root).unwrap();
@@ -677,16 +701,16 @@ impl World {
             self.backup_uri(),
             to = folder.path().display()
         );
-        let result = self.laptop.command(&line, Limits::Long, None);
+        let result = self.laptop.command(&line, SiteTimeouts::Long, None);
         self.report.count("restores of events and recordings");
         if !result.is_success() {
-            self.flag(Oracle::WrongRestore, result.summary());
+            self.flag(ViolationKind::WrongRestore, result.summary());
         } else if let Some(lost) = self.sessions[self.primary]
             .difference(&sessions_in(folder.path()))
             .next()
         {
             self.flag(
-                Oracle::WrongRestore,
+                ViolationKind::WrongRestore,
                 format!("{lost} is missing: {}", result.summary()),
             );
         }
@@ -705,7 +729,7 @@ impl World {
         }
 
         let mark = "/apps/rehearsal".to_owned();
-        Backend::Sqlite(SqliteDb::at(folder.path())).write(&FromIterator::from_iter([(
+        ChaosBackend::Sqlite(SqliteDb::at(folder.path())).write(&FromIterator::from_iter([(
             mark.clone(),
             Some("{}".into()),
         )]));
@@ -714,7 +738,11 @@ impl World {
             "- name: state\n  src: {{ type: sqlite, path: {path} }}\n{}",
             self.backup_section()
         ));
-        if self.lab.command("backup", Limits::Long, None).is_success() {
+        if self
+            .lab
+            .command("backup", SiteTimeouts::Long, None)
+            .is_success()
+        {
             self.report.count("backups of a copy");
         }
 
@@ -723,7 +751,7 @@ impl World {
             .is_ok_and(|found| found.contains_key(&mark))
         {
             self.flag(
-                Oracle::WrongRestore,
+                ViolationKind::WrongRestore,
                 "a rehearsal has become production".into(),
             );
         }

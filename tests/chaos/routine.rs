@@ -5,7 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use driftless_testkit::etcd::{Certificates, Etcd, Proxy, Release, Setup, Weather};
+use driftless_testkit::etcd::{
+    EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, TestCertificates,
+};
 use driftless_testkit::pg;
 use driftless_testkit::pgbouncer::PgBouncer;
 use driftless_testkit::program::has_passed;
@@ -13,12 +15,14 @@ use driftless_testkit::until::{until, within};
 use serde_json::json;
 
 use crate::OPTIONS;
-use crate::backend::{Backend, BackendKind};
-use crate::cluster::{Changes, Class, Items, difference, ordinary_changes, resource};
-use crate::machine::{Machine, Transcript};
-use crate::oracles::{Oracle, SequenceReport};
+use crate::backend::{BackendKind, ChaosBackend};
+use crate::cluster::{
+    BackendItems, CriticalClass, ItemWrites, difference, ordinary_changes, resource,
+};
+use crate::machine::{ChaosMachine, Transcript};
+use crate::oracles::{SequenceReport, ViolationKind};
 use crate::site::{DST, SITE_NAMES, SRC};
-use crate::steps::{Role, RoutineEvent, Sequence, Step};
+use crate::steps::{ChaosSequence, ChaosStep, RoutineEvent, TargetRole};
 
 /// How long throttling or a refusal lasts.
 const SPELL: Duration = Duration::from_secs(3);
@@ -32,23 +36,27 @@ const LOGOUT: &str =
 struct ManagedSite {
     folder: PathBuf,
     kind: BackendKind,
-    backend: Backend,
-    name: Proxy,
+    backend: ChaosBackend,
+    name: FaultProxy,
     /// The name of the application's pooler, and all that have had it.
-    poolers: Option<(Proxy, Vec<PgBouncer>)>,
+    poolers: Option<(FaultProxy, Vec<PgBouncer>)>,
     /// Servers that have lost the name, and still run.
-    retired: Vec<Backend>,
-    certificates: Certificates,
+    retired: Vec<ChaosBackend>,
+    certificates: TestCertificates,
     /// All passwords or access keys so far.
     secrets: Vec<String>,
 }
 
-fn start_backend(kind: BackendKind, folder: &Path, certificates: &Certificates) -> Backend {
+fn start_backend(
+    kind: BackendKind,
+    folder: &Path,
+    certificates: &TestCertificates,
+) -> ChaosBackend {
     if kind != BackendKind::Etcd {
-        return Backend::start(kind, folder, || pg::own("routine", &["shared_buffers=8MB"]));
+        return ChaosBackend::start(kind, folder, || pg::own("routine", &["shared_buffers=8MB"]));
     }
 
-    let setup = Setup {
+    let setup = EtcdSetup {
         options: &[
             "--heartbeat-interval=50",
             "--election-timeout=250",
@@ -56,18 +64,21 @@ fn start_backend(kind: BackendKind, folder: &Path, certificates: &Certificates) 
         ],
         certificates: Some(certificates),
         mutual: true,
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    Backend::of_etcd(Etcd::start("routine", Release::Old, &setup), folder)
+    ChaosBackend::of_etcd(
+        EtcdServer::start("routine", EtcdRelease::Old, &setup),
+        folder,
+    )
 }
 
 impl ManagedSite {
     fn start(folder: PathBuf, kind: BackendKind, is_pooled: bool) -> Self {
-        let certificates = Certificates::generate();
+        let certificates = TestCertificates::generate();
         let backend = start_backend(kind, &folder, &certificates);
         match &backend {
-            Backend::Postgresql(db) => drop(db.run("create role driftless superuser login")),
-            Backend::Etcd(server, _) => server.ask_for_users("driftless", "/", true),
+            ChaosBackend::Postgresql(db) => drop(db.run("create role driftless superuser login")),
+            ChaosBackend::Etcd(server, _) => server.ask_for_users("driftless", "/", true),
             _ => {}
         }
 
@@ -76,8 +87,8 @@ impl ManagedSite {
             folder,
             kind,
             backend,
-            name: Proxy::to(port),
-            poolers: is_pooled.then(|| (Proxy::to(port), Vec::new())),
+            name: FaultProxy::to(port),
+            poolers: is_pooled.then(|| (FaultProxy::to(port), Vec::new())),
             retired: Vec::new(),
             certificates,
             secrets: Vec::new(),
@@ -92,7 +103,7 @@ impl ManagedSite {
         let secret = self.folder.with_extension("secret");
         let reference = format!("${{file:{}}}", secret.display());
         let side = match &self.backend {
-            Backend::Postgresql(db) => {
+            ChaosBackend::Postgresql(db) => {
                 let url = |login: &str, port| {
                     format!(
                         "postgresql://{login}@127.0.0.1:{port}/{}?sslmode=disable",
@@ -109,7 +120,7 @@ impl ManagedSite {
                     }),
                 }
             }
-            Backend::Etcd(..) => json!({
+            ChaosBackend::Etcd(..) => json!({
                 "type": "etcd",
                 "peers": [format!("https://127.0.0.1:{port}")],
                 "prefix": "/teleport",
@@ -128,7 +139,9 @@ impl ManagedSite {
     }
 
     fn start_pooler(&mut self) {
-        if let (Backend::Postgresql(db), Some((name, all))) = (&self.backend, &mut self.poolers) {
+        if let (ChaosBackend::Postgresql(db), Some((name, all))) =
+            (&self.backend, &mut self.poolers)
+        {
             let pooler = PgBouncer::start(db.server, &["pool_mode = transaction"]);
             name.redirect(pooler.port);
             all.push(pooler);
@@ -146,10 +159,10 @@ impl ManagedSite {
     fn replace_server(&mut self, event: RoutineEvent) {
         let stops_first = event == RoutineEvent::Switchover;
         match &mut self.backend {
-            Backend::Postgresql(db) if event == RoutineEvent::MoveToBaseBackup => {
+            ChaosBackend::Postgresql(db) if event == RoutineEvent::MoveToBaseBackup => {
                 db.server = db.server.base_backup("b");
             }
-            Backend::Postgresql(db) => {
+            ChaosBackend::Postgresql(db) => {
                 let standby = Box::leak(Box::new(db.server.standby("s")));
                 let has_all = format!(
                     "select pg_last_wal_replay_lsn() >= '{}'",
@@ -167,7 +180,7 @@ impl ManagedSite {
                 standby.psql("postgres", "select pg_promote()");
                 db.server = standby;
             }
-            Backend::Etcd(server, _) if stops_first => server.restart(),
+            ChaosBackend::Etcd(server, _) if stops_first => server.restart(),
             old => {
                 let dump = self.folder.with_extension("dump");
                 let new = start_backend(self.kind, &self.folder, &self.certificates);
@@ -189,19 +202,19 @@ impl ManagedSite {
     /// Makes the server refuse every secret but this one.
     fn accept_only(&self, secret: &str) {
         match &self.backend {
-            Backend::Postgresql(db) => {
+            ChaosBackend::Postgresql(db) => {
                 drop(db.run(&format!("alter role driftless password $q${secret}$q$")))
             }
-            Backend::Etcd(server, _) => {
+            ChaosBackend::Etcd(server, _) => {
                 let passwd =
                     server.ctl_command(&["user", "passwd", "driftless", "--interactive=false"]);
                 driftless_testkit::etcd::run(passwd, format!("{secret}\n").as_bytes()).unwrap();
             }
-            Backend::Dynamodb(service) => {
+            ChaosBackend::Dynamodb(service) => {
                 let revoked: Vec<_> = self.secrets.iter().filter(|old| *old != secret).collect();
                 service.simulate("options", &json!({"revoked_keys": revoked}));
             }
-            Backend::Sqlite(_) => {}
+            ChaosBackend::Sqlite(_) => {}
         }
     }
 
@@ -219,8 +232,8 @@ impl ManagedSite {
 
     /// Replaces the authority, and the certificates of the server and of its clients.
     fn rotate_certificates(&self) {
-        if let Backend::Etcd(server, _) = &self.backend {
-            let new = Certificates::generate();
+        if let ChaosBackend::Etcd(server, _) = &self.backend {
+            let new = TestCertificates::generate();
             for name in ["ca.crt", "server.crt", "server.key", "root.crt", "root.key"] {
                 fs::rename(new.file(name), self.certificates.file(name)).unwrap();
             }
@@ -234,7 +247,7 @@ impl ManagedSite {
         } else {
             self.secrets.last().unwrap()
         });
-        if let (Backend::Postgresql(db), true) = (&self.backend, is_on) {
+        if let (ChaosBackend::Postgresql(db), true) = (&self.backend, is_on) {
             db.run(LOGOUT);
         }
     }
@@ -242,16 +255,16 @@ impl ManagedSite {
     /// Other servers than DynamoDB stall when they are out of I/O.
     fn set_throttling(&self, is_on: bool) {
         match &self.backend {
-            Backend::Dynamodb(service) => {
+            ChaosBackend::Dynamodb(service) => {
                 service.simulate(
                     "options",
                     &json!({"faults": {"throttle": if is_on { 900 } else { 0 }}}),
                 );
             }
             _ => self.name.set(if is_on {
-                Weather::Silent
+                NetworkFault::Silent
             } else {
-                Weather::Fair
+                NetworkFault::Fair
             }),
         }
     }
@@ -259,26 +272,26 @@ impl ManagedSite {
 
 impl Drop for ManagedSite {
     fn drop(&mut self) {
-        self.name.set(Weather::Cut);
+        self.name.set(NetworkFault::Cut);
     }
 }
 
 struct RoutineWorld {
-    machine: Machine,
+    machine: ChaosMachine,
     sites: [ManagedSite; 2],
-    items: Items,
+    items: BackendItems,
     serial: u64,
     /// When the oldest change was written that the replica was not yet seen to have.
     missing_since: Option<Instant>,
 }
 
-type Verdict = Result<(), (Oracle, String)>;
+type RoutineResult = Result<(), (ViolationKind, String)>;
 
-pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> SequenceReport {
-    let sites = [(SRC, Role::Primary), (DST, Role::Replica)].map(|(site, role)| {
+pub fn play(sequence: &ChaosSequence, root: &Path, transcript: &Transcript) -> SequenceReport {
+    let sites = [(SRC, TargetRole::Primary), (DST, TargetRole::Replica)].map(|(site, role)| {
         let is_pooled = [RoutineEvent::RestartPooler, RoutineEvent::MovePoolerFirst]
             .into_iter()
-            .any(|event| sequence.steps.contains(&Step::Routine(role, event)));
+            .any(|event| sequence.steps.contains(&ChaosStep::Routine(role, event)));
         ManagedSite::start(
             root.join(SITE_NAMES[site]),
             sequence.backends[site],
@@ -286,9 +299,9 @@ pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> Sequen
         )
     });
     let mut world = RoutineWorld {
-        machine: Machine::new("first", root, transcript),
+        machine: ChaosMachine::new("first", root, transcript),
         sites,
-        items: Items::new(),
+        items: BackendItems::new(),
         serial: 0,
         missing_since: None,
     };
@@ -298,16 +311,16 @@ pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> Sequen
         sequence
             .steps
             .iter()
-            .chain([&Step::Protect])
+            .chain([&ChaosStep::Protect])
             .try_for_each(|step| {
                 report.steps += 1;
                 transcript.note(&format!("=== step {}: {step}", report.steps));
                 match *step {
-                    Step::Routine(role, event) => {
+                    ChaosStep::Routine(role, event) => {
                         report.count(event.name());
                         world.befall(role, event)
                     }
-                    Step::Protect => world.await_replica(),
+                    ChaosStep::Protect => world.await_replica(),
                     _ => panic!("only `protect` goes with routine events"),
                 }
             })
@@ -320,20 +333,22 @@ pub fn play(sequence: &Sequence, root: &Path, transcript: &Transcript) -> Sequen
 }
 
 impl RoutineWorld {
-    fn set_up(&mut self) -> Verdict {
+    fn set_up(&mut self) -> RoutineResult {
         let [src, dst] = self.sites.each_ref().map(ManagedSite::yaml);
         self.machine
             .configure(&format!("- name: state\n  src: {src}\n  dst: {dst}\n"));
         self.sites[SRC].backend.create_schema();
 
-        let items = Class::ALL.into_iter().flat_map(|class| class.items(0));
+        let items = CriticalClass::ALL
+            .into_iter()
+            .flat_map(|class| class.items(0));
         self.commit(items.map(|(key, value)| (key, Some(value))).collect())?;
         self.machine.start();
         self.await_replica()
     }
 
-    fn befall(&mut self, role: Role, event: RoutineEvent) -> Verdict {
-        if role == Role::Primary && event.is_move() {
+    fn befall(&mut self, role: TargetRole, event: RoutineEvent) -> RoutineResult {
+        if role == TargetRole::Primary && event.is_move() {
             // Nobody makes a copy live seconds after another one: the stream has brought a heartbeat in between.
             self.await_replica()?;
             self.heartbeat()?;
@@ -342,7 +357,11 @@ impl RoutineWorld {
         // The event meets a change on its way.
         self.write()?;
 
-        let index = if role == Role::Primary { SRC } else { DST };
+        let index = if role == TargetRole::Primary {
+            SRC
+        } else {
+            DST
+        };
         let site = &mut self.sites[index];
         let spell = |site: &ManagedSite, set: fn(&ManagedSite, bool)| {
             set(site, true);
@@ -368,25 +387,25 @@ impl RoutineWorld {
         self.write()
     }
 
-    fn write(&mut self) -> Verdict {
+    fn write(&mut self) -> RoutineResult {
         self.serial += 1;
         self.commit(ordinary_changes(&self.items, self.serial))?;
         self.heartbeat()
     }
 
     /// The next of the cluster's nodes announces itself.
-    fn heartbeat(&mut self) -> Verdict {
+    fn heartbeat(&mut self) -> RoutineResult {
         self.serial += 1;
         let name = format!("node-{}", self.serial % NODES);
         let node = resource("node", &name, self.serial);
         self.commit(vec![(format!("/nodes/default/{name}"), Some(node))])
     }
 
-    fn commit(&mut self, changes: Changes) -> Verdict {
+    fn commit(&mut self, changes: ItemWrites) -> RoutineResult {
         let source = &self.sites[SRC];
         let application = || {
             source.backend.write(&changes);
-            if let (Backend::Postgresql(db), Some((_, poolers))) =
+            if let (ChaosBackend::Postgresql(db), Some((_, poolers))) =
                 (&source.backend, &source.poolers)
             {
                 // It fails in a session that has our `search_path`, or that we have left read-only.
@@ -398,7 +417,7 @@ impl RoutineWorld {
         };
         catch_unwind(AssertUnwindSafe(application)).map_err(|_| {
             (
-                Oracle::ApplicationError,
+                ViolationKind::ApplicationError,
                 format!("write {} has failed; see above", self.serial),
             )
         })?;
@@ -414,7 +433,7 @@ impl RoutineWorld {
     }
 
     /// Waits until `run` no longer calls the replica up to date.
-    fn await_doubt(&self) -> Verdict {
+    fn await_doubt(&self) -> RoutineResult {
         let has_doubt = || {
             let status = self.machine.status().unwrap_or_default();
             status["pipelines"][0]["consistent"] != true
@@ -423,18 +442,18 @@ impl RoutineWorld {
             return Ok(());
         }
         Err((
-            Oracle::StaleButGreen,
+            ViolationKind::StaleButGreen,
             "the pooler has moved unnoticed".into(),
         ))
     }
 
     /// Waits until the server that has the replica's name is equal to the primary, and `run` says so.
-    fn await_replica(&mut self) -> Verdict {
+    fn await_replica(&mut self) -> RoutineResult {
         let mut verdict = Ok(());
         within(OPTIONS.patience, || {
             self.machine.supervise();
             if let Some(exit) = &self.machine.last_exit {
-                verdict = Err((Oracle::PersonNeeded, exit.summary()));
+                verdict = Err((ViolationKind::PersonNeeded, exit.summary()));
                 return true;
             }
 
@@ -443,7 +462,7 @@ impl RoutineWorld {
                 .is_some_and(|since| since.elapsed() > LONGEST_UNNOTICED);
             let status = &self.machine.status().unwrap_or_default()["pipelines"][0];
             verdict = Err((
-                Oracle::PersonNeeded,
+                ViolationKind::PersonNeeded,
                 format!("{}: {}", status["state"], status["reason"]),
             ));
             if !has_passed(status, 0) {
@@ -452,14 +471,14 @@ impl RoutineWorld {
 
             verdict = match difference(&self.sites[DST].backend.read(), &[&self.items]) {
                 None => Ok(()),
-                Some(missing) => Err((Oracle::StaleButGreen, missing)),
+                Some(missing) => Err((ViolationKind::StaleButGreen, missing)),
             };
             verdict.is_ok() || is_overdue
         });
         self.missing_since = None;
 
         match difference(&self.sites[SRC].backend.read(), &[&self.items]) {
-            Some(wrong) => Err((Oracle::PrimaryWritten, wrong)),
+            Some(wrong) => Err((ViolationKind::PrimaryWritten, wrong)),
             None => verdict,
         }
     }

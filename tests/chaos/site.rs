@@ -5,15 +5,15 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::sqlite::Locked;
+use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::uuid;
 use jiff::Timestamp;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::{Value, json};
 
-use crate::backend::{Backend, BackendKind};
+use crate::backend::{BackendKind, ChaosBackend};
 
 /// The indexes of the sites, and their keys in the file.
 pub const SRC: usize = 0;
@@ -22,31 +22,31 @@ pub const SITE_NAMES: [&str; 2] = ["src", "dst"];
 
 /// How driftless fails to reach a site. Files cannot be silent: in both cases they do not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outage {
+pub enum SiteOutage {
     Cut,
     Silent,
 }
 
-pub struct Site {
+pub struct ChaosSite {
     /// The cluster and the tester reach it even in an outage.
-    pub backend: Backend,
+    pub backend: ChaosBackend,
     pub yaml: String,
     pub uri: String,
     /// Where driftless looks for the site's files. In an outage this is a plain file, so nothing can be created below.
     pub mount: PathBuf,
-    proxy: Option<Proxy>,
-    outage: Option<Outage>,
+    proxy: Option<FaultProxy>,
+    outage: Option<SiteOutage>,
 }
 
-impl Site {
+impl ChaosSite {
     pub fn start(index: usize, kind: BackendKind, root: &Path) -> Self {
         let mount = root.join(SITE_NAMES[index]);
         fs::create_dir_all(mount.join("log")).unwrap();
         fs::create_dir_all(mount.join("recordings")).unwrap();
         fs::write(mount.with_extension("away"), "").unwrap();
 
-        let backend = Backend::start(kind, &mount, [pg::primary, pg::secondary][index]);
-        let proxy = backend.port().map(Proxy::to);
+        let backend = ChaosBackend::start(kind, &mount, [pg::primary, pg::secondary][index]);
+        let proxy = backend.port().map(FaultProxy::to);
         let (yaml, uri) = backend.addresses(proxy.as_ref().map(|proxy| proxy.port));
         Self {
             backend,
@@ -67,7 +67,7 @@ impl Site {
             .with_extension(if self.is_reachable() { "" } else { "away" })
     }
 
-    pub fn set_outage(&mut self, outage: Option<Outage>) {
+    pub fn set_outage(&mut self, outage: Option<SiteOutage>) {
         if outage.is_some() != self.outage.is_some() {
             let _lock = self.lock_file();
             renameat_with(
@@ -82,25 +82,25 @@ impl Site {
         self.outage = outage;
 
         let folder = self.folder();
-        if let Backend::Sqlite(db) = &mut self.backend {
+        if let ChaosBackend::Sqlite(db) = &mut self.backend {
             db.folder = folder.join("backend");
         }
         self.set_weather(outage);
     }
 
     /// Keeps others out of a SQLite file, which must not move in the middle of a transaction.
-    fn lock_file(&self) -> Option<Locked> {
+    fn lock_file(&self) -> Option<SqliteLockHolder> {
         let file = self.folder().join("backend/sqlite.db");
         file.exists()
-            .then(|| Locked::by_another_process(&file, "begin exclusive"))
+            .then(|| SqliteLockHolder::by_another_process(&file, "begin exclusive"))
     }
 
-    fn set_weather(&self, outage: Option<Outage>) {
+    fn set_weather(&self, outage: Option<SiteOutage>) {
         let Some(proxy) = &self.proxy else { return };
         proxy.set(match outage {
-            None => Weather::Fair,
-            Some(Outage::Cut) => Weather::Cut,
-            Some(Outage::Silent) => Weather::Silent,
+            None => NetworkFault::Fair,
+            Some(SiteOutage::Cut) => NetworkFault::Cut,
+            Some(SiteOutage::Silent) => NetworkFault::Silent,
         });
     }
 
@@ -109,14 +109,14 @@ impl Site {
     }
 
     pub fn load_dump(&self) {
-        self.set_weather(Some(Outage::Cut));
+        self.set_weather(Some(SiteOutage::Cut));
         self.backend.load(&self.mount.with_extension("dump"));
         self.set_weather(self.outage);
     }
 
     pub fn destroy_backend(&self) {
         let _lock = self.lock_file();
-        self.set_weather(Some(Outage::Cut));
+        self.set_weather(Some(SiteOutage::Cut));
         self.backend.destroy();
         self.set_weather(self.outage);
     }
@@ -164,9 +164,9 @@ pub fn sessions_in(folder: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-impl Drop for Site {
+impl Drop for ChaosSite {
     fn drop(&mut self) {
-        self.set_weather(Some(Outage::Cut));
+        self.set_weather(Some(SiteOutage::Cut));
     }
 }
 

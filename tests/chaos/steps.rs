@@ -8,20 +8,20 @@ use driftless_testkit::random::SplitMix;
 use std::fmt;
 
 use crate::backend::BackendKind;
-use crate::cluster::Class;
+use crate::cluster::CriticalClass;
 use crate::machine::CrashPoint;
-use crate::site::Outage;
+use crate::site::SiteOutage;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum TargetRole {
     Primary,
     Replica,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disaster {
+pub enum DisasterKind {
     /// All items of one class are deleted.
-    Purge(Class),
+    Purge(CriticalClass),
     /// All items are deleted.
     Wipe,
     /// All items are overwritten.
@@ -101,7 +101,7 @@ impl RoutineEvent {
     }
 
     /// Returns the steps that can befall this `backend`.
-    fn steps(role: Role, backend: BackendKind) -> Vec<Step> {
+    fn steps(role: TargetRole, backend: BackendKind) -> Vec<ChaosStep> {
         let common = [
             Self::MoveName,
             Self::RotatePassword,
@@ -122,35 +122,35 @@ impl RoutineEvent {
         common
             .iter()
             .chain(own)
-            .map(|event| Step::Routine(role, *event))
+            .map(|event| ChaosStep::Routine(role, *event))
             .collect()
     }
 
-    fn of_both([src, dst]: [BackendKind; 2]) -> Vec<Step> {
+    fn of_both([src, dst]: [BackendKind; 2]) -> Vec<ChaosStep> {
         [
-            Self::steps(Role::Primary, src),
-            Self::steps(Role::Replica, dst),
+            Self::steps(TargetRole::Primary, src),
+            Self::steps(TargetRole::Replica, dst),
         ]
         .concat()
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ChaosStep {
     /// A sequence with one of these has no other steps but `Protect`, which then only waits.
-    Routine(Role, RoutineEvent),
+    Routine(TargetRole, RoutineEvent),
     /// The cluster does some ordinary work.
     Write,
     /// Both backends are dumped. The first dump is made before the first step.
     Dump,
-    Strike(Role, Disaster),
+    Strike(TargetRole, DisasterKind),
     /// All users and roles are overwritten, and then put right.
     Spoil,
     /// The primary is lost with both machines, and the operator promotes an outdated replica on a new one.
     LoseRegion(ReplicaLag),
     /// All roles are deleted. Before the failover, somebody starts an auth server on the held replica.
     UseReplica(StrayServer),
-    Disconnect(Role, Outage),
+    Disconnect(TargetRole, SiteOutage),
     Reconnect,
     /// The primary is cut off for the moment of one write. Then that moment is restored into a scratch backend.
     Blink,
@@ -179,7 +179,7 @@ pub enum Step {
     /// The cluster writes, and `backup` must save that.
     Backup,
     /// The backup is restored into one of the sites, after that was emptied.
-    Restore(Role),
+    Restore(TargetRole),
     /// The operator loads the primary's last dump on purpose, as the documents describe it.
     Revert,
     /// What `run` has shipped is restored into a scratch backend.
@@ -196,26 +196,26 @@ pub enum Step {
 
 /// What the generator expects the cluster to be like. It only chooses the weights.
 #[derive(Clone, Copy)]
-enum Situation {
+enum ExpectedSituation {
     Protected,
     Struck,
     FailedOver,
 }
 
-/// Each step but a crash, with its name, and its weight in each [`Situation`].
-const STEPS: &[(&str, Step, [usize; 3])] = {
-    use {Disaster::*, PromoteOption::*, Role::*, Step::*};
+/// Each step but a crash, with its name, and its weight in each [`ExpectedSituation`].
+const STEPS: &[(&str, ChaosStep, [usize; 3])] = {
+    use {ChaosStep::*, DisasterKind::*, PromoteOption::*, TargetRole::*};
     &[
         ("write", Write, [12, 2, 12]),
         ("dump", Dump, [2, 0, 2]),
         (
             "purge-users",
-            Strike(Primary, Purge(Class::Users)),
+            Strike(Primary, Purge(CriticalClass::Users)),
             [5, 2, 1],
         ),
         (
             "purge-roles",
-            Strike(Primary, Purge(Class::Roles)),
+            Strike(Primary, Purge(CriticalClass::Roles)),
             [3, 4, 0],
         ),
         ("wipe-primary", Strike(Primary, Wipe), [3, 1, 1]),
@@ -252,16 +252,24 @@ const STEPS: &[(&str, Step, [usize; 3])] = {
             UseReplica(StrayServer::Stopped),
             [1, 0, 0],
         ),
-        ("cut-primary", Disconnect(Primary, Outage::Cut), [4, 1, 1]),
+        (
+            "cut-primary",
+            Disconnect(Primary, SiteOutage::Cut),
+            [4, 1, 1],
+        ),
         (
             "silence-primary",
-            Disconnect(Primary, Outage::Silent),
+            Disconnect(Primary, SiteOutage::Silent),
             [2, 0, 0],
         ),
-        ("cut-replica", Disconnect(Replica, Outage::Cut), [1, 0, 1]),
+        (
+            "cut-replica",
+            Disconnect(Replica, SiteOutage::Cut),
+            [1, 0, 1],
+        ),
         (
             "silence-replica",
-            Disconnect(Replica, Outage::Silent),
+            Disconnect(Replica, SiteOutage::Silent),
             [1, 0, 1],
         ),
         ("reconnect", Reconnect, [1, 1, 4]),
@@ -303,7 +311,7 @@ const FAILPOINTS: [&str; 7] = [
     "commit-landed",
 ];
 
-impl Step {
+impl ChaosStep {
     fn parse(word: &str) -> Option<Self> {
         let Some(point) = word.strip_prefix("crash:") else {
             return STEPS.iter().find(|row| row.0 == word).map(|row| row.1);
@@ -327,11 +335,11 @@ impl Step {
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for ChaosStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Routine(Role::Primary, event) => write!(f, "{}:src", event.name()),
-            Self::Routine(Role::Replica, event) => write!(f, "{}:dst", event.name()),
+            Self::Routine(TargetRole::Primary, event) => write!(f, "{}:src", event.name()),
+            Self::Routine(TargetRole::Replica, event) => write!(f, "{}:dst", event.name()),
             Self::Crash(CrashPoint::AfterMillis(millis)) => write!(f, "crash:{millis}ms"),
             Self::Crash(CrashPoint::Failpoint(name)) => write!(f, "crash:{name}"),
             _ => f.write_str(STEPS.iter().find(|row| row.1 == *self).unwrap().0),
@@ -341,15 +349,15 @@ impl fmt::Display for Step {
 
 /// All that is needed to repeat a run. Its text is such as `sqlite,etcd,logs write promote`.
 #[derive(Clone)]
-pub struct Sequence {
+pub struct ChaosSequence {
     /// The backends of `src` and `dst`.
     pub backends: [BackendKind; 2],
     /// Whether the cluster also has audit events and recordings.
     pub has_logs: bool,
-    pub steps: Vec<Step>,
+    pub steps: Vec<ChaosStep>,
 }
 
-impl Sequence {
+impl ChaosSequence {
     /// Returns `length` steps, and crashes between them. The steps of a seed do not depend on `backends`.
     pub fn generate(seed: u64, length: usize, backends: &[BackendKind]) -> Self {
         let mut random = SplitMix(seed);
@@ -359,7 +367,7 @@ impl Sequence {
         let has_logs = random.below(5) == 0;
 
         let mut steps = Vec::new();
-        let mut situation = Situation::Protected;
+        let mut situation = ExpectedSituation::Protected;
         for _ in 0..length {
             let lots = STEPS
                 .iter()
@@ -370,7 +378,7 @@ impl Sequence {
                 && random.below(4) == 0
             {
                 if random.below(3) == 0 {
-                    steps.push(Step::FragilePod);
+                    steps.push(ChaosStep::FragilePod);
                 }
                 let mut points: Vec<_> = failpoints
                     .iter()
@@ -379,20 +387,25 @@ impl Sequence {
                     .collect();
                 points.push(CrashPoint::AfterMillis(20 + random.below(100) as u64));
                 points.push(CrashPoint::AfterMillis(20 + random.below(1_000) as u64));
-                steps.push(Step::Crash(random.pick(&points)));
+                steps.push(ChaosStep::Crash(random.pick(&points)));
             }
             steps.push(step);
 
             situation = match (step, situation) {
-                (Step::Strike(Role::Primary, _) | Step::Disconnect(Role::Primary, _), _) => {
-                    Situation::Struck
-                }
                 (
-                    Step::Promote(_) | Step::Restore(_) | Step::LoseRegion(_) | Step::UseReplica(_),
+                    ChaosStep::Strike(TargetRole::Primary, _)
+                    | ChaosStep::Disconnect(TargetRole::Primary, _),
                     _,
-                ) => Situation::FailedOver,
-                (Step::Protect, _) | (Step::Failback, Situation::FailedOver) => {
-                    Situation::Protected
+                ) => ExpectedSituation::Struck,
+                (
+                    ChaosStep::Promote(_)
+                    | ChaosStep::Restore(_)
+                    | ChaosStep::LoseRegion(_)
+                    | ChaosStep::UseReplica(_),
+                    _,
+                ) => ExpectedSituation::FailedOver,
+                (ChaosStep::Protect, _) | (ChaosStep::Failback, ExpectedSituation::FailedOver) => {
+                    ExpectedSituation::Protected
                 }
                 _ => situation,
             };
@@ -415,7 +428,7 @@ impl Sequence {
         for _ in 0..length {
             steps.push(random.pick(&RoutineEvent::of_both(backends)));
             if random.below(3) > 0 {
-                steps.push(Step::Protect);
+                steps.push(ChaosStep::Protect);
             }
         }
         Self {
@@ -428,7 +441,7 @@ impl Sequence {
     pub fn is_routine(&self) -> bool {
         self.steps
             .iter()
-            .any(|step| matches!(step, Step::Routine(..)))
+            .any(|step| matches!(step, ChaosStep::Routine(..)))
     }
 
     pub fn parse(text: &str) -> Self {
@@ -445,7 +458,7 @@ impl Sequence {
                 .into_iter()
                 .find(|step| step.to_string() == word);
             routine
-                .or_else(|| Step::parse(word))
+                .or_else(|| ChaosStep::parse(word))
                 .unwrap_or_else(|| panic!("`{word}` is no step for these backends"))
         };
         Self {
@@ -456,7 +469,7 @@ impl Sequence {
     }
 }
 
-impl fmt::Display for Sequence {
+impl fmt::Display for ChaosSequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [src, dst] = self.backends.map(BackendKind::name);
         let logs = if self.has_logs { ",logs" } else { "" };

@@ -13,11 +13,16 @@ use driftless_testkit::until::{until, within};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use crate::cluster::{self, Changes, Class, GARBAGE, History, Items, STRAY_HEARTBEAT, STRAY_ROLE};
-use crate::machine::{CrashPoint, Limits, Machine, Transcript};
-use crate::oracles::{Judged, Oracle, SequenceReport};
-use crate::site::{DST, Outage, SRC, Site};
-use crate::steps::{Disaster, PromoteOption, ReplicaLag, Role, Sequence, Step, StrayServer};
+use crate::cluster::{
+    self, BackendItems, CriticalClass, GARBAGE, ItemWrites, PrimaryHistory, STRAY_HEARTBEAT,
+    STRAY_ROLE,
+};
+use crate::machine::{ChaosMachine, CrashPoint, SiteTimeouts, Transcript};
+use crate::oracles::{OracleResult, SequenceReport, ViolationKind};
+use crate::site::{ChaosSite, DST, SRC, SiteOutage};
+use crate::steps::{
+    ChaosSequence, ChaosStep, DisasterKind, PromoteOption, ReplicaLag, StrayServer, TargetRole,
+};
 
 /// What the site that is not the primary holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,26 +38,26 @@ pub enum ReplicaCondition {
 }
 
 /// What has struck the primary, and was neither accepted nor recovered from.
-pub struct Damage {
+pub struct UnrecoveredDamage {
     pub since: Timestamp,
-    pub disasters: Vec<Disaster>,
+    pub disasters: Vec<DisasterKind>,
     /// The classes that the other site must keep.
-    pub guarded: Vec<Class>,
+    pub guarded: Vec<CriticalClass>,
     /// Whether a hold was seen that is for the first disaster alone.
     pub is_held: bool,
 }
 
-pub struct World {
+pub struct ChaosWorld {
     pub root: PathBuf,
     pub transcript: Transcript,
-    pub machines: [Machine; 2],
+    pub machines: [ChaosMachine; 2],
     /// A machine with the identity, and without a file.
-    pub laptop: Machine,
+    pub laptop: ChaosMachine,
     /// A machine that rehearses with a copy.
-    pub lab: Machine,
+    pub lab: ChaosMachine,
     /// The machine of an auth server at `src`. A gate asks about `dst`, so its file has the sites swapped.
-    pub src_gate: Machine,
-    pub sites: [Site; 2],
+    pub src_gate: ChaosMachine,
+    pub sites: [ChaosSite; 2],
     pub report: SequenceReport,
     recipient: String,
     pub has_logs: bool,
@@ -68,16 +73,16 @@ pub struct World {
 
     /// The site on which the auth servers run.
     pub primary: usize,
-    pub history: History,
+    pub history: PrimaryHistory,
     /// A moment in the ancestry of this timeline at which the cluster was protected.
     pub bookmark: Option<Timestamp>,
     /// The times that `status` has reported as backed up.
     pub reported: BTreeSet<Timestamp>,
     /// Earlier times were pruned.
     pub horizon: Option<Timestamp>,
-    pub damage: Option<Damage>,
+    pub damage: Option<UnrecoveredDamage>,
     /// The classes whose loss an operator has accepted, each with the time at which that damage began.
-    pub accepted_losses: Vec<(Class, Timestamp)>,
+    pub accepted_losses: Vec<(CriticalClass, Timestamp)>,
     pub replica: ReplicaCondition,
     pub needs_failback: bool,
     /// For each key, the lowest serial that the replica may show from now on.
@@ -95,13 +100,13 @@ pub struct World {
     pub is_contested: bool,
 }
 
-impl World {
-    pub fn new(sequence: &Sequence, root: &Path, transcript: &Transcript) -> Self {
+impl ChaosWorld {
+    pub fn new(sequence: &ChaosSequence, root: &Path, transcript: &Transcript) -> Self {
         let mut keygen = Command::new("sh");
         keygen
             .args(["-c", "age-keygen -o identity && age-keygen -y identity"])
             .current_dir(root);
-        let machine = |name| Machine::new(name, root, transcript);
+        let machine = |name| ChaosMachine::new(name, root, transcript);
         Self {
             root: root.to_owned(),
             transcript: transcript.clone(),
@@ -109,7 +114,7 @@ impl World {
             laptop: machine("laptop"),
             lab: machine("lab"),
             src_gate: machine("src-gate"),
-            sites: [SRC, DST].map(|index| Site::start(index, sequence.backends[index], root)),
+            sites: [SRC, DST].map(|index| ChaosSite::start(index, sequence.backends[index], root)),
             report: SequenceReport::default(),
             recipient: etcd::run(keygen, &[]).unwrap().trim().to_owned(),
             has_logs: sequence.has_logs,
@@ -120,7 +125,7 @@ impl World {
             next_crash: None,
             is_pod_fragile: false,
             primary: SRC,
-            history: History::default(),
+            history: PrimaryHistory::default(),
             bookmark: None,
             reported: BTreeSet::new(),
             horizon: None,
@@ -138,10 +143,10 @@ impl World {
     }
 
     /// Sets up a protected cluster, takes the steps, and protects it again. Ends early once `wanted` has fired.
-    pub fn play(&mut self, steps: &[Step], wanted: Option<Oracle>) -> Judged {
+    pub fn play(&mut self, steps: &[ChaosStep], wanted: Option<ViolationKind>) -> OracleResult {
         self.configure();
         self.sites[SRC].backend.create_schema();
-        let items: Items = Class::ALL
+        let items: BackendItems = CriticalClass::ALL
             .into_iter()
             .flat_map(|class| class.items(0))
             .collect();
@@ -153,15 +158,17 @@ impl World {
         self.protect()?;
         self.await_backup()?;
         self.bookmark = Some(Timestamp::now());
-        if steps
-            .iter()
-            .any(|step| matches!(step, Step::Revert | Step::Strike(_, Disaster::RollBack)))
-        {
+        if steps.iter().any(|step| {
+            matches!(
+                step,
+                ChaosStep::Revert | ChaosStep::Strike(_, DisasterKind::RollBack)
+            )
+        }) {
             self.dump();
         }
         self.write();
 
-        for step in steps.iter().chain([&Step::Protect]) {
+        for step in steps.iter().chain([&ChaosStep::Protect]) {
             if wanted.is_some_and(|oracle| self.report.violations.contains_key(&oracle)) {
                 break;
             }
@@ -173,15 +180,15 @@ impl World {
             self.judge_sites()?;
             if matches!(
                 step,
-                Step::Promote(_)
-                    | Step::LoseRegion(_)
-                    | Step::UseReplica(_)
-                    | Step::Restore(_)
-                    | Step::Failback
-                    | Step::NewPod
-                    | Step::Reconnect
-                    | Step::Protect
-                    | Step::Strike(_, Disaster::RollBack)
+                ChaosStep::Promote(_)
+                    | ChaosStep::LoseRegion(_)
+                    | ChaosStep::UseReplica(_)
+                    | ChaosStep::Restore(_)
+                    | ChaosStep::Failback
+                    | ChaosStep::NewPod
+                    | ChaosStep::Reconnect
+                    | ChaosStep::Protect
+                    | ChaosStep::Strike(_, DisasterKind::RollBack)
             ) {
                 self.judge_gates();
             }
@@ -192,61 +199,66 @@ impl World {
         Ok(())
     }
 
-    fn take(&mut self, step: Step) -> Judged {
+    fn take(&mut self, step: ChaosStep) -> OracleResult {
         if matches!(
             step,
-            Step::Strike(..) | Step::Disconnect(..) | Step::LoseRegion(_) | Step::UseReplica(_)
+            ChaosStep::Strike(..)
+                | ChaosStep::Disconnect(..)
+                | ChaosStep::LoseRegion(_)
+                | ChaosStep::UseReplica(_)
         ) {
             self.machines
                 .iter_mut()
                 .for_each(|machine| machine.must_stay_up = false);
         }
         match step {
-            Step::Routine(..) => unreachable!("`routine` plays these sequences"),
-            Step::Write => self.write(),
-            Step::Dump => self.dump(),
-            Step::Strike(Role::Primary, disaster) => self.strike_primary(disaster)?,
-            Step::Strike(Role::Replica, disaster) => self.strike_replica(disaster),
-            Step::Spoil => self.spoil()?,
-            Step::LoseRegion(lag) => self.lose_region(lag)?,
-            Step::UseReplica(server) => self.use_replica(server)?,
-            Step::Disconnect(role, outage) => self.sites[self.site(role)].set_outage(Some(outage)),
-            Step::Reconnect => self.reconnect(),
-            Step::Blink => self.blink()?,
-            Step::Start => {
+            ChaosStep::Routine(..) => unreachable!("`routine` plays these sequences"),
+            ChaosStep::Write => self.write(),
+            ChaosStep::Dump => self.dump(),
+            ChaosStep::Strike(TargetRole::Primary, disaster) => self.strike_primary(disaster)?,
+            ChaosStep::Strike(TargetRole::Replica, disaster) => self.strike_replica(disaster),
+            ChaosStep::Spoil => self.spoil()?,
+            ChaosStep::LoseRegion(lag) => self.lose_region(lag)?,
+            ChaosStep::UseReplica(server) => self.use_replica(server)?,
+            ChaosStep::Disconnect(role, outage) => {
+                self.sites[self.site(role)].set_outage(Some(outage))
+            }
+            ChaosStep::Reconnect => self.reconnect(),
+            ChaosStep::Blink => self.blink()?,
+            ChaosStep::Start => {
                 self.machine().start();
                 self.let_run_begin();
             }
-            Step::Stop => self.machines.iter_mut().for_each(Machine::stop),
-            Step::Kill => self.machine().kill(),
-            Step::NewPod => {
+            ChaosStep::Stop => self.machines.iter_mut().for_each(ChaosMachine::stop),
+            ChaosStep::Kill => self.machine().kill(),
+            ChaosStep::NewPod => {
                 self.machine().replace();
                 self.machine().start();
                 self.let_run_begin();
             }
-            Step::OtherMachine => {
+            ChaosStep::OtherMachine => {
                 self.terminal = 1 - self.terminal;
                 self.machine().start();
             }
-            Step::Edit => self.while_stopped(|world| {
+            ChaosStep::Edit => self.while_stopped(|world| {
                 world.has_filter = !world.has_filter;
                 world.configure();
             }),
-            Step::Rename => self.rename_members()?,
-            Step::Crash(point) => self.next_crash = Some(point),
-            Step::FragilePod => self.is_pod_fragile = true,
-            Step::Promote(option) => self.promote(option)?,
-            Step::Failback => self.failback()?,
-            Step::Resume => self.resume(),
-            Step::Forget => self.forget()?,
-            Step::Backup => self.backup(),
-            Step::Restore(role) => self.restore(self.site(role))?,
-            Step::Revert => self.revert()?,
-            Step::Rehearse => self.judge_shipping(),
-            Step::Branch => self.back_up_copy(),
-            Step::Prune => self.prune(),
-            Step::Recall => self.judge_bookmark(),
-            Step::Protect => self.protect()?,
+            ChaosStep::Rename => self.rename_members()?,
+            ChaosStep::Crash(point) => self.next_crash = Some(point),
+            ChaosStep::FragilePod => self.is_pod_fragile = true,
+            ChaosStep::Promote(option) => self.promote(option)?,
+            ChaosStep::Failback => self.failback()?,
+            ChaosStep::Resume => self.resume(),
+            ChaosStep::Forget => self.forget()?,
+            ChaosStep::Backup => self.backup(),
+            ChaosStep::Restore(role) => self.restore(self.site(role))?,
+            ChaosStep::Revert => self.revert()?,
+            ChaosStep::Rehearse => self.judge_shipping(),
+            ChaosStep::Branch => self.back_up_copy(),
+            ChaosStep::Prune => self.prune(),
+            ChaosStep::Recall => self.judge_bookmark(),
+            ChaosStep::Protect => self.protect()?,
         }
         Ok(())
     }
@@ -263,7 +275,7 @@ impl World {
 
     fn configure(&self) {
         let [src, dst] = &self.sites;
-        let state = |src: &Site, dst: &Site| {
+        let state = |src: &ChaosSite, dst: &ChaosSite| {
             format!("- name: state\n  src: {}\n  dst: {}\n", src.yaml, dst.yaml)
         };
         self.src_gate.configure(&state(dst, src));
@@ -312,7 +324,7 @@ impl World {
         format!("file://{}/backup", self.root.display())
     }
 
-    pub fn machine(&mut self) -> &mut Machine {
+    pub fn machine(&mut self) -> &mut ChaosMachine {
         &mut self.machines[self.terminal]
     }
 
@@ -321,19 +333,19 @@ impl World {
         1 - self.primary
     }
 
-    fn site(&self, role: Role) -> usize {
+    fn site(&self, role: TargetRole) -> usize {
         match role {
-            Role::Primary => self.primary,
-            Role::Replica => self.standby(),
+            TargetRole::Primary => self.primary,
+            TargetRole::Replica => self.standby(),
         }
     }
 
     pub fn is_connected(&self) -> bool {
-        self.sites.iter().all(Site::is_reachable)
+        self.sites.iter().all(ChaosSite::is_reachable)
     }
 
     pub fn is_running(&self) -> bool {
-        self.machines.iter().any(Machine::is_enabled)
+        self.machines.iter().any(ChaosMachine::is_enabled)
     }
 
     /// Whether a change must reach the replica, or the brake, without the operator.
@@ -359,8 +371,8 @@ impl World {
     }
 
     pub fn while_stopped<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        let enabled = self.machines.each_ref().map(Machine::is_enabled);
-        self.machines.iter_mut().for_each(Machine::stop);
+        let enabled = self.machines.each_ref().map(ChaosMachine::is_enabled);
+        self.machines.iter_mut().for_each(ChaosMachine::stop);
         let result = work(self);
         for (machine, was_enabled) in self.machines.iter_mut().zip(enabled) {
             if was_enabled {
@@ -371,7 +383,7 @@ impl World {
     }
 
     /// Writes to the primary, and to the log.
-    fn commit(&mut self, changes: Changes) {
+    fn commit(&mut self, changes: ItemWrites) {
         let begun = Timestamp::now();
         self.sites[self.primary].backend.write(&changes);
         self.transcript.note(&format!(
@@ -393,7 +405,7 @@ impl World {
     /// Whether auth servers can run on the primary.
     pub fn is_cluster_up(&self) -> bool {
         let mut disasters = self.damage.iter().flat_map(|damage| &damage.disasters);
-        disasters.all(|disaster| matches!(disaster, Disaster::Purge(_)))
+        disasters.all(|disaster| matches!(disaster, DisasterKind::Purge(_)))
     }
 
     pub fn write(&mut self) {
@@ -413,11 +425,11 @@ impl World {
     /// Creates what the cluster lacks, so that the next disaster has something to destroy. Returns whether it did.
     pub fn refill(&mut self) -> bool {
         self.serial += 1;
-        let all = Class::ALL
+        let all = CriticalClass::ALL
             .into_iter()
             .flat_map(|class| class.items(self.serial));
         let missing = all.filter(|(key, _)| !cluster::is_usable(self.history.current(), key));
-        let changes: Changes = missing.map(|(key, value)| (key, Some(value))).collect();
+        let changes: ItemWrites = missing.map(|(key, value)| (key, Some(value))).collect();
         if changes.is_empty() {
             return false;
         }
@@ -462,44 +474,45 @@ impl World {
         self.sites[site].destroy_backend();
         self.recorded[site] = 0;
         if site == self.primary {
-            self.history.push(begun, Items::new());
+            self.history.push(begun, BackendItems::new());
         }
     }
 
-    fn strike_primary(&mut self, disaster: Disaster) -> Judged {
+    fn strike_primary(&mut self, disaster: DisasterKind) -> OracleResult {
         if !self.is_cluster_up() {
             return Ok(());
         }
         let replica = self.sites[self.standby()].backend.read();
-        let is_whole = |class: &Class| {
+        let is_whole = |class: &CriticalClass| {
             class.is_whole_in(&replica) && class.is_whole_in(self.history.current())
         };
-        let guarded: Vec<_> = Class::ALL.into_iter().filter(is_whole).collect();
-        let must_hold =
-            self.is_replicating() && !matches!(disaster, Disaster::RollBack | Disaster::Lose);
+        let guarded: Vec<_> = CriticalClass::ALL.into_iter().filter(is_whole).collect();
+        let must_hold = self.is_replicating()
+            && !matches!(disaster, DisasterKind::RollBack | DisasterKind::Lose);
         // With the last record gone, a new pod would rightly take the other site for the primary.
-        let loses_last_record = disaster == Disaster::Lose && !self.knows_timeline(self.standby());
+        let loses_last_record =
+            disaster == DisasterKind::Lose && !self.knows_timeline(self.standby());
 
         let since = Timestamp::now();
         match disaster {
-            Disaster::Purge(class) if !guarded.contains(&class) => return Ok(()),
-            Disaster::Purge(_) | Disaster::Wipe | Disaster::Garble => {
+            DisasterKind::Purge(class) if !guarded.contains(&class) => return Ok(()),
+            DisasterKind::Purge(_) | DisasterKind::Wipe | DisasterKind::Garble => {
                 self.commit(changes_of(disaster, self.history.current()))
             }
-            Disaster::RollBack => {
+            DisasterKind::RollBack => {
                 if !self.roll_back(self.primary) {
                     return Ok(());
                 }
             }
-            Disaster::Lose => {
+            DisasterKind::Lose => {
                 if loses_last_record {
-                    self.machines.iter_mut().for_each(Machine::stop);
+                    self.machines.iter_mut().for_each(ChaosMachine::stop);
                 }
                 self.destroy(self.primary);
             }
         }
         self.report.count("disasters");
-        let damage = self.damage.get_or_insert(Damage {
+        let damage = self.damage.get_or_insert(UnrecoveredDamage {
             since,
             disasters: Vec::new(),
             guarded,
@@ -512,7 +525,7 @@ impl World {
         } else if must_hold {
             self.await_hold()?;
         } else if self.needs_failback && self.is_connected() {
-            if disaster == Disaster::RollBack {
+            if disaster == DisasterKind::RollBack {
                 self.backup();
             }
             self.fail_back_unaware()?;
@@ -520,14 +533,14 @@ impl World {
         Ok(())
     }
 
-    fn strike_replica(&mut self, disaster: Disaster) {
+    fn strike_replica(&mut self, disaster: DisasterKind) {
         let site = self.standby();
         if !self.knows_timeline(self.primary) {
             return;
         }
         match disaster {
-            Disaster::Lose => self.destroy(site),
-            Disaster::RollBack => {
+            DisasterKind::Lose => self.destroy(site),
+            DisasterKind::RollBack => {
                 if !self.roll_back(site) {
                     return;
                 }
@@ -555,7 +568,7 @@ impl World {
     }
 
     /// Loses the primary and all journals, when only the backup has the last write. The failover must bring that.
-    fn lose_region(&mut self, lag: ReplicaLag) -> Judged {
+    fn lose_region(&mut self, lag: ReplicaLag) -> OracleResult {
         if !self.is_replicating() {
             return Ok(());
         }
@@ -565,7 +578,7 @@ impl World {
         let standby = self.standby();
         match lag {
             ReplicaLag::Away | ReplicaLag::AwayBetweenPods => {
-                self.sites[standby].set_outage(Some(Outage::Cut))
+                self.sites[standby].set_outage(Some(SiteOutage::Cut))
             }
             ReplicaLag::OldCopy => self.dump(),
         }
@@ -577,7 +590,7 @@ impl World {
         self.await_backup()?;
 
         self.lose_machines();
-        self.sites[self.primary].set_outage(Some(Outage::Cut));
+        self.sites[self.primary].set_outage(Some(SiteOutage::Cut));
         if lag == ReplicaLag::OldCopy {
             self.roll_back(standby);
         }
@@ -588,13 +601,13 @@ impl World {
         self.report.count("failovers to an outdated replica");
         if self.primary != standby {
             return self.abort(
-                Oracle::DeadEnd,
+                ViolationKind::DeadEnd,
                 "the outdated replica was not promoted".into(),
             );
         }
         if let Some(wrong) = cluster::difference(self.history.current(), &[&backed_up]) {
             self.flag(
-                Oracle::HistoryUnused,
+                ViolationKind::HistoryUnused,
                 format!("after the failover, {wrong}"),
             );
         }
@@ -602,13 +615,13 @@ impl World {
     }
 
     /// The failover must keep what the server has written, or hand it to the operator.
-    fn use_replica(&mut self, server: StrayServer) -> Judged {
+    fn use_replica(&mut self, server: StrayServer) -> OracleResult {
         if !self.is_replicating() {
             return Ok(());
         }
         self.protect()?;
         self.await_backup()?;
-        self.strike_primary(Disaster::Purge(Class::Roles))?;
+        self.strike_primary(DisasterKind::Purge(CriticalClass::Roles))?;
 
         let role = cluster::resource("role", "stray", self.serial);
         let expires = Timestamp::now() + SignedDuration::from_mins(10);
@@ -625,7 +638,7 @@ impl World {
         self.is_pod_fragile = false;
         let result = self.try_promotion(PromoteOption::SourceLost)?;
         if !result.is_success() {
-            return self.abort(Oracle::DeadEnd, result.summary());
+            return self.abort(ViolationKind::DeadEnd, result.summary());
         }
         self.report.count("failovers to a replica that was used");
 
@@ -637,7 +650,7 @@ impl World {
             .is_some_and(|text| text.contains("# role/stray"));
         if !(is_kept || (is_saved && server == StrayServer::Stopped)) {
             self.flag(
-                Oracle::ChangesLost,
+                ViolationKind::ChangesLost,
                 format!("`{}` has removed {STRAY_ROLE}", result.line),
             );
         }
@@ -647,7 +660,7 @@ impl World {
     }
 
     /// The backup then has one log under two names.
-    fn rename_members(&mut self) -> Judged {
+    fn rename_members(&mut self) -> OracleResult {
         if !(self.has_logs && self.is_replicating()) {
             return Ok(());
         }
@@ -659,7 +672,7 @@ impl World {
             let line = format!("forget --yes -p {audit} -p {recordings}");
             if world
                 .machine()
-                .command(&line, Limits::Long, None)
+                .command(&line, SiteTimeouts::Long, None)
                 .is_success()
             {
                 world.report.count("renamed pipelines");
@@ -672,13 +685,13 @@ impl World {
         Ok(())
     }
 
-    fn blink(&mut self) -> Judged {
+    fn blink(&mut self) -> OracleResult {
         if !self.is_replicating() {
             return Ok(());
         }
         self.await_backup()?;
 
-        self.sites[self.primary].set_outage(Some(Outage::Cut));
+        self.sites[self.primary].set_outage(Some(SiteOutage::Cut));
         self.write();
         // Beyond the slack of the oracle.
         let unseen = Timestamp::now() + SignedDuration::from_millis(5);
@@ -691,19 +704,19 @@ impl World {
         Ok(())
     }
 
-    fn spoil(&mut self) -> Judged {
+    fn spoil(&mut self) -> OracleResult {
         if !self.is_replicating() {
             return Ok(());
         }
-        let mut resources = Class::Users.items(0);
-        resources.extend(Class::Roles.items(0));
-        self.commit(changes_of(Disaster::Garble, &resources));
+        let mut resources = CriticalClass::Users.items(0);
+        resources.extend(CriticalClass::Roles.items(0));
+        self.commit(changes_of(DisasterKind::Garble, &resources));
 
         self.wait(|world| {
             let has_passed = world.judge_sites()? == *world.history.current();
             if has_passed {
                 world.flag(
-                    Oracle::GarbageReplicated,
+                    ViolationKind::GarbageReplicated,
                     "all users and roles of the replica are garbage".into(),
                 );
             }
@@ -715,11 +728,11 @@ impl World {
 }
 
 /// Returns the changes of a disaster that goes through the change stream.
-fn changes_of(disaster: Disaster, items: &Items) -> Changes {
+fn changes_of(disaster: DisasterKind, items: &BackendItems) -> ItemWrites {
     let struck = match disaster {
-        Disaster::Purge(class) => class.items(0),
+        DisasterKind::Purge(class) => class.items(0),
         _ => items.clone(),
     };
-    let value = (disaster == Disaster::Garble).then(|| GARBAGE.to_owned());
+    let value = (disaster == DisasterKind::Garble).then(|| GARBAGE.to_owned());
     struck.into_keys().map(|key| (key, value.clone())).collect()
 }

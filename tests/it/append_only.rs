@@ -1,17 +1,17 @@
 //! No path changes or removes an audit event in a replica before its retention ends.
 
-use driftless_testkit::audit::Kind::{Dynamodb, Files, Postgresql};
-use driftless_testkit::audit::{APP, Log, event, events, item};
-use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::audit::AuditBackend::{Dynamodb, Files, Postgresql};
+use driftless_testkit::audit::{APP, TestAuditLog, event, events, item};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::port;
-use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::program::{RunningProgram, TestSite, get};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 /// Changes every fifth event.
 const FORGE: &str = "update events set event_data = '{}' where event_type = 'user.login'";
 
-fn start(site: &Site) -> Running {
+fn start(site: &TestSite) -> RunningProgram {
     let running = site.start("run", &[]);
     site.wait("the replica exists", PATIENCE, || {
         site.log().contains("consistent")
@@ -29,7 +29,7 @@ fn alarm(status: &Value) -> Option<[u64; 3]> {
     Some(["deletes", "updates", "truncates"].map(|count| reason["detail"][count].as_u64().unwrap()))
 }
 
-fn drop_slot(site: &Site) {
+fn drop_slot(site: &TestSite) {
     site.wait("the slot is dropped", PATIENCE, || {
         site.run("forget --slot-only", &[]).code == Some(0)
     });
@@ -37,10 +37,10 @@ fn drop_slot(site: &Site) {
 
 #[test]
 fn the_stream_harms_no_event_and_raises_an_alarm_until_resume() {
-    let source = Log::create(Postgresql);
-    let sink = Log::absent(Postgresql);
+    let source = TestAuditLog::create(Postgresql);
+    let sink = TestAuditLog::absent(Postgresql);
     let listen = port::address();
-    let site = Site::new(
+    let site = TestSite::new(
         "append-stream",
         &format!("{}listen: {listen}", source.pipeline(&sink)),
     );
@@ -88,13 +88,13 @@ fn the_stream_harms_no_event_and_raises_an_alarm_until_resume() {
 
 #[test]
 fn expiry_follows_the_retention_of_the_replica_without_an_alarm() {
-    let source = Log::create(Postgresql);
-    let sink = Log::absent(Postgresql);
+    let source = TestAuditLog::create(Postgresql);
+    let sink = TestAuditLog::absent(Postgresql);
     let yaml = source
         .pipeline(&sink)
         .replace("src: {", "src: { retention_period: 30d,")
         .replace("dst: {", "dst: { retention_period: 90d,");
-    let site = Site::new("append-expiry", &yaml);
+    let site = TestSite::new("append-expiry", &yaml);
     source.emit(&events(0..10));
     for (kind, days) in [("user.login", 91), ("session.end", 31)] {
         source.sql(&format!(
@@ -114,9 +114,9 @@ fn expiry_follows_the_retention_of_the_replica_without_an_alarm() {
 #[test]
 #[ignore = "make test-long"]
 fn clone_resync_repair_and_failback_harm_no_event() {
-    let old = Log::create(Postgresql);
-    let new = Log::absent(Postgresql);
-    let site = Site::new("append-compare", &old.pipeline(&new));
+    let old = TestAuditLog::create(Postgresql);
+    let new = TestAuditLog::absent(Postgresql);
+    let site = TestSite::new("append-compare", &old.pipeline(&new));
     old.emit(&events(0..20));
     site.done("clone", &[]);
     old.sql(FORGE);
@@ -150,9 +150,9 @@ fn clone_resync_repair_and_failback_harm_no_event() {
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_keeps_events_that_are_deleted_overwritten_or_made_to_expire() {
-    let source = Log::create(Dynamodb);
-    let sink = Log::absent(Dynamodb);
-    let site = Site::new("append-dynamodb", &source.pipeline(&sink));
+    let source = TestAuditLog::create(Dynamodb);
+    let sink = TestAuditLog::absent(Dynamodb);
+    let site = TestSite::new("append-dynamodb", &source.pipeline(&sink));
     source.emit(&events(0..20));
     let _running = start(&site);
     let before = sink.dump();
@@ -172,9 +172,9 @@ fn dynamodb_keeps_events_that_are_deleted_overwritten_or_made_to_expire() {
 #[ignore = "make test-long"]
 fn converted_events_are_kept_too() {
     for to in [Dynamodb, Files] {
-        let source = Log::create(Postgresql);
-        let sink = Log::absent(to);
-        let site = Site::new("append-converted", &source.pipeline(&sink));
+        let source = TestAuditLog::create(Postgresql);
+        let sink = TestAuditLog::absent(to);
+        let site = TestSite::new("append-converted", &source.pipeline(&sink));
         source.emit(&events(0..20));
         let running = start(&site);
         let before = sink.dump();
@@ -192,17 +192,17 @@ fn converted_events_are_kept_too() {
 #[test]
 #[ignore = "make test-long"]
 fn the_journal_of_a_lost_source_adds_its_events_and_harms_none() {
-    let source = Log::create(Postgresql);
-    let sink = Log::absent(Postgresql);
-    let Log::Postgresql(database) = &source else {
+    let source = TestAuditLog::create(Postgresql);
+    let sink = TestAuditLog::absent(Postgresql);
+    let TestAuditLog::Postgresql(database) = &source else {
         unreachable!()
     };
-    let way = Proxy::to(database.server.port);
+    let way = FaultProxy::to(database.server.port);
     let yaml = source.pipeline(&sink).replace(
         &format!(":{}/", database.server.port),
         &format!(":{}/", way.port),
     );
-    let site = Site::new("append-lost", &(yaml + "journal: {enabled: true}"));
+    let site = TestSite::new("append-lost", &(yaml + "journal: {enabled: true}"));
     source.emit(&events(0..10));
     start(&site).stop(PATIENCE);
     source.sql(
@@ -210,10 +210,10 @@ fn the_journal_of_a_lost_source_adds_its_events_and_harms_none() {
          update saved set event_id = gen_random_uuid(); insert into events table saved; commit",
     );
     site.start_until("commit-built", 1).kill();
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     assert_eq!(site.done("promote", &["--source-lost"])["source"], "silent");
     assert_eq!(sink.dump().len(), 20);
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     drop_slot(&site);
 }
 
@@ -221,9 +221,9 @@ fn the_journal_of_a_lost_source_adds_its_events_and_harms_none() {
 #[ignore = "make test-long"]
 fn events_that_are_deleted_in_a_gap_raise_the_alarm() {
     for to in [Postgresql, Dynamodb, Files] {
-        let source = Log::create(Postgresql);
-        let sink = Log::absent(to);
-        let site = Site::new("append-gap", &source.pipeline(&sink));
+        let source = TestAuditLog::create(Postgresql);
+        let sink = TestAuditLog::absent(to);
+        let site = TestSite::new("append-gap", &source.pipeline(&sink));
         let run_until_gap = || {
             let running = start(&site);
             running.stop(PATIENCE);
@@ -253,9 +253,9 @@ fn between_two_types_a_delete_raises_the_alarm_and_an_expiry_does_not() {
         (Postgresql, Files),
         (Dynamodb, Postgresql),
     ] {
-        let source = Log::create(from);
-        let sink = Log::absent(to);
-        let site = Site::new("append-types", &source.pipeline(&sink));
+        let source = TestAuditLog::create(from);
+        let sink = TestAuditLog::absent(to);
+        let site = TestSite::new("append-types", &source.pipeline(&sink));
         source.emit(&events(0..20));
         let running = start(&site);
 
@@ -287,9 +287,9 @@ fn between_two_types_a_delete_raises_the_alarm_and_an_expiry_does_not() {
 #[test]
 #[ignore = "make test-long"]
 fn a_repair_raises_the_alarm_for_a_removed_log_file() {
-    let source = Log::create(Files);
-    let sink = Log::absent(Files);
-    let site = Site::new("append-file", &source.pipeline(&sink));
+    let source = TestAuditLog::create(Files);
+    let sink = TestAuditLog::absent(Files);
+    let site = TestSite::new("append-file", &source.pipeline(&sink));
     let earlier = source.append("auth", 3, &format!("{}\n", event(0)));
     source.append("auth", 0, &format!("{}\n", event(1)));
     let _running = start(&site);
@@ -302,14 +302,14 @@ fn a_repair_raises_the_alarm_for_a_removed_log_file() {
 #[test]
 #[ignore = "make test-long"]
 fn run_notices_each_removed_log_file_once() {
-    let source = Log::create(Files);
-    let sink = Log::absent(Files);
+    let source = TestAuditLog::create(Files);
+    let sink = TestAuditLog::absent(Files);
     let yaml = format!(
         "name: audit\nsrc: {}\ndst: {}\n",
         source.yaml(),
         sink.yaml()
     );
-    let site = Site::new("append-watched", &yaml);
+    let site = TestSite::new("append-watched", &yaml);
     let files =
         [3, 2, 0].map(|days| source.append("auth", days, &format!("{}\n", event(days as _))));
     start(&site).stop(PATIENCE);

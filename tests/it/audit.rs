@@ -3,21 +3,21 @@
 use std::sync::{Arc, Mutex};
 
 use driftless::config::{self, Config};
-use driftless_core::pool::Pool;
-use driftless_core::yaml::Process;
+use driftless_core::pool::BatchPool;
+use driftless_core::yaml::ProcessEnvironment;
 use driftless_teleport::audit::source::EventTransform;
-use driftless_testkit::audit::Kind::{Dynamodb, Files, Postgresql};
-use driftless_testkit::audit::{APP, Kind, Log, NIL, event, events, item};
-use driftless_testkit::program::Site;
+use driftless_testkit::audit::AuditBackend::{Dynamodb, Files, Postgresql};
+use driftless_testkit::audit::{APP, AuditBackend, NIL, TestAuditLog, event, events, item};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PG_SCHEMA;
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 fn parse(text: &str) -> Result<Config, String> {
-    config::parse("clone.yaml", text, &Process).map_err(|error| error.to_string())
+    config::parse("clone.yaml", text, &ProcessEnvironment).map_err(|error| error.to_string())
 }
 
-fn assert_checked(site: &Site) {
+fn assert_checked(site: &TestSite) {
     let found = site.run("check", &["-v"]);
     assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
 }
@@ -60,7 +60,10 @@ fn all_other_routes_of_files_have_each_event_once() {
 
 #[test]
 fn log_files_lose_no_event_whatever_happens_to_them() {
-    let (source, sink) = (Log::create(Files), Log::absent(Postgresql));
+    let (source, sink) = (
+        TestAuditLog::create(Files),
+        TestAuditLog::absent(Postgresql),
+    );
     let append = |server, days_ago, n| source.append(server, days_ago, &format!("{}\n", event(n)));
     // A line may come again, in another commit.
     let oldest = append("a", 9, 0);
@@ -72,7 +75,7 @@ fn log_files_lose_no_event_whatever_happens_to_them() {
     );
     let half = event(2).to_string();
     source.append("a", 7, &half[..9]);
-    let site = Site::new("audit-files", &(source.pipeline(&sink) + "memory: 16MiB"));
+    let site = TestSite::new("audit-files", &(source.pipeline(&sink) + "memory: 16MiB"));
     let expect = |count, gaps: u64| {
         site.until("the gap is noticed", PATIENCE, |status| {
             status["gaps"] == gaps
@@ -113,9 +116,9 @@ fn log_files_lose_no_event_whatever_happens_to_them() {
 
 #[test]
 fn a_crash_in_a_commit_to_files_repeats_no_event() {
-    let (source, sink) = (Log::create(Files), Log::absent(Files));
+    let (source, sink) = (TestAuditLog::create(Files), TestAuditLog::absent(Files));
     source.emit(&events(0..40));
-    let site = Site::new("audit-torn", &source.pipeline(&sink));
+    let site = TestSite::new("audit-torn", &source.pipeline(&sink));
     site.start_until("log-appended", 1).kill();
     let file = std::fs::read_dir(sink.folder().join("driftless"))
         .unwrap()
@@ -146,10 +149,10 @@ fn a_crash_in_a_commit_to_files_repeats_no_event() {
     assert!(!sink.folder().exists());
 }
 
-fn there_and_back(from: Kind, to: Kind) {
-    let (old, new) = (Log::create(from), Log::absent(to));
+fn there_and_back(from: AuditBackend, to: AuditBackend) {
+    let (old, new) = (TestAuditLog::create(from), TestAuditLog::absent(to));
     old.emit(&events(0..40));
-    let site = Site::new("audit-back", &old.pipeline(&new));
+    let site = TestSite::new("audit-back", &old.pipeline(&new));
     assert_checked(&site);
     let _running = site.start("run", &[]);
     site.wait("the replica is consistent", PATIENCE, || {
@@ -190,7 +193,10 @@ fn there_and_back(from: Kind, to: Kind) {
 #[test]
 #[ignore = "make test-long"]
 fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
-    let (source, sink) = (Log::create(Postgresql), Log::absent(Dynamodb));
+    let (source, sink) = (
+        TestAuditLog::create(Postgresql),
+        TestAuditLog::absent(Dynamodb),
+    );
     let insert = |time: &str, data: &str| {
         source.sql(&format!(
             "insert into events values ({time}, gen_random_uuid(), 'x', '{NIL}', {data}, {time})"
@@ -208,7 +214,7 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
     let yaml = source
         .pipeline(&sink)
         .replace("stream_settle", "retention_period: 720h, stream_settle");
-    let site = Site::new("audit-unfit", &yaml);
+    let site = TestSite::new("audit-unfit", &yaml);
     let copied = site.done("clone", &[]);
     assert_eq!(
         [
@@ -251,12 +257,15 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
 #[test]
 #[ignore = "make test-long"]
 fn verify_repairs_lost_events_and_counts_forged_ones_apart() {
-    let (source, sink) = (Log::create(Dynamodb), Log::create(Postgresql));
+    let (source, sink) = (
+        TestAuditLog::create(Dynamodb),
+        TestAuditLog::create(Postgresql),
+    );
     source.emit(&events(0..20));
     let mut broken = item(&event(100));
     broken["FieldsMap"] = json!({"M": {"set": {"SS": ["a"]}}});
     source.call("put_item", json!({"Item": broken}));
-    let site = Site::new("audit-repair", &source.pipeline(&sink));
+    let site = TestSite::new("audit-repair", &source.pipeline(&sink));
     assert_eq!(site.done("clone", &[])["skipped_unstorable"], 1);
     sink.delete(APP.0);
     sink.sql("update events set event_data = '{}' where event_type = 'session.end'");
@@ -276,11 +285,14 @@ fn verify_repairs_lost_events_and_counts_forged_ones_apart() {
 #[test]
 #[ignore = "make test-long"]
 fn state_and_events_may_share_their_databases() {
-    let (source, sink) = (Log::create(Postgresql), Log::absent(Postgresql));
+    let (source, sink) = (
+        TestAuditLog::create(Postgresql),
+        TestAuditLog::absent(Postgresql),
+    );
     source.sql(PG_SCHEMA);
     source.emit(&events(0..10));
     let audit = format!("{{ src: {}, dst: {} }}", source.yaml(), sink.yaml());
-    let site = Site::new(
+    let site = TestSite::new(
         "audit-shared",
         &format!(
             "pipelines: [{audit}, {}]",
@@ -298,11 +310,11 @@ fn state_and_events_may_share_their_databases() {
 fn uploads_in_the_tail_are_announced_before_their_batch() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for from in [Dynamodb, Postgresql] {
-        let log = Log::create(from);
+        let log = TestAuditLog::create(from);
         log.emit(&events(0..5));
         let (folder, yaml) = (
             tempfile::tempdir().unwrap(),
-            log.pipeline(&Log::absent(Postgresql)),
+            log.pipeline(&TestAuditLog::absent(Postgresql)),
         );
         let config = parse(&format!("{yaml}state_dir: {}", folder.path().display())).unwrap();
         let announced = Arc::new(Mutex::new(Vec::new()));
@@ -318,7 +330,7 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
             let source = opened.source;
             let (snapshot_position, pool) = (
                 source.snapshot_position().await.unwrap(),
-                Pool::new(4, 1 << 20),
+                BatchPool::new(4, 1 << 20),
             );
             let mut upload = event(9);
             upload["event"] = "session.upload".into();

@@ -1,19 +1,19 @@
 //! A pipeline without a destination fills its journal. A sink that was down then catches up from there.
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
 const JOURNAL: &str = "journal: { enabled: true }\n";
 
 /// The number of gaps of the first pipeline, from `status`.
-fn gaps(site: &Site) -> u64 {
+fn gaps(site: &TestSite) -> u64 {
     site.status()["gaps"].as_u64().unwrap()
 }
 
-fn item(key: &str, value: &str) -> Item {
-    Item {
+fn item(key: &str, value: &str) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(value.as_bytes().to_vec()),
         ..items(1)[0].clone()
@@ -38,7 +38,7 @@ fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
         "name: away\nsrc: {{ type: sqlite, path: {:?} }}\ndst: {{ type: sqlite, path: {:?} }}\njournal: {{ snapshot_every: never }}\n",
         source.folder, sink.folder
     );
-    let site = Site::new("capture", &yaml);
+    let site = TestSite::new("capture", &yaml);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
@@ -77,7 +77,7 @@ fn a_capture_resumes_after_a_kill_and_a_second_process_stands_by() {
         source.url(),
         folder.path().join("dst")
     );
-    let site = Site::new("capture-pg", &(yaml + JOURNAL));
+    let site = TestSite::new("capture-pg", &(yaml + JOURNAL));
     let capture = site.capture();
     site.wait("the slot exists", PATIENCE, || {
         source.run("select count(*) from pg_replication_slots where database = current_database()")
@@ -121,7 +121,7 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
         source.url(),
         sink.folder
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "capture-later",
         &format!("{yaml}journal: {{ enabled: false }}"),
     );
@@ -176,7 +176,7 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
             pipeline("c", &own, more)
         )
     };
-    let site = Site::new("slots", &yaml(""));
+    let site = TestSite::new("slots", &yaml(""));
     let slots = |source: &PgDb| {
         source.run("select count(*) from pg_replication_slots where database = current_database()")
     };
@@ -224,7 +224,7 @@ fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
 
 #[test]
 fn a_capture_without_a_journal_is_refused() {
-    let site = Site::new(
+    let site = TestSite::new(
         "capture-off",
         "src: { type: sqlite, path: /nowhere }\ndst: { type: sqlite, path: /elsewhere }\njournal: { enabled: false }\n",
     );

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::PATIENCE;
 
@@ -34,7 +34,7 @@ fn backend(dir: &Path) {
 }
 
 /// The single error line that the program prints.
-fn sentence(finished: &Finished) -> &str {
+fn sentence(finished: &CommandOutput) -> &str {
     assert!(
         !format!("{}{}", finished.stdout, finished.stderr).contains(PLANTED),
         "a secret: {}",
@@ -58,7 +58,7 @@ fn sentence(finished: &Finished) -> &str {
 
 #[test]
 fn a_configuration_error_is_one_sentence_with_exit_code_2() {
-    let site = Site::new("bad-config", "");
+    let site = TestSite::new("bad-config", "");
     let config = site.config().display().to_string();
     let url = format!("postgresql://u:{PLANTED}@h/d");
     for (yaml, said) in [
@@ -131,7 +131,7 @@ fn a_configuration_error_is_one_sentence_with_exit_code_2() {
 
 #[test]
 fn with_json_the_error_is_one_object() {
-    let site = Site::new("bad-json", "src: 3\n");
+    let site = TestSite::new("bad-json", "src: 3\n");
     let finished = site.run("status", &["--json"]);
     assert_eq!((finished.code, finished.stdout.as_str()), (Some(2), ""));
     let line = finished.stderr.lines().last().unwrap();
@@ -202,7 +202,7 @@ fn wrong_usage_is_exit_code_2_and_help_is_0() {
 
 #[test]
 fn mistaken_sqlite_paths_are_refused_with_a_hint() {
-    let site = Site::new("paths", "");
+    let site = TestSite::new("paths", "");
     let dir = site.folder();
     backend(&dir.join("teleport/backend"));
     backend(&dir.join("teleport/proc"));
@@ -282,7 +282,7 @@ fn mistaken_sqlite_paths_are_refused_with_a_hint() {
 
 #[test]
 fn status_and_check_create_nothing() {
-    let site = Site::new("look", "");
+    let site = TestSite::new("look", "");
     let dir = site.folder();
     backend(&dir.join("source"));
     backend(&dir.join("full"));
@@ -346,7 +346,7 @@ fn status_and_check_create_nothing() {
 
 #[test]
 fn a_foreign_destination_or_a_busy_port_is_refused_before_writing() {
-    let site = Site::new("refusals", "");
+    let site = TestSite::new("refusals", "");
     let dir = site.folder();
     backend(&dir.join("source"));
     backend(&dir.join("full"));
@@ -398,7 +398,7 @@ fn a_foreign_destination_or_a_busy_port_is_refused_before_writing() {
 
 #[test]
 fn status_exits_with_0_when_its_reader_closes_the_pipe() {
-    let site = Site::new("pipe", "");
+    let site = TestSite::new("pipe", "");
     let dir = site.folder();
     backend(&dir.join("source"));
     let path = |name: &str| dir.join(name).display().to_string();
@@ -422,7 +422,7 @@ fn status_exits_with_0_when_its_reader_closes_the_pipe() {
 }
 
 /// The exit code of a command whose standard output is already closed.
-fn unread(site: &Site, verb: &str) -> Option<i32> {
+fn unread(site: &TestSite, verb: &str) -> Option<i32> {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
@@ -436,7 +436,7 @@ fn unread(site: &Site, verb: &str) -> Option<i32> {
 
 #[test]
 fn commands_work_the_same_when_their_output_is_closed() {
-    let site = Site::new("unread", "");
+    let site = TestSite::new("unread", "");
     let dir = site.folder();
     backend(&dir.join("source"));
     backend(&dir.join("other"));
@@ -481,7 +481,7 @@ fn commands_work_the_same_when_their_output_is_closed() {
 
 #[test]
 fn status_shows_other_pipelines_when_one_sink_is_unreachable() {
-    let site = Site::new("one-away", "");
+    let site = TestSite::new("one-away", "");
     let dir = site.folder();
     backend(&dir.join("source"));
     let src = format!(
@@ -516,7 +516,7 @@ fn status_shows_other_pipelines_when_one_sink_is_unreachable() {
 
 #[test]
 fn secrets_from_the_environment_and_from_files_stay_secret() {
-    let site = Site::new("secrets", "");
+    let site = TestSite::new("secrets", "");
     let secret = site.folder().join("password");
     let mut file = std::fs::File::create(&secret).unwrap();
     writeln!(file, "{PLANTED}").unwrap();
@@ -543,13 +543,13 @@ mod postgresql {
 
     use driftless_testkit::pg;
 
-    use super::{Site, sentence};
+    use super::{TestSite, sentence};
 
     #[test]
     fn a_refused_login_and_an_unreachable_host_have_different_exit_codes() {
         let server = pg::primary();
         let good = server.url("postgres");
-        let site = Site::new("refused", "");
+        let site = TestSite::new("refused", "");
         for (url, code, said) in [
             (
                 good.replace(pg::PASSWORD, super::PLANTED),
@@ -599,7 +599,7 @@ mod postgresql {
             "host=127.0.0.1 port={} user=other dbname=postgres sslmode=disable",
             server.port
         );
-        let site = Site::new(
+        let site = TestSite::new(
             "same-database",
             &format!(
                 "src: {{type: postgresql, conn_string: '{url}'}}\ndst: {{type: postgres, conn_string: '{pairs}'}}\n"
@@ -620,7 +620,7 @@ mod postgresql {
     fn errors_name_the_unreachable_server_or_the_refused_password() {
         let server = pg::primary();
         let good = server.url("postgres");
-        let site = Site::new("unreachable", "");
+        let site = TestSite::new("unreachable", "");
         super::backend(&site.folder().join("source"));
         for (url, code, said) in [
             (
@@ -658,7 +658,7 @@ mod postgresql {
     fn verify_exits_with_4_after_a_stray_change() {
         let server = pg::primary();
         let database = server.database("cli");
-        let site = Site::new("exit-codes", "");
+        let site = TestSite::new("exit-codes", "");
         super::backend(&site.folder().join("source"));
         let path = site.folder().join("source").display().to_string();
         let url = server.url(&database);
@@ -691,7 +691,7 @@ mod postgresql {
     #[test]
     fn drop_slot_succeeds_when_there_is_no_slot() {
         let server = pg::primary();
-        let site = Site::new(
+        let site = TestSite::new(
             "no-slot",
             &format!(
                 "name: never-run\nsrc: {{type: postgresql, conn_string: '{}'}}\ndst: {{type: sqlite, path: copy}}\n",
@@ -712,7 +712,7 @@ mod postgresql {
 
 #[test]
 fn a_second_configuration_with_the_same_name_is_refused() {
-    let site = Site::new("twice", "");
+    let site = TestSite::new("twice", "");
     let dir = site.folder();
     backend(&dir.join("source"));
     let route = |dst: &str, more: &str| {
@@ -748,7 +748,7 @@ fn a_second_configuration_with_the_same_name_is_refused() {
 
 #[test]
 fn an_invalid_configuration_exits_with_2_and_one_line() {
-    let site = Site::new(
+    let site = TestSite::new(
         "refused",
         "src: {type: sqlite}\ndst: {type: sqlite, path: /b}",
     );
@@ -771,7 +771,7 @@ fn an_invalid_configuration_exits_with_2_and_one_line() {
 #[test]
 fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
     use crate::promote::{assert_says, cluster_items};
-    let site = Site::new("front-door", "");
+    let site = TestSite::new("front-door", "");
     let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
     site.configure(&format!(
         "src: {src}\ndst: {}",
@@ -831,7 +831,7 @@ fn the_configuration_may_be_named_anywhere_and_the_output_is_short() {
 #[test]
 #[ignore = "make test-long"]
 fn the_demo_brings_its_cluster_back() {
-    let site = Site::new("demo", "");
+    let site = TestSite::new("demo", "");
     let story = [
         "deleted  role/dev",
         "Replication is paused",
@@ -840,7 +840,7 @@ fn the_demo_brings_its_cluster_back() {
         "byte for byte, the 11 items of region A",
     ];
     crate::promote::assert_says(&site.run_alone("demo", &["--keep", "a b"]), 0, &story);
-    let replica = crate::prove::sides::Side::sqlite(&site.folder().join("a b/region-c"), None);
+    let replica = crate::prove::sides::RouteSide::sqlite(&site.folder().join("a b/region-c"), None);
     assert_eq!(
         ["/roles/", "/web/users/", "/authorities/"].map(|prefix| replica.keys(prefix).len()),
         [3, 5, 2]
@@ -856,7 +856,7 @@ fn the_statements_that_check_prints_work_in_psql() {
         "paste",
         &[],
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "paste",
         &format!(
             "src: {}\ndst: {{ type: sqlite, path: dst }}",

@@ -2,16 +2,16 @@
 
 use driftless_testkit::etcd;
 use driftless_testkit::etcddb::{EtcdDb, assert_near, lines};
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::teleport::{Item, SqliteDb, assert_same, items, now_us, uuid};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
 use crate::history::proven_now;
 use crate::promote::assert_says;
 use crate::restore::{rfc3339, snapshots};
 
-fn site(name: &str) -> Site {
-    let mut site = Site::new(name, "");
+fn site(name: &str) -> TestSite {
+    let mut site = TestSite::new(name, "");
     set_clock(&site, "+0");
     let words = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_TIMESTAMP_FILE=offset \
                  FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1";
@@ -19,7 +19,7 @@ fn site(name: &str) -> Site {
     site
 }
 
-fn set_clock(site: &Site, offset: &str) {
+fn set_clock(site: &TestSite, offset: &str) {
     std::fs::write(site.folder().join("offset.new"), offset).unwrap();
     std::fs::rename(
         site.folder().join("offset.new"),
@@ -29,14 +29,14 @@ fn set_clock(site: &Site, offset: &str) {
 }
 
 /// Configures a pipeline from `src` into the SQLite backend `name`.
-fn route(site: &Site, src: &str, name: &str) -> SqliteDb {
+fn route(site: &TestSite, src: &str, name: &str) -> SqliteDb {
     let sink = SqliteDb::at(site.folder().join(name));
     site.configure(&format!("name: s\nsrc: {src}\ndst: {}\n", sink.yaml()));
     sink
 }
 
 /// Starts `run`, and waits for the replica and for the snapshot with this number.
-fn start(site: &Site, snapshot: usize) -> Running {
+fn start(site: &TestSite, snapshot: usize) -> RunningProgram {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     site.wait("the snapshot is complete", PATIENCE, || {
@@ -51,9 +51,9 @@ fn start(site: &Site, snapshot: usize) -> Running {
 }
 
 /// Returns an item that expires in an hour.
-fn expiring(number: u64) -> Item {
+fn expiring(number: u64) -> TeleportItem {
     let expires = Some((now_us() + 3_600_000_000) * 1_000);
-    Item {
+    TeleportItem {
         key: format!("/apps/expiring-{number}"),
         value: Some(b"{}".to_vec()),
         expires,

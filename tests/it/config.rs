@@ -2,21 +2,23 @@
 
 use std::path::Path;
 
-use driftless::config::{self, Config, Lanes};
+use driftless::config::{self, Config, LaneCount};
 use driftless_core::endpoint::settings_of;
-use driftless_core::model::Layout;
-use driftless_core::yaml::Environment;
-use driftless_core::yaml::Secret;
+use driftless_core::model::DataLayout;
+use driftless_core::yaml::ExpansionEnvironment;
+use driftless_core::yaml::SecretString;
 use driftless_dynamodb as dynamodb;
 use driftless_etcd::EtcdSettings;
 use driftless_postgres as postgres;
 use driftless_sqlite as sqlite;
-use driftless_teleport::filter::classes::Class;
-use driftless_teleport::filter::rules::{Profile, Rename, Replace, Rules, Substitute};
+use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::rules::{
+    FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
+};
 
-struct Fake;
+struct FakeEnvironment;
 
-impl Environment for Fake {
+impl ExpansionEnvironment for FakeEnvironment {
     fn variable(&self, name: &str) -> Option<String> {
         match name {
             "DB" => Some("postgresql://u:planted-1@h/d".into()),
@@ -35,8 +37,8 @@ impl Environment for Fake {
 }
 
 fn parse(text: &str) -> Result<Config, String> {
-    config::parse("clone.yaml", text, &Fake).map_err(|error| {
-        assert_eq!(error.fault(), driftless_core::error::Fault::Config);
+    config::parse("clone.yaml", text, &FakeEnvironment).map_err(|error| {
+        assert_eq!(error.fault(), driftless_core::error::ErrorKind::Config);
         error.to_string()
     })
 }
@@ -67,7 +69,7 @@ fn teleports_own_clone_yaml_is_valid() {
     );
     assert_eq!(
         (pipeline.parallel, pipeline.force, pipeline.lanes),
-        (100, false, Lanes::Auto)
+        (100, false, LaneCount::Auto)
     );
     assert_eq!(config.listen.unwrap().to_string(), "127.0.0.1:9464");
     assert_eq!(config.memory, 256 << 20);
@@ -89,21 +91,21 @@ fn every_key_of_the_reference_is_read() {
     )
     .unwrap();
     let pipeline = &config.pipelines[0];
-    let src: &postgres::Options = settings_of(&*pipeline.src).unwrap();
+    let src: &postgres::PostgresOptions = settings_of(&*pipeline.src).unwrap();
     assert_eq!(src.conn_string, "postgresql://u:planted-1@h/d");
     assert_eq!(
         src.change_feed_conn_string.as_deref(),
         Some("host=h password=planted-2")
     );
-    let dst: &sqlite::Options = settings_of(&*pipeline.dst).unwrap();
+    let dst: &sqlite::SqliteOptions = settings_of(&*pipeline.dst).unwrap();
     assert_eq!(
         (dst.sync, dst.journal),
-        (sqlite::Sync::Off, Some(sqlite::Journal::Wal))
+        (sqlite::SynchronousMode::Off, Some(sqlite::JournalMode::Wal))
     );
     assert_eq!((dst.busy_timeout.as_millis(), dst.events_off), (5000, true));
     assert_eq!(
         (pipeline.parallel, pipeline.lanes, pipeline.prune),
-        (7, Lanes::Fixed(1), true)
+        (7, LaneCount::Fixed(1), true)
     );
     assert_eq!((config.memory, pipeline.max_retained), (64 << 20, 20 << 30));
     assert_eq!(
@@ -127,27 +129,27 @@ fn every_filter_rule_is_parsed() {
     )
     .unwrap();
     let rules = &config.pipelines[0].rules;
-    let field = |path: &[&str], json: Option<&str>| Replace {
+    let field = |path: &[&str], json: Option<&str>| ReplaceRule {
         prefix: "/f/".into(),
-        with: Substitute::Field {
+        with: ValueSubstitution::Field {
             path: path.iter().map(|&name| name.into()).collect(),
             json: json.map(str::to_owned),
         },
     };
-    let value = Substitute::Value(b"postgresql://u:planted-1@h/d".to_vec());
+    let value = ValueSubstitution::Value(b"postgresql://u:planted-1@h/d".to_vec());
     assert_eq!(
         *rules,
-        Rules {
+        FilterRules {
             include: vec!["/i/".into()],
             exclude: vec!["/e/".into()],
-            drop: vec![Class::Presence],
-            profile: Some(Profile::TestCluster),
-            rename: vec![Rename {
+            drop: vec![ItemClass::Presence],
+            profile: Some(FilterProfile::TestCluster),
+            rename: vec![RenameRule {
                 from: "/a/".into(),
                 to: "/b/".into()
             }],
             replace: vec![
-                Replace {
+                ReplaceRule {
                     prefix: "/v/".into(),
                     with: value
                 },
@@ -785,7 +787,7 @@ fn every_key_of_a_dynamodb_side_is_read() {
     )
     .unwrap();
     let pipeline = &config.pipelines[0];
-    let [src, dst]: [&dynamodb::Options; 2] =
+    let [src, dst]: [&dynamodb::DynamoOptions; 2] =
         [&pipeline.src, &pipeline.dst].map(|side| settings_of(&**side).unwrap());
     assert_eq!(
         (src.table.as_str(), src.region.as_deref()),
@@ -815,7 +817,10 @@ fn every_key_of_a_dynamodb_side_is_read() {
         "with auto scaling, a new table is on demand"
     );
     assert_eq!((dst.recoverable, dst.checkpoints.as_str()), (true, "ours"));
-    assert_eq!(dst.keys, Some((Secret::new("a"), Secret::new("planted-4"))));
+    assert_eq!(
+        dst.keys,
+        Some((SecretString::new("a"), SecretString::new("planted-4")))
+    );
     assert_eq!(dst.endpoint.as_deref(), Some("http://127.0.0.1:8000"));
 
     assert!(!format!("{config:?}").contains("planted"));
@@ -860,7 +865,7 @@ fn raw_dynamodb_tables_get_periodic_snapshots_only_on_request() {
 fn the_alias_table_is_accepted_with_a_note() {
     let config =
         parse("src: {type: dynamodb, table: one}\ndst: {type: dynamodb, table: two}\n").unwrap();
-    let src: &dynamodb::Options = settings_of(&*config.pipelines[0].src).unwrap();
+    let src: &dynamodb::DynamoOptions = settings_of(&*config.pipelines[0].src).unwrap();
     assert_eq!(src.table, "one");
     assert!(
         config.notes[0].contains("`table` is read as `table_name`"),
@@ -876,7 +881,7 @@ fn raw_pipelines_refuse_rules_for_teleport_keys() {
         "src: {{{raw}, conn_string: a, tables: 'public.*'}}\ndst: {{{raw}, conn_string: b}}\n"
     ))
     .unwrap();
-    assert_eq!(config.pipelines[0].src.layout(), Layout::Raw);
+    assert_eq!(config.pipelines[0].src.layout(), DataLayout::Raw);
     let error = parse(&format!(
         "src: {{{raw}, conn_string: a, tables: 'p.*'}}\ndst: {{{raw}, conn_string: b}}\nexclude: [/x]\n"
     ));

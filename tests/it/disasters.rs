@@ -2,7 +2,7 @@
 //! the replica must lose nothing.
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Harm {
+enum SourceDamage {
     Refuses,
     Silent,
     Written,
@@ -18,30 +18,30 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use Harm::{
+use SourceDamage::{
     BrokenFile, Empty, LostAuthority, OtherCluster, Recreated, Refuses, RolledBack, Silent, Written,
 };
-use driftless_testkit::etcd::{Proxy, Release, Weather};
-use driftless_testkit::program::Site;
-use driftless_testkit::sqlite::Locked;
-use driftless_testkit::teleport::{Item, SqliteDb, assert_same, now_us};
+use driftless_testkit::etcd::{EtcdRelease, FaultProxy, NetworkFault};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::sqlite::SqliteLockHolder;
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{boto, pg};
 use serde_json::json;
 
 use crate::promote::{assert_says, cluster_items, event};
-use crate::prove::sides::{Side, Writer};
+use crate::prove::sides::{ClusterWorkload, RouteSide};
 
 const HOST: &str = "/authorities/host/example.com";
 const LOCK: &str = "/locks/newer";
 
 /// A source with a backup, and its replica, which has one item more than the backup. No process runs.
-struct Disaster {
-    site: Site,
-    source: Side,
-    way: Option<Arc<Proxy>>,
+struct DisasterFixture {
+    site: TestSite,
+    source: RouteSide,
+    way: Option<Arc<FaultProxy>>,
     sink: SqliteDb,
-    backup: Vec<Item>,
+    backup: Vec<TeleportItem>,
 }
 
 fn sh(script: &str) {
@@ -55,20 +55,20 @@ fn sh(script: &str) {
     );
 }
 
-impl Disaster {
-    fn new(backend: &str, harm: Harm) -> Self {
+impl DisasterFixture {
+    fn new(backend: &str, harm: SourceDamage) -> Self {
         let name = format!("{backend}_{harm:?}").to_lowercase();
-        let (site, backup) = (Site::new(&name, ""), cluster_items());
+        let (site, backup) = (TestSite::new(&name, ""), cluster_items());
         let source = match backend {
-            "sqlite" => Side::sqlite(&site.folder().join("src"), Some(&backup)),
-            "postgresql" => Side::pg(pg::primary(), &name, Some(&backup)),
-            "etcd" => Side::own_etcd(&name, Release::usual(), &backup),
-            _ => Side::dynamo(boto::simulated(&json!({})), &name, Some(&backup)),
+            "sqlite" => RouteSide::sqlite(&site.folder().join("src"), Some(&backup)),
+            "postgresql" => RouteSide::pg(pg::primary(), &name, Some(&backup)),
+            "etcd" => RouteSide::own_etcd(&name, EtcdRelease::usual(), &backup),
+            _ => RouteSide::dynamo(boto::simulated(&json!({})), &name, Some(&backup)),
         };
         let (src, way) = match &source {
-            Side::Sqlite(_) => (source.yaml(), None),
-            Side::Pg(db) => {
-                let way = Proxy::to(db.server.port);
+            RouteSide::Sqlite(_) => (source.yaml(), None),
+            RouteSide::Pg(db) => {
+                let way = FaultProxy::to(db.server.port);
                 (db.yaml_by(way.port), Some(Arc::new(way)))
             }
             _ => (source.yaml(), Some(source.way())),
@@ -95,8 +95,8 @@ impl Disaster {
     /// Calls `work` with the source's folder, while its server is stopped.
     fn with_files(&self, work: impl Fn(&str)) {
         match &self.source {
-            Side::Sqlite(db) => work(db.folder.to_str().unwrap()),
-            Side::Etcd(db, _) => {
+            RouteSide::Sqlite(db) => work(db.folder.to_str().unwrap()),
+            RouteSide::Etcd(db, _) => {
                 db.server.stop();
                 work(db.server.data.to_str().unwrap());
                 db.server.spawn();
@@ -107,9 +107,9 @@ impl Disaster {
     }
 
     /// Harms the source. Returns what must live as long as the harm.
-    fn harm(&self, harm: Harm) -> Box<dyn Any> {
+    fn harm(&self, harm: SourceDamage) -> Box<dyn Any> {
         let source = &self.source;
-        let fill = |items: &[Item]| {
+        let fill = |items: &[TeleportItem]| {
             items.iter().for_each(|one| {
                 source.set(
                     &one.key,
@@ -118,17 +118,20 @@ impl Disaster {
             })
         };
         match (harm, source) {
-            (Refuses, Side::Sqlite(db)) => std::fs::remove_file(db.file()).unwrap(),
-            (Silent, Side::Sqlite(db)) => {
-                return Box::new(Locked::by_another_process(&db.file(), "begin exclusive"));
+            (Refuses, RouteSide::Sqlite(db)) => std::fs::remove_file(db.file()).unwrap(),
+            (Silent, RouteSide::Sqlite(db)) => {
+                return Box::new(SqliteLockHolder::by_another_process(
+                    &db.file(),
+                    "begin exclusive",
+                ));
             }
             (Refuses | Silent, _) => self.way.as_ref().unwrap().set(if harm == Silent {
-                Weather::Silent
+                NetworkFault::Silent
             } else {
-                Weather::Cut
+                NetworkFault::Cut
             }),
             (Written, _) => {
-                let writer = Writer::start(source, Duration::from_millis(200));
+                let writer = ClusterWorkload::start(source, Duration::from_millis(200));
                 until("the writer writes", || !source.hot().is_empty());
                 return Box::new(writer);
             }
@@ -143,7 +146,7 @@ impl Disaster {
                 );
             }
             (LostAuthority, _) => source.unset(HOST),
-            (BrokenFile, Side::Sqlite(db)) => {
+            (BrokenFile, RouteSide::Sqlite(db)) => {
                 // The table and its index now disagree, and no query fails.
                 let mut bytes = std::fs::read(db.file()).unwrap();
                 let index: usize = db
@@ -161,11 +164,11 @@ impl Disaster {
             (RolledBack, _) => {
                 self.with_files(|data| sh(&format!("rm -r {data}; mv {data}.backup {data}")))
             }
-            (Recreated, Side::Pg(db)) => {
+            (Recreated, RouteSide::Pg(db)) => {
                 db.run("alter table kv rename to old; create table kv (like old including all); drop table old");
                 fill(&self.backup);
             }
-            (Recreated, Side::Dynamo(db, _)) => {
+            (Recreated, RouteSide::Dynamo(db, _)) => {
                 db.server
                     .call("delete_table", &json!({"TableName": db.table}));
                 db.server.teleport(&db.table);
@@ -178,9 +181,9 @@ impl Disaster {
     }
 }
 
-fn survives(backend: &str, harm: Harm) {
-    let disaster = Disaster::new(backend, harm);
-    let (Disaster { site, sink, .. }, _harm) = (&disaster, disaster.harm(harm));
+fn survives(backend: &str, harm: SourceDamage) {
+    let disaster = DisasterFixture::new(backend, harm);
+    let (DisasterFixture { site, sink, .. }, _harm) = (&disaster, disaster.harm(harm));
     let before = sink.dump(now_us());
     let (state, timing) = match harm {
         Refuses | Silent => ("silent", "answer=3s"),
@@ -250,7 +253,7 @@ fn survives(backend: &str, harm: Harm) {
     );
 }
 
-fn survives_all(backend: &str, rollback: Harm) {
+fn survives_all(backend: &str, rollback: SourceDamage) {
     [
         Refuses,
         Silent,
@@ -303,8 +306,8 @@ fn every_state_of_dynamodb() {
 #[ignore = "make test-long"]
 fn raw_tables_that_are_written_or_emptied_are_refused() {
     let (source, sink) = (
-        Side::pg(pg::primary(), "raw_written", Some(&cluster_items())),
-        Side::pg(pg::secondary(), "raw_written", None),
+        RouteSide::pg(pg::primary(), "raw_written", Some(&cluster_items())),
+        RouteSide::pg(pg::secondary(), "raw_written", None),
     );
     let (src, dst) = (
         source
@@ -312,7 +315,7 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
             .replace(" }", ", layout: raw, tables: [public.kv] }"),
         sink.yaml().replace(" }", ", layout: raw }"),
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "raw-written",
         &format!("name: raw-written\nsrc: {src}\ndst: {dst}\n"),
     );
@@ -323,7 +326,7 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
     // This writer begins after the preview, so only the stream shows it.
     site.timing("tick=2s");
     let late = site.spawn_until(site.command("promote", &[]), "promote-confirmed", 1);
-    let writer = Writer::start(&source, Duration::from_millis(200));
+    let writer = ClusterWorkload::start(&source, Duration::from_millis(200));
     until("the writer writes", || !source.hot().is_empty());
     late.thaw();
     assert!(
@@ -340,7 +343,7 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
     );
     writer.finish();
 
-    let (Side::Pg(db), before) = (&source, sink.keys("/")) else {
+    let (RouteSide::Pg(db), before) = (&source, sink.keys("/")) else {
         panic!()
     };
     db.run("truncate kv");
@@ -351,7 +354,7 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
 
 #[test]
 fn a_source_that_is_harmed_while_the_operator_answers_is_not_used() {
-    let disaster = Disaster::new("sqlite", Empty);
+    let disaster = DisasterFixture::new("sqlite", Empty);
     let (site, before) = (&disaster.site, disaster.sink.dump(now_us()));
     let waiting = site.spawn_until(site.command("promote", &[]), "promote-confirmed", 1);
     disaster.harm(Empty);

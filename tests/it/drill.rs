@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use driftless_testkit::boto::{DynamoDb, simulated};
 use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{etcd, pg};
@@ -61,7 +61,7 @@ fn remove(backend: &SqliteDb, authority: &str) {
 }
 
 /// Runs `drill`, and checks that nothing of it is left.
-fn drill(site: &Site, code: i32, teleport: &Path) -> Value {
+fn drill(site: &TestSite, code: i32, teleport: &Path) -> Value {
     let done = site.run(
         "drill",
         &["--json", "--teleport", teleport.to_str().unwrap()],
@@ -71,12 +71,12 @@ fn drill(site: &Site, code: i32, teleport: &Path) -> Value {
     serde_json::from_str(done.stdout.lines().last().unwrap_or("null")).unwrap()
 }
 
-fn scratch(site: &Site) -> PathBuf {
+fn scratch(site: &TestSite) -> PathBuf {
     site.folder().join("state/drilled/drill/scratch")
 }
 
 /// The auth servers that run on the scratch copy of this site.
-fn servers(site: &Site) -> Vec<String> {
+fn servers(site: &TestSite) -> Vec<String> {
     let listed = Command::new("ps").args(["-eo", "args"]).output().unwrap();
     let place = scratch(site).display().to_string();
     let is_there = |line: &&str| line.contains(&place) && line.contains("teleport.yaml");
@@ -100,7 +100,7 @@ fn auth_server_runs_on_a_copy_in_each_backend() {
         DynamoDb::absent_at(simulated(&json!({})), "drill").yaml(),
     ];
     for sink in sinks {
-        let site = Site::new(
+        let site = TestSite::new(
             "drill",
             &format!("name: drilled\nsrc: {}\ndst: {sink}\n", source.yaml()),
         );
@@ -128,7 +128,7 @@ fn copy_on_which_no_cluster_can_run_fails_the_drill() {
     let folder = tempfile::tempdir().unwrap();
     let source = new_cluster(folder.path());
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "drill-refused",
         &format!(
             "name: drilled\nsrc: {}\ndst: {}\n",
@@ -179,7 +179,7 @@ fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
     let folder = tempfile::tempdir().unwrap();
     let source = new_cluster(folder.path());
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "drill-killed",
         &format!(
             "name: drilled\nsrc: {}\ndst: {}\n",
@@ -204,7 +204,7 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
         new_cluster(folder.path()),
         SqliteDb::at(folder.path().join("dst")),
     );
-    let site = Site::watched(
+    let site = TestSite::watched(
         "drill-more",
         &format!(
             "name: drilled\nsrc: {}\ndst: {}\nverify_every: never",
@@ -263,7 +263,7 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
 
 #[test]
 fn a_backup_alone_is_enough_for_a_drill() {
-    let site = Site::new("drilled-backup", "");
+    let site = TestSite::new("drilled-backup", "");
     let backend = new_cluster(site.folder());
     let uri = format!("file://{}/bucket", site.folder().display());
     site.configure(&format!(
@@ -291,7 +291,7 @@ fn a_backup_alone_is_enough_for_a_drill() {
 #[test]
 #[ignore = "make test-long"]
 fn a_drill_tries_the_standbys_file_and_a_lock() {
-    let site = Site::new("drill-standby", "");
+    let site = TestSite::new("drill-standby", "");
     let source = new_cluster(site.folder());
     let sink = SqliteDb::at(site.folder().join("dst"));
     site.configure(&format!(
@@ -335,7 +335,7 @@ fn a_drill_tries_the_standbys_file_and_a_lock() {
 /// Kills a drill on `sink` whose server never gets ready, and stops a second one. `stores` counts the tables, databases
 /// or keys that are named like a drill's.
 fn assert_only_marked_stores_go(sink: &str, stores: impl Fn() -> usize) {
-    let site = Site::new("drill-real", "");
+    let site = TestSite::new("drill-real", "");
     site.configure(&format!(
         "name: drilled\nsrc: {}\ndst: {sink}",
         new_cluster(site.folder()).yaml()

@@ -1,18 +1,18 @@
 //! What `verify` calls equal, checked with `psql`: it never reports equality for data that it has not compared.
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 /// Two databases, the source with these tables, and a site that copies the tables that match `patterns`.
-fn route(name: &str, tables: &str, patterns: &str) -> (PgDb, PgDb, Site) {
+fn route(name: &str, tables: &str, patterns: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink) = (
         PgDb::empty(pg::primary(), name),
         PgDb::empty(pg::secondary(), name),
     );
     source.run(tables);
-    let site = Site::new(name, &yaml(name, &source.url(), &sink, patterns));
+    let site = TestSite::new(name, &yaml(name, &source.url(), &sink, patterns));
     (source, sink, site)
 }
 

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use driftless_core::yaml::Environment;
+use driftless_core::yaml::ExpansionEnvironment;
 
 /// The files that the examples ask their user to create.
-struct Keys;
+struct ExampleKeyFiles;
 
-impl Environment for Keys {
+impl ExpansionEnvironment for ExampleKeyFiles {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }
@@ -29,7 +29,12 @@ fn each_example_is_valid_and_listed() {
     {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
-        driftless::config::parse(name, &std::fs::read_to_string(&path).unwrap(), &Keys).unwrap();
+        driftless::config::parse(
+            name,
+            &std::fs::read_to_string(&path).unwrap(),
+            &ExampleKeyFiles,
+        )
+        .unwrap();
         assert!(
             include_str!("../../examples/README.md").contains(&format!("(config/{name})")),
             "{name} is not listed"

@@ -1,13 +1,13 @@
 //! `failback`: one file serves both directions, on every machine.
 
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, etcd, pg};
 use serde_json::json;
 
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 use crate::standby::cloned;
 
 fn resource(kind: &str, name: &str) -> String {
@@ -16,8 +16,8 @@ fn resource(kind: &str, name: &str) -> String {
 }
 
 /// Moves a cluster from `old` to `new`, back, and restores the first direction.
-fn round_trip(name: &str, old: &Side, new: &Side) {
-    let site = Site::new(name, "");
+fn round_trip(name: &str, old: &RouteSide, new: &RouteSide) {
+    let site = TestSite::new(name, "");
     let tapes = |side: &str| site.folder().join(side);
     let objects = |side| {
         format!(
@@ -34,7 +34,7 @@ fn round_trip(name: &str, old: &Side, new: &Side) {
     );
     site.configure(&yaml);
     std::fs::create_dir(tapes("a")).unwrap();
-    let follows = |site: &Site, from: &Side, to: &Side, key: &str| {
+    let follows = |site: &TestSite, from: &RouteSide, to: &RouteSide, key: &str| {
         let running = site.start("run", &["--takeover"]);
         site.until_caught_up(PATIENCE);
         from.set(key, "planted");
@@ -73,7 +73,7 @@ fn round_trip(name: &str, old: &Side, new: &Side) {
         (new.keys("/"), Some(0))
     );
     // A machine that has never seen the pipeline learns its direction from the backends.
-    let other = Site::new(&format!("{name}-other"), &yaml);
+    let other = TestSite::new(&format!("{name}-other"), &yaml);
     follows(&other, new, old, "/second");
 
     new.set("/third", "planted");
@@ -98,8 +98,8 @@ fn from_sqlite_to_etcd_and_back() {
     let folder = tempfile::tempdir().unwrap();
     round_trip(
         "failback-a",
-        &Side::sqlite(folder.path(), Some(&cluster_items())),
-        &Side::etcd(etcd::sink(), "failback"),
+        &RouteSide::sqlite(folder.path(), Some(&cluster_items())),
+        &RouteSide::etcd(etcd::sink(), "failback"),
     );
 }
 
@@ -108,8 +108,8 @@ fn from_sqlite_to_etcd_and_back() {
 fn from_postgresql_to_dynamodb_and_back() {
     round_trip(
         "failback-b",
-        &Side::pg(pg::primary(), "failback", Some(&cluster_items())),
-        &Side::dynamo(boto::simulated(&json!({})), "failback", None),
+        &RouteSide::pg(pg::primary(), "failback", Some(&cluster_items())),
+        &RouteSide::dynamo(boto::simulated(&json!({})), "failback", None),
     );
 }
 
@@ -127,7 +127,7 @@ fn raw_tables_fail_back() {
             db.url()
         )
     };
-    let site = Site::new(
+    let site = TestSite::new(
         "failback-raw",
         &format!(
             "name: failback-raw\nsrc: {}\ndst: {}\n",
@@ -293,7 +293,7 @@ fn the_first_backend_is_lost_again_just_after_the_cluster_went_back() {
     }
 }
 
-fn other_name() -> Item {
+fn other_name() -> TeleportItem {
     let spec = json!({"cluster_name": "example.com", "cluster_id": "0b7f6f0e-5a43-4c0a-9d55-3f1e7c2a9b10"});
     item("/cluster_configuration/name", &json!({ "spec": spec }))
 }
@@ -354,7 +354,7 @@ fn the_runbook_works_as_it_is_written() {
 #[test]
 #[ignore = "make test-long"]
 fn an_item_that_the_replica_could_not_hold_survives_the_failback() {
-    let site = Site::new("failback-large", "");
+    let site = TestSite::new("failback-large", "");
     let mut items = cluster_items();
     items.push(crate::promote::item(
         "/roles/large/params",

@@ -10,21 +10,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use driftless_core::timing::Timing;
+use driftless_core::timing::TimingSettings;
 use driftless_testkit::bench::{self, Measurement};
-use driftless_testkit::etcd::{self, Certificates, Etcd, Release, Setup};
-use driftless_testkit::link::{Link, Spent};
-use driftless_testkit::program::{Site, has_passed};
-use driftless_testkit::teleport::{Item, PG_SCHEMA, PgDb, uuid};
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup, TestCertificates};
+use driftless_testkit::link::{LatencyLink, LinkUsage};
+use driftless_testkit::program::{TestSite, has_passed};
+use driftless_testkit::teleport::{PG_SCHEMA, PgDb, TeleportItem, uuid};
 use driftless_testkit::until::within;
 use driftless_testkit::{boto, pg, pg_tls, port, scale, timing};
 use etcd_client::{Client, ConnectOptions, Txn, TxnOp, WatchOptions};
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 
-use crate::planned::Planned;
+use crate::planned::PlannedFailoverDriver;
 use crate::promote::cluster_items;
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 use crate::scaling::CHECKSUM;
 
 const PATIENCE: Duration = Duration::from_secs(900);
@@ -38,16 +38,16 @@ const STEPS: [&str; 6] = [
 ];
 
 /// A backend behind a link. The test's own clients go around the link.
-struct Remote {
-    side: Side,
-    link: Link,
+struct DistantBackend {
+    side: RouteSide,
+    link: LatencyLink,
     /// For etcd: its certificates, and a client for writes in bulk.
-    etcd: Option<(Certificates, tokio::runtime::Runtime, Client)>,
+    etcd: Option<(TestCertificates, tokio::runtime::Runtime, Client)>,
 }
 
-impl Remote {
+impl DistantBackend {
     /// Creates a backend with `items`, or one that driftless has yet to set up.
-    fn new(kind: &str, items: Option<&[Item]>) -> Self {
+    fn new(kind: &str, items: Option<&[TeleportItem]>) -> Self {
         match kind {
             "postgresql" => {
                 let server = match items {
@@ -55,16 +55,16 @@ impl Remote {
                     None => &pg_tls::secure_secondary().pg,
                 };
                 Self {
-                    side: Side::pg(server, "far", items),
-                    link: Link::to(server.port),
+                    side: RouteSide::pg(server, "far", items),
+                    link: LatencyLink::to(server.port),
                     etcd: None,
                 }
             }
             "dynamodb" => {
                 let server = boto::simulated(&json!({}));
                 Self {
-                    side: Side::dynamo(server, "far", items),
-                    link: Link::to(server.service.port),
+                    side: RouteSide::dynamo(server, "far", items),
+                    link: LatencyLink::to(server.service.port),
                     etcd: None,
                 }
             }
@@ -72,9 +72,9 @@ impl Remote {
         }
     }
 
-    fn etcd(items: &[Item]) -> Self {
+    fn etcd(items: &[TeleportItem]) -> Self {
         let (certificates, plain) = (
-            Certificates::generate(),
+            TestCertificates::generate(),
             format!("http://127.0.0.1:{}", port::free()),
         );
         let options = &[
@@ -82,13 +82,17 @@ impl Remote {
             "--auth-token-ttl=3600",
             "--quota-backend-bytes=8000000000",
         ];
-        let setup = Setup {
+        let setup = EtcdSetup {
             certificates: Some(&certificates),
             mutual: true,
             options,
-            ..Setup::default()
+            ..EtcdSetup::default()
         };
-        let server = Box::leak(Box::new(Etcd::start("far", Release::usual(), &setup)));
+        let server = Box::leak(Box::new(EtcdServer::start(
+            "far",
+            EtcdRelease::usual(),
+            &setup,
+        )));
         server.replace(&server.url(), &format!("{},{plain}", server.url()));
         server.restart();
         server.ask_for_users("unused", "/", false);
@@ -103,7 +107,10 @@ impl Remote {
                 Some(login.with_user("root", etcd::PASSWORD)),
             ))
             .unwrap();
-        let (link, side) = (Link::to(server.port), Side::etcd_with(server, "far", items));
+        let (link, side) = (
+            LatencyLink::to(server.port),
+            RouteSide::etcd_with(server, "far", items),
+        );
         Self {
             side,
             link,
@@ -123,13 +130,15 @@ impl Remote {
     fn yaml(&self) -> serde_json::Value {
         let address = format!("127.0.0.1:{}", self.link.port);
         match (&self.side, &self.etcd) {
-            (Side::Pg(db), _) => json!({"type": "postgresql", "conn_string": self.conn_string(db)}),
-            (Side::Etcd(db, _), Some((files, ..))) => json!({
+            (RouteSide::Pg(db), _) => {
+                json!({"type": "postgresql", "conn_string": self.conn_string(db)})
+            }
+            (RouteSide::Etcd(db, _), Some((files, ..))) => json!({
                 "type": "etcd", "peers": [format!("https://{address}")], "prefix": db.prefix,
                 "tls_ca_file": files.file("ca.crt"), "tls_cert_file": files.file("root.crt"),
                 "tls_key_file": files.file("root.key"), "username": "root", "password_file": files.file("password"),
             }),
-            (Side::Dynamo(db, _), _) => json!({
+            (RouteSide::Dynamo(db, _), _) => json!({
                 "type": "dynamodb", "table_name": db.table, "region": "us-east-1", "endpoint": format!("http://{address}"),
                 "access_key": "test", "secret_key": "test",
             }),
@@ -140,7 +149,9 @@ impl Remote {
     /// PostgreSQL compares a million items much faster than this process does.
     fn assert_in(&self, sink: &Self) {
         match (&self.side, &sink.side) {
-            (Side::Pg(from), Side::Pg(to)) => assert_eq!(from.run(CHECKSUM), to.run(CHECKSUM)),
+            (RouteSide::Pg(from), RouteSide::Pg(to)) => {
+                assert_eq!(from.run(CHECKSUM), to.run(CHECKSUM))
+            }
             (from, to) => from.assert_in(to),
         }
     }
@@ -149,11 +160,11 @@ impl Remote {
     fn add(&self, prefix: &str, count: u64) {
         let key = |n: u64| format!("{prefix}{:016x}", n.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         match (&self.side, &self.etcd) {
-            (Side::Pg(db), _) => drop(db.run(&format!(
+            (RouteSide::Pg(db), _) => drop(db.run(&format!(
                 "do $$ begin for n in 1..{count}/10 loop insert into kv select ('{prefix}' || gen_random_uuid())::bytea, \
                  repeat('x', 500)::bytea, null, gen_random_uuid() from generate_series(1, 10); commit; end loop; end $$"
             ))),
-            (Side::Etcd(db, _), Some((_, runtime, client))) => {
+            (RouteSide::Etcd(db, _), Some((_, runtime, client))) => {
                 let put = |n| {
                     TxnOp::put(
                         db.stored(&key(n)),
@@ -173,8 +184,8 @@ impl Remote {
                     },
                 ));
             }
-            (Side::Dynamo(db, _), _) => {
-                let item = |n| Item {
+            (RouteSide::Dynamo(db, _), _) => {
+                let item = |n| TeleportItem {
                     key: key(n),
                     value: Some(vec![b'x'; 500]),
                     expires: None,
@@ -188,23 +199,23 @@ impl Remote {
 }
 
 /// The seconds and the counts of one step.
-type Cost = (f64, Spent);
+type StepCost = (f64, LinkUsage);
 
-fn measure(link: &Link, work: impl FnOnce()) -> Cost {
+fn measure(link: &LatencyLink, work: impl FnOnce()) -> StepCost {
     let begun = Instant::now();
     let spent = link.count(work);
     (begun.elapsed().as_secs_f64(), spent)
 }
 
-fn source(kind: &str, rows: u64) -> Remote {
-    let source = Remote::new(kind, Some(&cluster_items()));
+fn source(kind: &str, rows: u64) -> DistantBackend {
+    let source = DistantBackend::new(kind, Some(&cluster_items()));
     source.add("/apps/", rows);
     source
 }
 
 /// Returns a site with the defaults of a cluster. A benchmark also has a backup.
-fn site(name: &str, source: &Remote, sink: &Remote) -> Site {
-    let site = Site::new("far", "");
+fn site(name: &str, source: &DistantBackend, sink: &DistantBackend) -> TestSite {
+    let site = TestSite::new("far", "");
     let mut yaml = format!(
         "name: {name}\nsrc: {}\ndst: {}\n",
         source.yaml(),
@@ -216,9 +227,9 @@ fn site(name: &str, source: &Remote, sink: &Remote) -> Site {
     site.configure(&yaml);
 
     // With the short periods of other tests, polls would be most of the round trips.
-    let mut usual = Timing {
+    let mut usual = TimingSettings {
         limits: timing::timing().limits,
-        ..Timing::default()
+        ..TimingSettings::default()
     };
     usual.periods.first_verify = PATIENCE;
     site.timing(
@@ -231,9 +242,9 @@ fn site(name: &str, source: &Remote, sink: &Remote) -> Site {
 }
 
 /// Measures `promote` with these `options`, beside a running process whose source is far, and has just been written.
-fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> Cost {
+fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> StepCost {
     let source = source(kind, rows);
-    let sink = Remote::new(kind, None);
+    let sink = DistantBackend::new(kind, None);
     let site = site("far-promote", &source, &sink);
     source.link.set(round_trip);
     let running = site.start("run", &[]);
@@ -250,8 +261,8 @@ fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> C
 
 /// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
 /// Calls `done` with each cost as soon as it is known.
-fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(Cost)) {
-    let (source, sink) = (source(kind, rows), Remote::new(kind, None));
+fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(StepCost)) {
+    let (source, sink) = (source(kind, rows), DistantBackend::new(kind, None));
     let site = site(&format!("far-{far}"), &source, &sink);
     let link = if far == "src" {
         &source.link
@@ -283,7 +294,9 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
     }
     done(command("verify"));
     let mut planned = None;
-    done(measure(link, || planned = Some(Planned::start(&site))));
+    done(measure(link, || {
+        planned = Some(PlannedFailoverDriver::start(&site))
+    }));
     if far == "dst" && rows >= CHANGES && kind != "dynamodb" {
         let mut all = delays(&source, &sink);
         all.sort_by(f64::total_cmp);
@@ -299,7 +312,7 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
     }));
     assert_eq!(planned.unwrap().exit_code(), Some(0));
     assert_eq!(sink.side.keys("/last").len(), 1);
-    if let Side::Pg(db) = &source.side {
+    if let RouteSide::Pg(db) = &source.side {
         db.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots");
     }
 }
@@ -307,9 +320,9 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
 const CHANGES: u64 = 10_000;
 
 /// Commits one change each millisecond, and returns the milliseconds until each is visible in the replica.
-fn delays(source: &Remote, sink: &Remote) -> Vec<f64> {
+fn delays(source: &DistantBackend, sink: &DistantBackend) -> Vec<f64> {
     match (&source.side, &sink.side, &source.etcd, &sink.etcd) {
-        (Side::Pg(from), Side::Pg(to), ..) => std::thread::scope(|scope| {
+        (RouteSide::Pg(from), RouteSide::Pg(to), ..) => std::thread::scope(|scope| {
             scope.spawn(|| {
                 from.run(&format!(
                     "do $$ declare start timestamptz = now() + '1s'; begin for n in 1..{CHANGES} loop \
@@ -327,8 +340,8 @@ fn delays(source: &Remote, sink: &Remote) -> Vec<f64> {
             millis.lines().map(|line| line.parse().unwrap()).collect()
         }),
         (
-            Side::Etcd(from, _),
-            Side::Etcd(to, _),
+            RouteSide::Etcd(from, _),
+            RouteSide::Etcd(to, _),
             Some((_, runtime, writer)),
             Some((.., reader)),
         ) => runtime.block_on(async {
@@ -422,10 +435,10 @@ fn dynamodb_keeps_its_budget_of_round_trips() {
 }
 
 fn postgresql_peers(
-    source: &Remote,
+    source: &DistantBackend,
     db: &Arc<PgDb>,
     rows: u64,
-) -> Vec<(&'static str, usize, Cost)> {
+) -> Vec<(&'static str, usize, StepCost)> {
     // By default, the server starts one worker every five seconds, which says nothing about its speed.
     let server = pg::own("subscriber", &["wal_retrieve_retry_interval=50ms"]);
     let (native, dumped, from) = (
@@ -490,9 +503,9 @@ fn postgresql_peers(
 }
 
 /// Measures `etcdctl make-mirror`, which runs beside the destination. It has no position, and so no backlog.
-fn make_mirror(source: &Remote, prefix: &str, rows: u64) -> Cost {
+fn make_mirror(source: &DistantBackend, prefix: &str, rows: u64) -> StepCost {
     let (sink, (files, runtime, _)) = (
-        Etcd::start("mirror", Release::usual(), &Setup::default()),
+        EtcdServer::start("mirror", EtcdRelease::usual(), &EtcdSetup::default()),
         source.etcd.as_ref().unwrap(),
     );
     let mut client = runtime
@@ -557,7 +570,7 @@ fn seconds_beside_the_peers() {
 /// Measures each step and each peer once.
 fn round(kind: &str, millis: u64, rows: u64) {
     let round_trip = Duration::from_millis(millis);
-    let report = |far: &str, work: &str, program: &str, (seconds, spent): Cost| {
+    let report = |far: &str, work: &str, program: &str, (seconds, spent): StepCost| {
         let setup = &format!("{kind}, {far} {millis} ms away");
         let counts = format!(
             "{} connections, {} round trips",
@@ -607,15 +620,15 @@ fn round(kind: &str, millis: u64, rows: u64) {
 }
 
 /// Returns each peer's name, the index of its step, and its cost.
-fn peers(kind: &str, round_trip: Duration, rows: u64) -> Vec<(&'static str, usize, Cost)> {
+fn peers(kind: &str, round_trip: Duration, rows: u64) -> Vec<(&'static str, usize, StepCost)> {
     if kind == "dynamodb" {
         return Vec::new();
     }
     let source = source(kind, rows);
     source.link.set(round_trip);
     match &source.side {
-        Side::Pg(db) => postgresql_peers(&source, db, rows),
-        Side::Etcd(db, _) => vec![("make-mirror", 1, make_mirror(&source, &db.prefix, rows))],
+        RouteSide::Pg(db) => postgresql_peers(&source, db, rows),
+        RouteSide::Etcd(db, _) => vec![("make-mirror", 1, make_mirror(&source, &db.prefix, rows))],
         _ => unreachable!(),
     }
 }

@@ -5,35 +5,35 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{FUTURE, Item, assert_same, expected, now_us, uuid};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{FUTURE, TeleportItem, assert_same, expected, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 /// A route between two stores, with a folder for SQLite files.
-struct Route {
+struct FilterFixture {
     /// The stream's name. Slots on one server need different names.
     name: String,
     folder: tempfile::TempDir,
-    source: Side,
-    sink: Side,
+    source: RouteSide,
+    sink: RouteSide,
 }
 
 const ROUTES: [&str; 4] = ["ss", "sp", "ps", "pp"];
 
-impl Route {
-    fn new(name: &str, route: &str, items: &[Item]) -> Self {
+impl FilterFixture {
+    fn new(name: &str, route: &str, items: &[TeleportItem]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let hint = format!("filter_{name}");
         let source = match &route[..1] {
-            "s" => Side::sqlite(&folder.path().join("src"), Some(items)),
-            _ => Side::pg(pg::primary(), &hint, Some(items)),
+            "s" => RouteSide::sqlite(&folder.path().join("src"), Some(items)),
+            _ => RouteSide::pg(pg::primary(), &hint, Some(items)),
         };
         let sink = match &route[1..] {
-            "s" => Side::sqlite(&folder.path().join("dst"), None),
-            _ => Side::pg(pg::own("searched", &[]), &hint, None),
+            "s" => RouteSide::sqlite(&folder.path().join("dst"), None),
+            _ => RouteSide::pg(pg::own("searched", &[]), &hint, None),
         };
         Self {
             name: format!("{hint}_{route}"),
@@ -51,20 +51,20 @@ impl Route {
     /// The folder with all files of the destination, including those that its store keeps beside the data.
     fn bytes(&self) -> PathBuf {
         match &self.sink {
-            Side::Sqlite(db) => db.folder.clone(),
-            Side::Pg(db) => db.server.data.clone(),
+            RouteSide::Sqlite(db) => db.folder.clone(),
+            RouteSide::Pg(db) => db.server.data.clone(),
             _ => panic!("this test does not use that backend"),
         }
     }
 
-    fn assert_sink(&self, wanted: &[Item]) {
+    fn assert_sink(&self, wanted: &[TeleportItem]) {
         let now = now_us();
         assert_same(&expected(wanted, now), &self.sink.dump(now));
     }
 }
 
-pub fn item(key: &str, value: &str) -> Item {
-    Item {
+pub fn item(key: &str, value: &str) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(value.into()),
         expires: None,
@@ -72,25 +72,25 @@ pub fn item(key: &str, value: &str) -> Item {
     }
 }
 
-pub fn expiring(key: &str, value: &str) -> Item {
-    Item {
+pub fn expiring(key: &str, value: &str) -> TeleportItem {
+    TeleportItem {
         expires: Some(FUTURE),
         ..item(key, value)
     }
 }
 
-pub fn put(side: &Side, item: &Item) {
+pub fn put(side: &RouteSide, item: &TeleportItem) {
     match side {
-        Side::Sqlite(db) => db.put(item),
-        Side::Pg(db) => db.put(item),
+        RouteSide::Sqlite(db) => db.put(item),
+        RouteSide::Pg(db) => db.put(item),
         _ => panic!("this test does not use that backend"),
     }
 }
 
-pub fn delete(side: &Side, key: &str) {
+pub fn delete(side: &RouteSide, key: &str) {
     match side {
-        Side::Sqlite(db) => db.delete(key),
-        Side::Pg(db) => db.delete(key),
+        RouteSide::Sqlite(db) => db.delete(key),
+        RouteSide::Pg(db) => db.delete(key),
         _ => panic!("this test does not use that backend"),
     }
 }
@@ -115,10 +115,10 @@ pub fn files_with(folder: &Path, word: &str) -> Vec<PathBuf> {
 }
 
 /// A dump of the destination by `pg_dump` or `sqlite3`.
-pub fn dumped(sink: &Side) -> String {
+pub fn dumped(sink: &RouteSide) -> String {
     let output = match sink {
-        Side::Sqlite(db) => Command::new("sqlite3").arg(db.file()).arg(".dump").output(),
-        Side::Pg(db) => Command::new(db.server.bin.join("pg_dump"))
+        RouteSide::Sqlite(db) => Command::new("sqlite3").arg(db.file()).arg(".dump").output(),
+        RouteSide::Pg(db) => Command::new(db.server.bin.join("pg_dump"))
             .args([
                 "-h",
                 &db.server.data.parent().unwrap().display().to_string(),
@@ -140,7 +140,7 @@ pub fn dumped(sink: &Side) -> String {
 
 /// Fails if a word is anywhere in the destination, in the program's state or in its log. The journal is left out,
 /// because it holds the source's data.
-fn assert_nowhere(route: &Route, site: &Site, word: &str) {
+fn assert_nowhere(route: &FilterFixture, site: &TestSite, word: &str) {
     let mut found = files_with(&route.bytes(), word);
     found.extend(files_with(&site.folder().join("state"), word));
     found.retain(|path| {
@@ -163,14 +163,14 @@ fn assert_nowhere(route: &Route, site: &Site, word: &str) {
 
 /// A cluster with a secret in each class: first the hidden items, then the shown ones. Many keys are secrets
 /// themselves, as those of join tokens are.
-pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
+pub fn cluster(canary: &str) -> (Vec<TeleportItem>, Vec<TeleportItem>) {
     let secret = |key: &str| {
         item(
             key,
             &format!("{{\"kind\":\"x\",\"key\":\"{canary}-of-{}\"}}", key.len()),
         )
     };
-    let mut hidden: Vec<Item> = [
+    let mut hidden: Vec<TeleportItem> = [
         "/authorities/host/example.com",
         "/authorities/deactivated/user/example.com",
         "/cluster_configuration/name",
@@ -229,7 +229,7 @@ pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
     let mut all = shown.clone();
     all.extend(hidden);
     for (list, extra) in [(&mut all, auth.as_str()), (&mut shown, "")] {
-        list.push(Item {
+        list.push(TeleportItem {
             revision: uuid(7),
             ..item("/web/users/alice/params", &user(extra))
         });
@@ -238,7 +238,7 @@ pub fn cluster(canary: &str) -> (Vec<Item>, Vec<Item>) {
 }
 
 /// Fails unless the log names the unknown classes, without revealing a key.
-fn assert_told(site: &Site) {
+fn assert_told(site: &TestSite) {
     let log = site.log();
     assert!(
         log.contains("/no/") && !log.contains("that/anybody"),
@@ -253,11 +253,11 @@ fn a_copy_for_a_test_cluster_contains_no_secret() {
     for route in ROUTES {
         let canary = format!("Canary-Copy-{route}-{}", std::process::id());
         let (all, shown) = cluster(&canary);
-        let route = Route::new("copy", route, &all);
-        let site = Site::watched("filter-copy", &route.yaml("profile: test-cluster\n"));
+        let route = FilterFixture::new("copy", route, &all);
+        let site = TestSite::watched("filter-copy", &route.yaml("profile: test-cluster\n"));
         assert_eq!(
             files_with(route.folder.path(), &canary).is_empty(),
-            matches!(route.source, Side::Pg(_))
+            matches!(route.source, RouteSide::Pg(_))
         );
         site.done("check", &[]);
         let copied = site.done("clone", &[]);
@@ -276,8 +276,8 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
     for route in ROUTES {
         let canary = format!("Canary-Run-{route}-{}", std::process::id());
         let (all, mut shown) = cluster(&canary);
-        let route = Route::new("run", route, &all);
-        let site = Site::watched("filter-run", &route.yaml("profile: test-cluster\n"));
+        let route = FilterFixture::new("run", route, &all);
+        let site = TestSite::watched("filter-run", &route.yaml("profile: test-cluster\n"));
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
         route.assert_sink(&shown);
@@ -308,7 +308,7 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
         );
         put(
             &route.source,
-            &Item {
+            &TeleportItem {
                 revision: uuid(9),
                 ..item("/web/users/alice/params", &format!("gob {canary}"))
             },
@@ -326,7 +326,7 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
             "/web/users/bob/params",
             &format!("{{\"spec\":{{\"LOCAL_AUTH\":\"{canary}\"}},\"n\":1.0}}"),
         );
-        shown.push(Item {
+        shown.push(TeleportItem {
             value: Some(b"{\"spec\":{},\"n\":1.0}".to_vec()),
             ..bob
         });
@@ -360,13 +360,13 @@ const RULES: &str = "exclude: [/secret/]\ndrop: presence\nrename:\n  - { from: /
     - { prefix: /json/, field: size, value: 7 }\n";
 
 /// Items, each with its image under the rules. `None` means that the rules leave the item out.
-fn ruled() -> Vec<(Item, Option<Item>)> {
-    let same = |item: Item| (item.clone(), Some(item));
+fn ruled() -> Vec<(TeleportItem, Option<TeleportItem>)> {
+    let same = |item: TeleportItem| (item.clone(), Some(item));
     let named = |from: &str, to: &str| (item(from, "{}"), Some(item(to, "{}")));
-    let masked = |old: Item, new: &str| {
+    let masked = |old: TeleportItem, new: &str| {
         (
             old.clone(),
-            Some(Item {
+            Some(TeleportItem {
                 value: Some(new.into()),
                 ..old
             }),
@@ -396,9 +396,9 @@ fn ruled() -> Vec<(Item, Option<Item>)> {
     ]
 }
 
-fn start(name: &str, route: &str, rest: &str) -> (Route, Site) {
+fn start(name: &str, route: &str, rest: &str) -> (FilterFixture, TestSite) {
     let items = ruled();
-    let route = Route::new(
+    let route = FilterFixture::new(
         name,
         route,
         &items
@@ -409,14 +409,14 @@ fn start(name: &str, route: &str, rest: &str) -> (Route, Site) {
     let value = route.folder.path().join("value");
     std::fs::write(&value, "put in\n").unwrap();
     let rules = RULES.replace("VALUE", &value.display().to_string());
-    let site = Site::new(
+    let site = TestSite::new(
         &format!("filter-{name}"),
         &route.yaml(&format!("{rules}{rest}")),
     );
     (route, site)
 }
 
-fn image() -> Vec<Item> {
+fn image() -> Vec<TeleportItem> {
     ruled().into_iter().filter_map(|(_, image)| image).collect()
 }
 
@@ -449,7 +449,7 @@ fn renames_and_replacements_apply_to_every_change() {
             (item("/secret/b", HUSH), None),
         ] {
             // The mask changes only the value.
-            let new = new.map(|new| Item {
+            let new = new.map(|new| TeleportItem {
                 revision: old.revision.clone(),
                 ..new
             });
@@ -459,7 +459,7 @@ fn renames_and_replacements_apply_to_every_change() {
             });
             wanted.extend(new);
         }
-        if let Side::Pg(db) = &route.source {
+        if let RouteSide::Pg(db) = &route.source {
             db.run("update kv set key = '/a/moved' where key = '/x/1'; update kv set key = '/secret/c' where key = '/plain'");
             wanted.retain(|item| !matches!(item.key.as_str(), "/y/1" | "/plain"));
             wanted.push(item("/renamed/a/moved", "{}"));
@@ -474,7 +474,7 @@ fn renames_and_replacements_apply_to_every_change() {
 }
 
 /// Fails unless `verify` finds this many missing, extra and different items.
-fn differs(site: &Site, wanted: [u64; 3]) {
+fn differs(site: &TestSite, wanted: [u64; 3]) {
     let finished = site.run("verify", &["--json"]);
     let json: Value = finished.json();
     let found = ["missing", "extra", "different"].map(|key| json[key].as_u64().unwrap());
@@ -537,7 +537,7 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
         site.until_caught_up(PATIENCE);
         let theirs = item("/secret/own", "theirs");
         put(&route.sink, &theirs);
-        let Side::Pg(db) = &route.source else {
+        let RouteSide::Pg(db) = &route.source else {
             panic!("PostgreSQL")
         };
         // A source that is seen empty is held.
@@ -562,8 +562,8 @@ fn a_truncate_keeps_foreign_items_at_the_destination() {
 #[ignore = "make test-long"]
 fn a_key_that_collides_with_a_renamed_one_stops_the_stream() {
     for route in ["ss", "pp"] {
-        let route = Route::new("collide", route, &[item("/a/k", "{}")]);
-        let site = Site::new(
+        let route = FilterFixture::new("collide", route, &[item("/a/k", "{}")]);
+        let site = TestSite::new(
             "filter-collide",
             &route.yaml("rename: { from: /a/, to: /b/ }\n"),
         );
@@ -598,8 +598,8 @@ fn a_changed_filter_is_resynced_or_refused() {
             item("/out/k", "old"),
             item("/roles/r/params", "{}"),
         ];
-        let route = Route::new("scope", route, &items);
-        let site = Site::new("filter-scope", "");
+        let route = FilterFixture::new("scope", route, &items);
+        let site = TestSite::new("filter-scope", "");
         let follow = |rules: &str| {
             site.configure(&route.yaml(rules));
             let program = site.start("run", &[]);
@@ -610,7 +610,7 @@ fn a_changed_filter_is_resynced_or_refused() {
         route.assert_sink(&[item("/a/k", "old"), item("/roles/r/params", "{}")]);
         // Newly included items and changed masks are resynced.
         follow("replace: { prefix: /a/, value: mask }\n");
-        let masked = Item {
+        let masked = TeleportItem {
             value: Some(b"mask".to_vec()),
             ..item("/a/k", "old")
         };
@@ -640,9 +640,9 @@ fn a_destination_with_foreign_rows_is_refused_wherever_they_are() {
         item(".locks/a", "theirs"),
         item("/authorities/host/theirs", "theirs"),
     ];
-    let route = Route::new("foreign", "ss", &[item("/roles/r/params", "{}")]);
-    let sink = Side::sqlite(&route.folder.path().join("dst"), Some(&theirs));
-    let site = Site::new("filter-foreign", &route.yaml(""));
+    let route = FilterFixture::new("foreign", "ss", &[item("/roles/r/params", "{}")]);
+    let sink = RouteSide::sqlite(&route.folder.path().join("dst"), Some(&theirs));
+    let site = TestSite::new("filter-foreign", &route.yaml(""));
     for verb in ["clone", "run", "check"] {
         let finished = site.run(verb, &[]);
         assert_ne!(finished.code, Some(0), "{verb}");
@@ -654,7 +654,7 @@ fn a_destination_with_foreign_rows_is_refused_wherever_they_are() {
     // With this profile, the stream never writes an authority, so foreign ones do not matter.
     site.configure(&route.yaml("profile: test-cluster\n"));
     site.done("clone", &[]);
-    let all: Vec<Item> = theirs
+    let all: Vec<TeleportItem> = theirs
         .into_iter()
         .chain([item("/roles/r/params", "{}")])
         .collect();

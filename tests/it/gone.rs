@@ -2,13 +2,13 @@
 //! not changed for two minutes. The copy must have everything by then, even after a restart. And `promote` must
 //! not wait for that region, whatever the running process is doing.
 
-use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
 use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::simulated::Simulated;
-use driftless_testkit::sqlite::Locked;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::simulated::SimulatedDynamo;
+use driftless_testkit::sqlite::SqliteLockHolder;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items};
 use driftless_testkit::timing::timing;
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
@@ -17,10 +17,10 @@ use crate::lifecycle::outlives_promotion;
 use crate::promote::{cluster_items, receipt};
 
 /// A source and the proxy in front of it.
-struct Region {
+struct ProxiedSource {
     hint: &'static str,
     src: String,
-    way: Proxy,
+    way: FaultProxy,
     /// The number of changes that the journal has and the copy lacks.
     late: usize,
     /// Makes these changes.
@@ -28,7 +28,7 @@ struct Region {
 }
 
 /// A cluster that can be promoted, with about `count` other items.
-fn cluster_with(count: usize) -> Vec<Item> {
+fn cluster_with(count: usize) -> Vec<TeleportItem> {
     let mut all = cluster_items();
     let others: Vec<_> = items(count)
         .into_iter()
@@ -38,9 +38,9 @@ fn cluster_with(count: usize) -> Vec<Item> {
     all
 }
 
-fn postgresql() -> Region {
+fn postgresql() -> ProxiedSource {
     let source = PgDb::create(pg::primary(), "region", &cluster_with(50));
-    let way = Proxy::to(pg::primary().port);
+    let way = FaultProxy::to(pg::primary().port);
     // Uses many transactions, because the first one would arrive in any case: it is in transit when the
     // source disappears.
     let write = "do $$ begin for n in 1..3000 loop
@@ -48,7 +48,7 @@ fn postgresql() -> Region {
            commit;
          end loop; end $$";
     let src = source.yaml_by(way.port);
-    Region {
+    ProxiedSource {
         hint: "postgresql",
         src,
         way,
@@ -62,11 +62,11 @@ fn each(late: usize, put: impl Fn(&str) + 'static) -> Box<dyn Fn()> {
     Box::new(move || (0..late).for_each(|n| put(&format!("/late/{n}"))))
 }
 
-fn etcd() -> Region {
+fn etcd() -> ProxiedSource {
     let source = EtcdDb::create(etcd::source(), "region", &cluster_with(5));
-    let way = Proxy::to(etcd::source().port);
+    let way = FaultProxy::to(etcd::source().port);
     let src = source.yaml().replace(&etcd::source().url(), &way.url());
-    Region {
+    ProxiedSource {
         hint: "etcd",
         src,
         way,
@@ -75,14 +75,17 @@ fn etcd() -> Region {
     }
 }
 
-fn simulated(hint: &'static str, src: fn(&Simulated, &Proxy) -> String) -> Region {
-    let source = Simulated::start(&json!({"get_records_per_second": 0}), 1);
+fn simulated(
+    hint: &'static str,
+    src: fn(&SimulatedDynamo, &FaultProxy) -> String,
+) -> ProxiedSource {
+    let source = SimulatedDynamo::start(&json!({"get_records_per_second": 0}), 1);
     cluster_items()
         .iter()
         .for_each(|item| source.put(&item.key, item.value.as_deref().unwrap(), None));
-    let way = Proxy::to(source.service.port);
+    let way = FaultProxy::to(source.service.port);
     let src = src(&source, &way);
-    Region {
+    ProxiedSource {
         hint,
         src,
         way,
@@ -91,7 +94,7 @@ fn simulated(hint: &'static str, src: fn(&Simulated, &Proxy) -> String) -> Regio
     }
 }
 
-fn dynamodb() -> Region {
+fn dynamodb() -> ProxiedSource {
     simulated("dynamodb", |source, way| {
         source
             .source("100ms")
@@ -100,7 +103,7 @@ fn dynamodb() -> Region {
 }
 
 /// Only the streams of this region fail, which have a separate address.
-fn streams() -> Region {
+fn streams() -> ProxiedSource {
     simulated("streams", |source, way| {
         source.yaml(&format!(
             ", stream_settle: 100ms, reader_budget: 20, streams_endpoint: '{}'",
@@ -109,8 +112,8 @@ fn streams() -> Region {
     })
 }
 
-fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: bool) {
-    let Region {
+fn what_the_journal_holds_arrives(region: &ProxiedSource, weather: NetworkFault, restarted: bool) {
+    let ProxiedSource {
         hint,
         src,
         way,
@@ -120,7 +123,7 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let name = format!("gone-{hint}-{weather:?}-{restarted}-{}", std::process::id()).to_lowercase();
-    let site = Site::new(
+    let site = TestSite::new(
         &name,
         &format!(
             "name: {name}\nsrc: {src}\ndst: {}\njournal: {{ enabled: true }}\n",
@@ -131,7 +134,7 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     site.until_caught_up(PATIENCE);
 
     // This lock blocks all writes to the destination while the last changes arrive.
-    let lock = Locked::by_another_process(&sink.file(), "begin immediate");
+    let lock = SqliteLockHolder::by_another_process(&sink.file(), "begin immediate");
     write();
     site.wait("the journal has all changes", PATIENCE, || {
         crate::history::count(&site, "/late/") >= *late
@@ -139,7 +142,7 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     way.set(weather);
     if restarted {
         running.kill();
-        if weather == Weather::Silent {
+        if weather == NetworkFault::Silent {
             site.timing("answer=2s,facts=2s,login=5s,connect=3s,request=5s,leave=1s");
         }
         running = site.start("run", &[]);
@@ -154,7 +157,7 @@ fn what_the_journal_holds_arrives(region: &Region, weather: Weather, restarted: 
     assert!(running.stop(PATIENCE).success(), "{}", site.log());
 }
 
-fn a_restart_brings_it(weather: Weather, regions: &[fn() -> Region]) {
+fn a_restart_brings_it(weather: NetworkFault, regions: &[fn() -> ProxiedSource]) {
     std::thread::scope(|scope| {
         for region in regions {
             scope.spawn(move || what_the_journal_holds_arrives(&region(), weather, true));
@@ -164,19 +167,19 @@ fn a_restart_brings_it(weather: Weather, regions: &[fn() -> Region]) {
 
 #[test]
 fn changes_read_before_the_source_was_lost_reach_a_slow_sink() {
-    what_the_journal_holds_arrives(&postgresql(), Weather::Cut, false);
+    what_the_journal_holds_arrives(&postgresql(), NetworkFault::Cut, false);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_restart_after_the_loss_still_delivers_the_journal() {
-    a_restart_brings_it(Weather::Cut, &[postgresql, etcd, dynamodb]);
+    a_restart_brings_it(NetworkFault::Cut, &[postgresql, etcd, dynamodb]);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_restart_delivers_the_journal_while_the_source_is_silent() {
-    a_restart_brings_it(Weather::Silent, &[postgresql, etcd, dynamodb, streams]);
+    a_restart_brings_it(NetworkFault::Silent, &[postgresql, etcd, dynamodb, streams]);
 }
 
 /// Starts a pipeline from `src` into `sink`, and waits until it has caught up.
@@ -186,9 +189,9 @@ fn following(
     sink: &SqliteDb,
     has_journal: bool,
     timing: &str,
-) -> (Site, Running) {
+) -> (TestSite, RunningProgram) {
     let journal = format!("journal: {{ enabled: {has_journal} }}\n");
-    let site = Site::new(
+    let site = TestSite::new(
         name,
         &format!("name: {name}\nsrc: {src}\ndst: {}\n{journal}", sink.yaml()),
     );
@@ -199,7 +202,7 @@ fn following(
 }
 
 /// The running process has lost its connections, and waits for new ones. No timeout helps it within the test.
-fn promote_does_not_wait(region: &Region, has_journal: bool) {
+fn promote_does_not_wait(region: &ProxiedSource, has_journal: bool) {
     let folder = tempfile::tempdir().unwrap();
     let (sink, name) = (
         SqliteDb::at(folder.path()),
@@ -208,13 +211,13 @@ fn promote_does_not_wait(region: &Region, has_journal: bool) {
     let endless = "login=1h,connect=1h,request=1h,watch=1h,leave=1h,facts=1h,answer=1h";
     let (site, running) = following(&name, &region.src, &sink, has_journal, endless);
     let epoch = site.status()["epoch"].as_u64();
-    region.way.set(Weather::Cut);
+    region.way.set(NetworkFault::Cut);
     site.until(
         "the process has begun another session",
         PATIENCE,
         |status| status["epoch"].as_u64() > epoch,
     );
-    region.way.set(Weather::Silent);
+    region.way.set(NetworkFault::Silent);
     site.wait("the process waits for the source", PATIENCE, || {
         region.way.has_client()
     });
@@ -246,7 +249,7 @@ fn promote_does_not_wait_for_a_silent_dynamodb() {
     promote_does_not_wait(&dynamodb(), true);
 }
 
-fn outage(region: &Region, has_journal: bool) {
+fn outage(region: &ProxiedSource, has_journal: bool) {
     let folder = tempfile::tempdir().unwrap();
     let (sink, name) = (
         SqliteDb::at(folder.path()),
@@ -265,13 +268,13 @@ fn outage(region: &Region, has_journal: bool) {
             .unwrap()
     };
     let before = epoch();
-    region.way.set(Weather::Cut);
+    region.way.set(NetworkFault::Cut);
     // The log has the first failures, and then every twelfth.
     site.wait("a dozen attempts have failed", PATIENCE, || {
         site.log().matches("was interrupted").count() >= 5
     });
     assert!(epoch() <= before + 2, "{}", site.log());
-    region.way.set(Weather::Fair);
+    region.way.set(NetworkFault::Fair);
     (region.write)();
     site.wait("the replica follows again", PATIENCE, || {
         sink.query("select count(*) from kv where key like '/late/%'") == region.late.to_string()
@@ -314,7 +317,7 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
             .map_or_else(|| file.yaml(), |region| region.src.clone());
         let (site, running) = following(&name, &src, &sink, source.ends_with("journal"), "tick=1s");
         region.iter().for_each(|region| region.way.drop_packets());
-        let _lock = Locked::by_another_process(&file.file(), "begin exclusive");
+        let _lock = SqliteLockHolder::by_another_process(&file.file(), "begin exclusive");
         std::thread::sleep(Duration::from_secs(moment));
         let begun = Instant::now();
         let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
@@ -365,7 +368,7 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
 #[test]
 fn clone_stops_while_it_connects_to_a_silent_source() {
     let (region, folder) = (postgresql(), tempfile::tempdir().unwrap());
-    let site = Site::new(
+    let site = TestSite::new(
         "silent-clone",
         &format!(
             "src: {}\ndst: {}\n",
@@ -374,7 +377,7 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
         ),
     );
     site.timing("login=1h");
-    region.way.set(Weather::Silent);
+    region.way.set(NetworkFault::Silent);
     let running = site.start("clone", &[]);
     site.wait("the process waits for the source", PATIENCE, || {
         region.way.has_client()
@@ -392,11 +395,11 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
 #[ignore = "make test-long"]
 fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
     for (name, options) in [("far_lost", &["--source-lost"][..]), ("far_planned", &[])] {
-        let link = driftless_testkit::link::Link::to(pg::primary().port);
+        let link = driftless_testkit::link::LatencyLink::to(pg::primary().port);
         let (site, sink, way) = (
-            Site::new(name, ""),
+            TestSite::new(name, ""),
             PgDb::empty(pg::primary(), name),
-            Proxy::to(link.port),
+            FaultProxy::to(link.port),
         );
         let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
         site.configure(&format!(
@@ -406,7 +409,7 @@ fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
         ));
         let running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
-        way.set(Weather::Silent);
+        way.set(NetworkFault::Silent);
         for n in 1..=3 {
             source.set(&format!("/late/{n}"), "{}");
             site.wait("the journal has it", PATIENCE, || {
@@ -414,7 +417,7 @@ fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
             });
         }
         running.kill();
-        [Weather::Cut, Weather::Fair]
+        [NetworkFault::Cut, NetworkFault::Fair]
             .into_iter()
             .for_each(|weather| way.set(weather));
         link.set(std::time::Duration::from_millis(40));

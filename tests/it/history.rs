@@ -4,14 +4,14 @@ use std::process::Command;
 
 use driftless_testkit::boto::DynamoDb;
 use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, uuid};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, uuid};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{etcd, pg};
 use serde_json::{Value, json};
 
 /// The stdout of a command that succeeds. It goes to no log, so it may hold secrets.
-fn output(site: &Site, verb: &str, options: &[&str]) -> Vec<u8> {
+fn output(site: &TestSite, verb: &str, options: &[&str]) -> Vec<u8> {
     let output = site.command(verb, options).output().unwrap();
     assert!(
         output.status.success(),
@@ -29,7 +29,7 @@ fn objects(stdout: &[u8]) -> Vec<Value> {
 }
 
 /// The changes that `history --json` lists.
-fn changes(site: &Site, options: &[&str]) -> Vec<Value> {
+fn changes(site: &TestSite, options: &[&str]) -> Vec<Value> {
     objects(&output(site, "history --json", options))
         .into_iter()
         .filter(|line| line["event"] == "change")
@@ -37,14 +37,14 @@ fn changes(site: &Site, options: &[&str]) -> Vec<Value> {
 }
 
 /// How many changes of keys under `prefix` the journal has; 0 while there is no journal.
-pub(crate) fn count(site: &Site, prefix: &str) -> usize {
+pub(crate) fn count(site: &TestSite, prefix: &str) -> usize {
     site.run("history", &["--json", prefix])
         .stdout
         .matches("\"event\":\"change\"")
         .count()
 }
 
-fn listed(site: &Site, options: &[&str]) -> Vec<String> {
+fn listed(site: &TestSite, options: &[&str]) -> Vec<String> {
     let told = |change: &Value| {
         ["action", "name"]
             .map(|field| change[field].as_str().unwrap())
@@ -53,11 +53,11 @@ fn listed(site: &Site, options: &[&str]) -> Vec<String> {
     changes(site, options).iter().map(told).collect()
 }
 
-fn show(site: &Site, options: &[&str]) -> Vec<Value> {
+fn show(site: &TestSite, options: &[&str]) -> Vec<Value> {
     objects(&output(site, "show", options))
 }
 
-fn refused(site: &Site, options: &[&str], why: &str) -> String {
+fn refused(site: &TestSite, options: &[&str], why: &str) -> String {
     let finished = site.run("show", options);
     assert_eq!(
         (finished.code, finished.stdout.as_str()),
@@ -74,7 +74,7 @@ fn refused(site: &Site, options: &[&str], why: &str) -> String {
 }
 
 /// Asks for a deleted item. If that may be a secret, pastes the command that `show` prints into a shell.
-fn last_version(site: &Site, name: &str) -> Value {
+fn last_version(site: &TestSite, name: &str) -> Value {
     if name.starts_with("role/") {
         let shown = site.run("show", &[name]);
         crate::promote::assert_says(&shown, 0, &["was deleted at 20"]);
@@ -96,9 +96,9 @@ fn last_version(site: &Site, name: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn item(key: &str, value: impl ToString) -> Item {
+fn item(key: &str, value: impl ToString) -> TeleportItem {
     let value = value.to_string().into_bytes();
-    Item {
+    TeleportItem {
         key: key.into(),
         revision: uuid(value.len() as u64),
         value: Some(value),
@@ -110,7 +110,7 @@ fn role(name: &str, login: &str) -> Value {
     json!({ "kind": "role", "version": "v7", "metadata": { "name": name }, "spec": { "allow": { "logins": [login] } } })
 }
 
-fn stored(name: &str, login: &str) -> Item {
+fn stored(name: &str, login: &str) -> TeleportItem {
     item(&format!("/roles/{name}/params"), role(name, login))
 }
 
@@ -119,7 +119,7 @@ fn now() -> String {
 }
 
 /// Returns the present time, once the journal of a running process proves it.
-pub fn proven_now(site: &Site) -> String {
+pub fn proven_now(site: &TestSite) -> String {
     let at = now();
     site.wait("the journal proves that time", PATIENCE, || {
         !site
@@ -130,15 +130,15 @@ pub fn proven_now(site: &Site) -> String {
     at
 }
 
-fn configure(site: &Site, src: &str, snapshot_every: &str) {
+fn configure(site: &TestSite, src: &str, snapshot_every: &str) {
     let dst = SqliteDb::at(site.folder().join("dst")).yaml();
     site.configure(&format!(
         "name: history\nsrc: {src}\ndst: {dst}\njournal: {{ snapshot_every: {snapshot_every} }}"
     ));
 }
 
-fn sqlite(name: &str, items: &[Item]) -> (Site, SqliteDb) {
-    let site = Site::new(name, "");
+fn sqlite(name: &str, items: &[TeleportItem]) -> (TestSite, SqliteDb) {
+    let site = TestSite::new(name, "");
     let source = SqliteDb::create(site.folder().join("src"), items);
     source.put(&item("/apps/first", "{}"));
     configure(&site, &source.yaml(), "1h");
@@ -146,7 +146,7 @@ fn sqlite(name: &str, items: &[Item]) -> (Site, SqliteDb) {
 }
 
 /// Starts `run`, and waits until the journal has this many snapshots.
-fn start(site: &Site, snapshots: usize) -> Running {
+fn start(site: &TestSite, snapshots: usize) -> RunningProgram {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     site.wait("a snapshot is complete", PATIENCE, || {
@@ -178,7 +178,7 @@ fn a_deleted_role_is_listed_and_shown_as_it_was() {
     let before = now();
     source.put(&stored("dev", "newer"));
     source.put(&stored("it's", "qa"));
-    source.put(&Item {
+    source.put(&TeleportItem {
         key: "/nodes/default/n1".into(),
         ..crate::promote::heartbeat("n1")
     });
@@ -251,7 +251,7 @@ fn secrets_are_printed_only_on_request_and_never_redacted() {
     ];
     keys.iter()
         .for_each(|(key, _)| source.put(&item(key, &secret)));
-    source.put(&Item {
+    source.put(&TeleportItem {
         value: Some(vec![0xff, 0, 0x1b]),
         ..item("/binary", "")
     });
@@ -336,7 +336,7 @@ fn a_gap_is_listed_and_no_version_is_carried_across_it() {
 #[ignore = "make test-long"]
 fn a_role_survives_a_patch_and_a_truncate_of_postgresql() {
     let (site, source) = (
-        Site::new("history-pg", ""),
+        TestSite::new("history-pg", ""),
         PgDb::create(pg::primary(), "history", &[]),
     );
     source.run("alter table kv replica identity default, alter value set storage external");
@@ -376,7 +376,7 @@ fn a_raw_row_is_followed_through_patches_new_keys_and_a_truncate() {
         "name: history_raw\nsrc: {{ {src}, tables: ['public.*'] }}\ndst: {{ {dst} }}\n\
          journal: {{ enabled: true, snapshot_every: 1h }}"
     );
-    let site = Site::new("history-raw", &yaml);
+    let site = TestSite::new("history-raw", &yaml);
     let _running = start(&site, 1);
     let mut states = Vec::new();
     for change in ["v = 'planted-b'", "id = 2", "id = 3"] {
@@ -449,7 +449,7 @@ fn items_beyond_the_memory_limit_are_refused_but_hide_no_other() {
 #[ignore = "make test-long"]
 fn a_role_that_dynamodb_held_for_less_than_a_second_is_found() {
     let (site, source) = (
-        Site::new("history-dynamodb", ""),
+        TestSite::new("history-dynamodb", ""),
         DynamoDb::create("history", &[stored("dev", "old")]),
     );
     source.stream(true);
@@ -470,7 +470,7 @@ fn a_raw_key_of_etcd_is_shown_without_a_snapshot() {
     let [source, sink] =
         [etcd::source(), etcd::sink()].map(|server| EtcdDb::empty(server, "history"));
     let [src, dst] = [&source, &sink].map(|db| db.yaml().replace(" }", ", layout: raw }"));
-    let site = Site::new("history-etcd", &format!("src: {src}\ndst: {dst}"));
+    let site = TestSite::new("history-etcd", &format!("src: {src}\ndst: {dst}"));
     let _running = start(&site, 0);
     source.put("/flag", b"on");
     source.delete("/flag");

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use driftless_testkit::program::Finished;
+use driftless_testkit::program::CommandOutput;
 
 const PLANTED: &str = "planted-password-of-init-7e21";
 
@@ -12,7 +12,7 @@ const EKS: &str = "chartMode: aws\naws: {region: us-east-1, backendTable: backen
                    sessionRecordingBucket: tapes, backups: true}\n";
 
 /// Runs `init` in `folder`, where `cluster` is the text of the file `in.yaml`.
-fn init(folder: &Path, cluster: &str, options: &str) -> Finished {
+fn init(folder: &Path, cluster: &str, options: &str) -> CommandOutput {
     std::fs::write(folder.join("in.yaml"), cluster).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_driftless"));
     let output = command
@@ -27,7 +27,7 @@ fn init(folder: &Path, cluster: &str, options: &str) -> Finished {
         !stdout.contains(PLANTED) && !stderr.contains(PLANTED),
         "a secret: {stdout}{stderr}"
     );
-    Finished {
+    CommandOutput {
         code: output.status.code(),
         stdout,
         stderr,
@@ -35,8 +35,8 @@ fn init(folder: &Path, cluster: &str, options: &str) -> Finished {
 }
 
 #[track_caller]
-fn assert_refused(finished: &Finished, expected: &str) {
-    let Finished {
+fn assert_refused(finished: &CommandOutput, expected: &str) {
+    let CommandOutput {
         code,
         stdout,
         stderr,
@@ -65,7 +65,7 @@ fn a_password_goes_only_into_a_new_private_file() {
     );
 
     let options = format!("{options} -o out.yaml");
-    let Finished {
+    let CommandOutput {
         code,
         stdout,
         stderr,

@@ -4,23 +4,23 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::PLANTED;
 use driftless_testkit::secrets::leaks;
-use driftless_testkit::teleport::{Item, SqliteDb, items, uuid};
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, uuid};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
 /// A source with one sink for each name, and its journal.
-struct Captured {
-    site: Site,
+struct JournalFixture {
+    site: TestSite,
     source: SqliteDb,
     folder: PathBuf,
 }
 
-impl Captured {
+impl JournalFixture {
     fn new(test: &str, names: &[&str], rest: &str) -> Self {
-        let site = Site::new(test, "");
+        let site = TestSite::new(test, "");
         let source = SqliteDb::create(site.folder().join("src"), &items(40));
         let path = |name: &str| {
             format!(
@@ -51,14 +51,14 @@ impl Captured {
         captured
     }
 
-    fn start(&self) -> Running {
+    fn start(&self) -> RunningProgram {
         let program = self.site.start("run", &[]);
         self.site.until_caught_up(PATIENCE);
         program
     }
 
     fn put(&self, key: &str, value: &[u8], n: u64) {
-        let item = Item {
+        let item = TeleportItem {
             key: key.into(),
             value: Some(value.to_vec()),
             expires: None,
@@ -123,7 +123,7 @@ fn name(path: &Path) -> &str {
 
 #[test]
 fn journal_ls_lists_a_shared_journal_once() {
-    let captured = Captured::new("journal-ls", &["one", "two"], "");
+    let captured = JournalFixture::new("journal-ls", &["one", "two"], "");
     let program = captured.start();
     captured.put("/tokens/planted-1", b"planted-1", 1);
     captured.site.until_caught_up(PATIENCE);
@@ -188,7 +188,7 @@ fn journal_ls_lists_a_shared_journal_once() {
 #[test]
 #[ignore = "make test-long"]
 fn history_accepts_positions_and_times_as_bounds() {
-    let captured = Captured::new("journal-range", &["s"], "");
+    let captured = JournalFixture::new("journal-range", &["s"], "");
     captured.fill();
     let all = captured.history(&[]);
     let all = changes(&all);
@@ -240,7 +240,7 @@ fn history_accepts_positions_and_times_as_bounds() {
 #[test]
 #[ignore = "make test-long"]
 fn a_flipped_byte_exits_with_4_and_names_its_location() {
-    let captured = Captured::new("journal-flip", &["s"], "");
+    let captured = JournalFixture::new("journal-flip", &["s"], "");
     captured.fill();
     let program = captured.start();
     captured.put("/apps/second", b"{}", 21);
@@ -301,7 +301,7 @@ fn a_flipped_byte_exits_with_4_and_names_its_location() {
 
 #[test]
 fn a_truncated_segment_is_damage_but_a_torn_write_is_not() {
-    let captured = Captured::new("journal-tail", &["s"], "");
+    let captured = JournalFixture::new("journal-tail", &["s"], "");
     captured.fill();
     let last = captured.segments().pop().unwrap();
     let file = std::fs::File::options()
@@ -334,7 +334,7 @@ fn a_truncated_segment_is_damage_but_a_torn_write_is_not() {
 #[ignore = "make test-long"]
 fn an_encrypted_journal_is_listed_but_not_read_without_its_key() {
     let key = |digit: &str| format!(", key: '{}'", digit.repeat(64));
-    let captured = Captured::new("journal-key", &["s"], &key("5"));
+    let captured = JournalFixture::new("journal-key", &["s"], &key("5"));
     captured.fill();
     assert_eq!(changes(&captured.history(&[])).len(), 22);
     assert_eq!(captured.site.done("journal verify", &[])["changes"], 22);
@@ -359,7 +359,7 @@ fn an_encrypted_journal_is_listed_but_not_read_without_its_key() {
 
 #[test]
 fn a_missing_journal_is_reported_in_one_sentence() {
-    let captured = Captured::new("journal-none", &["s"], "");
+    let captured = JournalFixture::new("journal-none", &["s"], "");
     let asked = |said: &str| {
         for verb in ["journal ls", "history", "journal verify"] {
             let finished = captured.site.run(verb, &[]);
@@ -393,10 +393,10 @@ fn a_missing_journal_is_reported_in_one_sentence() {
 
 #[test]
 fn the_journal_of_a_renamed_pipeline_is_listed_until_deleted() {
-    let captured = Captured::new("unread", &["before"], "");
+    let captured = JournalFixture::new("unread", &["before"], "");
     assert!(captured.start().stop(PATIENCE).success());
     let text = std::fs::read_to_string(captured.site.config()).unwrap();
-    // `Site::configure` adds these lines itself.
+    // `TestSite::configure` adds these lines itself.
     let lines_of_ours = text
         .lines()
         .filter(|line| !line.starts_with("state_dir:") && !line.starts_with("listen:"));
@@ -449,7 +449,7 @@ fn the_journal_of_a_renamed_pipeline_is_listed_until_deleted() {
 #[ignore = "make test-long"]
 fn a_plain_segment_under_a_key_is_never_applied() {
     let key = format!("key: '{}'", "5".repeat(64));
-    let captured = Captured::new("journal-plain", &["s"], &format!(", {key}"));
+    let captured = JournalFixture::new("journal-plain", &["s"], &format!(", {key}"));
     let site = &captured.site;
     crate::promote::cluster_items()
         .iter()
@@ -490,7 +490,7 @@ fn a_plain_segment_under_a_key_is_never_applied() {
 #[test]
 #[ignore = "make test-long"]
 fn a_first_key_sets_the_plain_journal_aside_and_the_replica_follows() {
-    let captured = Captured::new("journal-first-key", &["s"], "");
+    let captured = JournalFixture::new("journal-first-key", &["s"], "");
     let site = &captured.site;
     captured.fill();
     captured.fill();
@@ -515,7 +515,7 @@ fn a_first_key_sets_the_plain_journal_aside_and_the_replica_follows() {
 #[test]
 #[ignore = "make test-long"]
 fn check_names_every_damaged_segment_and_a_restart_deletes_none() {
-    let captured = Captured::new("journal-aside", &["s"], "");
+    let captured = JournalFixture::new("journal-aside", &["s"], "");
     let site = &captured.site;
     (0..3).for_each(|_| captured.fill());
     let segments = captured.segments();

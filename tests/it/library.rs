@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
-use driftless::config::{Backup, Keyring, Lanes};
+use driftless::config::{BackupConfig, BackupKeyring, LaneCount};
 use driftless::{
-    CancellationToken, Config, Fault, Level, Permissions, Pipeline, Replicator, State,
-    VerifyOptions, sqlite,
+    CancellationToken, Config, ErrorKind, FindingSeverity, Overrides, PipelineConfig,
+    PipelineState, Replicator, VerifyOptions, sqlite,
 };
 use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 use driftless_testkit::timing::timing;
@@ -17,8 +17,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::promote::cluster_items;
 
 fn config(folder: &Path) -> Config {
-    let [src, dst] = ["src", "dst"].map(|name| Arc::new(sqlite::Options::new(folder.join(name))));
-    let mut config = Config::new([Pipeline::new("cluster", src, dst)]);
+    let [src, dst] =
+        ["src", "dst"].map(|name| Arc::new(sqlite::SqliteOptions::new(folder.join(name))));
+    let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
     (config.state_dir, config.timing) = (folder.join("state"), timing());
     config
 }
@@ -48,7 +49,7 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
         runtime
             .block_on(replicator.check())
             .iter()
-            .all(|finding| finding.severity != Level::Error)
+            .all(|finding| finding.severity != FindingSeverity::Error)
     );
     runtime.block_on(replicator.copy(&stop)).unwrap();
     source.delete("/apps/foo");
@@ -63,13 +64,15 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
     let follower = replicator.clone();
     let stops = stop.clone().drop_guard();
     let running = runtime.spawn(async move { follower.run(&stop).await });
-    until("the replica follows", || state() == State::Following);
+    until("the replica follows", || {
+        state() == PipelineState::Following
+    });
     let last = source.dump(now_us());
     std::fs::remove_dir_all(folder.path().join("src")).unwrap();
     let promote = |source_lost| {
-        let confirmed = Permissions {
+        let confirmed = Overrides {
             source_lost,
-            ..Permissions::default()
+            ..Overrides::default()
         };
         runtime.block_on(async {
             replicator
@@ -80,12 +83,12 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
                 .map(drop)
         })
     };
-    assert_eq!(promote(false).unwrap_err().fault(), Fault::Config);
+    assert_eq!(promote(false).unwrap_err().fault(), ErrorKind::Config);
     promote(true).unwrap();
-    assert_eq!(state(), State::Promoted);
+    assert_eq!(state(), PipelineState::Promoted);
     assert!(matches!(
         runtime.block_on(replicator.gate()),
-        Ok(driftless::Gate::Open { .. })
+        Ok(driftless::GateDecision::Open { .. })
     ));
     assert!(!running.is_finished());
     drop(stops);
@@ -103,13 +106,14 @@ fn a_pipeline_without_a_replica_is_neither_copied_nor_compared_but_resumed() {
         tokio::runtime::Runtime::new().unwrap(),
     );
     SqliteDb::create(folder.path().join("src"), &cluster_items());
-    let mut alone = Pipeline::with_defaults(
+    let mut alone = PipelineConfig::with_defaults(
         "alone",
-        Arc::new(sqlite::Options::new(folder.path().join("other"))),
+        Arc::new(sqlite::SqliteOptions::new(folder.path().join("other"))),
         None,
     );
-    let keys = Keyring::of_recipients(&[Keyring::generate().1.reveal().to_owned()]).unwrap();
-    alone.backup = Some(Backup::new("file:///nowhere", keys).unwrap());
+    let keys =
+        BackupKeyring::of_recipients(&[BackupKeyring::generate().1.reveal().to_owned()]).unwrap();
+    alone.backup = Some(BackupConfig::new("file:///nowhere", keys).unwrap());
     let mut config = config(folder.path());
     config.backup_pipelines.push(alone);
     let replicator = Replicator::new(config).unwrap();
@@ -133,20 +137,20 @@ fn a_pipeline_without_a_replica_is_neither_copied_nor_compared_but_resumed() {
 
 #[test]
 fn values_are_checked_like_a_file() {
-    let refusal = |change: fn(&mut Pipeline)| {
+    let refusal = |change: fn(&mut PipelineConfig)| {
         let mut config = config(Path::new("/nowhere"));
         change(&mut config.pipelines[0]);
         Replicator::new(config).unwrap_err().to_string()
     };
     assert!(refusal(|one| one.name = "../up".into()).contains("`name` must begin with a letter"));
     assert!(refusal(|one| one.dst = Arc::clone(&one.src)).contains("are the same SQLite file"));
-    assert!(refusal(|one| one.lanes = Lanes::Fixed(0)).contains("`lanes` must be from 1"));
+    assert!(refusal(|one| one.lanes = LaneCount::Fixed(0)).contains("`lanes` must be from 1"));
 }
 
 /// An example that runs in a folder, and prints into its file `out`.
-struct Example(Child);
+struct RunningExample(Child);
 
-impl Example {
+impl RunningExample {
     fn start(name: &str, folder: &Path) -> Self {
         let mut command = Command::new(
             Path::new(env!("CARGO_BIN_EXE_driftless"))
@@ -165,7 +169,7 @@ impl Example {
     }
 }
 
-impl Drop for Example {
+impl Drop for RunningExample {
     fn drop(&mut self) {
         drop(self.0.kill().and_then(|()| self.0.wait()));
     }
@@ -178,7 +182,7 @@ fn the_first_example_replicates_until_it_is_interrupted() {
         SqliteDb::create(folder.path().join("src"), &items(5)),
         SqliteDb::at(folder.path().join("dst")),
     );
-    let mut example = Example::start("replicate", folder.path());
+    let mut example = RunningExample::start("replicate", folder.path());
     until("the replica is complete", || {
         std::fs::read_to_string(folder.path().join("driftless-state/cluster/progress.json"))
             .is_ok_and(|progress| !progress.contains(r#""complete":null"#))
@@ -195,7 +199,7 @@ fn the_first_example_replicates_until_it_is_interrupted() {
 fn the_own_sink_receives_rows_and_changes() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
-    let _example = Example::start("own_sink", folder.path());
+    let _example = RunningExample::start("own_sink", folder.path());
     let printed = |what| {
         std::fs::read_to_string(folder.path().join("out"))
             .unwrap()

@@ -1,18 +1,18 @@
 //! P11: driftless never writes to a destination on which an auth server runs.
 
 use driftless_testkit::boto::{DynamoDb, simulated};
-use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
 use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::pg;
-use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::teleport::{
-    Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time,
+    PgDb, REVISION, SqliteDb, TeleportItem, hex, items, now_us, sqlite_time,
 };
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-fn item(key: &str, value: &[u8], expires: Option<i128>) -> Item {
-    Item {
+fn item(key: &str, value: &[u8], expires: Option<i128>) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(value.to_vec()),
         expires,
@@ -21,7 +21,7 @@ fn item(key: &str, value: &[u8], expires: Option<i128>) -> Item {
 }
 
 /// The heartbeat that this auth server wrote `age` seconds ago. Auth servers write one every five minutes.
-fn heartbeat(server: &str, age: i128) -> Item {
+fn heartbeat(server: &str, age: i128) -> TeleportItem {
     let expires = (now_us() + (600 - age) * 1_000_000) * 1_000;
     let time = sqlite_time(expires)
         .replace(' ', "T")
@@ -35,12 +35,12 @@ fn heartbeat(server: &str, age: i128) -> Item {
     )
 }
 
-fn user() -> Item {
+fn user() -> TeleportItem {
     item("/web/users/new/params", b"planted-user", None)
 }
 
 /// Fails unless the command was refused because this auth server runs.
-fn assert_refused(refused: &Finished, server: &str) {
+fn assert_refused(refused: &CommandOutput, server: &str) {
     assert_eq!(
         refused.code,
         Some(2),
@@ -60,13 +60,13 @@ fn assert_refused(refused: &Finished, server: &str) {
 fn a_cluster_on_the_copy_survives(
     name: &str,
     dst: &str,
-    put: impl Fn(&Item),
+    put: impl Fn(&TeleportItem),
     has: impl Fn(&str) -> bool,
 ) {
     let folder = tempfile::tempdir().unwrap();
-    let all: Vec<Item> = items(30).into_iter().chain([heartbeat("old", 5)]).collect();
+    let all: Vec<TeleportItem> = items(30).into_iter().chain([heartbeat("old", 5)]).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
-    let site = Site::new(
+    let site = TestSite::new(
         &format!("live-{name}"),
         &format!("name: live-{name}\nsrc: {}\ndst: {dst}\n", source.yaml()),
     );
@@ -114,7 +114,7 @@ fn a_live_cluster_in_postgresql_is_not_overwritten() {
 #[test]
 fn a_live_cluster_in_etcd_is_not_overwritten() {
     let sink = EtcdDb::empty(etcd::sink(), "live");
-    let put = |item: &Item| sink.put(&item.key, item.value.as_deref().unwrap());
+    let put = |item: &TeleportItem| sink.put(&item.key, item.value.as_deref().unwrap());
     a_cluster_on_the_copy_survives("etcd", &sink.yaml(), put, |key| {
         sink.dump().contains_key(&hex(key.as_bytes()))
     });
@@ -123,7 +123,7 @@ fn a_live_cluster_in_etcd_is_not_overwritten() {
 #[test]
 fn a_live_cluster_in_dynamodb_is_not_overwritten() {
     let sink = DynamoDb::absent_at(simulated(&json!({})), "live");
-    let put = |item: &Item| sink.fill(std::slice::from_ref(item));
+    let put = |item: &TeleportItem| sink.fill(std::slice::from_ref(item));
     let has = |key: &str| sink.dump(now_us()).contains_key(&hex(key.as_bytes()));
     a_cluster_on_the_copy_survives("dynamodb", &sink.yaml(), put, has);
 }
@@ -132,14 +132,14 @@ fn a_live_cluster_in_dynamodb_is_not_overwritten() {
 fn no_command_or_setting_overwrites_a_promoted_copy() {
     let folder = tempfile::tempdir().unwrap();
     let stale = SqliteDb::create(folder.path().join("stale"), &items(30));
-    let all: Vec<Item> = items(30)
+    let all: Vec<TeleportItem> = items(30)
         .into_iter()
         .chain([user(), heartbeat("promoted", 200)])
         .collect();
     let live = SqliteDb::create(folder.path().join("live"), &all);
     let before = live.dump(now_us());
     let yaml = format!("src: {}\ndst: {}\n", stale.yaml(), live.yaml());
-    let site = Site::new("live-promoted", &yaml);
+    let site = TestSite::new("live-promoted", &yaml);
     for setting in ["snapshot: diff\n", "force: true\nprune: true\n"] {
         site.configure(&format!("{yaml}{setting}"));
         let checked = site.run("check", &["-v"]);
@@ -179,7 +179,7 @@ fn a_cluster_started_on_a_partial_copy_keeps_its_authorities() {
     table.fill(&[item("/authorities/host/example.com", b"planted-old", None)]);
     let sink = SqliteDb::at(folder.path());
     let src = table.yaml().replace(" }", ", read_limit: 10 }");
-    let site = Site::new(
+    let site = TestSite::new(
         "live-half",
         &format!("src: {src}\ndst: {}\nparallel: 1\n", sink.yaml()),
     );
@@ -212,22 +212,22 @@ fn a_cluster_started_on_a_partial_copy_keeps_its_authorities() {
 #[test]
 fn a_copied_heartbeat_does_not_block_a_restart_without_the_source() {
     let folder = tempfile::tempdir().unwrap();
-    let all: Vec<Item> = items(20)
+    let all: Vec<TeleportItem> = items(20)
         .into_iter()
         .chain([heartbeat("lost", 5)])
         .collect();
     let source = PgDb::create(pg::primary(), "live_gone", &all);
-    let way = Proxy::to(pg::primary().port);
+    let way = FaultProxy::to(pg::primary().port);
     let sink = SqliteDb::at(folder.path());
     let (src, dst) = (source.yaml_by(way.port), sink.yaml());
     let yaml = format!("name: live-gone\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n");
-    let site = Site::new("live-gone", &yaml);
+    let site = TestSite::new("live-gone", &yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     // The heartbeat is renewed while the stream runs, as a real server does it.
     source.put(&heartbeat("lost", 0));
     site.until_caught_up(PATIENCE);
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     running.kill();
     let running = site.start("run", &[]);
     let epoch = || {

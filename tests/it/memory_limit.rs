@@ -1,6 +1,6 @@
 //! P7 with the least `memory` that a configuration may have.
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{paths, pg, scale};
@@ -9,14 +9,14 @@ use crate::backup::until_shipped;
 use crate::promote::{assert_says, cluster_items};
 use crate::scaling::{CHECKSUM, fill, measure};
 
-fn compared_at(site: &Site, pipeline: usize) -> Option<i64> {
+fn compared_at(site: &TestSite, pipeline: usize) -> Option<i64> {
     let record = std::fs::read(site.folder().join(format!("state/p{pipeline}/state.json"))).ok()?;
     serde_json::from_slice::<serde_json::Value>(&record).ok()?["verified"].as_i64()
 }
 
 /// Goes through a snapshot, a backlog, comparisons and a restore with the `mib` that a refusal advises.
 fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
-    let site = Site::new("memory", "");
+    let site = TestSite::new("memory", "");
     let source = PgDb::create(pg::own("memory", &[]), "memory", &cluster_items());
     let replicas: Vec<_> = (0..replicas)
         .map(|_| PgDb::empty(pg::secondary(), "memory"))

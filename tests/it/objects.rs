@@ -6,9 +6,9 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use driftless_objects::store::{Attributes, Upload};
-use driftless_testkit::audit::{Kind, Log, event};
-use driftless_testkit::s3::{S3, assert_same, contents, odd_bucket, pipeline, session, site};
+use driftless_objects::store::{ObjectAttributes, PartedUpload};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, event};
+use driftless_testkit::s3::{S3Server, assert_same, contents, odd_bucket, pipeline, session, site};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ fn text(path: &Path) -> String {
 
 #[test]
 fn recordings_go_from_a_folder_through_s3_into_a_folder() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     let (first, last) = (dir.path().join("first"), dir.path().join("last"));
     let names = ["a.tar", "a.metadata", "b c+%ä&.tar", "large.tar"];
     for (seed, (name, size)) in (0..).zip(names.iter().zip([1_000, 0, 70_000, 17 << 20])) {
@@ -88,7 +88,7 @@ fn recordings_go_from_a_folder_through_s3_into_a_folder() {
 
 #[test]
 fn forged_version_does_not_reach_the_copy() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     s3.create("source");
     // One recording is older than the bucket's versioning.
     s3.call("create_bucket", &json!({"Bucket": "late"}));
@@ -140,7 +140,7 @@ fn forged_version_does_not_reach_the_copy() {
 #[test]
 #[ignore = "make test-long"]
 fn existing_object_is_never_replaced() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     ["source", "copy"]
         .iter()
         .for_each(|bucket| s3.create(bucket));
@@ -188,19 +188,23 @@ fn existing_object_is_never_replaced() {
 /// The listings of a pass do not show an object that another writer creates a moment later.
 #[tokio::test]
 async fn stores_refuse_to_replace_an_object() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     let keys = "', access_key: test, secret_key: planted-aws-secret }";
     let yaml = pipeline("recordings", &s3.uri("copy"), &uri(dir.path())).replacen("' }", keys, 1);
-    let config =
-        driftless::config::parse("clone.yaml", &yaml, &driftless_core::yaml::Process).unwrap();
+    let config = driftless::config::parse(
+        "clone.yaml",
+        &yaml,
+        &driftless_core::yaml::ProcessEnvironment,
+    )
+    .unwrap();
     for settings in [
         &config.object_pipelines[0].src,
         &config.object_pipelines[0].dst,
     ] {
         let store = driftless_objects::open(settings).unwrap();
         store.make().await.unwrap();
-        let none = &Attributes::default();
-        let upload = Upload {
+        let none = &ObjectAttributes::default();
+        let upload = PartedUpload {
             name: "a.tar".into(),
             id: store.begin("a.tar", none).await.unwrap(),
             attributes: none.clone(),
@@ -222,7 +226,7 @@ async fn stores_refuse_to_replace_an_object() {
 #[test]
 #[ignore = "make test-long"]
 fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     write(&dir.path().join("large.tar"), &contents(1, 33 << 20));
     for (bucket, is_aborted) in [("resumed", false), ("aborted", true)] {
         s3.create(bucket);
@@ -266,7 +270,7 @@ fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
 #[test]
 #[ignore = "make test-long"]
 fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
-    let (mut s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (mut s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     let yaml = pipeline("athena", &uri(dir.path()), &s3.uri("copy")) + "list_every: 1s";
     let site = site("down", &yaml, &[]);
     let running = site.start("run", &[]);
@@ -291,7 +295,7 @@ fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
 #[test]
 #[ignore = "make test-long"]
 fn check_names_what_run_refuses() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     s3.create("source");
     symlink(dir.path(), dir.path().join("link")).unwrap();
     let (folder, wrong_key) = (
@@ -354,8 +358,8 @@ fn check_names_what_run_refuses() {
 #[test]
 fn a_recording_with_only_an_end_event_arrives_without_a_listing() {
     let (log, copy, dir) = (
-        Log::create(Kind::Postgresql),
-        Log::create(Kind::Dynamodb),
+        TestAuditLog::create(AuditBackend::Postgresql),
+        TestAuditLog::create(AuditBackend::Dynamodb),
         tempfile::tempdir().unwrap(),
     );
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
@@ -406,7 +410,7 @@ fn a_recording_with_only_an_end_event_arrives_without_a_listing() {
 
 #[test]
 fn summaries_follow_teleports_rule_through_s3_and_folders() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     let [first, last] = ["first", "last"].map(|name| dir.path().join(name));
     let route = |from: &str, to: &str| site("summaries", &pipeline("recordings", from, to), &[]);
     let sites = [
@@ -626,7 +630,7 @@ fn attributes() -> Value {
     json!({"ContentType": "a/b", "ContentEncoding": "gzip", "CacheControl": "private", "Metadata": {"owner": "a b"}})
 }
 
-pub fn put_with_attributes(s3: &S3, bucket: &str) {
+pub fn put_with_attributes(s3: &S3Server, bucket: &str) {
     for (key, size) in ATTRIBUTED {
         let mut put = attributes();
         (put["Bucket"], put["Key"], put["Body"]) =
@@ -636,7 +640,7 @@ pub fn put_with_attributes(s3: &S3, bucket: &str) {
     }
 }
 
-pub fn assert_attributes(s3: &S3, bucket: &str) {
+pub fn assert_attributes(s3: &S3Server, bucket: &str) {
     for (key, _) in ATTRIBUTED {
         let [head, tags] = ["head_object", "get_object_tagging"]
             .map(|call| s3.call(call, &json!({"Bucket": bucket, "Key": key})));
@@ -659,7 +663,7 @@ pub fn assert_attributes(s3: &S3, bucket: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn metadata_and_tags_arrive_also_through_a_folder_and_gcs() {
-    let (s3, dir) = (S3::start(), tempfile::tempdir().unwrap());
+    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     ["first", "google"]
         .iter()
         .for_each(|bucket| s3.create(bucket));

@@ -4,19 +4,19 @@ use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
 use crate::promote::cluster_items;
-use crate::prove::sides::{Side, Writer};
+use crate::prove::sides::{ClusterWorkload, RouteSide};
 
 /// The command, driven as a script would.
-pub struct Planned(Child, Lines<BufReader<ChildStdout>>);
+pub struct PlannedFailoverDriver(Child, Lines<BufReader<ChildStdout>>);
 
-impl Planned {
+impl PlannedFailoverDriver {
     /// Returns when it asks for the servers to be stopped.
-    pub fn start(site: &Site) -> Self {
+    pub fn start(site: &TestSite) -> Self {
         let mut command = site.command("promote", &["--planned", "--json"]);
         let mut child = command
             .stdin(Stdio::piped())
@@ -47,10 +47,10 @@ impl Planned {
     }
 }
 
-fn replicated(name: &str) -> (Site, Side, Side) {
-    let site = Site::new(name, "");
-    let source = Side::sqlite(&site.folder().join("src"), Some(&cluster_items()));
-    let sink = Side::sqlite(&site.folder().join("dst"), None);
+fn replicated(name: &str) -> (TestSite, RouteSide, RouteSide) {
+    let site = TestSite::new(name, "");
+    let source = RouteSide::sqlite(&site.folder().join("src"), Some(&cluster_items()));
+    let sink = RouteSide::sqlite(&site.folder().join("dst"), None);
     site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -64,9 +64,9 @@ fn the_cluster_runs_during_the_comparison_and_loses_no_change() {
     site.timing("quiet=3s");
     let (_running, writer) = (
         site.start("run", &[]),
-        Writer::start(&source, Duration::from_millis(20)),
+        ClusterWorkload::start(&source, Duration::from_millis(20)),
     );
-    let mut planned = Planned::start(&site);
+    let mut planned = PlannedFailoverDriver::start(&site);
     assert_eq!(planned.answer("yes")["still_written"], true);
     assert_eq!(site.run("gate", &[]).code, Some(1));
     writer.finish();
@@ -79,11 +79,11 @@ fn the_cluster_runs_during_the_comparison_and_loses_no_change() {
 #[test]
 fn nothing_is_promoted_without_a_yes_and_no_server_is_stopped_for_a_wrong_replica() {
     let (site, _source, sink) = replicated("planned-no");
-    let mut planned = Planned::start(&site);
+    let mut planned = PlannedFailoverDriver::start(&site);
     assert_eq!(planned.answer("yse"), Value::Null);
     assert_eq!(planned.exit_code(), Some(2));
     assert_eq!(site.run("promote", &["--planned"]).code, Some(2));
-    let asking = Planned::start(&site);
+    let asking = PlannedFailoverDriver::start(&site);
     sink.set("/roles/planted", "1");
     assert_eq!(asking.exit_code(), Some(2));
     let refused = site.run("promote", &["--planned"]);

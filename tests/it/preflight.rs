@@ -1,32 +1,32 @@
 //! P12: `check` names what `run` and `clone` refuse, in the same words. It also reports schema objects that the
 //! destination lacks.
 
-use driftless_testkit::dynamodb::{Service, simulator_at, teleport_table};
+use driftless_testkit::dynamodb::{DynamoService, simulator_at, teleport_table};
 use driftless_testkit::etcd;
 use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::pg::{self, Pg};
-use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb, items};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 /// A pipeline that must be refused, and the words that give the reason.
-struct Refused {
+struct RefusedPipeline {
     name: String,
     yaml: String,
     says: &'static str,
 }
 
-fn said(finished: &Finished) -> String {
+fn said(finished: &CommandOutput) -> String {
     format!("{}{}", finished.stdout, finished.stderr)
 }
 
 /// Runs `check` and `run` once over all pipelines. Both must fail, and both must give each pipeline's reason.
-fn assert_both_refuse(name: &str, all: &[Refused]) {
+fn assert_both_refuse(name: &str, all: &[RefusedPipeline]) {
     let pipelines = all
         .iter()
         .map(|one| format!("  - {{ name: {}, {} }}\n", one.name, one.yaml));
-    let site = Site::new(
+    let site = TestSite::new(
         name,
         &format!("pipelines:\n{}", pipelines.collect::<String>()),
     );
@@ -134,7 +134,7 @@ fn check_names_every_table_that_run_refuses() {
             sink.run(&format!("create schema {schema}; {here}"));
         }
         let yaml = raw(&source.url(), &sink.url(), &format!("{schema}.*"));
-        all.push(Refused {
+        all.push(RefusedPipeline {
             name: format!("refused-{schema}"),
             yaml,
             says,
@@ -151,7 +151,7 @@ fn check_names_every_table_that_run_refuses() {
     assert_eq!(source.run(&slots), "0", "a refusal must create no slot");
 }
 
-fn table(service: &Service, layout: &str, name: &str) -> String {
+fn table(service: &DynamoService, layout: &str, name: &str) -> String {
     format!(
         "{{ type: dynamodb, layout: {layout}, region: us-east-1, table_name: {name}, endpoint: '{}', access_key: test, \
          secret_key: planted-9 }}",
@@ -195,7 +195,7 @@ fn check_names_what_each_backend_refuses() {
             db.url()
         ))
     };
-    Site::new(
+    TestSite::new(
         "refused-first",
         &format!(
             "name: holder\nsrc: {}\ndst: {}\n",
@@ -205,7 +205,7 @@ fn check_names_what_each_backend_refuses() {
     )
     .done("clone", &[]);
 
-    let refused = |name: &str, yaml: String, says| Refused {
+    let refused = |name: &str, yaml: String, says| RefusedPipeline {
         name: format!("refused-{name}"),
         yaml,
         says,
@@ -247,12 +247,12 @@ fn check_names_what_each_backend_refuses() {
 }
 
 /// The source, the sink and the site of a copy of all tables in the schema `public`.
-fn route(name: &str) -> (PgDb, PgDb, Site) {
+fn route(name: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink) = (
         PgDb::empty(pg::primary(), name),
         PgDb::empty(pg::secondary(), name),
     );
-    let site = Site::new(name, &yaml(name, &source, &sink));
+    let site = TestSite::new(name, &yaml(name, &source, &sink));
     (source, sink, site)
 }
 
@@ -366,7 +366,7 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
 }
 
 /// Loads the schema as the advice says: `pg_dump --schema-only`, then `psql`.
-fn load_schema(server: &Pg, source: &PgDb, sink: &PgDb) {
+fn load_schema(server: &PostgresServer, source: &PgDb, sink: &PgDb) {
     let dump = std::process::Command::new(server.bin.join("pg_dump"))
         .args([
             "--schema-only",
@@ -423,7 +423,7 @@ fn a_destination_with_unrelated_data_is_refused() {
 }
 
 /// A database that accepts any bytes.
-fn ascii(server: &'static Pg, hint: &str) -> PgDb {
+fn ascii(server: &'static PostgresServer, hint: &str) -> PgDb {
     let db = PgDb::empty(server, hint);
     server.psql("postgres", &format!("drop database {}", db.name));
     server.psql(
@@ -450,7 +450,7 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
         "alter database {} set log_min_messages = fatal",
         sink.name
     ));
-    let site = Site::new("ascii-refused", &yaml("ascii_refused", &source, &sink));
+    let site = TestSite::new("ascii-refused", &yaml("ascii_refused", &source, &sink));
     let checked = site.run("check", &["-v"]);
     assert!(
         checked.code == Some(0) && checked.stdout.contains("encoding is SQL_ASCII"),
@@ -476,7 +476,7 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
     assert_eq!(source.run(query), "2", "{query}");
 
     let sink = ascii(pg::secondary(), "ascii_taken");
-    let site = Site::new("ascii-taken", &yaml("ascii_taken", &source, &sink));
+    let site = TestSite::new("ascii-taken", &yaml("ascii_taken", &source, &sink));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_eq!(sink.run(bytes), source.run(bytes));
@@ -509,7 +509,7 @@ fn a_wrong_clock_is_reported_before_anything_expires() {
         table(&service, "teleport", "clocked"),
         sink.yaml()
     );
-    let site = Site::new("clocked", &yaml);
+    let site = TestSite::new("clocked", &yaml);
     assert!(!site.run("check", &["-v"]).stdout.contains("clock is"));
     service.advance(1200);
     for verb in ["check", "clone"] {
@@ -528,7 +528,7 @@ fn check_reports_a_state_dir_that_cannot_be_created() {
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(1));
     let file = folder.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let site = Site::new("stateless", "");
+    let site = TestSite::new("stateless", "");
     let yaml = format!(
         "src: {}\ndst: {}\nlisten: false\nstate_dir: {}\n",
         sqlite.yaml(),
@@ -550,7 +550,7 @@ fn check_reports_a_state_dir_that_cannot_be_created() {
 fn a_wrong_source_creates_no_database() {
     let (there, site) = (
         PgDb::empty(pg::primary(), "uncreated"),
-        Site::new("uncreated", ""),
+        TestSite::new("uncreated", ""),
     );
     let dst = there
         .yaml_by(there.server.port)
@@ -568,7 +568,7 @@ fn a_wrong_source_creates_no_database() {
 
 #[test]
 fn a_refused_takeover_does_not_fence_the_owner() {
-    let (owner, stranger) = (Site::new("rightful", ""), Site::new("mistaken", ""));
+    let (owner, stranger) = (TestSite::new("rightful", ""), TestSite::new("mistaken", ""));
     let sink = SqliteDb::at(owner.folder().join("dst"));
     for (site, items) in [
         (&owner, crate::promote::cluster_items()),

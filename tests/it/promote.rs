@@ -4,24 +4,24 @@
 use std::process::Command;
 
 use driftless_testkit::boto::{DynamoDb, simulated};
-use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
 use driftless_testkit::etcddb::EtcdDb;
 use driftless_testkit::pg;
-use driftless_testkit::program::{Finished, Running, Site};
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::teleport::{
-    Item, PgDb, REVISION, SqliteDb, hex, items, now_us, sqlite_time,
+    PgDb, REVISION, SqliteDb, TeleportItem, hex, items, now_us, sqlite_time,
 };
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 use crate::brake::side;
 use crate::lifecycle::outlives_promotion;
-use crate::prove::sides::{Side, Writer};
+use crate::prove::sides::{ClusterWorkload, RouteSide};
 
 const CLUSTER: &str = "example.com";
 
-pub fn item(key: &str, value: &Value) -> Item {
-    Item {
+pub fn item(key: &str, value: &Value) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(value.to_string().into_bytes()),
         expires: None,
@@ -55,18 +55,18 @@ fn certificate() -> (String, String) {
 }
 
 /// Returns the remedies that `refused` has printed below its error, and perhaps their purposes.
-pub fn advised(refused: &Finished) -> impl Iterator<Item = &str> {
+pub fn advised(refused: &CommandOutput) -> impl Iterator<Item = &str> {
     let lines = refused.stderr.lines().filter(|line| line.starts_with("  "));
     lines.filter_map(|line| line.rsplit("  ").next())
 }
 
 /// Types the first command that `refused` advises, with `more` options.
 #[track_caller]
-pub fn follow_advice(site: &Site, refused: &Finished, more: &[&str]) -> Finished {
+pub fn follow_advice(site: &TestSite, refused: &CommandOutput, more: &[&str]) -> CommandOutput {
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     let line = advised(refused).find_map(|command| command.strip_prefix("driftless "));
 
-    // `Site::run` names the file.
+    // `TestSite::run` names the file.
     let line = line.expect(&refused.stderr).split(" -c ").next().unwrap();
     let line = line.replace("FILE", "identity");
     let words: Vec<_> = line.split(' ').collect();
@@ -74,7 +74,7 @@ pub fn follow_advice(site: &Site, refused: &Finished, more: &[&str]) -> Finished
 }
 
 /// Returns the remedy number `index` of a command that has `failed` with `--json`.
-pub fn remedy_of(failed: &Finished, index: usize) -> String {
+pub fn remedy_of(failed: &CommandOutput, index: usize) -> String {
     let error: Value = serde_json::from_str(failed.stderr.lines().last().unwrap()).unwrap();
     let command = error["remedies"][index]["command"].as_str();
     command.expect(&failed.stderr).to_owned()
@@ -82,7 +82,7 @@ pub fn remedy_of(failed: &Finished, index: usize) -> String {
 
 /// Returns the last time that `refused` advises for `--at`.
 #[track_caller]
-pub fn advised_time(refused: &Finished) -> &str {
+pub fn advised_time(refused: &CommandOutput) -> &str {
     let pieces = refused.stderr.split('`').chain(advised(refused));
     pieces
         .filter_map(|piece| piece.strip_prefix("--at "))
@@ -91,7 +91,7 @@ pub fn advised_time(refused: &Finished) -> &str {
 }
 
 /// The items without which a cluster cannot start.
-fn cluster(certificate: &str) -> Vec<Item> {
+fn cluster(certificate: &str) -> Vec<TeleportItem> {
     let authority = |kind: &str| {
         let pair = json!({"cert": certificate, "key": "cGxhbnRlZC1rZXk="});
         let spec = json!({"type": kind, "cluster_name": CLUSTER, "active_keys": {"tls": [pair]}});
@@ -109,31 +109,31 @@ fn cluster(certificate: &str) -> Vec<Item> {
 }
 
 /// The items without which a cluster cannot start, with a certificate of their own.
-pub fn cluster_items() -> Vec<Item> {
+pub fn cluster_items() -> Vec<TeleportItem> {
     cluster(&certificate().0)
 }
 
 /// The heartbeat that an auth server wrote a moment ago.
-pub fn heartbeat(server: &str) -> Item {
+pub fn heartbeat(server: &str) -> TeleportItem {
     let expires = (now_us() + 600_000_000) * 1_000;
     let time = sqlite_time(expires)
         .replace(' ', "T")
         .replace("+00:00", "Z");
     let value = json!({"kind": "auth_server", "metadata": {"name": server, "expires": time}, "spec": {"hostname": "h"}});
-    Item {
+    TeleportItem {
         expires: Some(expires),
         ..item(&format!("/authservers/{server}"), &value)
     }
 }
 
 /// Returns the receipt that `promote --json` has printed. Fails unless the command has succeeded.
-pub fn receipt(done: &Finished) -> Value {
+pub fn receipt(done: &CommandOutput) -> Value {
     assert_eq!(done.code, Some(0), "{}{}", done.stdout, done.stderr);
     event(done, "receipt")
 }
 
 /// Returns the last event with this name that a command has printed with `--json`.
-pub fn event(done: &Finished, name: &str) -> Value {
+pub fn event(done: &CommandOutput, name: &str) -> Value {
     let mut events = done
         .stdout
         .lines()
@@ -145,7 +145,7 @@ pub fn event(done: &Finished, name: &str) -> Value {
 
 /// Fails unless a command has exited with `code`, and has printed all `texts`.
 #[track_caller]
-pub fn assert_says(done: &Finished, code: i32, texts: &[&str]) {
+pub fn assert_says(done: &CommandOutput, code: i32, texts: &[&str]) {
     let all = format!("{}{}", done.stdout, done.stderr);
     assert!(
         done.code == Some(code) && texts.iter().all(|text| all.contains(text)),
@@ -155,7 +155,7 @@ pub fn assert_says(done: &Finished, code: i32, texts: &[&str]) {
 }
 
 /// Starts `run` beside a promoted destination, and stops it once it has said that it does not replicate.
-pub fn writes_nothing(site: &Site) {
+pub fn writes_nothing(site: &TestSite) {
     let from = site.log().len();
     outlives_promotion(site, site.start("run", &[]));
     assert!(
@@ -166,7 +166,7 @@ pub fn writes_nothing(site: &Site) {
 }
 
 /// Tries each command that writes, with every setting and name that might let it.
-fn no_configuration_writes(site: &Site, name: &str, there: &str) {
+fn no_configuration_writes(site: &TestSite, name: &str, there: &str) {
     for setting in ["", "snapshot: diff\n", "force: true\nprune: true\n"] {
         for other in ["", "-other"] {
             site.configure(&format!(
@@ -188,13 +188,13 @@ fn no_configuration_writes(site: &Site, name: &str, there: &str) {
 
 /// Copies a cluster into `dst`, loses the source, promotes the copy, and tries to harm it. Then goes back into the old
 /// store, and home again.
-fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str) -> bool) {
+fn there_and_back(name: &str, dst: &str, put: impl Fn(&TeleportItem), has: impl Fn(&str) -> bool) {
     let folder = tempfile::tempdir().unwrap();
     let (certificate, pin) = certificate();
-    let all: Vec<Item> = items(50).into_iter().chain(cluster(&certificate)).collect();
+    let all: Vec<TeleportItem> = items(50).into_iter().chain(cluster(&certificate)).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let there = format!("name: {name}\nsrc: {}\ndst: {dst}\n", source.yaml());
-    let site = Site::new(name, &there);
+    let site = TestSite::new(name, &there);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     source.put(&item("/late", &json!("planted-late")));
@@ -204,7 +204,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
 
     // The process sleeps while another machine promotes the copy. It writes nothing when it wakes.
     running.freeze_between_transactions();
-    let other = Site::new(&format!("{name}-b"), &there);
+    let other = TestSite::new(&format!("{name}-b"), &there);
     other.timing("owner_watch=500ms");
     assert_eq!(
         other.run("gate", &[]).code,
@@ -254,7 +254,7 @@ fn there_and_back(name: &str, dst: &str, put: impl Fn(&Item), has: impl Fn(&str)
 
     site.configure(&there);
     let back = site.run("init --reverse", &[]).stdout;
-    let home = Site::new(
+    let home = TestSite::new(
         &format!("{name}-back"),
         &back
             .replace("state_dir", "# state_dir")
@@ -357,7 +357,7 @@ fn postgresql_is_promoted_and_the_cluster_goes_home() {
 #[ignore = "make test-long"]
 fn etcd_is_promoted_and_the_cluster_goes_home() {
     let sink = EtcdDb::empty(etcd::sink(), "promote");
-    let put = |item: &Item| sink.put(&item.key, item.value.as_deref().unwrap());
+    let put = |item: &TeleportItem| sink.put(&item.key, item.value.as_deref().unwrap());
     there_and_back("promote-etcd", &sink.yaml(), put, |key| {
         sink.dump().contains_key(&hex(key.as_bytes()))
     });
@@ -367,7 +367,7 @@ fn etcd_is_promoted_and_the_cluster_goes_home() {
 #[ignore = "make test-long"]
 fn dynamodb_is_promoted_and_the_cluster_goes_home() {
     let sink = DynamoDb::absent_at(simulated(&json!({})), "promote");
-    let put = |item: &Item| sink.fill(std::slice::from_ref(item));
+    let put = |item: &TeleportItem| sink.fill(std::slice::from_ref(item));
     let has = |key: &str| sink.dump(now_us()).contains_key(&hex(key.as_bytes()));
     there_and_back("promote-dynamodb", &sink.yaml(), put, has);
 }
@@ -378,7 +378,7 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
     let (certificate, _) = certificate();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "promote-refused",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -430,7 +430,7 @@ fn a_copy_that_cannot_carry_a_cluster_is_refused() {
 }
 
 /// Makes a complete copy, and then a change of the key `/captured` that only the journal gets.
-fn capture_one_change(site: &Site, put: impl Fn(&Item)) {
+fn capture_one_change(site: &TestSite, put: impl Fn(&TeleportItem)) {
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
@@ -446,7 +446,7 @@ fn capture_one_change(site: &Site, put: impl Fn(&Item)) {
 fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
     let folder = tempfile::tempdir().unwrap();
     let (certificate, _) = certificate();
-    let all: Vec<Item> = items(5).into_iter().chain(cluster(&certificate)).collect();
+    let all: Vec<TeleportItem> = items(5).into_iter().chain(cluster(&certificate)).collect();
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
     let yaml = format!(
@@ -454,7 +454,7 @@ fn changes_that_only_the_journal_has_are_in_the_promoted_copy() {
         source.yaml(),
         sink.yaml()
     );
-    let site = Site::new("promote-journal", &yaml);
+    let site = TestSite::new("promote-journal", &yaml);
     capture_one_change(&site, |item| source.put(item));
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
     site.configure(&format!("{yaml}journal: {{ enabled: false }}\n"));
@@ -487,7 +487,7 @@ fn last_changes_remove_the_authorities(brake: bool) {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &cluster_items());
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "promote-wiped",
         &format!(
             "name: captured\nsrc: {}\ndst: {}\nbrake: {{ enabled: {brake} }}",
@@ -525,7 +525,7 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let folder = tempfile::tempdir().unwrap();
     let (source, way) = (
         PgDb::create(pg::primary(), "promote_silent", &cluster_items()),
-        Proxy::to(pg::primary().port),
+        FaultProxy::to(pg::primary().port),
     );
     let sink = SqliteDb::at(folder.path());
     let yaml = format!(
@@ -533,9 +533,9 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
         source.yaml_by(way.port),
         sink.yaml()
     );
-    let site = Site::new("promote-silent", &format!("name: promote-silent\n{yaml}"));
+    let site = TestSite::new("promote-silent", &format!("name: promote-silent\n{yaml}"));
     capture_one_change(&site, |item| source.put(item));
-    way.set(Weather::Silent);
+    way.set(NetworkFault::Silent);
     site.timing("answer=2s,leave=1s");
     let done = receipt(&site.run("promote", &["--source-lost", "--json"]));
     assert!(
@@ -564,7 +564,7 @@ fn copies_of_tables_are_promoted_although_their_source_is_lost() {
         source.url(),
         sink.url()
     );
-    let site = Site::new("promote-raw", &yaml);
+    let site = TestSite::new("promote-raw", &yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     server.kill();
@@ -589,7 +589,7 @@ fn a_forgotten_pipeline_leaves_only_data() {
             sink.yaml()
         )
     };
-    let site = Site::new("forget", &yaml(&sink));
+    let site = TestSite::new("forget", &yaml(&sink));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let refused = site.run("forget", &[]);
@@ -640,7 +640,7 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
             sink.yaml()
         )
     };
-    let site = Site::new(
+    let site = TestSite::new(
         "forget-shared",
         &format!("reader: one\npipelines:\n{}{}", to("one"), to("two")),
     );
@@ -676,7 +676,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) {
 }
 
 /// A complete copy, and the folder with both stores.
-fn copied(name: &str) -> (tempfile::TempDir, Site) {
+fn copied(name: &str) -> (tempfile::TempDir, TestSite) {
     let folder = tempfile::tempdir().unwrap();
     let (certificate, _) = certificate();
     // Items that expire would change the copy by themselves.
@@ -686,7 +686,7 @@ fn copied(name: &str) -> (tempfile::TempDir, Site) {
         &lasting.chain(cluster(&certificate)).collect::<Vec<_>>(),
     );
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         name,
         &format!(
             "name: {name}\nsrc: {}\ndst: {}\n",
@@ -701,7 +701,7 @@ fn copied(name: &str) -> (tempfile::TempDir, Site) {
 }
 
 /// A complete copy whose source is lost, and the folder with it.
-fn lost_source(name: &str) -> (tempfile::TempDir, Site) {
+fn lost_source(name: &str) -> (tempfile::TempDir, TestSite) {
     let (folder, site) = copied(name);
     std::fs::rename(folder.path().join("src"), folder.path().join("away")).unwrap();
     (folder, site)
@@ -710,9 +710,9 @@ fn lost_source(name: &str) -> (tempfile::TempDir, Site) {
 /// Promotes a copy in each of several rounds, after `disturb`, which gets the round's number. Every round must end
 /// like an undisturbed one.
 fn promote_disturbed(
-    (folder, site): (tempfile::TempDir, Site),
+    (folder, site): (tempfile::TempDir, TestSite),
     rounds: usize,
-    disturb: impl Fn(&Site, usize),
+    disturb: impl Fn(&TestSite, usize),
 ) {
     let (state, sink) = (site.folder().join("state"), folder.path().join("dst"));
     let (old_state, old_sink) = (
@@ -830,7 +830,7 @@ fn two_operators_promote_at_once() {
 #[test]
 #[ignore = "make test-long"]
 fn a_rewind_of_an_outdated_replica_keeps_the_history_that_it_came_from() {
-    let site = Site::new("outdated-rewind", "");
+    let site = TestSite::new("outdated-rewind", "");
     let source = side(&site, "sqlite", "src", Some(&cluster_items()));
     let replica = SqliteDb::at(site.folder().join("dst"));
     site.configure(&format!("src: {}\ndst: {}", source.yaml(), replica.yaml()));
@@ -887,7 +887,7 @@ fn the_slower_of_two_operators_keeps_the_first_receipt() {
 #[ignore = "make test-long"]
 fn a_source_is_quiet_although_the_journal_repeats_its_last_large_transaction() {
     let source = PgDb::create(pg::primary(), "repeated", &cluster_items());
-    let site = Site::new("repeated", "");
+    let site = TestSite::new("repeated", "");
     let sink = SqliteDb::at(site.folder().join("dst"));
     let src = source.yaml_by(source.server.port);
     site.configure(&format!(
@@ -911,8 +911,8 @@ fn a_source_is_quiet_although_the_journal_repeats_its_last_large_transaction() {
 }
 
 /// Returns a site whose `run` has caught up. Only writes move the head of an etcd.
-fn beside_run(name: &str) -> (Site, Running, [Side; 2]) {
-    let site = Site::new(name, "");
+fn beside_run(name: &str) -> (TestSite, RunningProgram, [RouteSide; 2]) {
+    let site = TestSite::new(name, "");
     let source = side(&site, "etcd", name, Some(&cluster_items()));
     let replica = side(&site, "sqlite", "dst", None);
     site.configure(&format!("src: {}\ndst: {}", source.yaml(), replica.yaml()));
@@ -937,12 +937,12 @@ fn a_write_after_the_comparison_beside_a_running_process_is_not_lost() {
 #[ignore = "make test-long"]
 fn a_write_is_not_lost_while_another_pipeline_is_compared() {
     for is_running in [true, false] {
-        let site = Site::new("promote-waiting", "");
+        let site = TestSite::new("promote-waiting", "");
         let mut yaml = "pipelines:\n".to_owned();
         let [(source, replica), _] = [("small", 0), ("large", 50_000)].map(|(name, items)| {
             // Each has its own server, so that a write moves only its own head.
-            let source = Side::pg(pg::own(name, &[]), name, Some(&cluster_items()));
-            if let Side::Pg(db) = &source {
+            let source = RouteSide::pg(pg::own(name, &[]), name, Some(&cluster_items()));
+            if let RouteSide::Pg(db) = &source {
                 crate::scaling::fill(db, items);
             }
             let replica = side(&site, "sqlite", name, None);
@@ -994,7 +994,7 @@ fn a_writer_that_begins_at_the_prompt_is_noticed_beside_a_running_process() {
     site.until_caught_up(PATIENCE);
 
     let promotion = site.spawn_until(site.command("promote", &[]), "promote-confirmed", 1);
-    let writer = Writer::start(&source, std::time::Duration::from_millis(200));
+    let writer = ClusterWorkload::start(&source, std::time::Duration::from_millis(200));
     site.wait("the writer writes", PATIENCE, || !source.hot().is_empty());
     promotion.thaw();
 

@@ -3,22 +3,22 @@
 use std::path::Path;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::promote::{cluster_items, item};
 
-fn site(name: &str, src: &str, dst: &str, settings: &str) -> Site {
-    Site::new(
+fn site(name: &str, src: &str, dst: &str, settings: &str) -> TestSite {
+    TestSite::new(
         name,
         &format!("name: {name}\nsrc: {src}\ndst: {dst}\n{settings}"),
     )
 }
 
 /// Copies `src` into `dst`, and promotes the copy while the source answers.
-fn moved(name: &str, src: &str, dst: &str) -> Site {
+fn moved(name: &str, src: &str, dst: &str) -> TestSite {
     let site = site(name, src, dst, "");
     site.done("clone", &[]);
     site.done("promote", &[]);
@@ -26,7 +26,7 @@ fn moved(name: &str, src: &str, dst: &str) -> Site {
 }
 
 /// Returns the promoted copy of a new cluster with this id, and the site that has promoted it.
-fn promoted(folder: &Path, id: &str) -> (SqliteDb, Site) {
+fn promoted(folder: &Path, id: &str) -> (SqliteDb, TestSite) {
     let source = SqliteDb::create(folder.join(format!("{id}-old")), &cluster_items());
     let name =
         json!({"kind": "cluster_name", "spec": {"cluster_name": "example.com", "cluster_id": id}});
@@ -153,8 +153,8 @@ fn promoted_tables_yield_only_to_their_own_copy() {
 }
 
 /// A site, and the YAML of a cluster in its folder `src`.
-fn site_with_cluster(name: &str) -> (Site, String) {
-    let site = Site::new(name, "");
+fn site_with_cluster(name: &str) -> (TestSite, String) {
+    let site = TestSite::new(name, "");
     let src = SqliteDb::create(site.folder().join("src"), &crate::promote::cluster_items()).yaml();
     (site, src)
 }

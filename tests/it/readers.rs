@@ -1,7 +1,7 @@
 //! State belongs to what the configuration names, not to what a machine happens to have in its folders.
 
 use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{etcd, pg};
@@ -10,7 +10,7 @@ use driftless_testkit::{etcd, pg};
 fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
     let (source, site) = (
         PgDb::create(pg::primary(), "reader", &items(5)),
-        Site::new("reader", ""),
+        TestSite::new("reader", ""),
     );
     let (state, sink) = (site.folder().join("state"), |name: &str| {
         SqliteDb::at(site.folder().join(name))
@@ -87,7 +87,7 @@ fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
 
 #[test]
 fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
-    let site = Site::new("old-reader", "");
+    let site = TestSite::new("old-reader", "");
     let src = SqliteDb::create(site.folder().join("src"), &items(5)).yaml();
     let one = |name: &str| {
         format!(
@@ -111,7 +111,7 @@ fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
 
 #[test]
 fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
-    let site = Site::new("relaned", "");
+    let site = TestSite::new("relaned", "");
     let (source, away) = (
         SqliteDb::create(site.folder().join("src"), &items(50)),
         site.folder().join("away"),
@@ -156,7 +156,7 @@ fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
 
 #[test]
 fn differences_belong_to_the_sides_that_were_compared() {
-    let site = Site::new("compared", "");
+    let site = TestSite::new("compared", "");
     let source = SqliteDb::create(site.folder().join("src"), &items(5));
     let (replica, other) = (
         SqliteDb::at(site.folder().join("replica")),

@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
 #[test]
@@ -15,7 +15,7 @@ fn a_repair_returns_only_when_it_is_durable() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
     let sink = PgDb::empty(pg::secondary(), "repair");
-    let site = Site::new(
+    let site = TestSite::new(
         "repair",
         &format!(
             "src: {{ type: sqlite, path: {:?} }}\ndst: {{ type: postgresql, conn_string: {:?} }}\n",
@@ -25,7 +25,7 @@ fn a_repair_returns_only_when_it_is_durable() {
     );
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    sink.put(&Item {
+    sink.put(&TeleportItem {
         key: "/apps/extra".into(),
         ..items(1)[0].clone()
     });
@@ -81,7 +81,7 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
     source.run("create table big (id int primary key, small int, large text)");
     source.run("alter table big alter large set storage external");
     source.run("insert into big select n, 0, repeat('large', 2000) from generate_series(1, 5) n");
-    let site = Site::new(
+    let site = TestSite::new(
         "missing",
         &format!(
             "name: missing-{}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -128,7 +128,7 @@ fn a_partial_update_of_a_missing_row_names_the_repair() {
 fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
-    let theirs = Item {
+    let theirs = TeleportItem {
         key: "/theirs/one".into(),
         ..items(1)[0].clone()
     };
@@ -140,7 +140,7 @@ fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
             sink.yaml()
         )
     };
-    let site = Site::new("kept", &yaml(""));
+    let site = TestSite::new("kept", &yaml(""));
     let told = || {
         site.log()
             .matches("driftless kept rows that only the destination has")
@@ -168,7 +168,7 @@ fn tables_with_a_locale_key_order_are_resynced_during_writes() {
          insert into t select (array['a', 'B', 'ä', 'Ö'])[i % 4 + 1] || md5(i::text), i, repeat(md5(i::text), 10)
            from generate_series(1, 30000) i",
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "collated",
         &format!(
             "name: collated\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use driftless_testkit::pg;
 use driftless_testkit::scale::PLANTED;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items, now_us, uuid};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
-use crate::restore::{Db, Past};
+use crate::restore::{FinishedJournal, RestoreBackend};
 
 /// A destination with the state of a moment.
-fn restored(past: &Past, name: &str, moment: usize) -> Db {
+fn restored(past: &FinishedJournal, name: &str, moment: usize) -> RestoreBackend {
     let dst = past.empty(name);
     past.aim(&dst, "");
     past.site
@@ -20,7 +20,7 @@ fn restored(past: &Past, name: &str, moment: usize) -> Db {
     dst
 }
 
-fn from_place_to_place(past: &Past) {
+fn from_place_to_place(past: &FinishedJournal) {
     let at = |moment: usize| past.moments[moment].at.as_str();
     // This destination was restored from the same cluster, so it has that cluster's authorities, but no
     // record of its origin.
@@ -74,30 +74,42 @@ fn from_place_to_place(past: &Past) {
 #[test]
 fn sqlite_changes_are_replayed_between_times_and_positions() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(100)));
-    from_place_to_place(&Past::made("replay-sqlite", source, 4, Db::write));
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(100)));
+    from_place_to_place(&FinishedJournal::made(
+        "replay-sqlite",
+        source,
+        4,
+        RestoreBackend::write,
+    ));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn postgresql_changes_are_replayed_between_times_and_positions() {
-    let source = Db::Pg(PgDb::create(pg::own("replay", &[]), "replay", &items(100)));
-    from_place_to_place(&Past::made("replay-pg", source, 4, Db::write));
+    let source = RestoreBackend::Pg(PgDb::create(pg::own("replay", &[]), "replay", &items(100)));
+    from_place_to_place(&FinishedJournal::made(
+        "replay-pg",
+        source,
+        4,
+        RestoreBackend::write,
+    ));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_dry_run_counts_changes_and_writes_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
-    let past = Past::made("replay-dry", source, 3, Db::write);
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
+    let past = FinishedJournal::made("replay-dry", source, 3, RestoreBackend::write);
     let dst = past.empty("dst");
     past.aim(&dst, "exclude: [\"/tokens/\"]");
     let (from, until) = (past.moments[0].at.as_str(), past.moments[1].at.as_str());
     let told = past
         .site
         .done("replay", &["--since", from, "--until", until, "--dry-run"]);
-    let Db::Sqlite(db) = &dst else { unreachable!() };
+    let RestoreBackend::Sqlite(db) = &dst else {
+        unreachable!()
+    };
     assert!(!db.folder.exists());
     assert_eq!(
         (told["event"].as_str(), told["changes"].as_u64()),
@@ -125,8 +137,8 @@ fn a_dry_run_counts_changes_and_writes_nothing() {
 #[ignore = "make test-long"]
 fn a_replay_keeps_its_speed_and_continues_after_a_kill() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
-    let past = Past::made("replay-speed", source, 5, |db, round| {
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
+    let past = FinishedJournal::made("replay-speed", source, 5, |db, round| {
         std::thread::sleep(Duration::from_millis(700));
         db.write(round)
     });
@@ -238,31 +250,39 @@ fn a_partial_update_needs_the_state_before_it() {
     source.run("alter table kv alter column value set storage external");
     let key = |n: u64| format!("/apps/{PLANTED}large-{n}");
     for n in 0..4 {
-        source.put(&Item {
+        source.put(&TeleportItem {
             key: key(n),
             value: Some(large(n)),
             expires: None,
             revision: uuid(n),
         });
     }
-    let past = Past::made_with(false, "replay-toast", Db::Pg(source), 3, |db, round| {
-        let Db::Pg(pg) = db else { unreachable!() };
-        let hex: String = key(round)
-            .bytes()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        pg.run(&format!(
-            "update kv set revision = '{}' where key = '\\x{hex}'",
-            uuid(900 + round)
-        ));
-        1
-    });
+    let past = FinishedJournal::made_with(
+        false,
+        "replay-toast",
+        RestoreBackend::Pg(source),
+        3,
+        |db, round| {
+            let RestoreBackend::Pg(pg) = db else {
+                unreachable!()
+            };
+            let hex: String = key(round)
+                .bytes()
+                .map(|byte| format!("{byte:02x}"))
+                .collect();
+            pg.run(&format!(
+                "update kv set revision = '{}' where key = '\\x{hex}'",
+                uuid(900 + round)
+            ));
+            1
+        },
+    );
     let at = |moment: usize| past.moments[moment].at.as_str();
     let told = past
         .site
         .done("replay", &["--since", at(0), "--until", at(2), "--dry-run"]);
     assert_eq!(told["classes"][0]["patches"], 2, "{told}");
-    let pg = Db::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
+    let pg = RestoreBackend::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
     past.aim(&pg, "");
     let stopped = past
         .site
@@ -274,7 +294,7 @@ fn a_partial_update_needs_the_state_before_it() {
         stopped.stderr
     );
 
-    let pg = Db::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
+    let pg = RestoreBackend::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
     past.aim(&pg, "");
     past.site.done("restore", &["--at", at(0)]);
     past.assert_is(&pg, &past.moments[0]);
@@ -288,7 +308,12 @@ fn a_partial_update_needs_the_state_before_it() {
 fn replay_refuses_a_destination_that_follows_its_source() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(30));
-    let past = Past::made("replay-live", Db::Sqlite(source), 2, Db::write);
+    let past = FinishedJournal::made(
+        "replay-live",
+        RestoreBackend::Sqlite(source),
+        2,
+        RestoreBackend::write,
+    );
     let dst = past.empty("live");
     past.aim(&dst, "");
     let now = now_us();

@@ -2,19 +2,19 @@
 //! tools showed then.
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{PLANTED, pick};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
 /// A SQLite or PostgreSQL backend.
-pub enum Db {
+pub enum RestoreBackend {
     Sqlite(SqliteDb),
     Pg(PgDb),
 }
 
-impl Db {
+impl RestoreBackend {
     pub fn yaml(&self) -> String {
         match self {
             Self::Sqlite(db) => db.yaml(),
@@ -40,7 +40,7 @@ impl Db {
         }
     }
 
-    pub fn put(&self, item: &Item) {
+    pub fn put(&self, item: &TeleportItem) {
         match self {
             Self::Sqlite(db) => db.put(item),
             Self::Pg(db) => db.put(item),
@@ -63,7 +63,7 @@ impl Db {
                 _ => format!("/tokens/{PLANTED}{:07}", n % 30),
             };
             let value = Some(format!("planted-{n}").into_bytes());
-            self.put(&Item {
+            self.put(&TeleportItem {
                 key,
                 value,
                 expires: None,
@@ -95,16 +95,16 @@ impl Db {
 }
 
 /// What a source held at one moment.
-pub struct Moment {
+pub struct SourceMoment {
     pub at: String,
     pub lines: Vec<String>,
 }
 
 /// A complete journal and its source, which commands can no longer reach.
-pub struct Past {
-    pub site: Site,
-    pub source: Db,
-    pub moments: Vec<Moment>,
+pub struct FinishedJournal {
+    pub site: TestSite,
+    pub source: RestoreBackend,
+    pub moments: Vec<SourceMoment>,
     folder: tempfile::TempDir,
     gone: String,
 }
@@ -115,16 +115,21 @@ pub fn rfc3339(now_us: i128) -> String {
         .to_string()
 }
 
-pub fn snapshots(site: &Site) -> Vec<Value> {
+pub fn snapshots(site: &TestSite) -> Vec<Value> {
     site.done("journal ls", &[])["snapshots"]
         .as_array()
         .unwrap()
         .clone()
 }
 
-impl Past {
+impl FinishedJournal {
     /// Copies a source while it changes, and saves its content in between.
-    pub fn made(name: &str, source: Db, count: u64, work: impl Fn(&Db, u64) -> u64) -> Self {
+    pub fn made(
+        name: &str,
+        source: RestoreBackend,
+        count: u64,
+        work: impl Fn(&RestoreBackend, u64) -> u64,
+    ) -> Self {
         Self::made_with(true, name, source, count, work)
     }
 
@@ -132,14 +137,14 @@ impl Past {
     pub fn made_with(
         has_replica: bool,
         name: &str,
-        source: Db,
+        source: RestoreBackend,
         count: u64,
-        work: impl Fn(&Db, u64) -> u64,
+        work: impl Fn(&RestoreBackend, u64) -> u64,
     ) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let site = Site::new(name, "");
+        let site = TestSite::new(name, "");
         let sink = SqliteDb::at(folder.path().join("live"));
-        let dst = Db::Sqlite(SqliteDb::at(&sink.folder)).yaml();
+        let dst = RestoreBackend::Sqlite(SqliteDb::at(&sink.folder)).yaml();
         let journal = "{ enabled: true, snapshot_every: 2s }";
         site.configure(&format!(
             "name: s\nsrc: {}\ndst: {dst}\njournal: {journal}\n",
@@ -169,7 +174,7 @@ impl Past {
             site.wait("the changes are captured", PATIENCE, || {
                 shown(&site) >= changes
             });
-            moments.push(Moment {
+            moments.push(SourceMoment {
                 lines: source.dump(now_us()),
                 at: rfc3339(now_us()),
             });
@@ -190,19 +195,19 @@ impl Past {
             folder,
             gone,
         };
-        if let Db::Pg(_) = past.source {
+        if let RestoreBackend::Pg(_) = past.source {
             past.site.done("forget --slot-only", &[]);
         }
         past
     }
 
     /// A destination that does not exist yet.
-    pub fn empty(&self, name: &str) -> Db {
-        Db::Sqlite(SqliteDb::at(self.folder.path().join(name)))
+    pub fn empty(&self, name: &str) -> RestoreBackend {
+        RestoreBackend::Sqlite(SqliteDb::at(self.folder.path().join(name)))
     }
 
     /// Sets the destination. `rest` may add further settings.
-    pub fn aim(&self, dst: &Db, rest: &str) {
+    pub fn aim(&self, dst: &RestoreBackend, rest: &str) {
         self.aim_at(&dst.yaml(), rest);
     }
 
@@ -217,23 +222,23 @@ impl Past {
     }
 
     /// Fails unless the destination has the state of this moment, and no records of driftless.
-    pub fn assert_is(&self, dst: &Db, moment: &Moment) {
+    pub fn assert_is(&self, dst: &RestoreBackend, moment: &SourceMoment) {
         assert_same(&moment.lines, &dst.dump(now_us()));
         assert_eq!(dst.residue(), "", "no records of driftless must be left");
     }
 }
 
 /// The number of changes in the journal.
-pub fn shown(site: &Site) -> u64 {
+pub fn shown(site: &TestSite) -> u64 {
     site.done("journal verify", &[])["changes"]
         .as_u64()
         .unwrap()
 }
 
-fn every_instant(past: &Past, to_pg: bool) {
+fn every_instant(past: &FinishedJournal, to_pg: bool) {
     for (number, moment) in past.moments.iter().enumerate() {
         let dst = match to_pg && number % 2 == 0 {
-            true => Db::Pg(PgDb::empty(pg::secondary(), "restored")),
+            true => RestoreBackend::Pg(PgDb::empty(pg::secondary(), "restored")),
             false => past.empty(&format!("restored-{number}")),
         };
         past.aim(&dst, "");
@@ -253,8 +258,8 @@ fn every_instant(past: &Past, to_pg: bool) {
 #[ignore = "make test-long"]
 fn any_moment_of_sqlite_can_be_restored_without_its_source() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
-    let past = Past::made("restore-sqlite", source, 8, Db::write);
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
+    let past = FinishedJournal::made("restore-sqlite", source, 8, RestoreBackend::write);
     every_instant(&past, false);
     assert!(
         snapshots(&past.site).len() > 1,
@@ -265,21 +270,24 @@ fn any_moment_of_sqlite_can_be_restored_without_its_source() {
 #[test]
 #[ignore = "make test-long"]
 fn any_moment_of_postgresql_can_be_restored_into_either_backend() {
-    let source = Db::Pg(PgDb::create(
+    let source = RestoreBackend::Pg(PgDb::create(
         pg::own("restore", &[]),
         "restore",
         &items(200),
     ));
-    every_instant(&Past::made("restore-pg", source, 6, Db::write), true);
+    every_instant(
+        &FinishedJournal::made("restore-pg", source, 6, RestoreBackend::write),
+        true,
+    );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn an_impossible_restore_is_refused_and_names_the_possible_range() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(30)));
     let before = rfc3339(now_us());
-    let past = Past::made("restore-refused", source, 2, Db::write);
+    let past = FinishedJournal::made("restore-refused", source, 2, RestoreBackend::write);
     let dst = past.empty("dst");
     past.aim(&dst, "");
     let refused = |options: &[&str], says: &[&str]| {
@@ -309,7 +317,7 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
     let at = &past.moments[0];
     past.site.done("restore", &["--at", &at.at]);
     past.assert_is(&dst, at);
-    dst.put(&Item {
+    dst.put(&TeleportItem {
         key: "/apps/foreign".into(),
         ..items(1)[0].clone()
     });
@@ -339,11 +347,11 @@ fn an_impossible_restore_is_refused_and_names_the_possible_range() {
 #[test]
 fn a_killed_restore_continues_only_to_the_same_moment() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(
+    let source = RestoreBackend::Sqlite(SqliteDb::create(
         folder.path().join("src"),
         &items(pick(2_000, 100_000)),
     ));
-    let past = Past::made("restore-killed", source, 2, Db::write);
+    let past = FinishedJournal::made("restore-killed", source, 2, RestoreBackend::write);
     let (first, second) = (&past.moments[0], &past.moments[1]);
     let dst = past.empty("dst");
     past.aim(&dst, "");
@@ -409,7 +417,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
          insert into accounts select n, 'name ' || n, repeat(md5(n::text), 400) from generate_series(1, 60) n;
          insert into pairs select n, 'b' || n, n / 7.0 from generate_series(1, 40) n;",
     );
-    let site = Site::new("restore-raw", "");
+    let site = TestSite::new("restore-raw", "");
     let yaml = |src: &str, dst: &str| {
         let side = |url: &str, rest: &str| {
             format!("{{ type: postgresql, conn_string: {url:?}, layout: raw{rest} }}")
@@ -439,7 +447,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
             new = 100 + round,
             large = 30 + round
         ));
-        moments.push(Moment {
+        moments.push(SourceMoment {
             lines: vec![raw(&source)],
             at: rfc3339(now_us()),
         });
@@ -473,7 +481,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
             "the restore must create all indexes"
         );
         assert_eq!(
-            Db::Pg(PgDb {
+            RestoreBackend::Pg(PgDb {
                 server: dst.server,
                 name: dst.name.clone()
             })
@@ -496,8 +504,8 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
 #[test]
 fn a_flipped_bit_in_the_journal_is_named_and_nothing_is_written() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(100)));
-    let past = Past::made("restore-damaged", source, 3, Db::write);
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(100)));
+    let past = FinishedJournal::made("restore-damaged", source, 3, RestoreBackend::write);
     let segments = past.site.done("journal ls", &[])["segments"].clone();
     let file = segments[0]["file"].as_str().unwrap();
     let path = past.site.folder().join("state/s/journal").join(file);
@@ -511,7 +519,9 @@ fn a_flipped_bit_in_the_journal_is_named_and_nothing_is_written() {
         let dst = past.empty(&format!("dst-{place}"));
         past.aim(&dst, "");
         let finished = past.site.run("restore", &["--at", at]);
-        let Db::Sqlite(db) = &dst else { unreachable!() };
+        let RestoreBackend::Sqlite(db) = &dst else {
+            unreachable!()
+        };
         if finished.code == Some(0) {
             // A restore does not read data that it does not need.
             past.assert_is(&dst, &past.moments[2]);
@@ -544,7 +554,7 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
         format!("src: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 2s }}\n")
     };
     let (one, other) = (source("one"), source("other"));
-    let site = Site::new("unnamed", &yaml(&one, "copy"));
+    let site = TestSite::new("unnamed", &yaml(&one, "copy"));
     let program = site.start("run", &[]);
     site.wait("there is a snapshot", PATIENCE, || {
         site.folder()

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::bench::{self, Measurement};
-use driftless_testkit::program::{Site, has_passed};
+use driftless_testkit::program::{TestSite, has_passed};
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::{etcd, pg, scale};
 
@@ -21,13 +21,13 @@ const MEMORY_LIMIT: u64 = (256 + 32) << 20;
 /// The largest size at which the peers run too. Beyond it, `pg_dump` alone takes longer than all else.
 const PEER_ITEMS: u64 = 1_000_000;
 
-pub struct Usage {
+pub struct ResourceUsage {
     pub seconds: f64,
     pub peak_bytes: u64,
 }
 
 /// Runs a command in the site's folder.
-pub fn measure(site: &Site, words: &[&str]) -> Usage {
+pub fn measure(site: &TestSite, words: &[&str]) -> ResourceUsage {
     const SCRIPT: &str = "import resource, subprocess, sys, time; begun = time.monotonic(); \
         subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr); \
         print(time.monotonic() - begun, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss << 10)";
@@ -40,7 +40,7 @@ pub fn measure(site: &Site, words: &[&str]) -> Usage {
     let printed = etcd::run(python, &[]).unwrap();
 
     let (seconds, peak) = printed.trim().split_once(' ').unwrap();
-    Usage {
+    ResourceUsage {
         seconds: seconds.parse().unwrap(),
         peak_bytes: peak.parse().unwrap(),
     }
@@ -56,7 +56,7 @@ pub fn fill(db: &PgDb, items: u64) {
     db.run("vacuum analyze kv");
 }
 
-fn initial_snapshot(site: &Site) -> Usage {
+fn initial_snapshot(site: &TestSite) -> ResourceUsage {
     let begun = Instant::now();
     let running = site.start("run", &[]);
     site.wait("the replica has caught up", PATIENCE, || {
@@ -64,7 +64,7 @@ fn initial_snapshot(site: &Site) -> Usage {
             .is_some_and(|status| has_passed(&status, 1))
     });
 
-    let usage = Usage {
+    let usage = ResourceUsage {
         seconds: begun.elapsed().as_secs_f64(),
         peak_bytes: running.peak_memory(),
     };
@@ -82,7 +82,7 @@ fn remove(db: &PgDb) {
 fn round(source: &PgDb, items: u64) {
     let report = |work: &str,
                   program: &str,
-                  Usage {
+                  ResourceUsage {
                       seconds,
                       peak_bytes,
                   }| {
@@ -117,7 +117,7 @@ fn round(source: &PgDb, items: u64) {
 
     let [replica, by_us, by_peer] =
         ["replica", "restored", "dumped"].map(|name| PgDb::empty(pg::secondary(), name));
-    let site = Site::new("scaling", "");
+    let site = TestSite::new("scaling", "");
     let [src, dst] = [source, &replica].map(|db| db.yaml_by(db.server.port));
     site.configure(&format!(
         "name: scaling\nsrc: {src}\ndst: {dst}\nbackup: {}",

@@ -4,17 +4,17 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use driftless_testkit::pg::{self, Pg};
+use driftless_testkit::pg::{self, PostgresServer};
 use driftless_testkit::pg_tls;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::secrets::{CANARY, leaks, of_driftless};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us, uuid};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 /// Fails if a secret has leaked from a site's programs, from their pages, or from servers because of them.
-fn assert_silent(site: &Site, servers: &[&Pg]) {
+fn assert_silent(site: &TestSite, servers: &[&PostgresServer]) {
     let mut told = leaks(&site.log());
     told.extend(leaks(&site.pages()));
     for server in servers {
@@ -42,44 +42,44 @@ fn assert_private(folder: &Path) {
 #[test]
 fn no_secret_leaks_from_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(1_500)));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(1_500)));
     route(
         "sp",
         &source,
-        &Side::pg(pg::secondary(), "secrets_sp", None),
+        &RouteSide::pg(pg::secondary(), "secrets_sp", None),
     );
 }
 
 #[test]
 fn no_secret_leaks_from_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::pg(pg::primary(), "secrets_ps", Some(&items(1_500)));
+    let source = RouteSide::pg(pg::primary(), "secrets_ps", Some(&items(1_500)));
     route(
         "ps",
         &source,
-        &Side::sqlite(&folder.path().join("dst"), None),
+        &RouteSide::sqlite(&folder.path().join("dst"), None),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn no_secret_leaks_from_postgresql_to_postgresql() {
-    let source = Side::pg(pg::primary(), "secrets_pp", Some(&items(1_500)));
+    let source = RouteSide::pg(pg::primary(), "secrets_pp", Some(&items(1_500)));
     route(
         "pp",
         &source,
-        &Side::pg(pg::secondary(), "secrets_pp", None),
+        &RouteSide::pg(pg::secondary(), "secrets_pp", None),
     );
 }
 
 /// A whole life cycle: check, copy, follow, verify, repair, a gap, a resync, the end.
-fn route(route: &str, source: &Side, sink: &Side) {
+fn route(route: &str, source: &RouteSide, sink: &RouteSide) {
     let yaml = format!(
         "name: {CANARY}-{route}\nsrc: {}\ndst: {}\nparallel: 4",
         source.yaml(),
         sink.yaml()
     );
-    let site = Site::watched(&format!("secrets-{route}"), &yaml);
+    let site = TestSite::watched(&format!("secrets-{route}"), &yaml);
     site.done("check", &[]);
     let program = site.start("run", &["--log-format", "json"]);
     site.until_caught_up(PATIENCE);
@@ -98,8 +98,8 @@ fn route(route: &str, source: &Side, sink: &Side) {
 
     put(source, "/tokens/planted-unseen", 4);
     match source {
-        Side::Sqlite(db) => db.run("delete from events;"),
-        Side::Pg(_) => drop(site.done("forget --slot-only", &[])),
+        RouteSide::Sqlite(db) => db.run("delete from events;"),
+        RouteSide::Pg(_) => drop(site.done("forget --slot-only", &[])),
         _ => panic!("this test does not use that backend"),
     }
     let program = site.start("run", &[]);
@@ -129,25 +129,25 @@ fn route(route: &str, source: &Side, sink: &Side) {
     assert_silent(&site, &[pg::primary(), pg::secondary()]);
 }
 
-fn put(side: &Side, key: &str, n: u64) {
+fn put(side: &RouteSide, key: &str, n: u64) {
     let value = Some(format!("planted-{n}").into_bytes());
-    let item = Item {
+    let item = TeleportItem {
         key: key.into(),
         value,
         expires: None,
         revision: uuid(n),
     };
     match side {
-        Side::Sqlite(db) => db.put(&item),
-        Side::Pg(db) => db.put(&item),
+        RouteSide::Sqlite(db) => db.put(&item),
+        RouteSide::Pg(db) => db.put(&item),
         _ => panic!("this test does not use that backend"),
     }
 }
 
-fn delete(side: &Side, key: &str) {
+fn delete(side: &RouteSide, key: &str) {
     match side {
-        Side::Sqlite(db) => db.delete(key),
-        Side::Pg(db) => db.delete(key),
+        RouteSide::Sqlite(db) => db.delete(key),
+        RouteSide::Pg(db) => db.delete(key),
         _ => panic!("this test does not use that backend"),
     }
 }
@@ -165,7 +165,7 @@ fn refused_rows_are_reported_without_their_values() {
     source.run("create table t (id text primary key, mail text not null unique, v text)");
     source
         .run("insert into t select 'planted-' || i, 'planted-mail-' || i, 'planted-v' from generate_series(1, 500) i");
-    let site = Site::watched(
+    let site = TestSite::watched(
         "secrets-raw",
         &format!(
             "name: {CANARY}-raw\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -281,7 +281,7 @@ fn unusable(folder: &Path) -> Vec<String> {
 #[test]
 #[ignore = "make test-long"]
 fn an_unusable_connection_string_is_never_repeated() {
-    let site = Site::watched("secrets-connections", "");
+    let site = TestSite::watched("secrets-connections", "");
     let backend = SqliteDb::create(site.folder().join("backend"), &items(30)).folder;
     let other = format!(
         "{{ type: sqlite, path: {:?} }}",
@@ -320,7 +320,7 @@ fn an_unusable_connection_string_is_never_repeated() {
 
 #[test]
 fn the_canary_reaches_the_log_so_the_search_would_find_leaks() {
-    let site = Site::watched(
+    let site = TestSite::watched(
         "secrets-canary",
         "src: {type: sqlite, path: /a}\ndst: {type: sqlite, path: /b}",
     );

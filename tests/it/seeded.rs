@@ -3,27 +3,28 @@
 
 use std::collections::BTreeSet;
 
-use driftless_testkit::boto::{Dynamo, DynamoDb, lines, simulated};
+use driftless_testkit::boto::{DynamoDb, DynamoServer, lines, simulated};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 /// The differences between a source and an older state of it: changed, missing and additional items.
-struct Drift {
-    source: Vec<Item>,
-    seed: Vec<Item>,
+struct SeedDrift {
+    source: Vec<TeleportItem>,
+    seed: Vec<TeleportItem>,
     /// The keys that differ between both sides.
     keys: BTreeSet<String>,
 }
 
-fn drift(count: usize) -> Drift {
-    let all: Vec<Item> = items(count)
+fn drift(count: usize) -> SeedDrift {
+    let all: Vec<TeleportItem> = items(count)
         .into_iter()
         .filter(|item| !item.key.contains("expired"))
         .collect();
-    let plain = |item: &&Item| item.key.starts_with("/apps/") || item.key.starts_with("/nodes/");
+    let plain =
+        |item: &&TeleportItem| item.key.starts_with("/apps/") || item.key.starts_with("/nodes/");
     let changed: Vec<String> = all
         .iter()
         .filter(plain)
@@ -31,7 +32,7 @@ fn drift(count: usize) -> Drift {
         .take(9)
         .collect();
     let (older, missing) = changed.split_at(5);
-    let mut seed: Vec<Item> = all
+    let mut seed: Vec<TeleportItem> = all
         .iter()
         .filter(|item| !missing.contains(&item.key))
         .cloned()
@@ -39,18 +40,18 @@ fn drift(count: usize) -> Drift {
     for item in seed.iter_mut().filter(|item| older.contains(&item.key)) {
         item.value = Some(b"older".to_vec());
     }
-    let extra = (0..3).map(|n| Item {
+    let extra = (0..3).map(|n| TeleportItem {
         key: format!("/gone/{n}"),
         ..all[0].clone()
     });
-    let extra: Vec<Item> = extra.collect();
+    let extra: Vec<TeleportItem> = extra.collect();
     let keys = changed
         .iter()
         .cloned()
         .chain(extra.iter().map(|item| item.key.clone()))
         .collect();
     seed.extend(extra);
-    Drift {
+    SeedDrift {
         source: all,
         seed,
         keys,
@@ -58,7 +59,7 @@ fn drift(count: usize) -> Drift {
 }
 
 /// Creates a table with these items and a stream, which records every write.
-fn seeded(server: &'static Dynamo, hint: &str, items: &[Item]) -> DynamoDb {
+fn seeded(server: &'static DynamoServer, hint: &str, items: &[TeleportItem]) -> DynamoDb {
     let db = DynamoDb::create_at(server, hint, &[]);
     let stream = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
     server.call(
@@ -98,7 +99,7 @@ fn a_table_restored_by_other_tools_is_completed_and_followed() {
         source.url(),
         sink.yaml()
     );
-    let site = Site::new("seeded", &yaml);
+    let site = TestSite::new("seeded", &yaml);
     // Without `snapshot: diff`, the destination is refused as before, and nothing is written.
     for verb in ["run", "clone"] {
         let refused = site.run(verb, &[]);
@@ -159,7 +160,7 @@ fn a_killed_copy_by_difference_is_finished_with_any_configuration() {
     let sink = seeded(server, "seeded", &drift.seed);
     let before = written(&sink, 0).len();
     let yaml = format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml());
-    let site = Site::new("seeded-killed", &format!("{yaml}snapshot: diff\n"));
+    let site = TestSite::new("seeded-killed", &format!("{yaml}snapshot: diff\n"));
     // Kills the program right after the pin, before it can write what it finds.
     site.start_until("resync-page", 1).kill();
     site.configure(&yaml);
@@ -186,7 +187,7 @@ fn a_file_restored_by_other_tools_gets_only_the_differences() {
         ));
     }
     let yaml = format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml());
-    let site = Site::new("seeded-file", &format!("{yaml}snapshot: diff\n"));
+    let site = TestSite::new("seeded-file", &format!("{yaml}snapshot: diff\n"));
     let done = site.done("clone", &[]);
     assert_eq!(
         done["items"].as_u64(),
@@ -232,7 +233,7 @@ fn an_empty_destination_is_copied_despite_snapshot_diff() {
         source.yaml(),
         sink.yaml()
     );
-    let site = Site::new("seeded-empty", &yaml);
+    let site = TestSite::new("seeded-empty", &yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(running.stop(PATIENCE).success());
@@ -245,11 +246,11 @@ fn an_empty_destination_is_copied_despite_snapshot_diff() {
 }
 
 /// The item with the cluster's name, which Teleport writes at a cluster's first start.
-fn cluster(id: &str) -> Item {
+fn cluster(id: &str) -> TeleportItem {
     let value = json!({"kind": "cluster_name", "version": "v2", "metadata": {"name": "cluster-name"},
         "spec": {"cluster_name": "example.com", "cluster_id": id}});
     let value = Some(value.to_string().into_bytes());
-    Item {
+    TeleportItem {
         key: "/cluster_configuration/name".into(),
         value,
         expires: None,
@@ -262,14 +263,14 @@ fn a_destination_without_the_clusters_name_must_hold_an_older_state() {
     let folder = tempfile::tempdir().unwrap();
     let held = [items(20), vec![cluster("one")]].concat();
     let source = SqliteDb::create(folder.path().join("src"), &held);
-    let revised = |item: &Item| Item {
+    let revised = |item: &TeleportItem| TeleportItem {
         revision: "another".into(),
         ..item.clone()
     };
-    let alike: Vec<Item> = held.iter().map(revised).collect();
-    let strange: Vec<Item> = alike[..20]
+    let alike: Vec<TeleportItem> = held.iter().map(revised).collect();
+    let strange: Vec<TeleportItem> = alike[..20]
         .iter()
-        .map(|item| Item {
+        .map(|item| TeleportItem {
             key: format!("/other{}", item.key),
             ..item.clone()
         })
@@ -277,7 +278,7 @@ fn a_destination_without_the_clusters_name_must_hold_an_older_state() {
     for (name, seed, code) in [("strange", &strange, 2), ("alike", &alike, 0)] {
         let sink = SqliteDb::create(folder.path().join(name), seed);
         let before = sink.dump(now_us());
-        let site = Site::new(
+        let site = TestSite::new(
             name,
             &format!(
                 "src: {}\ndst: {}\nsnapshot: diff\n",
@@ -309,10 +310,10 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
     let place = folder.path().join("src");
     let (ours, other) = (cluster("planted-one"), cluster("planted-other"));
     let role = crate::promote::item("/roles/newer/params", &serde_json::json!({}));
-    let all: Vec<Item> = items(300).into_iter().chain([ours.clone(), role]).collect();
+    let all: Vec<TeleportItem> = items(300).into_iter().chain([ours.clone(), role]).collect();
     let source = SqliteDb::create(&place, &all);
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "stranger",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -322,7 +323,7 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
     let copied = sink.dump(now_us());
     assert_same(&source.dump(now_us()), &copied);
     // The region is lost. Its address now leads to an empty cluster, another cluster, or a part of the old one.
-    let begun: [(&[Item], &str); 3] = [
+    let begun: [(&[TeleportItem], &str); 3] = [
         (&[], "no longer holds the cluster that was copied"),
         (&[other, all[0].clone()], "is another cluster"),
         (&all[..5], "no longer holds the cluster that was copied"),
@@ -356,7 +357,7 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
     }
     // The same cluster, restored from an older backup, is followed once the operator gives up the newer items.
     std::fs::remove_dir_all(&place).unwrap();
-    let older: Vec<Item> = items(200).into_iter().chain([ours]).collect();
+    let older: Vec<TeleportItem> = items(200).into_iter().chain([ours]).collect();
     let source = SqliteDb::create(&place, &older);
     let running = site.start("run", &[]);
     crate::brake::held(&site);
@@ -370,7 +371,7 @@ fn a_copy_survives_when_another_cluster_replaces_its_source() {
 
 /// Copies, then deletes everything from the copy while no replicator runs. The next start must bring it back.
 fn comes_back(name: &str, src: &str, dst: &str, remove: impl FnOnce(), look: impl Fn() -> String) {
-    let site = Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n"));
+    let site = TestSite::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n"));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());

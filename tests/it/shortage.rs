@@ -1,11 +1,11 @@
 //! A fault that may pass never ends the program with 2, after which systemd would not restart it.
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
-fn site(hint: &str) -> (Site, SqliteDb, SqliteDb) {
-    let site = Site::new(hint, "");
+fn site(hint: &str) -> (TestSite, SqliteDb, SqliteDb) {
+    let site = TestSite::new(hint, "");
     let (source, sink) = (
         SqliteDb::create(site.folder().join("src"), &items(5)),
         SqliteDb::at(site.folder().join("dst")),

@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Instant;
 
-use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -16,31 +16,31 @@ use serde_json::{Value, json};
 const SILENCE: f64 = 3.0;
 
 /// A copy that has caught up, with a proxy in front of its source.
-struct Case {
+struct SilentSourceFixture {
     source: PgDb,
-    way: Proxy,
+    way: FaultProxy,
     sink: SqliteDb,
-    site: Site,
-    running: Running,
+    site: TestSite,
+    running: RunningProgram,
     _folder: tempfile::TempDir,
 }
 
-impl Case {
+impl SilentSourceFixture {
     fn begin(hint: &str, timing: &str) -> Self {
-        let case = Self::start(hint, timing, Weather::Fair);
+        let case = Self::start(hint, timing, NetworkFault::Fair);
         case.site.until_caught_up(PATIENCE);
         case
     }
 
-    fn start(hint: &str, timing: &str, weather: Weather) -> Self {
+    fn start(hint: &str, timing: &str, weather: NetworkFault) -> Self {
         let source = PgDb::create(pg::primary(), hint, &items(50));
-        let way = Proxy::to(pg::primary().port);
+        let way = FaultProxy::to(pg::primary().port);
         way.set(weather);
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
         let name = format!("{hint}-{}", std::process::id());
         let src = source.yaml_by(way.port);
-        let site = Site::new(
+        let site = TestSite::new(
             hint,
             &format!("name: {name}\nsrc: {src}\ndst: {}\n", sink.yaml()),
         );
@@ -70,16 +70,16 @@ fn silent_seconds(reason: &str) -> Option<f64> {
 #[test]
 #[ignore = "make test-long"]
 fn status_reports_an_unreachable_source_with_the_copys_state() {
-    let Case {
+    let SilentSourceFixture {
         source,
         way,
         sink,
         site,
         running,
         _folder,
-    } = Case::begin("silence", &format!("silence={SILENCE}s"));
+    } = SilentSourceFixture::begin("silence", &format!("silence={SILENCE}s"));
 
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     let begun = Instant::now();
     let away = site.until("the status reports a lag", PATIENCE, |status| {
         status["lag_seconds"].as_f64() > Some(SILENCE)
@@ -108,7 +108,7 @@ fn status_reports_an_unreachable_source_with_the_copys_state() {
     source.run("update kv set value = 'planted-late' where key = '/apps/foo'");
 
     // The first head after the outage does not show when it became the head.
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     site.until_caught_up(PATIENCE);
     assert!(
         site.log().contains("the source answers again"),
@@ -125,7 +125,7 @@ fn status_reports_a_missing_sqlite_source_like_a_silent_server() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(5));
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "unmounted",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -176,7 +176,7 @@ fn status_names_the_session_that_blocks_the_destination() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
     let sink = PgDb::empty(pg::secondary(), "held");
-    let site = Site::new(
+    let site = TestSite::new(
         "held",
         &format!(
             "src: {}\ndst: {}\n",
@@ -199,7 +199,7 @@ fn status_names_the_session_that_blocks_the_destination() {
         !sink.run(held).is_empty()
     });
     let holder_named = format!("process {} (role postgres", sink.run(held));
-    source.put(&Item {
+    source.put(&TeleportItem {
         key: "/apps/late".into(),
         ..items(1)[0].clone()
     });
@@ -238,19 +238,19 @@ fn status_names_the_session_that_blocks_the_destination() {
 #[test]
 #[ignore = "make test-long"]
 fn a_program_started_before_its_source_waits_for_it() {
-    let Case {
+    let SilentSourceFixture {
         source,
         way,
         sink,
         site,
         running,
         _folder,
-    } = Case::start("early", "", Weather::Cut);
+    } = SilentSourceFixture::start("early", "", NetworkFault::Cut);
     site.wait("the program waits for its source", PATIENCE, || {
         site.log()
             .contains("the source or the destination does not answer")
     });
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(running.stop(PATIENCE).success());
@@ -258,15 +258,15 @@ fn a_program_started_before_its_source_waits_for_it() {
 
 #[test]
 fn a_complete_copy_is_recognized_without_source_and_process() {
-    let Case {
+    let SilentSourceFixture {
         way,
         site,
         running,
         _folder,
         ..
-    } = Case::begin("lost", "");
+    } = SilentSourceFixture::begin("lost", "");
     assert!(running.stop(PATIENCE).success());
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     let status = site.status();
     assert_eq!(
         (&status["consistent"], &status["was_consistent"]),
@@ -289,7 +289,7 @@ fn a_complete_copy_is_recognized_without_source_and_process() {
     );
 
     // An operator asks again and again, and a lost region may still accept connections.
-    way.set(Weather::Silent);
+    way.set(NetworkFault::Silent);
     site.timing("answer=1s");
     let reason = site.status()["reason"].to_string();
     assert!(
@@ -300,15 +300,15 @@ fn a_complete_copy_is_recognized_without_source_and_process() {
 
 #[test]
 fn a_process_that_starts_during_an_outage_calls_the_source_silent() {
-    let Case {
+    let SilentSourceFixture {
         way,
         site,
         running,
         _folder,
         ..
-    } = Case::begin("restarted", "");
+    } = SilentSourceFixture::begin("restarted", "");
     assert!(running.stop(PATIENCE).success());
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     site.timing("silence=1s");
     let _running = site.start("run", &[]);
     site.until("the state names the outage", PATIENCE, |status| {
@@ -322,14 +322,14 @@ fn a_stop_while_the_destination_is_down_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
     let sink = PgDb::empty(pg::secondary(), "away");
-    let way = Proxy::to(pg::secondary().port);
+    let way = FaultProxy::to(pg::secondary().port);
     let dst = sink.yaml_by(way.port);
-    let site = Site::new("away", &format!("src: {}\ndst: {dst}\n", source.yaml()));
+    let site = TestSite::new("away", &format!("src: {}\ndst: {dst}\n", source.yaml()));
     site.timing("stop_grace=1s");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    way.set(Weather::Cut);
-    source.put(&Item {
+    way.set(NetworkFault::Cut);
+    source.put(&TeleportItem {
         key: "/apps/late".into(),
         ..items(1)[0].clone()
     });
@@ -345,7 +345,7 @@ fn a_stop_while_the_destination_is_down_loses_nothing() {
         "{}",
         site.log()
     );
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
@@ -360,7 +360,7 @@ fn a_source_file_missing_at_a_restart_is_waited_for() {
         SqliteDb::create(folder.path().join("src"), &items(20)),
         SqliteDb::at(folder.path().join("dst")),
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "unmounted",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -374,7 +374,7 @@ fn a_source_file_missing_at_a_restart_is_waited_for() {
         site.log().contains("No such file")
     });
     std::fs::rename(&away, &source.folder).unwrap();
-    source.put(&Item {
+    source.put(&TeleportItem {
         key: "/apps/planted-late".into(),
         ..items(1)[0].clone()
     });

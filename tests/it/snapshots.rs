@@ -5,23 +5,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use driftless_core::model::{Batch, Op};
-use driftless_journal::{Fetched, Folder, Keys, Note, Reader};
+use driftless_core::model::{ChangeBatch, ChangeOp};
+use driftless_journal::{JournalKeyring, JournalNote, JournalReader, LocalDisk, ReadOutcome};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{PLANTED, pick};
 use driftless_testkit::teleport::{
-    Item, PgDb, SqliteDb, assert_same, canonical, event, hex, insert, items, microseconds, now_us,
-    uuid,
+    PgDb, SqliteDb, TeleportItem, assert_same, canonical, event, hex, insert, items, microseconds,
+    now_us, uuid,
 };
 use driftless_testkit::until::PATIENCE;
 
-enum Source {
+enum SnapshotBackend {
     Sqlite(SqliteDb),
     Pg(PgDb),
 }
 
-impl Source {
+impl SnapshotBackend {
     fn yaml(&self) -> String {
         match self {
             Self::Sqlite(db) => db.yaml(),
@@ -46,7 +46,7 @@ impl Source {
                 _ => format!("/tokens/{PLANTED}{:07}", n * 13 % 4000),
             };
             let value = Some(format!("planted-{n}").into_bytes());
-            let item = Item {
+            let item = TeleportItem {
                 key: key.clone(),
                 value,
                 expires: None,
@@ -69,16 +69,16 @@ impl Source {
 }
 
 /// The cells of a row of either backend. `None` is a cell that a partial update leaves out.
-type Cells = Vec<Option<Cell>>;
+type RowCells = Vec<Option<RowCell>>;
 
 #[derive(Clone, Debug, PartialEq)]
-enum Cell {
+enum RowCell {
     Null,
     Bytes(Vec<u8>),
 }
 
 /// Decodes a body of SQLite: a version, then modified, expires, value and revision.
-fn sqlite_cells(body: &[u8]) -> Cells {
+fn sqlite_cells(body: &[u8]) -> RowCells {
     let (mut rest, mut cells) = (&body[1..], Vec::new());
     while let Some((tag, tail)) = rest.split_first() {
         let (length, tail) = match tag {
@@ -90,9 +90,9 @@ fn sqlite_cells(body: &[u8]) -> Cells {
             ),
         };
         cells.push(Some(if *tag == 0 {
-            Cell::Null
+            RowCell::Null
         } else {
-            Cell::Bytes(tail[..length].to_vec())
+            RowCell::Bytes(tail[..length].to_vec())
         }));
         rest = &tail[length..];
     }
@@ -100,16 +100,16 @@ fn sqlite_cells(body: &[u8]) -> Cells {
 }
 
 /// Decodes a body of PostgreSQL: a count, then key, value, expires and revision as the server sends them.
-fn pg_cells(body: &[u8]) -> Cells {
+fn pg_cells(body: &[u8]) -> RowCells {
     let (mut rest, mut cells) = (&body[2..], Vec::new());
     while let Some((tag, tail)) = rest.split_first() {
         rest = tail;
         match tag {
-            b'n' => cells.push(Some(Cell::Null)),
+            b'n' => cells.push(Some(RowCell::Null)),
             b'u' => cells.push(None),
             b'b' => {
                 let length = u32::from_be_bytes(tail[..4].try_into().unwrap()) as usize;
-                cells.push(Some(Cell::Bytes(tail[4..4 + length].to_vec())));
+                cells.push(Some(RowCell::Bytes(tail[4..4 + length].to_vec())));
                 rest = &tail[4 + length..];
             }
             other => panic!("unknown form of a cell: {other}"),
@@ -118,18 +118,18 @@ fn pg_cells(body: &[u8]) -> Cells {
     cells
 }
 
-fn bytes(cell: &Option<Cell>) -> Option<&[u8]> {
+fn bytes(cell: &Option<RowCell>) -> Option<&[u8]> {
     match cell.as_ref().expect("a complete row has all cells") {
-        Cell::Null => None,
-        Cell::Bytes(bytes) => Some(bytes),
+        RowCell::Null => None,
+        RowCell::Bytes(bytes) => Some(bytes),
     }
 }
 
-fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<String> {
+fn line(source: &SnapshotBackend, key: &[u8], cells: &RowCells, now_us: i128) -> Option<String> {
     let text = |cell| bytes(cell).map(|bytes| String::from_utf8(bytes.to_vec()).unwrap());
     let value = |cell| hex(bytes(cell).unwrap_or_default());
     match source {
-        Source::Sqlite(_) => {
+        SnapshotBackend::Sqlite(_) => {
             let expires = text(&cells[1]).map(|text| microseconds(&text));
             canonical(
                 &hex(key),
@@ -139,7 +139,7 @@ fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<Stri
                 now_us,
             )
         }
-        Source::Pg(_) => {
+        SnapshotBackend::Pg(_) => {
             // Microseconds since 2000.
             let micros =
                 |bytes: &[u8]| i64::from_be_bytes(bytes.try_into().unwrap()) + 946_684_800_000_000;
@@ -152,7 +152,7 @@ fn line(source: &Source, key: &[u8], cells: &Cells, now_us: i128) -> Option<Stri
 }
 
 /// The source's content, rebuilt from the newest complete snapshot and the changes since its beginning.
-fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
+fn rebuilt(site: &TestSite, source: &SnapshotBackend, now_us: i128) -> Vec<String> {
     let listing = site.done("journal ls", &[]);
     let number = &listing["snapshots"]
         .as_array()
@@ -160,38 +160,40 @@ fn rebuilt(site: &Site, source: &Source, now_us: i128) -> Vec<String> {
         .last()
         .expect("a snapshot is complete")["number"];
     let cells = |body: &[u8]| match source {
-        Source::Sqlite(_) => sqlite_cells(body),
-        Source::Pg(_) => pg_cells(body),
+        SnapshotBackend::Sqlite(_) => sqlite_cells(body),
+        SnapshotBackend::Pg(_) => pg_cells(body),
     };
     let (mut rows, mut changes, mut begun, mut ended) = (BTreeMap::new(), Vec::new(), false, false);
-    let disk = Arc::new(Folder::at(&site.folder().join("state/s/journal")));
-    let mut reader = Reader::at_beginning(disk, Keys::default()).unwrap();
+    let disk = Arc::new(LocalDisk::at(&site.folder().join("state/s/journal")));
+    let mut reader = JournalReader::at_beginning(disk, JournalKeyring::default()).unwrap();
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, 1 << 20, u64::MAX).unwrap() {
-            Fetched::Note(Note::Began { snapshot, .. }) if *number == snapshot => begun = true,
-            Fetched::Note(Note::Ended {
+            ReadOutcome::Note(JournalNote::Began { snapshot, .. }) if *number == snapshot => {
+                begun = true
+            }
+            ReadOutcome::Note(JournalNote::Ended {
                 snapshot, whole, ..
             }) if *number == snapshot => ended = whole,
-            Fetched::Page(snapshot) if *number == snapshot => {
+            ReadOutcome::Page(snapshot) if *number == snapshot => {
                 rows.extend(batch.rows().map(|row| (row.key.to_vec(), cells(row.body))));
             }
-            Fetched::Run if begun => changes.push(batch),
-            Fetched::End | Fetched::Torn(_) => break,
+            ReadOutcome::Run if begun => changes.push(batch),
+            ReadOutcome::End | ReadOutcome::Torn(_) => break,
             _ => {}
         }
     }
     assert!(begun && ended);
-    for change in changes.iter().flat_map(Batch::rows) {
+    for change in changes.iter().flat_map(ChangeBatch::rows) {
         let key = change.key.to_vec();
         match change.op {
-            Op::Delete => drop(rows.remove(&key)),
+            ChangeOp::Delete => drop(rows.remove(&key)),
             op => {
                 if let Some(from) = change.from {
                     rows.remove(from);
                 }
                 let mut new = cells(change.body);
-                if let (Op::Patch, Some(old)) = (op, rows.get(&key)) {
+                if let (ChangeOp::Patch, Some(old)) = (op, rows.get(&key)) {
                     new.iter_mut()
                         .zip(old)
                         .for_each(|(new, old)| *new = new.take().or_else(|| old.clone()));
@@ -217,7 +219,7 @@ fn size(folder: &Path) -> u64 {
         .sum()
 }
 
-fn whole(site: &Site) -> usize {
+fn whole(site: &TestSite) -> usize {
     site.done("journal ls", &[])["snapshots"]
         .as_array()
         .unwrap()
@@ -225,8 +227,8 @@ fn whole(site: &Site) -> usize {
 }
 
 /// Kills the program during a snapshot, starts it again, and compares the journal's content with the source.
-fn begun_anew(name: &str, source: &Source) {
-    let site = Site::new(name, "");
+fn begun_anew(name: &str, source: &SnapshotBackend) {
+    let site = TestSite::new(name, "");
     let sink = SqliteDb::at(site.folder().join("dst"));
     let src = source.yaml();
     let dst = sink.yaml();
@@ -286,7 +288,7 @@ fn begun_anew(name: &str, source: &Source) {
 fn an_interrupted_sqlite_snapshot_is_taken_again_and_is_exact() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(pick(12_000, 200_000)));
-    begun_anew("snapshots-sqlite", &Source::Sqlite(source));
+    begun_anew("snapshots-sqlite", &SnapshotBackend::Sqlite(source));
 }
 
 #[test]
@@ -297,7 +299,7 @@ fn an_interrupted_postgresql_snapshot_is_taken_again_and_is_exact() {
         "snapshots",
         &items(pick(12_000, 200_000)),
     );
-    begun_anew("snapshots-pg", &Source::Pg(source));
+    begun_anew("snapshots-pg", &SnapshotBackend::Pg(source));
 }
 
 #[test]
@@ -313,11 +315,11 @@ fn a_snapshot_is_taken_every_period_or_never() {
             folder.path().join("dst")
         )
     };
-    let site = Site::new("snapshots-period", &yaml("0"));
+    let site = TestSite::new("snapshots-period", &yaml("0"));
     let capture = site.start("run", &[]);
     let journal = site.folder().join("state/s/journal");
     site.wait("the capture has begun", PATIENCE, || size(&journal) > 0);
-    source.put(&Item {
+    source.put(&TeleportItem {
         key: "/apps/one".into(),
         ..items(1)[0].clone()
     });
@@ -342,6 +344,10 @@ fn a_snapshot_is_taken_every_period_or_never() {
     let now = now_us();
     assert_same(
         &source.dump(now),
-        &rebuilt(&site, &Source::Sqlite(SqliteDb::at(&source.folder)), now),
+        &rebuilt(
+            &site,
+            &SnapshotBackend::Sqlite(SqliteDb::at(&source.folder)),
+            now,
+        ),
     );
 }

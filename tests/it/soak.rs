@@ -6,14 +6,14 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{bench, pg, scale};
 
 use crate::backup::until_shipped;
 use crate::promote::cluster_items;
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 const MIB: u64 = 1 << 20;
 
@@ -29,13 +29,13 @@ const LOAD: &str = r#"do $$ begin for tick in 1..50 loop
     commit; perform pg_sleep(0.1); end loop; end $$"#;
 
 /// What one resource has used over time.
-struct Series {
+struct UsageSeries {
     /// By how much it may vary, beside a tenth.
     noise: u64,
     samples: Vec<u64>,
 }
 
-impl Series {
+impl UsageSeries {
     /// Returns the medians of the second and of the last sixth.
     fn early_and_late(&self) -> [u64; 2] {
         let count = self.samples.len();
@@ -66,8 +66,12 @@ fn bytes_in(folder: &Path) -> u64 {
         .sum()
 }
 
-/// Returns the name of each resource, its use, and its [`Series::noise`].
-fn sample(site: &Site, running: &Running, source: &PgDb) -> [(&'static str, u64, u64); 7] {
+/// Returns the name of each resource, its use, and its [`UsageSeries::noise`].
+fn sample(
+    site: &TestSite,
+    running: &RunningProgram,
+    source: &PgDb,
+) -> [(&'static str, u64, u64); 7] {
     let entries = |name| {
         fs::read_dir(format!("/proc/{}/{name}", running.pid()))
             .unwrap()
@@ -104,7 +108,7 @@ fn sample(site: &Site, running: &Running, source: &PgDb) -> [(&'static str, u64,
 
 #[test]
 fn a_slow_leak_counts_as_growth_and_a_warm_up_does_not() {
-    let series = |value: fn(u64) -> u64| Series {
+    let series = |value: fn(u64) -> u64| UsageSeries {
         noise: 2,
         samples: (0..60).map(value).collect(),
     };
@@ -115,14 +119,14 @@ fn a_slow_leak_counts_as_growth_and_a_warm_up_does_not() {
 #[test]
 #[ignore = "make test-long"]
 fn nothing_grows_under_a_steady_load() {
-    let site = Site::new("soak", "");
-    let source = Side::pg(pg::own("soak", &[]), "soak", Some(&cluster_items()));
-    let Side::Pg(db) = &source else {
+    let site = TestSite::new("soak", "");
+    let source = RouteSide::pg(pg::own("soak", &[]), "soak", Some(&cluster_items()));
+    let RouteSide::Pg(db) = &source else {
         unreachable!()
     };
     let replicas = [
-        Side::pg(pg::secondary(), "soak", None),
-        Side::sqlite(&site.folder().join("dst"), None),
+        RouteSide::pg(pg::secondary(), "soak", None),
+        RouteSide::sqlite(&site.folder().join("dst"), None),
     ];
 
     site.configure(&format!(
@@ -141,7 +145,7 @@ fn nothing_grows_under_a_steady_load() {
         db.run(LOAD);
         for (name, used, noise) in sample(&site, &running, db) {
             all.entry(name)
-                .or_insert(Series {
+                .or_insert(UsageSeries {
                     noise,
                     samples: Vec::new(),
                 })

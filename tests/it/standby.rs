@@ -2,10 +2,10 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use driftless_testkit::audit::{Kind, Log};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog};
 use driftless_testkit::boto::DynamoDb;
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, pg};
 use serde_json::{Value, json};
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
 
 /// A cluster in SQLite with `more` items, and its replica. `keys` are added to the configuration.
-pub fn cloned(name: &str, more: &[Item], keys: &str) -> (Site, SqliteDb, SqliteDb) {
-    let site = Site::new(name, "");
+pub fn cloned(name: &str, more: &[TeleportItem], keys: &str) -> (TestSite, SqliteDb, SqliteDb) {
+    let site = TestSite::new(name, "");
     let (source, sink) = (
         SqliteDb::create(site.folder().join("src"), &cluster_items()),
         SqliteDb::at(site.folder().join("dst")),
@@ -32,7 +32,7 @@ pub fn cloned(name: &str, more: &[Item], keys: &str) -> (Site, SqliteDb, SqliteD
 const STANDBY: &str = "standby: { config: standby.yaml }\n";
 
 /// Writes the standby's teleport.yaml, with more keys in `storage` and `auth_service`.
-fn configure(site: &Site, storage: &str, service: &str) {
+fn configure(site: &TestSite, storage: &str, service: &str) {
     let text = format!(
         "teleport: {{storage: {{type: sqlite, path: {:?}, {storage}}}}}\nauth_service: {{{service}}}\n",
         site.folder().join("dst")
@@ -40,14 +40,14 @@ fn configure(site: &Site, storage: &str, service: &str) {
     std::fs::write(site.folder().join("standby.yaml"), text).unwrap();
 }
 
-fn from_file(key: &str, spec: &Value) -> Item {
+fn from_file(key: &str, spec: &Value) -> TeleportItem {
     item(
         key,
         &json!({"metadata": {"labels": {"teleport.dev/origin": "config-file"}}, "spec": spec}),
     )
 }
 
-fn host_authority(key: &str, rotation: &Value) -> Item {
+fn host_authority(key: &str, rotation: &Value) -> TeleportItem {
     let pair = json!({"key": BASE64_STANDARD.encode(key), "key_type": u8::from(key.contains(':'))});
     item(
         "/authorities/host/example.com",
@@ -57,7 +57,7 @@ fn host_authority(key: &str, rotation: &Value) -> Item {
 
 /// Returns the fix that a failing `check` prints for its error with this `text`.
 #[track_caller]
-pub fn remedy(site: &Site, text: &str) -> String {
+pub fn remedy(site: &TestSite, text: &str) -> String {
     let done = site.run("check", &["--json"]);
     assert_says(&done, 1, &[text]);
     let finding: Value = serde_json::from_str(
@@ -72,7 +72,7 @@ pub fn remedy(site: &Site, text: &str) -> String {
 }
 
 #[track_caller]
-fn assert_unfit(site: &Site, texts: &[&str]) {
+fn assert_unfit(site: &TestSite, texts: &[&str]) {
     assert_says(&site.run("check", &["-v"]), 1, texts);
     assert_says(&site.run("promote", &["--dry-run"]), 2, texts);
 }
@@ -331,7 +331,10 @@ fn without_a_standby_file_the_printed_keys_keep_the_audit_settings() {
         &[from_file("/cluster_configuration/audit", &uris)],
         "",
     );
-    let (old, new) = (Log::create(Kind::Postgresql), Log::absent(Kind::Postgresql));
+    let (old, new) = (
+        TestAuditLog::create(AuditBackend::Postgresql),
+        TestAuditLog::absent(AuditBackend::Postgresql),
+    );
     site.configure(&format!(
         "pipelines:\n- {{name: keys, src: {}, dst: {}}}\n- {{name: keys-audit, src: {}, dst: {}}}",
         source.yaml(),
@@ -565,7 +568,7 @@ fn each_auth_server_is_left_a_slot_on_both_sides() {
     site.done("check", &[]);
 
     let primary = PgDb::create(server, "last_slot", &cluster_items());
-    let site = Site::new("last-slot", "");
+    let site = TestSite::new("last-slot", "");
     site.configure(&format!(
         "src: {}\ndst: {}",
         primary.yaml_by(server.port),
@@ -610,7 +613,7 @@ fn a_second_pod_keeps_a_held_lock_and_the_first_undoes_against_the_new_primary()
     (0..11).for_each(|number| source.delete(&role(number).key));
     crate::brake::held(&first);
 
-    let second = Site::new(
+    let second = TestSite::new(
         "pods",
         &format!("name: pods\nsrc: {}\ndst: {}", source.yaml(), sink.yaml()),
     );

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use driftless_testkit::etcd::{Proxy, Weather};
-use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
+use driftless_testkit::program::{RunningProgram, TestSite, get};
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{pg, port};
@@ -13,8 +13,12 @@ use driftless_testkit::{pg, port};
 use crate::promote::cluster_items;
 
 /// A pipeline that has caught up, from SQLite to `dst` or to another SQLite file.
-fn following(hint: &str, dst: Option<String>, timing: &str) -> (Site, SocketAddr, Running) {
-    let (site, listen) = (Site::new(hint, ""), port::address());
+fn following(
+    hint: &str,
+    dst: Option<String>,
+    timing: &str,
+) -> (TestSite, SocketAddr, RunningProgram) {
+    let (site, listen) = (TestSite::new(hint, ""), port::address());
     let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
     let dst = dst.unwrap_or_else(|| SqliteDb::at(site.folder().join("dst")).yaml());
     site.configure(&format!(
@@ -26,7 +30,7 @@ fn following(hint: &str, dst: Option<String>, timing: &str) -> (Site, SocketAddr
     (site, listen, running)
 }
 
-fn assert_shown_everywhere(site: &Site, listen: SocketAddr, state: &str) {
+fn assert_shown_everywhere(site: &TestSite, listen: SocketAddr, state: &str) {
     site.until(state, PATIENCE, |status| status["state"] == state);
     site.wait("the pipeline is not ready", PATIENCE, || {
         get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 503")
@@ -64,13 +68,13 @@ fn a_lost_source_has_one_name_and_a_promoted_replica_is_not_called_inconsistent(
 #[test]
 fn a_silent_destination_is_not_ready_although_the_source_is_quiet() {
     let sink = PgDb::empty(pg::primary(), "stalled");
-    let way = Proxy::to(sink.server.port);
+    let way = FaultProxy::to(sink.server.port);
     let (site, listen, _running) =
         following("state-sink", Some(sink.yaml_by(way.port)), "silence=2s");
-    way.set(Weather::Silent);
+    way.set(NetworkFault::Silent);
     assert_shown_everywhere(&site, listen, "destination_stalled");
-    way.set(Weather::Cut);
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Cut);
+    way.set(NetworkFault::Fair);
     site.wait("the pipeline is ready again", PATIENCE, || {
         get(listen, "/readyz").unwrap().starts_with("HTTP/1.1 200")
     });
@@ -166,7 +170,7 @@ fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
             "The only copy is a test cluster",
         ),
     ] {
-        let (site, listen) = (Site::new("never-yes", ""), port::address());
+        let (site, listen) = (TestSite::new("never-yes", ""), port::address());
         let src = SqliteDb::create(site.folder().join("src"), &items).yaml();
         let keys = keys
             .replace("path: ", "path: FOLDER/")

@@ -1,9 +1,9 @@
 //! A process that was told to stop, and still finishes its writes to the sink.
 
 use driftless_testkit::port;
-use driftless_testkit::program::{Site, get};
-use driftless_testkit::sqlite::Locked;
-use driftless_testkit::teleport::{Item, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::program::{TestSite, get};
+use driftless_testkit::sqlite::SqliteLockHolder;
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 
 #[test]
@@ -12,7 +12,7 @@ fn a_stopping_process_reports_its_health_until_it_ends() {
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
     let sink = SqliteDb::at(folder.path().join("dst"));
     let listen = port::address();
-    let site = Site::new(
+    let site = TestSite::new(
         "stopping",
         &format!(
             "src: {}\ndst: {}\nlisten: {listen}\n",
@@ -22,8 +22,8 @@ fn a_stopping_process_reports_its_health_until_it_ends() {
     );
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let lock = Locked::by_another_process(&sink.file(), "begin immediate");
-    source.put(&Item {
+    let lock = SqliteLockHolder::by_another_process(&sink.file(), "begin immediate");
+    source.put(&TeleportItem {
         key: "/apps/late".into(),
         ..items(1)[0].clone()
     });

@@ -1,8 +1,8 @@
 //! Rows are deleted from a destination only if the source once had them, or if the operator allows it.
 
-use driftless_testkit::etcd::{Proxy, Weather};
-use driftless_testkit::program::{Finished, Running, Site};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items, now_us};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, etcd, pg};
 use serde_json::json;
@@ -10,7 +10,7 @@ use serde_json::json;
 const ROWS: &str = "select string_agg(id || v, ',' order by id) from t";
 
 /// A database that holds these rows in table `t`.
-fn database(server: &'static pg::Pg, hint: &str, rows: &str) -> PgDb {
+fn database(server: &'static pg::PostgresServer, hint: &str, rows: &str) -> PgDb {
     let database = PgDb::empty(server, hint);
     fill(&database, rows);
     database
@@ -32,7 +32,7 @@ fn yaml(source: &PgDb, sink: &PgDb) -> String {
     )
 }
 
-fn assert_refused(refused: &Finished, why: &str) {
+fn assert_refused(refused: &CommandOutput, why: &str) {
     assert_eq!(
         refused.code,
         Some(2),
@@ -54,7 +54,7 @@ const OTHER: &str = "the source is not the one that was copied";
 fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
     let source = database(pg::primary(), "anew", "(1, 'a'), (2, 'b')");
     let sink = PgDb::empty(pg::secondary(), "anew");
-    let site = Site::new("anew", &format!("name: anew\n{}", yaml(&source, &sink)));
+    let site = TestSite::new("anew", &format!("name: anew\n{}", yaml(&source, &sink)));
     let follow = |options: &[&str]| {
         let program = site.start("run", options);
         site.until_caught_up(PATIENCE);
@@ -97,7 +97,7 @@ fn a_copy_of_tables_survives_a_recreated_or_emptied_source() {
 #[test]
 fn a_copy_of_keys_survives_a_recreated_cluster() {
     let prefix = etcd::prefix("anew");
-    let side = |server: &etcd::Etcd| {
+    let side = |server: &etcd::EtcdServer| {
         format!(
             "{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}",
             server.url()
@@ -111,9 +111,9 @@ fn a_copy_of_keys_survives_a_recreated_cluster() {
             .collect::<Vec<_>>()
     };
     one.put(&format!("{prefix}one"), "1");
-    let way = Proxy::to(one.port);
+    let way = FaultProxy::to(one.port);
     let src = side(one).replace(&one.url(), &way.url());
-    let site = Site::new("anew-etcd", &format!("src: {src}\ndst: {}\n", side(sink)));
+    let site = TestSite::new("anew-etcd", &format!("src: {src}\ndst: {}\n", side(sink)));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     // While the stream runs, the address starts to lead to another cluster.
@@ -157,7 +157,7 @@ fn a_copy_of_a_dynamodb_table_survives_a_recreated_source() {
     create();
     put("one");
     let raw = |table: &str| server.yaml(table).replace(" }", ", layout: raw }");
-    let site = Site::new(
+    let site = TestSite::new(
         "anew-dynamodb",
         &format!("src: {}\ndst: {}\n", raw(&from), raw(&to)),
     );
@@ -176,8 +176,8 @@ fn a_second_unnamed_pipeline_does_not_take_the_copy_of_the_first() {
     let one = database(pg::primary(), "tenant1", "(1, 'tenant 1'), (2, 'tenant 1')");
     let other = database(pg::primary(), "tenant2", "(1, 'tenant 2')");
     let sink = PgDb::empty(pg::secondary(), "tenants");
-    Site::new("tenant1", &yaml(&one, &sink)).done("clone", &[]);
-    let second = Site::new("tenant2", &yaml(&other, &sink));
+    TestSite::new("tenant1", &yaml(&one, &sink)).done("clone", &[]);
+    let second = TestSite::new("tenant2", &yaml(&other, &sink));
     for verb in ["clone", "run"] {
         let refused = second.run(verb, &[]);
         assert_refused(&refused, OTHER);
@@ -208,7 +208,7 @@ fn a_repeated_clone_deletes_only_what_the_source_deleted() {
     let source = database(pg::primary(), "cron", "(1, 'a'), (2, 'b'), (3, 'c')");
     let sink = PgDb::empty(pg::secondary(), "cron");
     let yaml = format!("name: cron\n{}", yaml(&source, &sink));
-    let site = Site::new("cron", &yaml);
+    let site = TestSite::new("cron", &yaml);
     site.done("clone", &[]);
     source.run("delete from t where id = 3; insert into t values (4, 'd')");
     assert_eq!(site.done("clone", &[])["removed"], 1);
@@ -242,14 +242,14 @@ fn a_repeated_clone_refuses_a_cluster_that_has_changed_since() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(30));
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new(
+    let site = TestSite::new(
         "cron-teleport",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
     for _ in 0..2 {
         site.done("clone", &[]);
     }
-    sink.put(&Item {
+    sink.put(&TeleportItem {
         key: "/web/users/new/params".into(),
         expires: None,
         ..items(1)[0].clone()
@@ -264,7 +264,7 @@ fn a_repeated_clone_refuses_a_cluster_that_has_changed_since() {
 }
 
 /// Brings the copy up to date, and stops the program.
-fn follow(site: &Site) {
+fn follow(site: &TestSite) {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
@@ -276,8 +276,8 @@ fn a_resync_keeps_rows_of_another_stream_in_the_same_table() {
     let one = database(pg::primary(), "merged1", "(1, 'one'), (2, 'one')");
     let other = database(pg::primary(), "merged2", "(11, 'other')");
     let sink = PgDb::empty(pg::secondary(), "merged");
-    let first = Site::new("merged1", &format!("name: merged1\n{}", yaml(&one, &sink)));
-    let second = Site::new(
+    let first = TestSite::new("merged1", &format!("name: merged1\n{}", yaml(&one, &sink)));
+    let second = TestSite::new(
         "merged2",
         &format!("name: merged2\nforce: true\n{}", yaml(&other, &sink)),
     );
@@ -330,8 +330,8 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
     let yaml = |name: &str, from: &str| {
         format!("name: {name}\nsrc: {}\ndst: {}\n", source(from), raw(&sink))
     };
-    let first = Site::new("merged1-dynamodb", &yaml("merged1", &one));
-    let second = Site::new(
+    let first = TestSite::new("merged1-dynamodb", &yaml("merged1", &one));
+    let second = TestSite::new(
         "merged2-dynamodb",
         &format!("{}force: true\n", yaml("merged2", &other)),
     );
@@ -348,9 +348,13 @@ fn a_resync_keeps_items_of_another_stream_in_the_same_table() {
 #[test]
 #[ignore = "make test-long"]
 fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
-    let one = etcd::Etcd::start("merged", etcd::Release::usual(), &etcd::Setup::default());
+    let one = etcd::EtcdServer::start(
+        "merged",
+        etcd::EtcdRelease::usual(),
+        &etcd::EtcdSetup::default(),
+    );
     let (other, sink, prefix) = (etcd::source(), etcd::sink(), etcd::prefix("merged"));
-    let side = |server: &etcd::Etcd| {
+    let side = |server: &etcd::EtcdServer| {
         format!(
             "{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}",
             server.url()
@@ -358,15 +362,15 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
     };
     one.put(&format!("{prefix}one"), "1");
     other.put(&format!("{prefix}other"), "1");
-    let yaml = |name: &str, from: &etcd::Etcd| {
+    let yaml = |name: &str, from: &etcd::EtcdServer| {
         format!(
             "name: {name}\nsrc: {}\ndst: {}\njournal: {{ enabled: false }}\n",
             side(from),
             side(sink)
         )
     };
-    let first = Site::new("merged1-etcd", &yaml("merged1", &one));
-    let second = Site::new(
+    let first = TestSite::new("merged1-etcd", &yaml("merged1", &one));
+    let second = TestSite::new(
         "merged2-etcd",
         &format!("{}force: true\n", yaml("merged2", other)),
     );
@@ -383,7 +387,7 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
     let beside = prefix.trim_end_matches('/');
     sink.put(&format!("{beside}-billing/customer"), "1");
     let short = yaml("merged3", other).replace(&format!("{prefix:?}"), &format!("{beside:?}"));
-    let checked = Site::new("merged3-etcd", &short).run("check", &["-v"]);
+    let checked = TestSite::new("merged3-etcd", &short).run("check", &["-v"]);
     assert!(
         checked
             .stdout
@@ -400,11 +404,11 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
         database(pg::primary(), "onward", "(1, 'a')"),
         PgDb::empty(pg::secondary(), "onward"),
     );
-    let onward = Site::new(
+    let onward = TestSite::new(
         "way-onward",
         &format!("name: way-onward\n{}", yaml(&here, &there)),
     );
-    let back = Site::new(
+    let back = TestSite::new(
         "way-back",
         &format!("name: way-back\nsnapshot: diff\n{}", yaml(&there, &here)),
     );
@@ -438,8 +442,8 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
     assert_eq!(here.run(ROWS), "1a,2b");
 
     // A known stream waits for a source that is down, so it can start while the other direction runs.
-    let way = Proxy::to(here.server.port);
-    way.set(Weather::Cut);
+    let way = FaultProxy::to(here.server.port);
+    way.set(NetworkFault::Cut);
     let (port, by) = (format!(":{}/", here.server.port), format!(":{}/", way.port));
     onward.configure(&format!(
         "name: way-onward\n{}",
@@ -451,11 +455,11 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
     onward.wait("the process waits for its source", PATIENCE, || {
         onward.log().contains("starting again")
     });
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     let mut running = || {
         programs
             .iter_mut()
-            .map(Running::is_running)
+            .map(RunningProgram::is_running)
             .filter(|runs| *runs)
             .count()
     };
@@ -476,9 +480,9 @@ fn a_second_pipeline_of_the_same_name_does_not_alter_the_publication() {
         PgDb::empty(pg::secondary(), "twice"),
         PgDb::empty(pg::secondary(), "twice_other"),
     );
-    let first = Site::new("twice", &format!("name: twice\n{}", yaml(&source, &sink)));
+    let first = TestSite::new("twice", &format!("name: twice\n{}", yaml(&source, &sink)));
     let changed = yaml(&source, &other).replace("public.t", "public.u");
-    let second = Site::new("twice-other", &format!("name: twice\n{changed}"));
+    let second = TestSite::new("twice-other", &format!("name: twice\n{changed}"));
     let program = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     let newcomer = second.start("run", &[]);

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, hex, now_us, uuid};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, hex, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{paths, pg};
 use serde_json::{Value, json};
 
 use crate::filter::files_with;
 use crate::promote::assert_says;
-use crate::restore::{Db, Past};
+use crate::restore::{FinishedJournal, RestoreBackend};
 
 const ALICE: &str = "planted-alice";
 const BOB: &str = "planted-bob@corp.example";
 const CAROL: &str = "planted-carol";
 
-fn item(key: &str, value: &Value) -> Item {
-    Item {
+fn item(key: &str, value: &Value) -> TeleportItem {
+    TeleportItem {
         key: key.to_owned(),
         value: Some(value.to_string().into_bytes()),
         expires: None,
@@ -27,14 +27,14 @@ fn item(key: &str, value: &Value) -> Item {
     }
 }
 
-fn resource(key: &str, kind: &str, name: &str, spec: &Value) -> Item {
+fn resource(key: &str, kind: &str, name: &str, spec: &Value) -> TeleportItem {
     item(
         key,
         &json!({ "kind": kind, "metadata": { "name": name }, "spec": spec }),
     )
 }
 
-fn user(name: &str, by: &str) -> Item {
+fn user(name: &str, by: &str) -> TeleportItem {
     let traits =
         json!({ "logins": [name, "root"], "groups": ["dev"], "manager": [by], "db_users": null });
     let spec =
@@ -43,7 +43,7 @@ fn user(name: &str, by: &str) -> Item {
 }
 
 /// A cluster's name, an authority, and an account.
-fn cluster(id: &str) -> Vec<Item> {
+fn cluster(id: &str) -> Vec<TeleportItem> {
     let new = "req -x509 -nodes -newkey ed25519 -subj /CN=ca -keyout /dev/null";
     let cert = sh(Command::new("sh").args(["-c", &format!("openssl {new} | base64 -w0")]));
     let keys = json!({ "active_keys": { "tls": [{ "cert": cert, "key": "c2VjcmV0" }] } });
@@ -58,7 +58,7 @@ fn cluster(id: &str) -> Vec<Item> {
 }
 
 /// Items that name people. The last two are a lock and an access request.
-fn references(alice: &str, bob: &str, list: &str, prose: &str) -> Vec<Item> {
+fn references(alice: &str, bob: &str, list: &str, prose: &str) -> Vec<TeleportItem> {
     let rule = format!(
         r#"equals(user.metadata.name, "{alice}") || contains(user.spec.traits["manager"], "{bob}")"#
     );
@@ -101,14 +101,14 @@ fn references(alice: &str, bob: &str, list: &str, prose: &str) -> Vec<Item> {
 }
 
 /// Alice is always there. Bob has joined at moment 0, Carol at 1, and Bob has left at 2.
-fn production(folder: &tempfile::TempDir) -> (Past, Vec<Item>) {
+fn production(folder: &tempfile::TempDir) -> (FinishedJournal, Vec<TeleportItem>) {
     let items = [
         cluster(ALICE),
         references(ALICE, BOB, "ops", "ask planted-alice"),
     ]
     .concat();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items));
-    let past = Past::made("test-cluster", source, 3, |db, round| {
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items));
+    let past = FinishedJournal::made("test-cluster", source, 3, |db, round| {
         match round {
             0 => db.put(&user(BOB, ALICE)),
             1 => db.put(&user(CAROL, BOB)),
@@ -131,7 +131,7 @@ fn sh(command: &mut Command) -> String {
 }
 
 /// Returns a code block of the page, with this test's name, paths and times.
-fn printed(past: &Past, language: &str, number: usize) -> String {
+fn printed(past: &FinishedJournal, language: &str, number: usize) -> String {
     let page = include_str!("../../docs/how-to/test-cluster.md").replace("\n   ", "\n");
     let block = page
         .split("```")
@@ -147,14 +147,14 @@ fn printed(past: &Past, language: &str, number: usize) -> String {
         .replace("2026-04-01T13:00:00Z", &past.moments[2].at)
 }
 
-fn shell(past: &Past, script: &str) -> String {
+fn shell(past: &FinishedJournal, script: &str) -> String {
     let script = format!("driftless() {{ '{}' \"$@\"; }}\n{script}", paths::program());
     sh(Command::new("sh")
         .args(["-ec", &script])
         .current_dir(past.site.folder()))
 }
 
-fn pseudonym(past: &Past, name: &str) -> String {
+fn pseudonym(past: &FinishedJournal, name: &str) -> String {
     let of = |part| shell(past, &printed(past, "console", 1).replace("alice", part));
     let is_sign = |c: char| !c.is_alphanumeric();
     name.split_inclusive(is_sign)
@@ -172,14 +172,14 @@ fn contents(db: &SqliteDb) -> BTreeMap<String, Value> {
     .unwrap()
 }
 
-fn decoded(item: &Item) -> (String, Value) {
+fn decoded(item: &TeleportItem) -> (String, Value) {
     (
         item.key.clone(),
         serde_json::from_slice(item.value.as_ref().unwrap()).unwrap(),
     )
 }
 
-fn period(past: &Past, since: usize, until: usize) -> [&str; 7] {
+fn period(past: &FinishedJournal, since: usize, until: usize) -> [&str; 7] {
     let at = |moment: usize| past.moments[moment].at.as_str();
     [
         "--test-cluster",
@@ -248,7 +248,7 @@ fn any_period_may_follow_a_finished_or_killed_one() {
     let (past, _) = production(&folder);
     for test in [
         past.empty("test"),
-        Db::Pg(PgDb::empty(pg::secondary(), "test_cluster")),
+        RestoreBackend::Pg(PgDb::empty(pg::secondary(), "test_cluster")),
     ] {
         past.aim(&test, "");
         let has = |name: &str| {
@@ -289,9 +289,10 @@ fn any_period_may_follow_a_finished_or_killed_one() {
 fn production_a_mistyped_field_and_a_weak_key_are_refused_before_any_write() {
     let folder = tempfile::tempdir().unwrap();
     let (past, items) = production(&folder);
-    let with =
-        |name: &str, items: &[Item]| Db::Sqlite(SqliteDb::create(folder.path().join(name), items));
-    let refused = |dst: &Db, rules: &str, why: &str| {
+    let with = |name: &str, items: &[TeleportItem]| {
+        RestoreBackend::Sqlite(SqliteDb::create(folder.path().join(name), items))
+    };
+    let refused = |dst: &RestoreBackend, rules: &str, why: &str| {
         let before = (dst.dump(now_us()), dst.residue());
         past.aim(dst, rules);
         let finished = past.site.run("replay", &period(&past, 0, 2));
@@ -340,7 +341,9 @@ fn replace_keeps_a_list_a_list_and_reports_a_mistyped_field() {
         dst.yaml(),
         rules.concat()
     );
-    let log = Site::new("replace-list", &yaml).run("clone", &[]).stderr;
+    let log = TestSite::new("replace-list", &yaml)
+        .run("clone", &[])
+        .stderr;
     assert!(
         log.contains("spec.traits.manger") && log.matches("in no item").count() == 1,
         "{log}"
@@ -354,8 +357,12 @@ fn replace_keeps_a_list_a_list_and_reports_a_mistyped_field() {
 }
 
 /// A site whose pipeline follows `production` into a fresh Teleport, with `keys` beside the profile.
-fn following(name: &str, production: &[Item], keys: &str) -> (Site, SqliteDb, SqliteDb) {
-    let site = Site::new(name, "");
+fn following(
+    name: &str,
+    production: &[TeleportItem],
+    keys: &str,
+) -> (TestSite, SqliteDb, SqliteDb) {
+    let site = TestSite::new(name, "");
     let source = SqliteDb::create(site.folder().join("src"), production);
     let defaults =
         ["/roles/access/params", "/namespaces/default/params"].map(|key| item(key, &json!({})));

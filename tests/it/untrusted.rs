@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
@@ -14,7 +14,7 @@ use crate::standby::cloned;
 const KAFKA: &str = "type: kafka, brokers: ['localhost:1'], topic: t, username: u, sasl_mechanism";
 
 /// Runs a command with more variables in its environment, and returns all that it prints.
-fn output(site: &Site, verb: &str, options: &[&str], variables: &[(&str, &str)]) -> String {
+fn output(site: &TestSite, verb: &str, options: &[&str], variables: &[(&str, &str)]) -> String {
     let output = site
         .command(verb, options)
         .envs(variables.iter().copied())
@@ -25,7 +25,7 @@ fn output(site: &Site, verb: &str, options: &[&str], variables: &[(&str, &str)])
 
 /// Fails unless `check` says `expected` about a source with these keys, and no secret.
 fn assert_refused(keys: &str, variables: &[(&str, &str)], expected: &str) {
-    let site = Site::new(
+    let site = TestSite::new(
         "untrusted",
         &format!("src: {{ {keys} }}\ndst: {{ type: sqlite, path: dst }}"),
     );
@@ -188,7 +188,7 @@ fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
         table("a")
     ));
     let side = |db: &PgDb| format!("type: postgresql, conn_string: {:?}, layout: raw", db.url());
-    let site = Site::watched(
+    let site = TestSite::watched(
         "forged",
         &format!(
             "src: {{ {}, tables: ['public.*'] }}\ndst: {{ {} }}",

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use driftless_objects::layout::UNFINISHED;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, items};
 use driftless_testkit::until::PATIENCE;
 
@@ -16,8 +16,8 @@ use crate::promote::cluster_items;
 const SERVICE: u32 = 61_234;
 
 /// A pipeline with the name `copy`, whose stores lie in the site's folder.
-fn site(hint: &str) -> (Site, SqliteDb) {
-    let site = Site::new(hint, "");
+fn site(hint: &str) -> (TestSite, SqliteDb) {
+    let site = TestSite::new(hint, "");
     let source = SqliteDb::create(
         site.folder().join("src"),
         &[items(5), cluster_items()].concat(),
@@ -32,7 +32,7 @@ fn site(hint: &str) -> (Site, SqliteDb) {
 }
 
 /// If root runs the test, gives the site's folder to [`SERVICE`].
-fn hand_over(site: &Site) {
+fn hand_over(site: &TestSite) {
     if rustix::process::geteuid().is_root() {
         let owned = Command::new("chown")
             .args(["-R", &format!("{SERVICE}:{SERVICE}")])
@@ -196,7 +196,7 @@ fn a_linked_subfolder_of_a_destination_is_not_written() {
                 path.display()
             ),
         };
-        let done = Site::new(
+        let done = TestSite::new(
             "linked",
             &format!("src: {}\ndst: {}\n", side(&from), side(&to)),
         )

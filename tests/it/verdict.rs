@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use driftless_testkit::boto::{self, DynamoDb};
 use driftless_testkit::port;
-use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::program::{RunningProgram, TestSite, get};
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::{PATIENCE, within};
 use serde_json::{Value, json};
@@ -24,20 +24,20 @@ const TOKEN: &str = "T0KEN-OF-THE-WEBHOOK";
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// An HTTP server that keeps each POST, and counts each GET.
-struct Receiver {
+struct WebhookReceiver {
     address: SocketAddr,
-    inbox: Arc<Inbox>,
+    inbox: Arc<ReceivedRequests>,
 }
 
 #[derive(Default)]
-struct Inbox {
+struct ReceivedRequests {
     notices: Mutex<Vec<Value>>,
     heartbeats: AtomicUsize,
     /// How many more requests get the status 503.
     refusals: AtomicUsize,
 }
 
-impl Receiver {
+impl WebhookReceiver {
     fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let receiver = Self {
@@ -76,7 +76,7 @@ impl Receiver {
     }
 }
 
-impl Inbox {
+impl ReceivedRequests {
     fn answer(&self, mut client: &TcpStream) -> std::io::Result<()> {
         let mut request = BufReader::new(client);
         let mut head = String::new();
@@ -116,18 +116,18 @@ impl Inbox {
 }
 
 /// A site whose process is watched from all sides.
-struct Watched {
-    site: Site,
+struct MonitoredSite {
+    site: TestSite,
     listen: SocketAddr,
-    receiver: Receiver,
+    receiver: WebhookReceiver,
 }
 
-impl Watched {
+impl MonitoredSite {
     fn new(name: &str) -> Self {
         Self {
-            site: Site::new(name, ""),
+            site: TestSite::new(name, ""),
             listen: port::address(),
-            receiver: Receiver::start(),
+            receiver: WebhookReceiver::start(),
         }
     }
 
@@ -146,7 +146,7 @@ impl Watched {
     }
 
     /// Runs the pipeline `a` from `source` to another SQLite file, until the cluster is protected.
-    fn protect(&self, source: &SqliteDb, more: &str) -> Running {
+    fn protect(&self, source: &SqliteDb, more: &str) -> RunningProgram {
         let sink = self.sqlite("dst").yaml();
         self.configure(&format!(
             "name: a\nsrc: {}\ndst: {sink}\n{more}",
@@ -217,7 +217,7 @@ impl Watched {
 
 #[test]
 fn a_hold_a_failover_and_a_failback_are_told() {
-    let watched = Watched::new("verdict-hold");
+    let watched = MonitoredSite::new("verdict-hold");
     let source = watched.cluster("src");
     let _running = watched.protect(&source, "");
     watched.wait_for_heartbeat();
@@ -243,7 +243,7 @@ fn a_hold_a_failover_and_a_failback_are_told() {
 
 #[test]
 fn a_silent_source_is_told_although_the_webhook_fails_at_first() {
-    let watched = Watched::new("verdict-silent");
+    let watched = MonitoredSite::new("verdict-silent");
     watched.site.timing("silence=4s");
     watched.receiver.inbox.refusals.store(4, Ordering::SeqCst);
     let source = watched.cluster("src");
@@ -262,7 +262,7 @@ fn a_silent_source_is_told_although_the_webhook_fails_at_first() {
 
 #[test]
 fn a_failing_backup_is_told_and_the_heartbeat_ends_with_the_process() {
-    let watched = Watched::new("verdict-backup");
+    let watched = MonitoredSite::new("verdict-backup");
     let backup = format!("backup: {}", watched.site.backup());
     let source = watched.cluster("src");
     let running = watched.protect(&source, &backup);
@@ -285,7 +285,7 @@ fn a_failing_backup_is_told_and_the_heartbeat_ends_with_the_process() {
 
 #[test]
 fn lost_recordings_are_shipped_again_and_a_primary_without_a_process_is_unprotected() {
-    let watched = Watched::new("verdict-members");
+    let watched = MonitoredSite::new("verdict-members");
     let site = &watched.site;
     let [recordings, replica, bucket] =
         ["rec", "rec-2", "bucket"].map(|name| site.folder().join(name));
@@ -332,7 +332,7 @@ fn lost_recordings_are_shipped_again_and_a_primary_without_a_process_is_unprotec
 
 #[test]
 fn a_pipeline_that_stops_beside_another_is_told() {
-    let watched = Watched::new("verdict-stopped");
+    let watched = MonitoredSite::new("verdict-stopped");
     // The next attempt would show the pipeline as starting.
     watched.site.timing("retry=10m");
     let pipeline = |name: &str| {
@@ -352,7 +352,7 @@ fn a_pipeline_that_stops_beside_another_is_told() {
 
 #[test]
 fn a_process_that_ends_by_itself_says_why_and_a_crash_loop_says_it_once() {
-    let watched = Watched::new("verdict-end");
+    let watched = MonitoredSite::new("verdict-end");
     let mut running = watched.protect(&watched.cluster("src"), "");
 
     watched.sqlite("dst").put(&heartbeat("stray"));
@@ -374,7 +374,7 @@ fn a_process_that_ends_by_itself_says_why_and_a_crash_loop_says_it_once() {
 
 #[test]
 fn a_failed_drill_is_told_until_one_passes() {
-    let watched = Watched::new("verdict-drill");
+    let watched = MonitoredSite::new("verdict-drill");
     let source = new_cluster(watched.site.folder());
     source.run("delete from kv where key like '/authservers/%'");
     let _running = watched.protect(&source, "");
@@ -390,7 +390,7 @@ fn a_failed_drill_is_told_until_one_passes() {
 
 #[test]
 fn an_equal_replica_without_authorities_is_not_protected() {
-    let watched = Watched::new("verdict-empty");
+    let watched = MonitoredSite::new("verdict-empty");
     let role = item("/roles/dev/params", &json!({}));
     let source = SqliteDb::create(watched.site.folder().join("src"), &[role]);
     watched.configure(&format!(
@@ -413,7 +413,7 @@ fn an_equal_replica_without_authorities_is_not_protected() {
 #[test]
 #[ignore = "make test-long"]
 fn a_throttled_replica_is_told() {
-    let watched = Watched::new("verdict-throttled");
+    let watched = MonitoredSite::new("verdict-throttled");
     let server = boto::simulated(&json!({}));
     let sink = DynamoDb::absent_at(server, "throttled");
     let source = watched.cluster("src");
@@ -438,11 +438,11 @@ fn a_throttled_replica_is_told() {
 
 #[test]
 fn a_second_pod_is_silent_until_it_takes_over() {
-    let first = Watched::new("verdict-first");
+    let first = MonitoredSite::new("verdict-first");
     let source = first.cluster("src");
     let owner = first.protect(&source, "");
 
-    let second = Watched::new("verdict-second");
+    let second = MonitoredSite::new("verdict-second");
     let sides = format!(
         "src: {}\ndst: {}",
         source.yaml(),
@@ -468,7 +468,7 @@ fn a_second_pod_is_silent_until_it_takes_over() {
 
 #[test]
 fn check_sends_a_test_and_a_missing_address_never_stops_a_failover() {
-    let watched = Watched::new("verdict-check");
+    let watched = MonitoredSite::new("verdict-check");
     let source = watched.cluster("src");
     let running = watched.protect(&source, "");
 
@@ -514,7 +514,7 @@ fn check_sends_a_test_and_a_missing_address_never_stops_a_failover() {
 
 #[test]
 fn systemd_hears_of_the_start_and_of_the_verdict() {
-    let watched = Watched::new("verdict-systemd");
+    let watched = MonitoredSite::new("verdict-systemd");
     let sides = format!(
         "src: {}\ndst: {}",
         watched.cluster("src").yaml(),

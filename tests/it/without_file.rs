@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use driftless_testkit::etcd::{self, Release};
+use driftless_testkit::etcd::{self, EtcdRelease};
 use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::simulated::{Simulated, TABLE};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::simulated::{SimulatedDynamo, TABLE};
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{pg, port};
@@ -16,12 +16,12 @@ use crate::promote::{assert_says, cluster_items, heartbeat, item};
 const SECRET: &str = "a-join-token";
 
 /// A user's machine without a configuration.
-struct Laptop(Site);
+struct Laptop(TestSite);
 
 impl Laptop {
     fn new(name: &str) -> Self {
         port::occupy_default();
-        let mut site = Site::new(name, "");
+        let mut site = TestSite::new(name, "");
         let state = format!("XDG_STATE_HOME={}", site.folder().join("home").display());
         site.start_within(vec!["env".to_owned(), state]);
         Self(site)
@@ -36,7 +36,7 @@ impl Laptop {
     }
 
     /// Starts `run`, and waits for the verdict.
-    fn mirror(&self, sides: &[&str; 2]) -> Running {
+    fn mirror(&self, sides: &[&str; 2]) -> RunningProgram {
         let running = self.0.spawn(self.command("run", sides));
         self.0.wait("the data is protected", PATIENCE, || {
             self.0.run_alone("status --check", sides).code == Some(0)
@@ -44,14 +44,14 @@ impl Laptop {
         running
     }
 
-    fn tail(&self, words: &[&str]) -> Running {
+    fn tail(&self, words: &[&str]) -> RunningProgram {
         let running = self.0.spawn(self.command("tail", words));
         self.shows(&running, "Watching ");
         running
     }
 
     /// Waits until `running` has printed `text`, and returns all that it has printed.
-    fn shows(&self, running: &Running, text: &str) -> String {
+    fn shows(&self, running: &RunningProgram, text: &str) -> String {
         let printed = || self.0.log().split_off(running.log_start);
         self.0.wait(text, PATIENCE, || printed().contains(text));
         printed()
@@ -63,11 +63,11 @@ fn events(printed: &str) -> Vec<Value> {
     printed.lines().filter_map(parse).collect()
 }
 
-fn etcd_uri(server: &etcd::Etcd, prefix: &str) -> String {
+fn etcd_uri(server: &etcd::EtcdServer, prefix: &str) -> String {
     format!("etcd://127.0.0.1:{}{prefix}?insecure=true", server.port)
 }
 
-fn dynamodb_uri(server: &Simulated, table: &str) -> String {
+fn dynamodb_uri(server: &SimulatedDynamo, table: &str) -> String {
     let url = server.service.url();
     format!(
         "dynamodb://{table}?region=us-east-1&endpoint={url}&access_key=test&secret_key=planted-8"
@@ -78,7 +78,7 @@ fn dynamodb_uri(server: &Simulated, table: &str) -> String {
 fn any_etcd_keys_are_mirrored_and_watched() {
     let laptop = Laptop::new("uris-etcd");
     let [source, sink] =
-        ["plain-src", "plain-dst"].map(|name| etcd::own(name, Release::usual(), &[]));
+        ["plain-src", "plain-dst"].map(|name| etcd::own(name, EtcdRelease::usual(), &[]));
     for key in ["/app/a", "/app/b", "other"] {
         source.put(key, "no base64");
     }
@@ -132,7 +132,7 @@ fn a_file_without_a_layout_copies_no_foreign_keys() {
             source.url()
         );
         let dst = EtcdDb::empty(etcd::sink(), "foreign").yaml();
-        let site = Site::new("foreign-keys", &format!("src: {src}\ndst: {dst}"));
+        let site = TestSite::new("foreign-keys", &format!("src: {src}\ndst: {dst}"));
 
         let says = ["3 keys", "none of them Teleport's", "layout: raw"];
         assert_says(&site.run("check", &[]), 1, &says);
@@ -207,7 +207,7 @@ fn postgresql_tables_are_mirrored_and_watched_and_a_killed_tail_leaves_nothing()
 #[test]
 fn a_dynamodb_table_is_mirrored_and_watched() {
     let laptop = Laptop::new("uris-dynamodb");
-    let server = Simulated::start(&json!({}), 1);
+    let server = SimulatedDynamo::start(&json!({}), 1);
     let call = |name, body: Value| assert_eq!(server.service.call(name, &body).status, 200);
     call(
         "CreateTable",
@@ -239,7 +239,7 @@ fn a_dynamodb_table_is_mirrored_and_watched() {
 #[test]
 fn the_tail_of_a_cluster_on_dynamodb_leaves_its_stream_alone() {
     let laptop = Laptop::new("tail-cluster");
-    let server = Simulated::start(&json!({}), 1);
+    let server = SimulatedDynamo::start(&json!({}), 1);
     server.put("/roles/old/params", b"{}", None);
 
     let tail = laptop.tail(&[&dynamodb_uri(&server, TABLE)]);

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{File, files, report, root};
+use crate::{RepositoryFile, files, report, root};
 
-fn documents() -> Vec<File> {
+fn documents() -> Vec<RepositoryFile> {
     let mut all = files(
         &[
             "README.md",
@@ -297,7 +297,7 @@ fn described_and_defined_metrics_are_the_same() {
 fn verbs() -> BTreeSet<String> {
     let text = std::fs::read_to_string(root().join("src/cli/args/mod.rs")).unwrap();
     let body = text
-        .split("enum Command {")
+        .split("enum CliCommand {")
         .nth(1)
         .expect("src/cli/args/mod.rs defines `enum Command`");
     let body = body.split("\n}").next().unwrap();

@@ -1,11 +1,11 @@
 //! Splits a Rust file into code, comments and strings, line by line, and marks the lines that only tests compile.
 //!
 //! This is a scanner, not a parser. It knows literals, comments, braces and attributes, which is enough for checks of
-//! style. Strings are empty in [`Line::code`], so that a word or a brace in a message does not count as code.
+//! style. Strings are empty in [`ScannedLine::code`], so that a word or a brace in a message does not count as code.
 
 /// One line of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Line {
+pub struct ScannedLine {
     /// Code without comments and without the contents of literals.
     pub code: String,
     /// Text of comments on this line, with their `//`, `///` or `//!`.
@@ -17,13 +17,13 @@ pub struct Line {
 }
 
 /// A parsed file.
-pub struct Source {
+pub struct ScannedFile {
     /// Its lines; the first is line 1.
-    pub lines: Vec<Line>,
+    pub lines: Vec<ScannedLine>,
 }
 
 /// What the scanner is inside of.
-enum Inside {
+enum ScannerContext {
     Code,
     LineComment,
     /// The nesting depth.
@@ -33,7 +33,7 @@ enum Inside {
     RawString(usize),
 }
 
-impl Source {
+impl ScannedFile {
     /// Parses a file.
     pub fn parse(text: &str) -> Self {
         let mut lines = scan(text);
@@ -42,7 +42,7 @@ impl Source {
     }
 
     /// Lines that are not only for tests, with their numbers from 1.
-    pub fn product(&self) -> impl Iterator<Item = (usize, &Line)> {
+    pub fn product(&self) -> impl Iterator<Item = (usize, &ScannedLine)> {
         self.lines
             .iter()
             .enumerate()
@@ -51,49 +51,49 @@ impl Source {
     }
 }
 
-fn scan(text: &str) -> Vec<Line> {
-    let mut lines = vec![Line::default()];
-    let mut inside = Inside::Code;
+fn scan(text: &str) -> Vec<ScannedLine> {
+    let mut lines = vec![ScannedLine::default()];
+    let mut inside = ScannerContext::Code;
     let chars: Vec<char> = text.chars().collect();
     let mut at = 0;
     while let Some(&c) = chars.get(at) {
         if c == '\n' {
-            if matches!(inside, Inside::LineComment) {
-                inside = Inside::Code;
+            if matches!(inside, ScannerContext::LineComment) {
+                inside = ScannerContext::Code;
             }
-            lines.push(Line::default());
+            lines.push(ScannedLine::default());
             at += 1;
             continue;
         }
         let line = lines.last_mut().unwrap();
         let next = chars.get(at + 1).copied().unwrap_or('\n');
         match inside {
-            Inside::Code => at += step_code(&chars, at, line, &mut inside),
-            Inside::LineComment => {
+            ScannerContext::Code => at += step_code(&chars, at, line, &mut inside),
+            ScannerContext::LineComment => {
                 line.comment.push(c);
                 at += 1;
             }
-            Inside::BlockComment(depth) => {
+            ScannerContext::BlockComment(depth) => {
                 line.comment.push(c);
                 at += 1;
                 if (c, next) == ('*', '/') {
                     line.comment.push('/');
                     at += 1;
                     inside = if depth == 1 {
-                        Inside::Code
+                        ScannerContext::Code
                     } else {
-                        Inside::BlockComment(depth - 1)
+                        ScannerContext::BlockComment(depth - 1)
                     };
                 } else if (c, next) == ('/', '*') {
                     line.comment.push('*');
                     at += 1;
-                    inside = Inside::BlockComment(depth + 1);
+                    inside = ScannerContext::BlockComment(depth + 1);
                 }
             }
-            Inside::String => {
+            ScannerContext::String => {
                 if c == '"' {
                     line.code.push('"');
-                    inside = Inside::Code;
+                    inside = ScannerContext::Code;
                 } else {
                     line.strings.push(c);
                 }
@@ -104,11 +104,11 @@ fn scan(text: &str) -> Vec<Line> {
                 }
                 at += 1;
             }
-            Inside::RawString(hashes) => {
+            ScannerContext::RawString(hashes) => {
                 if c == '"' && chars[at + 1..].iter().take_while(|&&c| c == '#').count() >= hashes {
                     line.code.push('"');
                     at += hashes;
-                    inside = Inside::Code;
+                    inside = ScannerContext::Code;
                 } else {
                     line.strings.push(c);
                 }
@@ -116,24 +116,32 @@ fn scan(text: &str) -> Vec<Line> {
             }
         }
     }
-    if lines.last().is_some_and(|line| *line == Line::default()) {
+    if lines
+        .last()
+        .is_some_and(|line| *line == ScannedLine::default())
+    {
         lines.pop();
     }
     lines
 }
 
 /// Scans one step of code. Returns how many characters it consumed.
-fn step_code(chars: &[char], at: usize, line: &mut Line, inside: &mut Inside) -> usize {
+fn step_code(
+    chars: &[char],
+    at: usize,
+    line: &mut ScannedLine,
+    inside: &mut ScannerContext,
+) -> usize {
     let c = chars[at];
     let next = chars.get(at + 1).copied().unwrap_or('\n');
     if (c, next) == ('/', '/') {
         line.comment.push_str("//");
-        *inside = Inside::LineComment;
+        *inside = ScannerContext::LineComment;
         return 2;
     }
     if (c, next) == ('/', '*') {
         line.comment.push_str("/*");
-        *inside = Inside::BlockComment(1);
+        *inside = ScannerContext::BlockComment(1);
         return 2;
     }
     let after_word = at > 0 && (chars[at - 1].is_alphanumeric() || chars[at - 1] == '_');
@@ -141,13 +149,13 @@ fn step_code(chars: &[char], at: usize, line: &mut Line, inside: &mut Inside) ->
         let hashes = chars[at + 1..].iter().take_while(|&&c| c == '#').count();
         if chars.get(at + 1 + hashes) == Some(&'"') {
             line.code.push_str("r\"");
-            *inside = Inside::RawString(hashes);
+            *inside = ScannerContext::RawString(hashes);
             return hashes + 2;
         }
     }
     if c == '"' {
         line.code.push('"');
-        *inside = Inside::String;
+        *inside = ScannerContext::String;
         return 1;
     }
     if c == '\'' {
@@ -171,7 +179,7 @@ fn step_code(chars: &[char], at: usize, line: &mut Line, inside: &mut Inside) ->
 }
 
 /// All characters of code with the index of their line; a line ends with a newline.
-fn characters(lines: &[Line]) -> impl Iterator<Item = (usize, char)> {
+fn characters(lines: &[ScannedLine]) -> impl Iterator<Item = (usize, char)> {
     lines.iter().enumerate().flat_map(|(index, line)| {
         line.code
             .chars()
@@ -181,7 +189,7 @@ fn characters(lines: &[Line]) -> impl Iterator<Item = (usize, char)> {
 }
 
 /// Marks the items under `#[cfg(test)]`, including the attribute.
-fn mark_tests(lines: &mut [Line]) {
+fn mark_tests(lines: &mut [ScannedLine]) {
     let code: Vec<(usize, char)> = characters(lines).collect();
     let starts: Vec<usize> = (0..code.len())
         .filter(|&at| {
@@ -229,8 +237,8 @@ fn item_end(code: &[(usize, char)], start: usize) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn one(text: &str) -> Line {
-        Source::parse(text).lines.remove(0)
+    fn one(text: &str) -> ScannedLine {
+        ScannedFile::parse(text).lines.remove(0)
     }
 
     #[test]
@@ -260,7 +268,7 @@ mod tests {
 
     #[test]
     fn block_comments_nest_and_span_lines() {
-        let source = Source::parse("a /* one /* two\n still */ yes */ b");
+        let source = ScannedFile::parse("a /* one /* two\n still */ yes */ b");
         assert_eq!(source.lines[0].code, "a ");
         assert_eq!(source.lines[1].code, " b");
         assert_eq!(source.lines[1].comment, " still */ yes */");
@@ -268,7 +276,7 @@ mod tests {
 
     #[test]
     fn a_string_may_span_lines() {
-        let source = Source::parse("let a = \"one {\n two // no comment\";\nlet b;");
+        let source = ScannedFile::parse("let a = \"one {\n two // no comment\";\nlet b;");
         assert_eq!(source.lines[1].code, "\";");
         assert_eq!(source.lines[1].strings, " two // no comment");
         assert_eq!(source.lines[2].code, "let b;");
@@ -276,7 +284,7 @@ mod tests {
 
     #[test]
     fn test_items_are_not_product_code() {
-        let source = Source::parse(
+        let source = ScannedFile::parse(
             "fn a() {}\n#[cfg(test)]\nuse x::y;\nfn b() {}\n#[cfg(test)]\n#[allow(x)]\nmod tests {\n fn c() { \"}\"; }\n}\nfn d() {}",
         );
         let product: Vec<usize> = source.product().map(|(number, _)| number).collect();

@@ -15,10 +15,10 @@ mod words;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use lines::Source;
+use lines::ScannedFile;
 
 /// A file of the repository that was read.
-pub struct File {
+pub struct RepositoryFile {
     /// Path relative to the repository's root, with `/`.
     pub path: String,
     /// Its text.
@@ -31,7 +31,7 @@ pub fn root() -> &'static Path {
 }
 
 /// All files with this ending in these places, sorted by path. A place is a folder or a file.
-pub fn files(places: &[&str], ending: &str) -> Vec<File> {
+pub fn files(places: &[&str], ending: &str) -> Vec<RepositoryFile> {
     let mut found = Vec::new();
     let mut pending: Vec<PathBuf> = places.iter().map(|place| root().join(place)).collect();
     while let Some(path) = pending.pop() {
@@ -48,7 +48,7 @@ pub fn files(places: &[&str], ending: &str) -> Vec<File> {
                 .to_str()
                 .unwrap()
                 .to_owned();
-            found.push(File {
+            found.push(RepositoryFile {
                 path: name,
                 text: std::fs::read_to_string(&path).unwrap(),
             });
@@ -59,7 +59,7 @@ pub fn files(places: &[&str], ending: &str) -> Vec<File> {
 }
 
 /// The parsed files of driftless itself.
-pub fn sources() -> Vec<&'static (String, Source)> {
+pub fn sources() -> Vec<&'static (String, ScannedFile)> {
     programs()
         .into_iter()
         .filter(|(path, _)| !path.starts_with("crates/dynamodb-simulator/"))
@@ -67,7 +67,7 @@ pub fn sources() -> Vec<&'static (String, Source)> {
 }
 
 /// The parsed files of all programs, and of the reference backend.
-pub fn programs() -> Vec<&'static (String, Source)> {
+pub fn programs() -> Vec<&'static (String, ScannedFile)> {
     let is_for_tests = |path: &str| {
         path.contains("/tests/") || (path.contains("/testkit/") && !path.contains("/memory/"))
     };
@@ -78,10 +78,10 @@ pub fn programs() -> Vec<&'static (String, Source)> {
 }
 
 /// The parsed Rust files in these places.
-pub fn rust(places: &[&str]) -> Vec<&'static (String, Source)> {
-    static PARSED: LazyLock<Vec<(String, Source)>> = LazyLock::new(|| {
-        let parse = |file: File| {
-            let mut source = Source::parse(&file.text);
+pub fn rust(places: &[&str]) -> Vec<&'static (String, ScannedFile)> {
+    static PARSED: LazyLock<Vec<(String, ScannedFile)>> = LazyLock::new(|| {
+        let parse = |file: RepositoryFile| {
+            let mut source = ScannedFile::parse(&file.text);
             // A test module in its own file. Its `#[cfg(test)]` is in the file that declares it.
             if file.path.ends_with("_tests.rs") || file.path.ends_with("/tests.rs") {
                 source.lines.iter_mut().for_each(|line| line.test = true);

@@ -1,11 +1,11 @@
 //! Checks that each file says what it is, and that comments hold no dead code.
 
-use crate::lines::Source;
+use crate::lines::ScannedFile;
 use crate::{report, rust};
 
 #[test]
 fn each_file_says_what_it_is() {
-    let says = |source: &Source| {
+    let says = |source: &ScannedFile| {
         source
             .lines
             .first()

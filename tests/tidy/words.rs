@@ -1,6 +1,6 @@
 //! Checks words: no marks of unfinished work, and no module whose name says nothing.
 
-use crate::{File, files, programs, report, root, rust};
+use crate::{RepositoryFile, files, programs, report, root, rust};
 
 /// Common marks of unfinished work.
 const UNDONE: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
@@ -18,7 +18,7 @@ fn has_word(text: &str, word: &str) -> bool {
 }
 
 /// All files that a reader of the repository sees, except this one.
-fn everything() -> Vec<File> {
+fn everything() -> Vec<RepositoryFile> {
     let mut all = files(&["src", "tests", "benches", "examples"], ".rs");
     for (place, ending) in [
         ("README.md", ""),

@@ -10,7 +10,7 @@ use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{self, ProvideCredentials, SharedCredentialsProvider, future};
 use aws_sdk_sts::config::SharedHttpClient;
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 use parking_lot::Mutex;
 
 /// LIMIT: how long a provider may take. A `credential_process` may wait for a person's input.
@@ -23,7 +23,7 @@ const SHORTEST_USE: Duration = Duration::from_secs(2);
 const REFRESH_MARGIN: Duration = Duration::from_secs(300);
 
 /// An access key and its secret.
-pub type AccessKey = (Secret, Secret);
+pub type AccessKey = (SecretString, SecretString);
 
 /// Reads the configured key, or else the environment, the shared files and the machine, each time that it is asked. The
 /// SDK's providers read a file only once.

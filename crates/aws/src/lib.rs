@@ -41,7 +41,7 @@ use self::fault::of_credentials;
 
 /// The configured region and credentials of a source or a destination.
 #[derive(Clone, Default)]
-pub struct Account {
+pub struct AwsSettings {
     /// The resource's name in messages, such as `table cluster`.
     pub resource: String,
     /// The AWS region. If `None`, it comes from the environment, the profile or the machine.
@@ -60,7 +60,7 @@ pub struct Account {
 
 /// What the clients of one side share.
 #[derive(Clone)]
-pub struct Session {
+pub struct AwsSession {
     /// The configuration of the SDK's clients.
     pub config: SdkConfig,
     /// The region that requests go to.
@@ -71,7 +71,7 @@ pub struct Session {
     pub ca_bundle: Option<Vec<u8>>,
 }
 
-impl Session {
+impl AwsSession {
     /// Returns the same with an HTTP client that has no connection yet.
     ///
     /// # Errors
@@ -88,7 +88,7 @@ impl Session {
     ///
     /// # Errors
     /// Refused if STS rejects the credentials. Transient if it does not answer.
-    pub async fn account_id(&self, account: &Account) -> Result<String> {
+    pub async fn account_id(&self, account: &AwsSettings) -> Result<String> {
         if let Some(id) = load_credentials(self, account).await?.account_id() {
             return Ok(id.as_str().to_owned());
         }
@@ -180,7 +180,7 @@ fn setting(found: &SdkConfig, service: &str, variable: &str, key: &str) -> Resul
 ///
 /// # Errors
 /// Config if no region is found. Refused if no credentials are found. Transient if their provider does not answer.
-pub async fn find(account: &Account) -> Result<Session> {
+pub async fn find(account: &AwsSettings) -> Result<AwsSession> {
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
         .identity_cache(IdentityCache::no_cache());
     if let Some(region) = region(account).await? {
@@ -228,7 +228,7 @@ pub async fn find(account: &Account) -> Result<Session> {
 
     let credentials = Arc::new(CredentialCache::new(provider));
     let cached = Arc::clone(&credentials) as Arc<dyn ProvideCredentials>;
-    let session = Session {
+    let session = AwsSession {
         config: with_credentials(cached.into()),
         region,
         credentials,
@@ -242,7 +242,7 @@ pub async fn find(account: &Account) -> Result<Session> {
 ///
 /// # Errors
 /// As [`find`].
-pub async fn variables(account: &Account) -> Result<Vec<(String, String)>> {
+pub async fn variables(account: &AwsSettings) -> Result<Vec<(String, String)>> {
     let found = find(account).await?;
     let credentials = load_credentials(&found, account).await?;
     let all = [
@@ -262,7 +262,7 @@ pub async fn variables(account: &Account) -> Result<Vec<(String, String)>> {
 
 /// Returns the configured region, or else the region of the configured profile. If neither is set, returns `None`, and
 /// the AWS library looks for a region.
-async fn region(account: &Account) -> Result<Option<Region>> {
+async fn region(account: &AwsSettings) -> Result<Option<Region>> {
     let (None, Some(profile)) = (&account.region, &account.profile) else {
         return Ok(account.region.clone().map(Region::new));
     };
@@ -283,7 +283,7 @@ async fn region(account: &Account) -> Result<Option<Region>> {
 }
 
 /// Loads the credentials once, and fails if there are none.
-async fn load_credentials(session: &Session, account: &Account) -> Result<Credentials> {
+async fn load_credentials(session: &AwsSession, account: &AwsSettings) -> Result<Credentials> {
     let attempt = format!("find credentials for {}", account.resource);
     let profile = account
         .profile
@@ -317,7 +317,7 @@ async fn load_credentials(session: &Session, account: &Account) -> Result<Creden
 /// Config, if the address from the environment or the profile would send secrets unencrypted to another machine.
 pub fn endpoint(
     found: &SdkConfig,
-    account: &Account,
+    account: &AwsSettings,
     named: Option<&String>,
     service: &str,
 ) -> Result<Option<String>> {

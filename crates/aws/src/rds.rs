@@ -9,10 +9,10 @@ use aws_sigv4::http_request::{
 };
 use aws_sigv4::sign::v4::SigningParams;
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::Session;
+use crate::AwsSession;
 use crate::fault::of_credentials;
 
 /// The characters that a signed query must escape.
@@ -31,7 +31,7 @@ pub fn region_of(host: &str) -> Option<&str> {
 ///
 /// # Errors
 /// If the session has no credentials any more.
-pub async fn token(session: &Session, address: &str, user: &str) -> Result<Secret> {
+pub async fn token(session: &AwsSession, address: &str, user: &str) -> Result<SecretString> {
     const ATTEMPT: &str = "sign a token for RDS";
     let unsigned = || Error::config(format!("cannot {ATTEMPT}: check the host name"));
 
@@ -66,5 +66,5 @@ pub async fn token(session: &Session, address: &str, user: &str) -> Result<Secre
     for (name, value) in signed.output().params() {
         token += &format!("&{name}={}", utf8_percent_encode(value, QUERY));
     }
-    Ok(Secret::new(token))
+    Ok(SecretString::new(token))
 }

@@ -5,30 +5,30 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Micros, Row, Table};
+use crate::model::{RowChange, SourceTable, UnixMicros};
 
 /// Says which rows of a sink no pipeline may change or remove.
 pub trait AppendOnly: Send + Sync {
     /// Whether this table of the source is the log.
-    fn covers(&self, table: &Table) -> bool;
+    fn covers(&self, table: &SourceTable) -> bool;
 
     /// Returns the age of a `row` of the sink at the time `now`.
-    fn age(&self, row: Row<'_>, now: Micros) -> EventAge;
+    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventAge;
 
     /// Whether the sink must keep its `row`, which belongs to this `table` of the source, as it is.
-    fn protects(&self, table: &Table, row: Row<'_>, now: Micros) -> bool {
+    fn protects(&self, table: &SourceTable, row: RowChange<'_>, now: UnixMicros) -> bool {
         self.covers(table) && self.age(row, now) != EventAge::Expired
     }
 
     /// Whether the source must have the event in `row` throughout a comparison that begins at `now`. The row has the
     /// [sink's own key](AppendOnly::sink_key).
-    fn is_owed(&self, row: Row<'_>, now: Micros) -> bool;
+    fn is_owed(&self, row: RowChange<'_>, now: UnixMicros) -> bool;
 
     /// Returns the key under which the sink stores the source's row with this `key`.
     fn sink_key<'k>(&self, key: &'k [u8]) -> &'k [u8];
 
     /// Whether `change` deletes an event before its time, as far as that shows without the sink's row.
-    fn is_early_delete(&self, change: Row<'_>) -> bool;
+    fn is_early_delete(&self, change: RowChange<'_>) -> bool;
 
     /// Whether an event has the same key on both sides, so that the source can be asked for the sink's events.
     fn has_same_keys(&self) -> bool;

@@ -19,14 +19,14 @@ pub fn jitter(most: Duration) -> Duration {
 
 /// How an operation is retried: exponential backoff with [`jitter`].
 #[derive(Clone, Copy, Debug)]
-pub struct Backoff {
+pub struct RetryBackoff {
     first: Duration,
     longest: Duration,
     tries: u32,
     patience: Duration,
 }
 
-impl Backoff {
+impl RetryBackoff {
     /// Creates a backoff whose first pause is at most `first`. No pause is longer than `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Self {
         Self {

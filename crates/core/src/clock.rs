@@ -8,44 +8,44 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::model::Micros;
+use crate::model::UnixMicros;
 
 /// LIMIT: a smaller change of the system clock is followed at once. It may be a leap second, or a thread's pause.
-const JITTER: Micros = 2_000_000;
+const JITTER: UnixMicros = 2_000_000;
 /// LIMIT: how long a step must last. A step that corrects the clock is ignored just as long.
-const LASTING: Micros = 60_000_000;
+const LASTING: UnixMicros = 60_000_000;
 /// LIMIT: how far times may be out of order without a step: commits wait for locks, and machines differ.
-const DISORDER: Micros = 10_000_000;
+const DISORDER: UnixMicros = 10_000_000;
 
 /// Returns the current time by the clock of this machine. A step of that clock counts once it has lasted a minute.
-pub fn wall_clock() -> Micros {
+pub fn wall_clock() -> UnixMicros {
     static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> =
         LazyLock::new(|| (Instant::now(), Mutex::default()));
     let (begun, clock) = &*CLOCK;
     let mut clock = clock.lock();
     clock.read(
         jiff::Timestamp::now().as_microsecond(),
-        begun.elapsed().as_micros() as Micros,
+        begun.elapsed().as_micros() as UnixMicros,
     )
 }
 
 /// Returns whether a clock was set back between two of its readings.
-pub fn went_back(first: Micros, second: Micros) -> bool {
+pub fn went_back(first: UnixMicros, second: UnixMicros) -> bool {
     first.saturating_sub(second) > DISORDER
 }
 
 #[derive(Default)]
 struct SteadyClock {
     /// The accepted difference between the system clock and the monotonic clock.
-    offset: Option<Micros>,
+    offset: Option<UnixMicros>,
     /// Another difference, and the monotonic time since which the system clock has shown it.
-    step: Option<(Micros, Micros)>,
+    step: Option<(UnixMicros, UnixMicros)>,
 }
 
 impl SteadyClock {
-    fn read(&mut self, system: Micros, monotonic: Micros) -> Micros {
+    fn read(&mut self, system: UnixMicros, monotonic: UnixMicros) -> UnixMicros {
         let shown = system - monotonic;
-        let is_shown = |offset: Micros| (shown - offset).abs() <= JITTER;
+        let is_shown = |offset: UnixMicros| (shown - offset).abs() <= JITTER;
         let since = self
             .step
             .filter(|(offset, _)| is_shown(*offset))

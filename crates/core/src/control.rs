@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::append_only::{LogComparison, TamperAlarm};
 use crate::error::{Error, Result};
-use crate::model::{Hold, Owner, document};
-use crate::source::Fut;
+use crate::model::{BrakeHold, OwnerId, document};
+use crate::source::BoxedFuture;
 
 /// LIMIT: each partition of a topic may write at the same moment, and one succeeds in each round.
 const ROUNDS: u32 = 64;
@@ -21,14 +21,14 @@ pub const STANDBY: &str = "25006";
 /// Stores the control record of a destination: a few kilobytes of JSON. A destination without one cannot be promoted.
 pub trait ControlStore: Send + Sync {
     /// Returns the text that the last successful [`ControlStore::swap`] of any process has stored. Creates nothing.
-    fn load(&self) -> Fut<'_, Option<String>>;
+    fn load(&self) -> BoxedFuture<'_, Option<String>>;
 
     /// Durably stores `new` if the stored text is `seen`, in one step. Otherwise changes nothing, and returns false.
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool>;
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool>;
 
     /// Fails if the destination would refuse a [`ControlStore::swap`], and changes no record. By default, tries a swap
     /// whose condition cannot hold: no stored text is empty.
-    fn check_writable(&self) -> Fut<'_, ()> {
+    fn check_writable(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async { self.swap(Some(""), "").await.map(drop) })
     }
 }
@@ -47,10 +47,10 @@ pub struct ControlRecord {
     pub receipts: BTreeMap<String, serde_json::Value>,
     /// Who works on this destination, where no claim says so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<Lease>,
+    pub lease: Option<ControlLease>,
     /// The pipelines whose changes the brake holds, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub holds: BTreeMap<String, Hold>,
+    pub holds: BTreeMap<String, BrakeHold>,
     /// The audit pipelines that have refused to change or remove events, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub alarms: BTreeMap<String, TamperAlarm>,
@@ -65,16 +65,16 @@ pub struct ControlRecord {
 /// Names the process that captures a primary without a replica, or the command that has taken a
 /// replica's pipelines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    /// The text of its [`Owner`].
+pub struct ControlLease {
+    /// The text of its [`OwnerId`].
     pub owner: String,
     /// Each renewal raises it. Others see by their own clocks how long it stays the same.
     renewals: u64,
 }
 
-impl Lease {
+impl ControlLease {
     /// Returns the lease of `owner` that follows `earlier`.
-    pub fn renewed(earlier: Option<&Self>, owner: &Owner) -> Self {
+    pub fn renewed(earlier: Option<&Self>, owner: &OwnerId) -> Self {
         Self {
             owner: owner.0.clone(),
             renewals: earlier.map_or(0, |lease| lease.renewals.wrapping_add(1)),
@@ -127,8 +127,8 @@ impl ControlRecord {
     pub async fn edit_hold(
         store: &dyn ControlStore,
         pipeline: &str,
-        edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
-    ) -> Result<Option<Hold>> {
+        edit: impl Fn(Option<BrakeHold>) -> Option<BrakeHold> + Sync,
+    ) -> Result<Option<BrakeHold>> {
         Self::edit_hold_as_owner(store, pipeline, || std::future::ready(Ok(())), edit).await
     }
 
@@ -144,8 +144,8 @@ impl ControlRecord {
         store: &dyn ControlStore,
         pipeline: &str,
         check_claim: impl Fn() -> F + Sync,
-        edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
-    ) -> Result<Option<Hold>> {
+        edit: impl Fn(Option<BrakeHold>) -> Option<BrakeHold> + Sync,
+    ) -> Result<Option<BrakeHold>> {
         for _ in 0..ROUNDS {
             let mut record = Self::read(store).await?;
             let known = record.holds.remove(pipeline);

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::convert::Converter;
+use crate::convert::RowConverter;
 use crate::error::Result;
-use crate::model::{Op, Row};
+use crate::model::{ChangeOp, RowChange};
 
 /// The values of a store's vital items, by their keys.
 pub type VitalItems = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -27,7 +27,7 @@ pub enum ItemWeight {
 /// Tells a disaster from ordinary changes.
 pub trait DamagePolicy: Send + Sync {
     /// Returns the class of the item in `row`; `None` if the census leaves it out. Reads no body.
-    fn class<'a>(&'a self, row: Row<'a>) -> Option<&'a str> {
+    fn class<'a>(&'a self, row: RowChange<'a>) -> Option<&'a str> {
         (!row.table.is_pseudo()).then_some(&row.table.name)
     }
 
@@ -37,7 +37,7 @@ pub trait DamagePolicy: Send + Sync {
     }
 
     /// Returns the weight that a put or a patch gives its item; `None` if the patch does not say.
-    fn weight(&self, _row: Row<'_>, _from_sink: bool) -> Option<ItemWeight> {
+    fn weight(&self, _row: RowChange<'_>, _from_sink: bool) -> Option<ItemWeight> {
         Some(ItemWeight::Counted)
     }
 
@@ -47,12 +47,12 @@ pub trait DamagePolicy: Send + Sync {
     }
 
     /// Returns whether a put or a patch of the source leaves a value that its application cannot read.
-    fn is_garbled(&self, _row: Row<'_>) -> bool {
+    fn is_garbled(&self, _row: RowChange<'_>) -> bool {
         false
     }
 
     /// Returns the value of `row`, if it has one and the application may depend on that one item.
-    fn vital_value(&self, _row: Row<'_>, _from_sink: bool) -> Option<Vec<u8>> {
+    fn vital_value(&self, _row: RowChange<'_>, _from_sink: bool) -> Option<Vec<u8>> {
         None
     }
 
@@ -73,18 +73,18 @@ pub trait DamagePolicy: Send + Sync {
     }
 
     /// Returns the identity in a row under [`Self::identity_key`], if that has one.
-    fn identity(&self, _row: Row<'_>, _from_sink: bool) -> Result<Option<String>> {
+    fn identity(&self, _row: RowChange<'_>, _from_sink: bool) -> Result<Option<String>> {
         Ok(None)
     }
 
     /// Returns keys of vital items, for a check that reads nothing else. `row` is the sink's row under
     /// [`Self::identity_key`]. The keys are no secrets.
-    fn vital_keys(&self, _row: Row<'_>) -> Result<Vec<String>> {
+    fn vital_keys(&self, _row: RowChange<'_>) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
     /// Returns whether a row under one of [`Self::vital_keys`] holds what the application needs.
-    fn is_intact(&self, _row: Row<'_>, _from_sink: bool) -> Result<bool> {
+    fn is_intact(&self, _row: RowChange<'_>, _from_sink: bool) -> Result<bool> {
         Ok(true)
     }
 }
@@ -92,27 +92,28 @@ pub trait DamagePolicy: Send + Sync {
 /// Compares the content of a source that went back in time with that of its replica.
 pub trait RollbackPolicy: Send + Sync {
     /// Whether it is a loss if the other side lacks `row`, or differs in it.
-    fn is_lasting(&self, row: Row<'_>, from_sink: bool) -> bool;
+    fn is_lasting(&self, row: RowChange<'_>, from_sink: bool) -> bool;
 
     /// Whether the item under `key` takes access away. A copy that lacks it is never taken at its word.
     fn is_revocation(&self, key: &[u8]) -> bool;
 
     /// Whether the source's put `row` cannot equal an earlier one.
-    fn is_unrepeatable(&self, row: Row<'_>) -> bool;
+    fn is_unrepeatable(&self, row: RowChange<'_>) -> bool;
 
     /// Whether two rows of one key differ in nothing that matters.
-    fn is_equivalent(&self, source: Row<'_>, sink: Row<'_>) -> bool;
+    fn is_equivalent(&self, source: RowChange<'_>, sink: RowChange<'_>) -> bool;
 
     /// Returns the name of the item under `key`, without secrets.
     fn name(&self, key: &[u8]) -> String;
 }
 
 /// The policy for the rows of any application: each counts, unless this converter finds an expiry in it.
-pub struct RawPolicy(pub Arc<dyn Converter>);
+pub struct RawPolicy(pub Arc<dyn RowConverter>);
 
 impl DamagePolicy for RawPolicy {
-    fn weight(&self, row: Row<'_>, from_sink: bool) -> Option<ItemWeight> {
-        let stays = row.op == Op::Patch || matches!(self.0.expires(row, from_sink), Ok(false));
+    fn weight(&self, row: RowChange<'_>, from_sink: bool) -> Option<ItemWeight> {
+        let stays =
+            row.op == ChangeOp::Patch || matches!(self.0.expires(row, from_sink), Ok(false));
         Some(if stays {
             ItemWeight::Counted
         } else {

@@ -1,10 +1,10 @@
-//! The one error type. Its [`Fault`] says how to *react*, not where the error came from.
+//! The one error type. Its [`ErrorKind`] says how to *react*, not where the error came from.
 //!
 //! Each backend translates the errors of its driver once, at its edge. `engine::retry` decides how to react; most
 //! other code passes errors on with `?`.
 //!
 //! A message has the form `cannot <attempt>: <what is wrong>; <what to do>`. The attempt is a verb with its object,
-//! such as `read clone.yaml`. A command of driftless that helps is a [`Remedy`], and no part of the sentence.
+//! such as `read clone.yaml`. A command of driftless that helps is a [`RemedyCommand`], and no part of the sentence.
 //! Name the stream, lane, partition and position where that helps. A message never holds a
 //! key's value, a password or a connection string.
 
@@ -49,10 +49,10 @@ pub fn is_shortage(error: &std::io::Error) -> bool {
 
 /// How to react to an error. The comment of each value says what happened, and usually how to react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum ErrorKind {
     /// The other side did not answer, or said "not now": retry.
     Transient,
-    /// Like [`Fault::Transient`], but the other side asked to wait this long before a retry.
+    /// Like [`ErrorKind::Transient`], but the other side asked to wait this long before a retry.
     Throttled(Duration),
     /// The sink has lost changes that a lane sent, or needs smaller commits: start again from the checkpoint. For
     /// example, the connection broke during an open transaction, or a failover lost commits.
@@ -73,7 +73,7 @@ pub enum Fault {
     Live,
     /// A server refuses a login, denies a permission, or lacks a table. A stream that has worked before retries,
     /// because the cause may be a failover, a password rotation or a rename. Any other stream stops, as for
-    /// [`Fault::Config`].
+    /// [`ErrorKind::Config`].
     Refused,
     /// This process cannot go on, but a new one may, as when its journal was removed: stop, exit code 1.
     NeedsRestart,
@@ -83,13 +83,13 @@ pub enum Fault {
     Bug,
 }
 
-impl Fault {
+impl ErrorKind {
     /// Returns whether a retry may succeed a moment later.
     pub fn is_transient(self) -> bool {
         matches!(self, Self::Transient | Self::Throttled(_))
     }
 
-    /// Returns whether a stream that has worked before should retry: the error is transient, or is [`Fault::Refused`].
+    /// Returns whether a stream that has worked before should retry: the error is transient, or is [`ErrorKind::Refused`].
     pub fn is_recoverable(self) -> bool {
         self.is_transient() || self == Self::Refused
     }
@@ -97,11 +97,11 @@ impl Fault {
 
 /// An error: how to react, what was attempted, and the cause if another library reported one. It is as small as a
 /// pointer.
-pub struct Error(Box<Inner>);
+pub struct Error(Box<ErrorDetails>);
 
 /// A command that helps with an error.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-pub struct Remedy {
+pub struct RemedyCommand {
     /// When to choose it, in a few words that begin with a capital.
     pub purpose: String,
     /// A command line. If `purpose` ends with "add", an option of the command that has failed; if with "set", a key of
@@ -109,7 +109,7 @@ pub struct Remedy {
     pub command: String,
 }
 
-impl Remedy {
+impl RemedyCommand {
     /// Creates a remedy from its two fields.
     pub fn new(purpose: impl Into<String>, command: impl Into<String>) -> Self {
         Self {
@@ -120,22 +120,22 @@ impl Remedy {
 }
 
 /// Writes remedies behind a sentence, in the same line.
-fn write_remedies(f: &mut fmt::Formatter<'_>, all: &[Remedy]) -> fmt::Result {
+fn write_remedies(f: &mut fmt::Formatter<'_>, all: &[RemedyCommand]) -> fmt::Result {
     all.iter()
-        .try_for_each(|Remedy { purpose, command }| write!(f, ". {purpose}: `{command}`"))
+        .try_for_each(|RemedyCommand { purpose, command }| write!(f, ". {purpose}: `{command}`"))
 }
 
 /// What speaks against a command, before it is known whether that ends it. In JSON it is one text.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(from = "String", into = "String")]
-pub struct Objection {
+pub struct CommandObjection {
     /// One lowercase sentence without a full stop.
     pub what: String,
     /// The commands that help, the safest first.
-    pub remedies: Vec<Remedy>,
+    pub remedies: Vec<RemedyCommand>,
 }
 
-impl Objection {
+impl CommandObjection {
     /// Creates an objection without a remedy.
     pub fn new(what: impl Into<String>) -> Self {
         Self {
@@ -147,51 +147,51 @@ impl Objection {
     /// Adds a command that helps. Add the safest one first.
     #[must_use]
     pub fn with_remedy(mut self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
-        self.remedies.push(Remedy::new(purpose, command));
+        self.remedies.push(RemedyCommand::new(purpose, command));
         self
     }
 
     /// Returns the error of a command that this ends.
-    pub fn into_error(self, fault: Fault) -> Error {
+    pub fn into_error(self, fault: ErrorKind) -> Error {
         let mut error = Error::new(fault, self.what);
         error.0.remedies = self.remedies;
         error
     }
 }
 
-impl From<String> for Objection {
+impl From<String> for CommandObjection {
     fn from(what: String) -> Self {
         Self::new(what)
     }
 }
 
-impl From<Objection> for String {
-    fn from(objection: Objection) -> Self {
+impl From<CommandObjection> for String {
+    fn from(objection: CommandObjection) -> Self {
         objection.to_string()
     }
 }
 
 /// Writes one line, with the remedies.
-impl fmt::Display for Objection {
+impl fmt::Display for CommandObjection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.what)?;
         write_remedies(f, &self.remedies)
     }
 }
 
-struct Inner {
-    fault: Fault,
+struct ErrorDetails {
+    fault: ErrorKind,
     what: String,
     code: Option<String>,
     tables: Vec<String>,
-    remedies: Vec<Remedy>,
+    remedies: Vec<RemedyCommand>,
     cause: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
 impl Error {
     /// Creates an error that asks for the reaction `fault`. `what` is one lowercase sentence without a full stop.
-    pub fn new(fault: Fault, what: impl Into<String>) -> Self {
-        Self(Box::new(Inner {
+    pub fn new(fault: ErrorKind, what: impl Into<String>) -> Self {
+        Self(Box::new(ErrorDetails {
             fault,
             what: what.into(),
             code: None,
@@ -201,65 +201,65 @@ impl Error {
         }))
     }
 
-    /// Creates an error with [`Fault::Transient`].
+    /// Creates an error with [`ErrorKind::Transient`].
     pub fn transient(what: impl Into<String>) -> Self {
-        Self::new(Fault::Transient, what)
+        Self::new(ErrorKind::Transient, what)
     }
 
-    /// Creates an error with [`Fault::Fenced`].
+    /// Creates an error with [`ErrorKind::Fenced`].
     pub fn fenced(what: impl Into<String>) -> Self {
-        Self::new(Fault::Fenced, what)
+        Self::new(ErrorKind::Fenced, what)
     }
 
-    /// Creates an error with [`Fault::PositionLost`].
+    /// Creates an error with [`ErrorKind::PositionLost`].
     pub fn position_lost(what: impl Into<String>) -> Self {
-        Self::new(Fault::PositionLost, what)
+        Self::new(ErrorKind::PositionLost, what)
     }
 
-    /// Creates an error with [`Fault::Rejected`].
+    /// Creates an error with [`ErrorKind::Rejected`].
     pub fn rejected(what: impl Into<String>) -> Self {
-        Self::new(Fault::Rejected, what)
+        Self::new(ErrorKind::Rejected, what)
     }
 
-    /// Creates an error with [`Fault::Corrupt`].
+    /// Creates an error with [`ErrorKind::Corrupt`].
     pub fn corrupt(what: impl Into<String>) -> Self {
-        Self::new(Fault::Corrupt, what)
+        Self::new(ErrorKind::Corrupt, what)
     }
 
-    /// Creates an error with [`Fault::Config`].
+    /// Creates an error with [`ErrorKind::Config`].
     pub fn config(what: impl Into<String>) -> Self {
-        Self::new(Fault::Config, what)
+        Self::new(ErrorKind::Config, what)
     }
 
-    /// Creates an error with [`Fault::Refused`].
+    /// Creates an error with [`ErrorKind::Refused`].
     pub fn refused(what: impl Into<String>) -> Self {
-        Self::new(Fault::Refused, what)
+        Self::new(ErrorKind::Refused, what)
     }
 
-    /// Creates an error with [`Fault::Bug`].
+    /// Creates an error with [`ErrorKind::Bug`].
     pub fn bug(what: impl Into<String>) -> Self {
-        Self::new(Fault::Bug, what)
+        Self::new(ErrorKind::Bug, what)
     }
 
-    /// Creates an error with [`Fault::Stopped`].
+    /// Creates an error with [`ErrorKind::Stopped`].
     pub fn stopped() -> Self {
-        Self::new(Fault::Stopped, "stopped on request")
+        Self::new(ErrorKind::Stopped, "stopped on request")
     }
 
     /// Adds the error of another library that caused this one. Users see its text, so it must not contain a secret.
     ///
     /// If the cause is a shortage of the machine, such as a full disk or too many open files, an error that blames the
-    /// operator becomes [`Fault::Transient`]: a service manager does not restart a process that exits with 2.
+    /// operator becomes [`ErrorKind::Transient`]: a service manager does not restart a process that exits with 2.
     #[must_use]
     pub fn because(mut self, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         let cause = cause.into();
         let mut chain = std::iter::successors(Some(&*cause as &dyn std::error::Error), |error| {
             error.source()
         });
-        if matches!(self.0.fault, Fault::Config | Fault::Refused)
+        if matches!(self.0.fault, ErrorKind::Config | ErrorKind::Refused)
             && chain.any(|error| error.downcast_ref().is_some_and(is_shortage))
         {
-            self.0.fault = Fault::Transient;
+            self.0.fault = ErrorKind::Transient;
         }
         self.0.cause = Some(cause);
         self
@@ -272,7 +272,7 @@ impl Error {
         self
     }
 
-    /// Says that only these tables are at fault, each by its [`crate::model::Table::name`]. A pipeline may then go on
+    /// Says that only these tables are at fault, each by its [`crate::model::SourceTable::name`]. A pipeline may then go on
     /// with the others.
     #[must_use]
     pub fn in_tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
@@ -283,21 +283,21 @@ impl Error {
     /// Returns the tables that are at fault; empty if the error may concern all.
     pub fn tables(&self) -> &[String] {
         match self.0.fault {
-            Fault::PositionLost
-            | Fault::Rejected
-            | Fault::Corrupt
-            | Fault::Config
-            | Fault::Refused => &self.0.tables,
+            ErrorKind::PositionLost
+            | ErrorKind::Rejected
+            | ErrorKind::Corrupt
+            | ErrorKind::Config
+            | ErrorKind::Refused => &self.0.tables,
             _ => &[],
         }
     }
 
-    /// Turns [`Fault::Config`] into [`Fault::Refused`]. Use it if an operator can fix the cause at the server, without
+    /// Turns [`ErrorKind::Config`] into [`ErrorKind::Refused`]. Use it if an operator can fix the cause at the server, without
     /// changing driftless' configuration.
     #[must_use]
     pub fn blame_server(mut self) -> Self {
-        if self.0.fault == Fault::Config {
-            self.0.fault = Fault::Refused;
+        if self.0.fault == ErrorKind::Config {
+            self.0.fault = ErrorKind::Refused;
         }
         self
     }
@@ -325,17 +325,17 @@ impl Error {
     /// Adds a command that helps. Add the safest one first.
     #[must_use]
     pub fn with_remedy(mut self, purpose: impl Into<String>, command: impl Into<String>) -> Self {
-        self.0.remedies.push(Remedy::new(purpose, command));
+        self.0.remedies.push(RemedyCommand::new(purpose, command));
         self
     }
 
     /// Returns the commands that help, the safest first.
-    pub fn remedies(&self) -> &[Remedy] {
+    pub fn remedies(&self) -> &[RemedyCommand] {
         &self.0.remedies
     }
 
     /// Returns how to react to the error.
-    pub fn fault(&self) -> Fault {
+    pub fn fault(&self) -> ErrorKind {
         self.0.fault
     }
 

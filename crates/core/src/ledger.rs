@@ -8,8 +8,8 @@
 
 use crate::error::{Error, Result};
 use crate::model::{
-    Checkpoint, CheckpointEntry, Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
-    Position, Slice, bucket,
+    Checkpoint, CheckpointEntry, LaneClaim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
+    Position, TopicPartition, bucket,
 };
 
 /// What a sink's records say about a lane that a process wants to claim.
@@ -34,7 +34,7 @@ enum LaneState {
 /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
 /// Transient, if the claim requires an idle lane, but the owner has committed again. Bug, if the pipeline does not have
 /// this lane.
-fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
+fn admit(claim: &LaneClaim, lane: LaneState) -> Result<()> {
     let refused = |what: &str| format!("cannot {claim}: {what}");
     if claim.lane >= claim.scope.lanes {
         return Err(Error::bug(refused("the pipeline has no such lane")));
@@ -65,7 +65,7 @@ fn admit(claim: &Claim, lane: LaneState) -> Result<()> {
 ///
 /// # Errors
 /// Config, if the layouts differ.
-fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
+fn refuse_other_layout(claim: &LaneClaim, layout: &str) -> Result<()> {
     if layout == claim.scope.layout {
         return Ok(());
     }
@@ -82,21 +82,21 @@ fn refuse_other_layout(claim: &Claim, layout: &str) -> Result<()> {
 /// # Errors
 /// Those of [`refuse_neighbour`].
 pub fn refuse_neighbours(
-    claim: &Claim,
+    claim: &LaneClaim,
     place: &str,
     writers: impl IntoIterator<Item: AsRef<str>>,
 ) -> Result<()> {
     writers
         .into_iter()
-        .filter(|writer| !Slice::are_siblings(writer.as_ref(), claim.pipeline.as_str()))
+        .filter(|writer| !TopicPartition::are_siblings(writer.as_ref(), claim.pipeline.as_str()))
         .try_for_each(|writer| refuse_neighbour(claim, place, writer.as_ref()))
 }
 
-/// Fails if `claim` is not for the pipeline `writer`, which writes to `place`. A claim with [`Claim::foreign`] passes.
+/// Fails if `claim` is not for the pipeline `writer`, which writes to `place`. A claim with [`LaneClaim::foreign`] passes.
 ///
 /// # Errors
 /// Config, with the name of the other pipeline.
-pub fn refuse_neighbour(claim: &Claim, place: &str, writer: &str) -> Result<()> {
+pub fn refuse_neighbour(claim: &LaneClaim, place: &str, writer: &str) -> Result<()> {
     if claim.foreign || writer == claim.pipeline.as_str() {
         return Ok(());
     }
@@ -134,7 +134,7 @@ pub fn refuse_if_claimed(
 
 /// What a claim changes. A sink only stores this decision, on the condition that its records are still the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Takeover {
+pub struct LaneTakeover {
     /// The pipeline's record after the claim.
     pub record: PipelineRecord,
     /// The claimed lane's record after the claim.
@@ -145,7 +145,7 @@ pub struct Takeover {
     pub resets: bool,
 }
 
-impl Takeover {
+impl LaneTakeover {
     /// Decides what `claim` changes. `target` is the sink's [`PipelineRecord::target`], and `known` the stored record.
     /// `replaced` says that the sink has lost the copied data, so that the lanes must start again.
     ///
@@ -153,7 +153,7 @@ impl Takeover {
     /// Fenced, if another process has claimed the lane, or deleted its record, since the claimer read that record.
     /// Transient, if the claim requires an idle lane, but its owner has committed again. Config, if the layout differs.
     pub fn of(
-        claim: &Claim,
+        claim: &LaneClaim,
         target: &str,
         known: Option<&PipelineRecord>,
         replaced: bool,
@@ -261,18 +261,23 @@ impl CommitState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Fault;
-    use crate::model::{Owner, Scope};
+    use crate::error::ErrorKind;
+    use crate::model::{OwnerId, PipelineScope};
 
-    fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>, seen_commit: Option<u64>) -> Claim {
-        let (pipeline, owner) = (PipelineId::new("s"), Owner("me".into()));
-        let scope = Scope {
+    fn claim(
+        lane: u16,
+        lanes: u16,
+        seen_epoch: Option<u64>,
+        seen_commit: Option<u64>,
+    ) -> LaneClaim {
+        let (pipeline, owner) = (PipelineId::new("s"), OwnerId("me".into()));
+        let scope = PipelineScope {
             layout: "items".into(),
             extent: String::new(),
             lanes,
             history: None,
         };
-        Claim {
+        LaneClaim {
             pipeline,
             lane,
             owner,
@@ -289,14 +294,26 @@ mod tests {
         let cases = [
             (0, None, None, LaneState::Missing, None),
             (0, None, None, LaneState::New, None),
-            (0, None, None, claimed(1, 0), Some(Fault::Fenced)),
-            (0, Some(3), None, LaneState::Missing, Some(Fault::Fenced)),
+            (0, None, None, claimed(1, 0), Some(ErrorKind::Fenced)),
+            (
+                0,
+                Some(3),
+                None,
+                LaneState::Missing,
+                Some(ErrorKind::Fenced),
+            ),
             (0, Some(3), None, LaneState::New, None),
             (0, Some(3), None, claimed(3, 7), None),
-            (0, Some(3), None, claimed(4, 7), Some(Fault::Fenced)),
+            (0, Some(3), None, claimed(4, 7), Some(ErrorKind::Fenced)),
             (0, Some(3), Some(7), claimed(3, 7), None),
-            (0, Some(3), Some(7), claimed(3, 8), Some(Fault::Transient)),
-            (2, None, None, LaneState::Missing, Some(Fault::Bug)),
+            (
+                0,
+                Some(3),
+                Some(7),
+                claimed(3, 8),
+                Some(ErrorKind::Transient),
+            ),
+            (2, None, None, LaneState::Missing, Some(ErrorKind::Bug)),
         ];
         for (lane, seen_epoch, seen_commit, state, expected) in cases {
             let refused = admit(&claim(lane, 2, seen_epoch, seen_commit), state)
@@ -312,7 +329,7 @@ mod tests {
     #[test]
     fn claim_raises_the_epoch_above_every_earlier_one() {
         let record = |epochs: &[u64]| {
-            let Claim { owner, scope, .. } = claim(0, epochs.len() as u16, None, None);
+            let LaneClaim { owner, scope, .. } = claim(0, epochs.len() as u16, None, None);
             let lanes = epochs.iter().map(|epoch| LaneRecord {
                 epoch: *epoch,
                 number: 7,
@@ -344,7 +361,7 @@ mod tests {
                 .get(usize::from(lane))
                 .map(|lane| lane.epoch)
                 .filter(|epoch| *epoch > 0);
-            let taken = Takeover::of(
+            let taken = LaneTakeover::of(
                 &claim(lane, lanes, seen_epoch, None),
                 "",
                 Some(&known),
@@ -363,24 +380,24 @@ mod tests {
             );
         }
         assert_eq!(
-            Takeover::of(&claim(1, 2, None, None), "", None, false)
+            LaneTakeover::of(&claim(1, 2, None, None), "", None, false)
                 .unwrap()
                 .lane
                 .epoch,
             1
         );
         let other = PipelineRecord {
-            scope: Scope {
+            scope: PipelineScope {
                 layout: "raw".into(),
                 ..record(&[1]).scope
             },
             ..record(&[1])
         };
         assert_eq!(
-            Takeover::of(&claim(0, 1, Some(1), None), "", Some(&other), false)
+            LaneTakeover::of(&claim(0, 1, Some(1), None), "", Some(&other), false)
                 .unwrap_err()
                 .fault(),
-            Fault::Config
+            ErrorKind::Config
         );
     }
 
@@ -397,7 +414,7 @@ mod tests {
             ("s", false, &["s@0"], Some("s@0")),
         ];
         for (pipeline, foreign, writers, neighbour) in cases {
-            let claim = Claim {
+            let claim = LaneClaim {
                 pipeline: PipelineId::new(pipeline),
                 foreign,
                 ..claim(0, 1, None, None)
@@ -409,7 +426,7 @@ mod tests {
                 "{pipeline} {foreign} {writers:?}"
             );
             if let (Some(error), Some(neighbour)) = (refused, neighbour) {
-                assert_eq!(error.fault(), Fault::Config);
+                assert_eq!(error.fault(), ErrorKind::Config);
                 assert!(
                     error
                         .to_string()
@@ -422,7 +439,7 @@ mod tests {
 
     #[test]
     fn a_reset_keeps_no_position_but_remembers_the_source() {
-        let mut known = Takeover::of(&claim(0, 1, None, None), "t", None, false)
+        let mut known = LaneTakeover::of(&claim(0, 1, None, None), "t", None, false)
             .unwrap()
             .record;
         let names = [
@@ -438,7 +455,7 @@ mod tests {
             .into_iter()
             .map(|name| (PartitionId::new(name), Position::End))
             .collect();
-        let record = Takeover::of(&claim(0, 2, Some(1), None), "t", Some(&known), false)
+        let record = LaneTakeover::of(&claim(0, 2, Some(1), None), "t", Some(&known), false)
             .unwrap()
             .record;
         let expected = concat!(
@@ -454,9 +471,9 @@ mod tests {
         );
         let no_lanes = expected.replace(r#""lanes":2"#, r#""lanes":0"#);
         for (json, fault) in [
-            (r#"{"format":1}"#, Fault::Config),
-            ("{}", Fault::Corrupt),
-            (&no_lanes, Fault::Corrupt),
+            (r#"{"format":1}"#, ErrorKind::Config),
+            ("{}", ErrorKind::Corrupt),
+            (&no_lanes, ErrorKind::Corrupt),
         ] {
             assert_eq!(
                 PipelineRecord::from_manifest(json.as_bytes())
@@ -500,7 +517,7 @@ mod tests {
         {
             assert_eq!(
                 CommitState::of(record, number, sent).unwrap_err().fault(),
-                Fault::Bug,
+                ErrorKind::Bug,
                 "{record} {number} {sent}"
             );
         }

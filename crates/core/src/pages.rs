@@ -5,29 +5,29 @@ use std::sync::Arc;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::error::Result;
-use crate::model::{Batch, PartitionId, Position, Row, Steps, Table};
-use crate::store::{Range, Store};
+use crate::model::{ChangeBatch, PartitionId, Position, PositionStepping, RowChange, SourceTable};
+use crate::store::{RowStore, ScanRange};
 
 /// Reads the pages of one range, one after the other.
-pub struct Pages<'a> {
-    store: &'a dyn Store,
-    range: &'a Range,
+pub struct PageReader<'a> {
+    store: &'a dyn RowStore,
+    range: &'a ScanRange,
     /// The position after which the next page begins.
     after: Position,
     /// The approximate size of the next page in bytes.
     pub fill: usize,
 }
 
-impl<'a> Pages<'a> {
+impl<'a> PageReader<'a> {
     /// Creates a reader of all pages of a range, of about `fill` bytes each.
-    pub fn new(store: &'a dyn Store, range: &'a Range, fill: usize) -> Self {
+    pub fn new(store: &'a dyn RowStore, range: &'a ScanRange, fill: usize) -> Self {
         Self::starting_after(store, range, fill, Position::Start)
     }
 
     /// Creates a reader of the pages after the position `after`, of about `fill` bytes each.
     pub fn starting_after(
-        store: &'a dyn Store,
-        range: &'a Range,
+        store: &'a dyn RowStore,
+        range: &'a ScanRange,
         fill: usize,
         after: Position,
     ) -> Self {
@@ -43,12 +43,16 @@ impl<'a> Pages<'a> {
     ///
     /// # Errors
     /// When the store cannot be read.
-    pub async fn next(&mut self) -> Result<Option<Batch>> {
+    pub async fn next(&mut self) -> Result<Option<ChangeBatch>> {
         if self.after == Position::End {
             return Ok(None);
         }
-        let mut page = Batch::unpooled();
-        page.begin(&PartitionId::new("!repair"), self.after.clone(), Steps::Key);
+        let mut page = ChangeBatch::unpooled();
+        page.begin(
+            &PartitionId::new("!repair"),
+            self.after.clone(),
+            PositionStepping::Key,
+        );
         let page = self
             .store
             .scan(self.range, &self.after, page, self.fill)
@@ -57,7 +61,7 @@ impl<'a> Pages<'a> {
         Ok(Some(page))
     }
 
-    fn into_stream(self) -> stream::BoxStream<'a, Result<Batch>> {
+    fn into_stream(self) -> stream::BoxStream<'a, Result<ChangeBatch>> {
         stream::try_unfold(self, |mut pages| async move {
             Ok(pages.next().await?.map(|page| (page, pages)))
         })
@@ -74,11 +78,11 @@ const PAGE_BYTES: (usize, usize) = (256 << 10, 2 << 20);
 /// # Errors
 /// When the store cannot be read, and the errors of `is_match`.
 pub async fn any_row(
-    store: &dyn Store,
-    mut is_match: impl FnMut(Row<'_>) -> Result<bool> + Send,
+    store: &dyn RowStore,
+    mut is_match: impl FnMut(RowChange<'_>) -> Result<bool> + Send,
 ) -> Result<bool> {
     for range in store.ranges(1).await? {
-        let mut pages = Pages::new(store, &range, PAGE_BYTES.0);
+        let mut pages = PageReader::new(store, &range, PAGE_BYTES.0);
         while let Some(page) = pages.next().await? {
             pages.fill = PAGE_BYTES.1;
             for row in page.rows() {
@@ -95,7 +99,7 @@ pub async fn any_row(
 ///
 /// # Errors
 /// When the store cannot be read.
-pub async fn each_row(store: &dyn Store, visit: impl FnMut(Row<'_>) + Send) -> Result<()> {
+pub async fn each_row(store: &dyn RowStore, visit: impl FnMut(RowChange<'_>) + Send) -> Result<()> {
     each_row_within(store, usize::MAX, visit).await
 }
 
@@ -104,14 +108,14 @@ pub async fn each_row(store: &dyn Store, visit: impl FnMut(Row<'_>) + Send) -> R
 /// # Errors
 /// When the store cannot be read.
 pub async fn each_row_within(
-    store: &dyn Store,
+    store: &dyn RowStore,
     memory: usize,
-    mut visit: impl FnMut(Row<'_>) + Send,
+    mut visit: impl FnMut(RowChange<'_>) + Send,
 ) -> Result<()> {
     /// LIMIT: ranges that are read at once. Each has a page in memory.
     const AT_ONCE: usize = 4;
     if let [whole] = &store.ranges(1).await?[..]
-        && let Some(page) = Pages::new(store, whole, PAGE_BYTES.0).next().await?
+        && let Some(page) = PageReader::new(store, whole, PAGE_BYTES.0).next().await?
         && *page.upto() == Position::End
     {
         page.rows().for_each(visit);
@@ -122,7 +126,7 @@ pub async fn each_row_within(
     let ranges = store.ranges(AT_ONCE).await?;
     let all: Vec<_> = ranges
         .iter()
-        .map(|range| Pages::new(store, range, fill).into_stream())
+        .map(|range| PageReader::new(store, range, fill).into_stream())
         .collect();
     let mut pages = stream::iter(all).flatten_unordered(AT_ONCE);
     while let Some(page) = pages.try_next().await? {
@@ -136,14 +140,14 @@ pub async fn each_row_within(
 /// # Errors
 /// When the store cannot be read.
 pub async fn each_row_of(
-    store: &dyn Store,
-    tables: &[Arc<Table>],
-    mut visit: impl FnMut(Row<'_>) + Send,
+    store: &dyn RowStore,
+    tables: &[Arc<SourceTable>],
+    mut visit: impl FnMut(RowChange<'_>) + Send,
 ) -> Result<()> {
     let mut ranges = store.ranges(1).await?;
     ranges.retain(|range| tables.iter().any(|table| table.name == range.table.name));
     for range in ranges {
-        let mut pages = Pages::new(store, &range, PAGE_BYTES.1);
+        let mut pages = PageReader::new(store, &range, PAGE_BYTES.1);
         while let Some(page) = pages.next().await? {
             page.rows().for_each(&mut visit);
         }

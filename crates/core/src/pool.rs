@@ -9,31 +9,31 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::model::{Batch, Buffers, Recycler};
+use crate::model::{BatchBuffers, BufferRecycler, ChangeBatch};
 
 /// LIMIT: the least memory that is counted for a batch, in bytes.
 const SMALL: usize = 4 << 10;
 
 /// Hands out empty batches. Clones share one pool and are cheap.
 #[derive(Clone)]
-pub struct Pool(Arc<Inner>);
+pub struct BatchPool(Arc<BatchPoolInner>);
 
-struct Inner {
+struct BatchPoolInner {
     credits: Semaphore,
-    /// Room for the copies that [`Pool::compact`] makes, in units of [`SMALL`] bytes.
+    /// Room for the copies that [`BatchPool::compact`] makes, in units of [`SMALL`] bytes.
     small: Arc<Semaphore>,
-    spare_in: Sender<Buffers>,
-    spare_out: Receiver<Buffers>,
+    spare_in: Sender<BatchBuffers>,
+    spare_out: Receiver<BatchBuffers>,
     batch_bytes: usize,
     count: usize,
 }
 
-impl Pool {
+impl BatchPool {
     /// Creates a pool of `count` batches. Each is filled up to about `batch_bytes` bytes.
     pub fn new(count: usize, batch_bytes: usize) -> Self {
         let (spare_in, spare_out) = crossbeam_channel::bounded(count);
         let small = Arc::new(Semaphore::new(count * batch_bytes / 4 / SMALL));
-        Self(Arc::new(Inner {
+        Self(Arc::new(BatchPoolInner {
             credits: Semaphore::new(count),
             small,
             spare_in,
@@ -59,7 +59,7 @@ impl Pool {
     }
 
     /// Waits for an empty batch.
-    pub async fn take(&self) -> Batch {
+    pub async fn take(&self) -> ChangeBatch {
         let permit = self
             .0
             .credits
@@ -68,12 +68,15 @@ impl Pool {
             .expect("the pool's semaphore is never closed");
         permit.forget();
         let buffers = self.0.spare_out.try_recv().unwrap_or_default();
-        Batch::with_buffers(buffers, Some(Arc::clone(&self.0) as Arc<dyn Recycler>))
+        ChangeBatch::with_buffers(
+            buffers,
+            Some(Arc::clone(&self.0) as Arc<dyn BufferRecycler>),
+        )
     }
 
     /// Returns `batch`, or a copy without spare room if the pool runs low. A far sink holds each batch for a round trip,
     /// and a few dozen small transactions would use up the pool. All copies take an eighth of the pool's memory.
-    pub fn compact(&self, batch: Batch) -> Batch {
+    pub fn compact(&self, batch: ChangeBatch) -> ChangeBatch {
         let bytes = batch.bytes() + 128 * batch.len();
         if self.free() > self.count() / 2 || bytes > self.batch_bytes() / 4 {
             return batch;
@@ -82,12 +85,12 @@ impl Pool {
         else {
             return batch;
         };
-        let mut copy = Batch::with_buffers(Buffers::default(), Some(Arc::new(room)));
+        let mut copy = ChangeBatch::with_buffers(BatchBuffers::default(), Some(Arc::new(room)));
         copy.copy_from(&batch);
         copy
     }
 
-    /// Returns how many batches can be in use, with the copies of [`Pool::compact`].
+    /// Returns how many batches can be in use, with the copies of [`BatchPool::compact`].
     pub fn most(&self) -> usize {
         self.count() + self.count() * self.batch_bytes() / 4 / SMALL
     }
@@ -103,16 +106,16 @@ impl Pool {
     }
 }
 
-impl Recycler for OwnedSemaphorePermit {
-    fn recycle(&self, _: Buffers) {}
+impl BufferRecycler for OwnedSemaphorePermit {
+    fn recycle(&self, _: BatchBuffers) {}
 }
 
-impl Recycler for Inner {
-    fn recycle(&self, buffers: Buffers) {
+impl BufferRecycler for BatchPoolInner {
+    fn recycle(&self, buffers: BatchBuffers) {
         // Drop a buffer that grew for one large change. Otherwise each buffer of the pool could stay as large as the
         // largest change so far.
         let buffers = if buffers.capacity() > 2 * self.batch_bytes {
-            Buffers::default()
+            BatchBuffers::default()
         } else {
             buffers
         };

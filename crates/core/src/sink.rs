@@ -7,14 +7,15 @@
 use std::sync::Arc;
 
 use crate::model::{
-    Changes, Claim, Commit, Finding, LaneRecord, PipelineId, PipelineRecord, Table,
+    ChangeSelection, CheckFinding, LaneClaim, LaneCommit, LaneRecord, PipelineId, PipelineRecord,
+    SourceTable,
 };
-use crate::source::Fut;
-use crate::store::Store;
+use crate::source::BoxedFuture;
+use crate::store::RowStore;
 
 /// The limits of one commit in a sink. The engine reads them once for each claim of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct CommitLimits {
     /// Largest number of changes in one commit.
     pub changes: usize,
     /// Largest number of bytes of keys and bodies in one commit.
@@ -31,7 +32,7 @@ pub struct Limits {
 pub trait Sink: Send + Sync {
     /// Returns the limits of one commit. Call it after the first claim of a lane, because some sinks learn their limits
     /// from the server during that claim.
-    fn limits(&self) -> Limits;
+    fn limits(&self) -> CommitLimits;
 
     /// Returns what slows the commits down although they succeed, and what helps, in one sentence. Must not ask a server.
     fn throttling(&self) -> Option<String> {
@@ -41,18 +42,21 @@ pub trait Sink: Send + Sync {
     /// Gives the sink a store in which it can look up the source's current rows, for example to decide which of two
     /// conflicting rows is outdated. Called before lanes are claimed. Not called if the source is a past state from a
     /// journal, because such a source has no current rows.
-    fn attach_source(&self, _source: &Arc<dyn Store>) {}
+    fn attach_source(&self, _source: &Arc<dyn RowStore>) {}
 
     /// Reads the sink's record of a pipeline, or `None` if there is none. Claims nothing and creates nothing.
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>>;
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>>;
 
     /// Claims one lane for a new owner, in one step: loads the lane's record and raises its epoch, so that the previous
     /// owner can no longer commit. Creates driftless' own tables and the layout's schema if they are missing. On
     /// return, no commit of the previous owner is in flight.
     ///
-    /// [`crate::ledger::Takeover`] decides what the claim changes. If the copied data is gone but the checkpoints
+    /// [`crate::ledger::LaneTakeover`] decides what the claim changes. If the copied data is gone but the checkpoints
     /// remain, the sink adds [`crate::model::CheckpointEntry::Replaced`] to the checkpoint of each lane.
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)>;
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)>;
 
     /// Sends a keepalive, which shows that a lane's owner is alive while it commits nothing. Has an effect only if
     /// `epoch` is the lane's current epoch. A keepalive must not wait for, or delay, any call of `stage`, `commit` or
@@ -60,20 +64,25 @@ pub trait Sink: Send + Sync {
     ///
     /// The engine ignores the result, because only commits check who owns a lane. A sink may ignore keepalives if the
     /// owner's open transaction blocks every claim.
-    fn keepalive<'a>(&'a self, _pipeline: &'a PipelineId, _lane: u16, _epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(
+        &'a self,
+        _pipeline: &'a PipelineId,
+        _lane: u16,
+        _epoch: u64,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
     /// Creates the tables that must exist before the first change, as the source describes them. Idempotent. `load` is
     /// true if the first copy comes next. The sink may then postpone keys and indexes until [`Sink::settle`], if they
     /// are faster to build after the copy.
-    fn prepare<'a>(&'a self, _tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, ()> {
+    fn prepare<'a>(&'a self, _tables: &'a [Arc<SourceTable>], _load: bool) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
     /// Like [`Sink::prepare`], for some tables of a running pipeline that are resynced next. So a new column needs no
     /// values. Fails, with the remedy, unless all of them then take the source's rows.
-    fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+    fn refit<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         self.prepare(tables, false)
     }
 
@@ -81,10 +90,10 @@ pub trait Sink: Send + Sync {
     /// copy begins. Runs the same checks as `claim` and `prepare`, and changes nothing.
     fn preflight<'a>(
         &'a self,
-        _claim: &'a Claim,
-        _tables: &'a [Arc<Table>],
+        _claim: &'a LaneClaim,
+        _tables: &'a [Arc<SourceTable>],
         _load: bool,
-    ) -> Fut<'a, Vec<Finding>> {
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
@@ -93,14 +102,14 @@ pub trait Sink: Send + Sync {
     ///
     /// A sink that creates its tables in [`Sink::claim`] reports such a loss with
     /// [`crate::model::CheckpointEntry::Replaced`] instead.
-    fn lost<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+    fn lost<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, Vec<String>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Builds the keys, indexes and constraints that [`Sink::prepare`] left for later. Idempotent. Called twice: after
     /// the first copy but before the first change of the tail, and again when the sink is consistent. Rows that were
     /// copied at different times may violate a unique index. The sink then builds that index in the second call.
-    fn settle<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+    fn settle<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
@@ -109,16 +118,20 @@ pub trait Sink: Send + Sync {
     /// pipeline that is just starting.
     ///
     /// `seen` is the record that the caller has read. If any lane was claimed since then, nothing is removed and the
-    /// error is [`crate::error::Fault::Fenced`]. This check and the removal are one step.
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()>;
+    /// error is [`crate::error::ErrorKind::Fenced`]. This check and the removal are one step.
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()>;
 }
 
 /// Writes the data of one lane to a sink. There is no other way to write data to a sink.
-pub trait Writer: Send {
+pub trait SinkWriter: Send {
     /// Adds changes to the open transaction. They stay invisible until the next `commit`. If the connection is lost
-    /// before that, all staged changes are gone, and the next call fails with [`crate::error::Fault::StageLost`].
-    /// Called only if [`Limits::stage`] is set.
-    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()>;
+    /// before that, all staged changes are gone, and the next call fails with [`crate::error::ErrorKind::StageLost`].
+    /// Called only if [`CommitLimits::stage`] is set.
+    fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()>;
 
     /// Makes three things durable in one step, all or nothing: the staged changes, the commit's own changes, and its
     /// checkpoint `upto`.
@@ -129,12 +142,12 @@ pub trait Writer: Send {
     /// - The record is at `number - 1`, under this writer's epoch: the sink applies the commit.
     /// - The record is at `number` or beyond, under this writer's epoch: an earlier attempt was applied, and perhaps
     ///   later commits whose answers were lost. The result is success.
-    /// - The record has another epoch: the error is [`crate::error::Fault::Fenced`].
+    /// - The record has another epoch: the error is [`crate::error::ErrorKind::Fenced`].
     /// - The record is lower than `number - 1`, or beyond every number that this writer was ever given: the error is
-    ///   [`crate::error::Fault::Bug`].
+    ///   [`crate::error::ErrorKind::Bug`].
     ///
     /// Commits are applied in the order of the calls. The future outlives the borrow and may be awaited later, so up to
-    /// [`Limits::in_flight`] commits may be in flight. After [`crate::error::Fault::Transient`] the caller sends that
+    /// [`CommitLimits::in_flight`] commits may be in flight. After [`crate::error::ErrorKind::Transient`] the caller sends that
     /// commit and all later ones again, unchanged. The writer reconnects by itself, under the same epoch.
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()>;
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()>;
 }

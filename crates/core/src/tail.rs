@@ -7,12 +7,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
-use crate::model::{Batch, Checkpoint};
-use crate::source::{Fut, Tail};
+use crate::model::{ChangeBatch, Checkpoint};
+use crate::source::{BoxedFuture, ChangeStream};
 
 /// Passes the batches of a background task to the engine.
 pub struct TaskTail {
-    batches: mpsc::Receiver<Result<Batch>>,
+    batches: mpsc::Receiver<Result<ChangeBatch>>,
     task: JoinSet<()>,
     at_end: Box<dyn Fn() + Send + Sync>,
 }
@@ -21,7 +21,7 @@ impl TaskTail {
     /// Calls `follow` with a channel for batches, and runs the returned future as a task. Dropping the tail aborts the
     /// task and calls `at_end`.
     pub fn start<F>(
-        follow: impl FnOnce(mpsc::Sender<Result<Batch>>) -> F,
+        follow: impl FnOnce(mpsc::Sender<Result<ChangeBatch>>) -> F,
         at_end: impl Fn() + Send + Sync + 'static,
     ) -> Self
     where
@@ -38,8 +38,8 @@ impl TaskTail {
     }
 }
 
-impl Tail for TaskTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for TaskTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let ended = || Error::bug("cannot follow a source: the task that reads it has ended");
             self.batches.recv().await.ok_or_else(ended)?
@@ -47,7 +47,7 @@ impl Tail for TaskTail {
     }
 
     /// Does nothing: the source deletes old changes by its own rules.
-    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }

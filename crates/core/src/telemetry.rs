@@ -7,7 +7,7 @@ pub mod waits;
 
 use metrics::counter;
 
-use crate::model::Micros;
+use crate::model::UnixMicros;
 
 /// Names of the metrics. Never change them, because dashboards depend on them. The label `pipeline` names the pipeline.
 pub mod names {
@@ -87,7 +87,7 @@ pub mod names {
 }
 
 /// Returns the value of a metric that ends in `_timestamp_seconds`, which is 0 for no time.
-pub fn timestamp_seconds(at: Option<Micros>) -> f64 {
+pub fn timestamp_seconds(at: Option<UnixMicros>) -> f64 {
     at.unwrap_or(0) as f64 / 1e6
 }
 

@@ -1,6 +1,6 @@
 //! Time as a value: how often driftless acts by itself, and how long a peer may take to answer.
 //!
-//! The configuration holds one [`Timing`] and hands copies to the engine, the journal and the backends. Production uses
+//! The configuration holds one [`TimingSettings`] and hands copies to the engine, the journal and the backends. Production uses
 //! the default. Tests shorten the periods, so that they do not sit them out, and lengthen the limits, so that a busy
 //! machine does not trip over them.
 //!
@@ -16,17 +16,17 @@ pub const VARIABLE: &str = "DRIFTLESS_TIMING";
 
 /// The periods and the limits of one process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Timing {
+pub struct TimingSettings {
     /// How often driftless acts by itself.
-    pub periods: Periods,
+    pub periods: TaskPeriods,
     /// How long a peer may take.
-    pub limits: Limits,
+    pub limits: PeerTimeouts,
 }
 
 /// How often driftless acts by itself. A shorter period costs more requests, and makes nothing fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Periods {
-    /// The longest time between two commits of an idle pipeline: 2 s, a fifth of [`Limits::takeover`].
+pub struct TaskPeriods {
+    /// The longest time between two commits of an idle pipeline: 2 s, a fifth of [`PeerTimeouts::takeover`].
     pub idle_commit: Duration,
     /// How often a pipeline asks for the source's head, updates and saves its status, and checks how much history the
     /// source retains; also how often a passive process reads the owner's record: 1 s.
@@ -87,12 +87,12 @@ pub struct Periods {
 
 /// How long a peer may take. After a limit, driftless gives up on the request or treats the peer as gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct PeerTimeouts {
     /// LIMIT: how long an owner's record must not change before another process may claim the pipeline: 10 s. That is
     /// five missed commits, or four missed keepalives.
     pub takeover: Duration,
     /// LIMIT: how long a command watches that record to learn whether the owner is alive: 3 s. It must be longer than
-    /// [`Periods::keepalive`].
+    /// [`TaskPeriods::keepalive`].
     pub owner_watch: Duration,
     /// LIMIT: for a running process to report its status, which it has in memory: 2 s.
     pub status: Duration,
@@ -134,7 +134,7 @@ pub struct Limits {
     pub broker: Duration,
 }
 
-impl Default for Periods {
+impl Default for TaskPeriods {
     fn default() -> Self {
         let seconds = Duration::from_secs;
         Self {
@@ -167,7 +167,7 @@ impl Default for Periods {
     }
 }
 
-impl Default for Limits {
+impl Default for PeerTimeouts {
     fn default() -> Self {
         let seconds = Duration::from_secs;
         Self {
@@ -192,7 +192,7 @@ impl Default for Limits {
     }
 }
 
-impl Periods {
+impl TaskPeriods {
     /// How long a lane without changes waits before it commits a new position: 1 s. Otherwise each change in one lane
     /// would make all other lanes commit, too. The cost: the source keeps its history this much longer.
     pub fn position_delay(&self) -> Duration {
@@ -210,8 +210,8 @@ impl Periods {
     }
 }
 
-impl Limits {
-    /// Replaces [`Limits::owner_watch`] in commands that are unsafe while the owner is alive, such as `promote`: 7 s.
+impl PeerTimeouts {
+    /// Replaces [`PeerTimeouts::owner_watch`] in commands that are unsafe while the owner is alive, such as `promote`: 7 s.
     /// An owner whose source does not answer may leave its record unchanged for five seconds.
     pub fn long_owner_watch(&self) -> Duration {
         self.owner_watch * 7 / 3
@@ -228,7 +228,7 @@ impl Limits {
     }
 }
 
-impl Timing {
+impl TimingSettings {
     /// Returns every period and limit with its name in [`VARIABLE`].
     pub fn fields(&mut self) -> [(&'static str, &mut Duration); 41] {
         let Self { periods, limits } = self;
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn derived_times_have_their_documented_defaults() {
-        let Timing { periods, limits } = Timing::default();
+        let TimingSettings { periods, limits } = TimingSettings::default();
         assert_eq!(
             [periods.position_delay(), periods.keepalive()].map(|time| time.as_millis()),
             [1_000, 2_500]
@@ -300,8 +300,8 @@ mod tests {
     #[test]
     fn every_field_has_a_name() {
         assert_eq!(
-            Timing::default().fields().len() * size_of::<Duration>(),
-            size_of::<Timing>()
+            TimingSettings::default().fields().len() * size_of::<Duration>(),
+            size_of::<TimingSettings>()
         );
     }
 }

@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 
 /// How strictly to check a server's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Check {
+pub enum TlsVerifyMode {
     /// Accept any certificate.
     Nothing,
     /// A trusted root must have signed the certificate.
@@ -33,20 +33,20 @@ pub enum Check {
     ChainAndName,
 }
 
-/// Verifies a server's certificate against trusted roots, as strictly as its [`Check`] says.
+/// Verifies a server's certificate against trusted roots, as strictly as its [`TlsVerifyMode`] says.
 #[derive(Debug)]
-pub struct Verifier {
-    check: Check,
+pub struct CertificateVerifier {
+    check: TlsVerifyMode,
     inner: Option<Arc<dyn ServerCertVerifier>>,
     pinned: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
+impl CertificateVerifier {
     /// Creates a verifier that accepts any certificate. The server must still prove that it holds the certificate's
     /// key.
     pub fn unchecked(provider: &CryptoProvider) -> Self {
-        Self::new(Check::Nothing, None, Vec::new(), provider)
+        Self::new(TlsVerifyMode::Nothing, None, Vec::new(), provider)
     }
 
     /// Creates a verifier that trusts the root certificates of the operating system.
@@ -55,7 +55,7 @@ impl Verifier {
     /// Config, if the system has no root certificates. The error message mentions `key`, the setting in which the user
     /// can name a file of root certificates instead.
     pub fn with_system_roots(
-        check: Check,
+        check: TlsVerifyMode,
         key: &str,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self> {
@@ -80,7 +80,7 @@ impl Verifier {
     /// # Errors
     /// Config, if none of the certificates is usable.
     pub fn with_roots(
-        check: Check,
+        check: TlsVerifyMode,
         file: &str,
         roots: Vec<CertificateDer<'static>>,
         revoked: Vec<CertificateRevocationListDer<'static>>,
@@ -109,7 +109,7 @@ impl Verifier {
     }
 
     fn new(
-        check: Check,
+        check: TlsVerifyMode,
         inner: Option<Arc<dyn ServerCertVerifier>>,
         pinned: Vec<CertificateDer<'static>>,
         provider: &CryptoProvider,
@@ -138,7 +138,7 @@ pub fn certificates(file: &str, text: &[u8]) -> Result<Vec<CertificateDer<'stati
     Ok(all)
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -147,11 +147,11 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.check == Check::Nothing {
+        if self.check == TlsVerifyMode::Nothing {
             return Ok(ServerCertVerified::assertion());
         }
         if self.pinned.iter().any(|pinned| pinned == end_entity) {
-            if self.check == Check::ChainAndName {
+            if self.check == TlsVerifyMode::ChainAndName {
                 rustls::client::verify_server_name(
                     &ParsedCertificate::try_from(end_entity)?,
                     server_name,
@@ -169,7 +169,7 @@ impl ServerCertVerifier for Verifier {
             // Only the name is wrong, because webpki checks it last. `Chain` ignores the name.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if self.check == Check::Chain => Ok(ServerCertVerified::assertion()),
+            )) if self.check == TlsVerifyMode::Chain => Ok(ServerCertVerified::assertion()),
             verdict => verdict,
         }
     }

@@ -1,55 +1,61 @@
 //! The one hook that changes what the engine reads: it leaves out, renames or rewrites rows.
 //!
-//! Filters, the conversion of audit events and the slices of a topic are [`Transform`]s. [`Transformed`] applies one to
+//! Filters, the conversion of audit events and the slices of a topic are [`RowTransform`]s. [`WithTransform`] applies one to
 //! a source or a store, so that the tail, a scan and a lookup all show the same rows.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::model::{Batch, Checkpoint, Edit, Micros, Position, Slice, Table};
-use crate::pool::Pool;
-use crate::source::{Feed, Fut, Source, Spectator, Tail};
-use crate::store::{Range, Stamp, Store};
+use crate::model::{
+    ChangeBatch, ChangeEdit, Checkpoint, Position, SourceTable, TopicPartition, UnixMicros,
+};
+use crate::pool::BatchPool;
+use crate::source::{BoxedFuture, CaptureProfile, ChangeObserver, ChangeStream, Source};
+use crate::store::{RowStore, ScanRange, TableFingerprint};
 
 /// LIMIT: if a transform leaves out every row of a page, the scan reads at least this many bytes for the next page.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Edits rows on their way to the engine. The result for a row must not depend on earlier rows.
-pub trait Transform: Send + Sync {
-    /// Edits the rows of a scan or a lookup, with [`Batch::edit`].
-    fn rows(&self, batch: &mut Batch) -> Result<()>;
+pub trait RowTransform: Send + Sync {
+    /// Edits the rows of a scan or a lookup, with [`ChangeBatch::edit`].
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()>;
 
     /// Edits a batch of the tail.
-    fn changes(&self, batch: &mut Batch) -> Result<()> {
+    fn changes(&self, batch: &mut ChangeBatch) -> Result<()> {
         self.rows(batch)
     }
 
     /// Returns the key under which the store has the row that the engine knows as `key`; `None` if no row gets that
     /// key.
-    fn stored_key<'k>(&self, _table: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+    fn stored_key<'k>(&self, _table: &SourceTable, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
         Some(key.into())
     }
 
     /// Fails if the rows of `table` cannot be edited.
-    fn check_table(&self, _table: &Table) -> Result<()> {
+    fn check_table(&self, _table: &SourceTable) -> Result<()> {
         Ok(())
     }
 
-    /// Divides `store` into ranges, like [`Store::ranges`].
-    fn ranges<'a>(&'a self, store: &'a dyn Store, count: usize) -> Fut<'a, Vec<Range>> {
+    /// Divides `store` into ranges, like [`RowStore::ranges`].
+    fn ranges<'a>(
+        &'a self,
+        store: &'a dyn RowStore,
+        count: usize,
+    ) -> BoxedFuture<'a, Vec<ScanRange>> {
         store.ranges(count)
     }
 
-    /// Reads a page of `store`, like [`Store::scan`].
+    /// Reads a page of `store`, like [`RowStore::scan`].
     fn scan<'a>(
         &'a self,
-        store: &'a dyn Store,
-        range: &'a Range,
+        store: &'a dyn RowStore,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
             loop {
@@ -70,14 +76,14 @@ pub trait Transform: Send + Sync {
         })
     }
 
-    /// Looks up rows in `store` by the keys that the engine knows, like [`Store::get`].
+    /// Looks up rows in `store` by the keys that the engine knows, like [`RowStore::get`].
     fn get<'a>(
         &'a self,
-        store: &'a dyn Store,
-        table: &'a Arc<Table>,
+        store: &'a dyn RowStore,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        batch: Batch,
-    ) -> Fut<'a, Batch> {
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let stored: Vec<_> = keys
                 .iter()
@@ -91,8 +97,8 @@ pub trait Transform: Send + Sync {
         })
     }
 
-    /// Returns the transform that takes the place of this one in [`Store::before_tail`], if that is another.
-    fn before_tail(&self, _from: &Checkpoint) -> Option<Arc<dyn Transform>> {
+    /// Returns the transform that takes the place of this one in [`RowStore::before_tail`], if that is another.
+    fn before_tail(&self, _from: &Checkpoint) -> Option<Arc<dyn RowTransform>> {
         None
     }
 
@@ -102,15 +108,15 @@ pub trait Transform: Send + Sync {
     }
 }
 
-/// A source, a tail or a store whose rows pass through a [`Transform`].
-pub struct Transformed<T> {
+/// A source, a tail or a store whose rows pass through a [`RowTransform`].
+pub struct WithTransform<T> {
     inner: T,
-    transform: Arc<dyn Transform>,
+    transform: Arc<dyn RowTransform>,
 }
 
-impl<T> Transformed<T> {
+impl<T> WithTransform<T> {
     /// Applies `transform` to everything that is read from `inner`.
-    pub fn new(inner: T, transform: &Arc<dyn Transform>) -> Self {
+    pub fn new(inner: T, transform: &Arc<dyn RowTransform>) -> Self {
         Self {
             inner,
             transform: Arc::clone(transform),
@@ -119,28 +125,28 @@ impl<T> Transformed<T> {
 }
 
 #[deny(clippy::missing_trait_methods)] // A default method would hide that of the source.
-impl Source for Transformed<Arc<dyn Source>> {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+impl Source for WithTransform<Arc<dyn Source>> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         self.inner.head()
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.inner.snapshot_position()
     }
 
-    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+    fn resync_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.inner.resync_position()
     }
 
-    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+    fn kept(&self) -> BoxedFuture<'_, Option<Checkpoint>> {
         self.inner.kept()
     }
 
-    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         self.inner.keep(from)
     }
 
-    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+    fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         Box::pin(async { Err(Error::config("cannot watch a source through a filter")) })
     }
 
@@ -156,7 +162,7 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.problem()
     }
 
-    fn repeats_until(&self, from: &Checkpoint) -> Option<Micros> {
+    fn repeats_until(&self, from: &Checkpoint) -> Option<UnixMicros> {
         self.inner.repeats_until(from)
     }
 
@@ -164,7 +170,7 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.reconnections()
     }
 
-    fn feed(&self) -> Option<Feed> {
+    fn feed(&self) -> Option<CaptureProfile> {
         self.inner.feed()
     }
 
@@ -172,16 +178,20 @@ impl Source for Transformed<Arc<dyn Source>> {
         self.inner.is_near_limit()
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             let tail = self.inner.tail(from, pool).await?;
-            Ok(Box::new(Transformed::new(tail, &self.transform)) as Box<dyn Tail>)
+            Ok(Box::new(WithTransform::new(tail, &self.transform)) as Box<dyn ChangeStream>)
         })
     }
 }
 
-impl Tail for Transformed<Box<dyn Tail>> {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for WithTransform<Box<dyn ChangeStream>> {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let mut batch = self.inner.next().await?;
             // Do not await after this point: a batch that was received would be lost if this future were dropped.
@@ -190,22 +200,22 @@ impl Tail for Transformed<Box<dyn Tail>> {
         })
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         self.inner.release(upto)
     }
 }
 
 #[deny(clippy::missing_trait_methods)] // A default method would hide that of the store.
-impl Store for Transformed<Arc<dyn Store>> {
-    fn begin(&self) -> Fut<'_, ()> {
+impl RowStore for WithTransform<Arc<dyn RowStore>> {
+    fn begin(&self) -> BoxedFuture<'_, ()> {
         self.inner.begin()
     }
 
-    fn stamp(&self, table: &Table) -> Option<Stamp> {
+    fn stamp(&self, table: &SourceTable) -> Option<TableFingerprint> {
         self.inner.stamp(table)
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         self.inner.range(name)
     }
 
@@ -213,11 +223,11 @@ impl Store for Transformed<Arc<dyn Store>> {
         self.inner.has_stable_positions()
     }
 
-    fn visible(&self) -> Fut<'_, ()> {
+    fn visible(&self) -> BoxedFuture<'_, ()> {
         self.inner.visible()
     }
 
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async {
             let tables = self.inner.tables().await?;
             tables
@@ -227,31 +237,31 @@ impl Store for Transformed<Arc<dyn Store>> {
         })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         self.transform.ranges(&*self.inner, count)
     }
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         self.transform
             .scan(&*self.inner, range, after, batch, fill_bytes)
     }
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        batch: Batch,
-    ) -> Fut<'a, Batch> {
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         self.transform.get(&*self.inner, table, keys, batch)
     }
 
-    fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn Store>> {
+    fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn RowStore>> {
         let inner = self.inner.before_tail(from);
         let transform = self.transform.before_tail(from);
         if inner.is_none() && transform.is_none() {
@@ -263,11 +273,11 @@ impl Store for Transformed<Arc<dyn Store>> {
         }))
     }
 
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+    fn frozen(&self) -> BoxedFuture<'_, Option<Box<dyn RowStore>>> {
         Box::pin(async {
             let frozen = self.inner.frozen().await?;
             Ok(frozen.map(|inner| {
-                Box::new(Self::new(Arc::from(inner), &self.transform)) as Box<dyn Store>
+                Box::new(Self::new(Arc::from(inner), &self.transform)) as Box<dyn RowStore>
             }))
         })
     }
@@ -275,18 +285,18 @@ impl Store for Transformed<Arc<dyn Store>> {
 
 /// Shows only the keys of one slice. Other streams write the other keys, so this stream must neither treat them as
 /// foreign data nor remove them.
-impl Transform for Slice {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for TopicPartition {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         batch.edit(|row, _| {
             Ok(if self.holds(&row.table.name, row.key) {
-                Edit::Keep
+                ChangeEdit::Keep
             } else {
-                Edit::LeaveOut
+                ChangeEdit::LeaveOut
             })
         })
     }
 
-    fn stored_key<'k>(&self, table: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+    fn stored_key<'k>(&self, table: &SourceTable, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
         self.holds(&table.name, key).then_some(key.into())
     }
 }

@@ -5,15 +5,15 @@
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
-use crate::faults::Rule;
-use crate::stream::{Record, Shard, Stream};
+use crate::faults::FaultRule;
+use crate::stream::{StreamRecord, StreamShard, TableStream};
 use crate::wire;
-use crate::world::World;
+use crate::world::SimulatedService;
 
 /// The body of `POST /_simulator/advance`: how far to move virtual time.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
-struct Step {
+struct AdvanceRequest {
     seconds: u64,
     milliseconds: u64,
 }
@@ -21,8 +21,8 @@ struct Step {
 /// The body of `POST /_simulator/script`: rules that say which calls fail.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Rules {
-    rules: Vec<Rule>,
+struct ScriptRequest {
+    rules: Vec<FaultRule>,
     #[serde(default)]
     clear: bool,
 }
@@ -30,14 +30,14 @@ struct Rules {
 /// The body of `POST /_simulator/rotate` and `/_simulator/split`: the table whose shards to end.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Which {
+struct EndShardsRequest {
     table: String,
 }
 
 /// The body of `POST /_simulator/world`: what to show.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
-struct Look {
+struct InspectRequest {
     table: Option<String>,
     items: bool,
     records: bool,
@@ -52,7 +52,7 @@ fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("read the request: {error}"))
 }
 
-impl World {
+impl SimulatedService {
     /// Answers one of the simulator's own calls. `name` is the last part of its path.
     ///
     /// # Errors
@@ -61,13 +61,13 @@ impl World {
         self.tick(now);
         match name {
             "advance" => {
-                let step: Step = parse(body)?;
+                let step: AdvanceRequest = parse(body)?;
                 self.advanced += step.seconds * 1000 + step.milliseconds;
                 self.control(now, "clock", b"")
             }
             "clock" => Ok(json!({ "now_milliseconds": self.now })),
             "script" => {
-                let asked: Rules = parse(body)?;
+                let asked: ScriptRequest = parse(body)?;
                 if asked.clear {
                     self.script.rules.clear();
                 }
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Ends all open shards of a table. Each gets two children if `split` is set, otherwise one.
-    fn end_shards(&mut self, which: &Which, split: bool) -> Result<Json, String> {
+    fn end_shards(&mut self, which: &EndShardsRequest, split: bool) -> Result<Json, String> {
         let off = || "end shards: the table does not exist, or its stream is off".to_owned();
         let arn = self
             .tables
@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Returns the state of tables and streams, including what their readers cannot see yet.
-    fn look(&self, look: &Look) -> Json {
+    fn look(&self, look: &InspectRequest) -> Json {
         let wanted = |name: &str| look.table.as_deref().is_none_or(|table| table == name);
         let tables = self.tables.values().filter(|table| wanted(&table.name)).map(|table| {
             let mut json = json!({
@@ -145,14 +145,14 @@ impl World {
     }
 }
 
-fn stream(stream: &Stream, records: bool) -> Json {
+fn stream(stream: &TableStream, records: bool) -> Json {
     json!({
         "arn": stream.arn, "table": stream.table, "view": stream.view, "ended": stream.ended, "written": stream.written,
         "shards": stream.shards.iter().map(|one| shard(one, records)).collect::<Vec<_>>(),
     })
 }
 
-fn shard(shard: &Shard, records: bool) -> Json {
+fn shard(shard: &StreamShard, records: bool) -> Json {
     let mut json = json!({
         "id": shard.id, "parent": shard.parent, "opened": shard.opened,
         "closed": shard.closed.map(|closed| closed.at), "start": shard.start.to_string(),
@@ -160,7 +160,7 @@ fn shard(shard: &Shard, records: bool) -> Json {
         "records": shard.records.len(), "trimmed": shard.trimmed.map(|sequence| sequence.to_string()),
     });
     if records {
-        let one = |record: &Record| {
+        let one = |record: &StreamRecord| {
             json!({
                 "sequence": record.sequence.to_string(), "at": record.at, "visible": record.visible, "event": record.event,
                 "keys": wire::item_json(&record.keys),

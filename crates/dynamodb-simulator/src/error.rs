@@ -3,11 +3,11 @@
 //! Types and statuses are those of the API reference. Messages are the service's own where a client could match on
 //! them.
 
-use crate::value::Item;
+use crate::value::AttributeMap;
 
 /// The types of errors that the simulator returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ErrorKind {
+pub enum ExceptionKind {
     /// The policy does not allow the call.
     AccessDenied,
     /// The request breaks a rule of the API.
@@ -48,7 +48,7 @@ pub enum ErrorKind {
     ContinuousBackupsUnavailable,
 }
 
-impl ErrorKind {
+impl ExceptionKind {
     /// Returns the error's type, as the protocol names it, and its HTTP status.
     pub fn wire(self) -> (&'static str, u16) {
         match self {
@@ -117,16 +117,16 @@ impl ErrorKind {
 
 /// What became of one action of a canceled transaction.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Reason {
+pub struct CancellationReason {
     /// The code: `None`, `ConditionalCheckFailed`, `TransactionConflict`, …
     pub code: &'static str,
     /// The message; `None` if the code is `None`.
     pub message: Option<String>,
     /// The item as the transaction found it, if the action asked for it.
-    pub item: Option<Item>,
+    pub item: Option<AttributeMap>,
 }
 
-impl Reason {
+impl CancellationReason {
     /// The entry of an action that did not make the transaction fail.
     pub const NONE: Self = Self {
         code: "None",
@@ -138,12 +138,12 @@ impl Reason {
 /// An error that the service returns.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Error {
-    pub kind: ErrorKind,
+    pub kind: ExceptionKind,
     pub message: String,
     /// For a canceled transaction: what became of each action.
-    pub reasons: Vec<Reason>,
+    pub reasons: Vec<CancellationReason>,
     /// The item that did not meet a condition, if the request asked for it.
-    pub item: Option<Item>,
+    pub item: Option<AttributeMap>,
 }
 
 /// The result of a call.
@@ -151,7 +151,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
     /// Creates an error of the type `kind`.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: ExceptionKind, message: impl Into<String>) -> Self {
         Self {
             kind,
             message: message.into(),
@@ -162,7 +162,7 @@ impl Error {
 
     /// Creates the error for a request that breaks a rule.
     pub fn invalid(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Validation, message)
+        Self::new(ExceptionKind::Validation, message)
     }
 
     /// Creates the error for a parameter whose value breaks a rule.
@@ -183,18 +183,18 @@ impl Error {
     }
 
     /// Creates the error for a condition that does not hold. `item` is the item, if the request asked for it.
-    pub fn condition(item: Option<Item>) -> Self {
+    pub fn condition(item: Option<AttributeMap>) -> Self {
         Self {
             item,
             ..Self::new(
-                ErrorKind::ConditionalCheckFailed,
+                ExceptionKind::ConditionalCheckFailed,
                 "The conditional request failed",
             )
         }
     }
 
     /// Creates the error for a canceled transaction. `reasons` has one entry for each action.
-    pub fn canceled(reasons: Vec<Reason>) -> Self {
+    pub fn canceled(reasons: Vec<CancellationReason>) -> Self {
         let codes: Vec<&str> = reasons.iter().map(|reason| reason.code).collect();
         let message = format!(
             "Transaction cancelled, please refer cancellation reasons for specific reasons [{}]",
@@ -202,7 +202,7 @@ impl Error {
         );
         Self {
             reasons,
-            ..Self::new(ErrorKind::TransactionCanceled, message)
+            ..Self::new(ExceptionKind::TransactionCanceled, message)
         }
     }
 }

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 
 use serde::Deserialize;
 
-use crate::options::Rates;
+use crate::options::FaultRates;
 use crate::rng::Rng;
 
 /// A way in which a call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fault {
+pub enum InjectedFault {
     /// The call is refused, as if throughput or rate were used up.
     Throttle,
     /// The answer has status 500. The call has no effect.
@@ -41,7 +41,7 @@ pub enum Fault {
 /// Makes some calls fail.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rule {
+pub struct FaultRule {
     /// The name of the calls (`PutItem`, `GetRecords`, …). `None` means every call.
     #[serde(default)]
     pub operation: Option<String>,
@@ -52,7 +52,7 @@ pub struct Rule {
     #[serde(default = "once")]
     pub times: u64,
     /// How these calls fail.
-    pub fault: Fault,
+    pub fault: InjectedFault,
 }
 
 fn once() -> u64 {
@@ -61,15 +61,15 @@ fn once() -> u64 {
 
 /// Rules in the order in which they were added. The first rule that fits a call decides, until it is used up.
 #[derive(Clone, Debug, Default)]
-pub struct Script {
+pub struct FaultScript {
     /// The rules that are not used up.
-    pub rules: VecDeque<Rule>,
+    pub rules: VecDeque<FaultRule>,
 }
 
-impl Script {
+impl FaultScript {
     /// Returns the fault of the first rule that fits this call; `None` if no rule fits, or if that rule skips the call.
-    fn next(&mut self, operation: &str) -> Option<Fault> {
-        let meant = |rule: &Rule| {
+    fn next(&mut self, operation: &str) -> Option<InjectedFault> {
+        let meant = |rule: &FaultRule| {
             rule.operation
                 .as_deref()
                 .is_none_or(|name| name == operation)
@@ -90,7 +90,12 @@ impl Script {
 
     /// Returns how this call fails; `None` if it does not. The script decides first. If it does not make the call fail,
     /// the call may fail at random, at the given `rates`.
-    pub fn fault(&mut self, operation: &str, rates: &Rates, rng: &mut Rng) -> Option<Fault> {
+    pub fn fault(
+        &mut self,
+        operation: &str,
+        rates: &FaultRates,
+        rng: &mut Rng,
+    ) -> Option<InjectedFault> {
         if let Some(fault) = self.next(operation) {
             return Some(fault);
         }
@@ -99,23 +104,23 @@ impl Script {
         let records = operation == "GetRecords";
         let paged = matches!(operation, "GetRecords" | "Query" | "Scan");
         let half = if rng.below(2) == 0 {
-            Fault::InternalError
+            InjectedFault::InternalError
         } else {
-            Fault::InternalErrorDone
+            InjectedFault::InternalErrorDone
         };
         let rolls = [
-            (true, rates.throttle, Fault::Throttle),
+            (true, rates.throttle, InjectedFault::Throttle),
             (true, rates.internal_error, half),
-            (true, rates.lost_request, Fault::LostRequest),
-            (true, rates.lost_answer, Fault::LostAnswer),
+            (true, rates.lost_request, InjectedFault::LostRequest),
+            (true, rates.lost_answer, InjectedFault::LostAnswer),
             (
                 transaction,
                 rates.transaction_conflict,
-                Fault::TransactionConflict,
+                InjectedFault::TransactionConflict,
             ),
-            (batch, rates.unprocessed, Fault::Unprocessed),
-            (records, rates.empty_page, Fault::EmptyPage),
-            (paged, rates.short_page, Fault::ShortPage),
+            (batch, rates.unprocessed, InjectedFault::Unprocessed),
+            (records, rates.empty_page, InjectedFault::EmptyPage),
+            (paged, rates.short_page, InjectedFault::ShortPage),
         ];
         rolls
             .into_iter()
@@ -126,12 +131,12 @@ impl Script {
 
 /// How much of a limit was used in the present second.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Window {
+pub struct RateLimitWindow {
     second: u64,
     used: u64,
 }
 
-impl Window {
+impl RateLimitWindow {
     /// Takes `amount` from the limit for the present second. Returns false if less is left. The first amount of a
     /// second is always allowed, because otherwise a call that needs more than the limit would never succeed.
     pub fn take(&mut self, amount: u64, limit: u32, now: u64) -> bool {
@@ -156,27 +161,27 @@ mod tests {
 
     #[test]
     fn rule_skips_some_calls_and_then_fails_some() {
-        let rule = Rule {
+        let rule = FaultRule {
             operation: Some("PutItem".into()),
             skip: 1,
             times: 2,
-            fault: Fault::Throttle,
+            fault: InjectedFault::Throttle,
         };
-        let mut script = Script {
+        let mut script = FaultScript {
             rules: [rule].into(),
         };
         let mut next =
-            |operation: &str| script.fault(operation, &Rates::default(), &mut Rng::new(1));
+            |operation: &str| script.fault(operation, &FaultRates::default(), &mut Rng::new(1));
         assert_eq!(next("GetItem"), None);
         assert_eq!(next("PutItem"), None);
-        assert_eq!(next("PutItem"), Some(Fault::Throttle));
-        assert_eq!(next("PutItem"), Some(Fault::Throttle));
+        assert_eq!(next("PutItem"), Some(InjectedFault::Throttle));
+        assert_eq!(next("PutItem"), Some(InjectedFault::Throttle));
         assert_eq!(next("PutItem"), None);
     }
 
     #[test]
     fn rate_window_resets_every_second() {
-        let mut window = Window::default();
+        let mut window = RateLimitWindow::default();
         assert!(window.take(7, 5, 1000));
         assert!(!window.take(1, 5, 1999));
         assert!(window.take(5, 5, 2000));

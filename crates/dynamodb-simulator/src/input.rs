@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::expression::Names;
+use crate::error::{Error, ExceptionKind, Result};
+use crate::expression::ExpressionPlaceholders;
 use crate::wire;
 
 /// The parameters of a call, or of a part of it. A parameter of the wrong type is an error.
 #[derive(Clone, Copy, Debug)]
-pub struct Input<'a>(&'a Map<String, Json>);
+pub struct CallParameters<'a>(&'a Map<String, Json>);
 
 /// Older parameters, which expressions have replaced.
 const LEGACY: &[&str] = &[
@@ -23,7 +23,7 @@ const LEGACY: &[&str] = &[
     "ConditionalOperator",
 ];
 
-impl<'a> Input<'a> {
+impl<'a> CallParameters<'a> {
     /// Reads the parameters in `json`.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ impl<'a> Input<'a> {
     }
 
     /// Reads `ExpressionAttributeNames` and `ExpressionAttributeValues`.
-    pub fn names(&self) -> Result<Names> {
+    pub fn names(&self) -> Result<ExpressionPlaceholders> {
         let mut names = BTreeMap::new();
         for (key, name) in self.map("ExpressionAttributeNames")?.into_iter().flatten() {
             let name = name
@@ -133,13 +133,13 @@ impl<'a> Input<'a> {
             })?;
             values.insert(key.clone(), value);
         }
-        Ok(Names::new(names, values))
+        Ok(ExpressionPlaceholders::new(names, values))
     }
 }
 
 fn wrong(name: &str, expected: &str) -> Error {
     Error::new(
-        ErrorKind::Serialization,
+        ExceptionKind::Serialization,
         format!("Unexpected value type in payload: {name} must be {expected}"),
     )
 }

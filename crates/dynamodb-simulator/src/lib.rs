@@ -40,5 +40,5 @@ mod world;
 #[cfg(test)]
 mod tests;
 
-pub use options::{Options, Rates};
-pub use server::{Clock, Server};
+pub use options::{FaultRates, SimulatorOptions};
+pub use server::{SimulatorClock, SimulatorServer};

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use clap::Parser;
-use dynamodb_simulator::{Clock, Options, Server};
+use dynamodb_simulator::{SimulatorClock, SimulatorOptions, SimulatorServer};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 Speaks DynamoDB's own protocol, and keeps everything in memory. Injects the faults that you ask for: shards end and \
 split, records come late or are trimmed, calls are throttled or lost. Virtual time runs at --speed; POST \
 /_simulator/advance moves it on. README.md lists the rules that it follows, with their sources, and its own calls.")]
-struct Arguments {
+struct SimulatorArgs {
     /// Where to listen; port 0 takes a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8000")]
     listen: SocketAddr,
@@ -61,15 +61,15 @@ fn factor(text: &str) -> Result<u32, String> {
         .map_err(|_| "must be a whole number, such as 60x".to_owned())
 }
 
-impl Arguments {
+impl SimulatorArgs {
     /// Returns the options that the flags set. Those in `--options` take precedence.
-    fn options(&self) -> serde_json::Result<Options> {
-        let flags = Options {
+    fn options(&self) -> serde_json::Result<SimulatorOptions> {
+        let flags = SimulatorOptions {
             seed: self.seed,
             shards: self.shards,
             rotate_every_seconds: self.rotate_every.unsigned_abs().as_secs(),
             split_permille: self.split_permille,
-            ..Options::default()
+            ..SimulatorOptions::default()
         };
         flags.with(&serde_json::from_str(&self.options)?)
     }
@@ -77,7 +77,7 @@ impl Arguments {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match run(&Arguments::parse()).await {
+    match run(&SimulatorArgs::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("dynamodb-simulator: {error}");
@@ -86,11 +86,11 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(arguments: &Arguments) -> Result<(), String> {
+async fn run(arguments: &SimulatorArgs) -> Result<(), String> {
     let options = arguments
         .options()
         .map_err(|error| format!("read --options: {error}"))?;
-    let clock = Clock::new(
+    let clock = SimulatorClock::new(
         arguments
             .start
             .map_or_else(SystemTime::now, SystemTime::from),
@@ -102,7 +102,7 @@ async fn run(arguments: &Arguments) -> Result<(), String> {
             arguments.listen
         )
     };
-    let server = Server::bind(arguments.listen, options, clock).map_err(occupied)?;
+    let server = SimulatorServer::bind(arguments.listen, options, clock).map_err(occupied)?;
     let address = server.address().map_err(occupied)?;
     // A script may stop the program as soon as the address is printed. So catch signals first.
     let caught =
@@ -128,8 +128,8 @@ async fn run(arguments: &Arguments) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn options(flags: &[&str]) -> serde_json::Result<Options> {
-        Arguments::try_parse_from(["dynamodb-simulator"].iter().chain(flags))
+    fn options(flags: &[&str]) -> serde_json::Result<SimulatorOptions> {
+        SimulatorArgs::try_parse_from(["dynamodb-simulator"].iter().chain(flags))
             .unwrap()
             .options()
     }

@@ -16,7 +16,7 @@ const TEXT: usize = 300;
 
 /// A decimal number: `0.d1d2d3… × 10^exponent`. Zero has no digits.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Number {
+pub struct DecimalNumber {
     negative: bool,
     exponent: i32,
     digits: Vec<u8>,
@@ -24,7 +24,7 @@ pub struct Number {
 
 /// Why a text is not a number, or a result cannot be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum NumberError {
     /// The text is not written as a number.
     Text,
     /// The number has more than 38 significant digits.
@@ -35,7 +35,7 @@ pub enum Wrong {
     Underflow,
 }
 
-impl Wrong {
+impl NumberError {
     /// Returns the service's message about this mistake in `text`.
     pub fn sentence(self, text: &str) -> String {
         match self {
@@ -51,14 +51,14 @@ impl Wrong {
     }
 }
 
-impl Number {
+impl DecimalNumber {
     /// Reads a number such as `-12.50` or `1e-7`.
     ///
     /// # Errors
     /// If `text` is not a number, or if DynamoDB cannot store it.
-    pub fn parse(text: &str) -> Result<Self, Wrong> {
+    pub fn parse(text: &str) -> Result<Self, NumberError> {
         if text.len() > TEXT {
-            return Err(Wrong::Text);
+            return Err(NumberError::Text);
         }
         let (negative, rest) = match text.as_bytes() {
             [b'-', ..] => (true, &text[1..]),
@@ -70,7 +70,7 @@ impl Number {
                 let power = &rest[at + 1..];
                 let plain = power.strip_prefix(['-', '+']).unwrap_or(power);
                 if plain.is_empty() || !plain.bytes().all(|b| b.is_ascii_digit()) {
-                    return Err(Wrong::Text);
+                    return Err(NumberError::Text);
                 }
                 // Clamp a power with too many digits. Its sign still decides between overflow and underflow.
                 let far = if power.starts_with('-') {
@@ -92,22 +92,22 @@ impl Number {
                 .chain(part.bytes())
                 .all(|b| b.is_ascii_digit())
         {
-            return Err(Wrong::Text);
+            return Err(NumberError::Text);
         }
         let digits: Vec<u8> = whole
             .bytes()
             .chain(part.bytes())
             .map(|b| b - b'0')
             .collect();
-        let exponent = i32::try_from(whole.len()).map_err(|_| Wrong::Text)? + power;
+        let exponent = i32::try_from(whole.len()).map_err(|_| NumberError::Text)? + power;
         Self::new(negative, digits, exponent)
     }
 
     /// Creates the number `0.digits × 10^exponent`.
-    fn new(negative: bool, mut digits: Vec<u8>, mut exponent: i32) -> Result<Self, Wrong> {
+    fn new(negative: bool, mut digits: Vec<u8>, mut exponent: i32) -> Result<Self, NumberError> {
         let leading = digits.iter().take_while(|d| **d == 0).count();
         digits.drain(..leading);
-        exponent -= i32::try_from(leading).map_err(|_| Wrong::Text)?;
+        exponent -= i32::try_from(leading).map_err(|_| NumberError::Text)?;
         while digits.last() == Some(&0) {
             digits.pop();
         }
@@ -119,13 +119,13 @@ impl Number {
             });
         }
         if exponent - 1 > LARGEST {
-            return Err(Wrong::Overflow);
+            return Err(NumberError::Overflow);
         }
         if exponent - 1 < SMALLEST {
-            return Err(Wrong::Underflow);
+            return Err(NumberError::Underflow);
         }
         if digits.len() > DIGITS {
-            return Err(Wrong::Precision);
+            return Err(NumberError::Precision);
         }
         Ok(Self {
             negative,
@@ -138,7 +138,7 @@ impl Number {
     ///
     /// # Errors
     /// If DynamoDB cannot store the exact sum.
-    pub fn plus(&self, other: &Self) -> Result<Self, Wrong> {
+    pub fn plus(&self, other: &Self) -> Result<Self, NumberError> {
         let lowest = |n: &Self| {
             n.exponent - i32::try_from(n.digits.len()).expect("a number has at most 38 digits")
         };
@@ -214,7 +214,7 @@ fn subtracted(a: &[u8], b: &[u8]) -> Vec<u8> {
     rest
 }
 
-impl Ord for Number {
+impl Ord for DecimalNumber {
     fn cmp(&self, other: &Self) -> Ordering {
         let sign = |n: &Self| match n.negative {
             _ if n.digits.is_empty() => 0,
@@ -235,13 +235,13 @@ impl Ord for Number {
     }
 }
 
-impl PartialOrd for Number {
+impl PartialOrd for DecimalNumber {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl fmt::Display for Number {
+impl fmt::Display for DecimalNumber {
     /// Writes very large and very small numbers with a power of ten (`1.5E+60`), and all others with plain digits.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.digits.is_empty() {
@@ -276,8 +276,8 @@ impl fmt::Display for Number {
 mod tests {
     use super::*;
 
-    fn n(text: &str) -> Number {
-        Number::parse(text).unwrap()
+    fn n(text: &str) -> DecimalNumber {
+        DecimalNumber::parse(text).unwrap()
     }
 
     #[test]
@@ -310,8 +310,8 @@ mod tests {
         let longest = "12345678901234567890123456789012345678";
         assert_eq!(n(longest).to_string(), longest);
         assert_eq!(
-            Number::parse("123456789012345678901234567890123456789"),
-            Err(Wrong::Precision)
+            DecimalNumber::parse("123456789012345678901234567890123456789"),
+            Err(NumberError::Precision)
         );
         assert_eq!(
             n(&format!("0.{longest}")).to_string(),
@@ -322,11 +322,14 @@ mod tests {
 
     #[test]
     fn number_range_is_as_documented() {
-        assert!(Number::parse("9.9999999999999999999999999999999999999E+125").is_ok());
-        assert_eq!(Number::parse("1E+126"), Err(Wrong::Overflow));
-        assert!(Number::parse("-1E-130").is_ok());
-        assert_eq!(Number::parse("1E-131"), Err(Wrong::Underflow));
-        assert_eq!(Number::parse("1E99999999999"), Err(Wrong::Overflow));
+        assert!(DecimalNumber::parse("9.9999999999999999999999999999999999999E+125").is_ok());
+        assert_eq!(DecimalNumber::parse("1E+126"), Err(NumberError::Overflow));
+        assert!(DecimalNumber::parse("-1E-130").is_ok());
+        assert_eq!(DecimalNumber::parse("1E-131"), Err(NumberError::Underflow));
+        assert_eq!(
+            DecimalNumber::parse("1E99999999999"),
+            Err(NumberError::Overflow)
+        );
     }
 
     #[test]
@@ -334,7 +337,7 @@ mod tests {
         for text in [
             "", "-", ".", "e5", "1e", "1e+", "1.2.3", "0x10", " 1", "NaN", "١",
         ] {
-            assert_eq!(Number::parse(text), Err(Wrong::Text), "{text}");
+            assert_eq!(DecimalNumber::parse(text), Err(NumberError::Text), "{text}");
         }
     }
 
@@ -344,7 +347,7 @@ mod tests {
         assert_eq!(n("5").plus(&n("-7.25")).unwrap(), n("-2.25"));
         assert_eq!(n("999").plus(&n("1")).unwrap(), n("1000"));
         assert_eq!(n("3").plus(&n("3").negated()).unwrap(), n("0"));
-        assert_eq!(n("1E+100").plus(&n("1")), Err(Wrong::Precision));
-        assert_eq!(n("9E+125").plus(&n("1E+125")), Err(Wrong::Overflow));
+        assert_eq!(n("1E+100").plus(&n("1")), Err(NumberError::Precision));
+        assert_eq!(n("9E+125").plus(&n("1E+125")), Err(NumberError::Overflow));
     }
 }

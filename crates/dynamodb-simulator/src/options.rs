@@ -9,7 +9,7 @@ use serde_json::{Map, Value as Json};
 /// The limits of the service, and its faults. A limit of 0 means no limit.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Options {
+pub struct SimulatorOptions {
     /// The seed of all random decisions.
     pub seed: u64,
     /// The region in names of tables and streams.
@@ -58,13 +58,13 @@ pub struct Options {
     /// How many read units a table gives within a second.
     pub read_units_per_second: u32,
     /// How often calls fail.
-    pub faults: Rates,
+    pub faults: FaultRates,
 }
 
 /// How many of a thousand calls fail, for each way to fail.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Rates {
+pub struct FaultRates {
     /// Calls that are refused, as if throughput or rate were used up.
     pub throttle: u32,
     /// Calls that are answered with status 500. About half of them take effect nevertheless.
@@ -83,7 +83,7 @@ pub struct Rates {
     pub short_page: u32,
 }
 
-impl Options {
+impl SimulatorOptions {
     /// Returns these options with some of them changed. `faults` changes only the rates that it names.
     ///
     /// # Errors
@@ -100,7 +100,7 @@ impl Options {
     }
 }
 
-impl Default for Options {
+impl Default for SimulatorOptions {
     fn default() -> Self {
         Self {
             seed: 0,
@@ -125,7 +125,7 @@ impl Default for Options {
             describe_stream_per_second: 10,
             write_units_per_second: 0,
             read_units_per_second: 0,
-            faults: Rates::default(),
+            faults: FaultRates::default(),
         }
     }
 }

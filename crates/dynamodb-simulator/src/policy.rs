@@ -5,11 +5,11 @@
 
 use serde_json::Value as Json;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::options::Options;
+use crate::error::{Error, ExceptionKind, Result};
+use crate::options::SimulatorOptions;
 
 /// Fails unless the policy of `options` allows `operation` with this `body`.
-pub(crate) fn authorize(options: &Options, operation: &str, body: &Json) -> Result<()> {
+pub(crate) fn authorize(options: &SimulatorOptions, operation: &str, body: &Json) -> Result<()> {
     let Some(policy) = &options.policy else {
         return Ok(());
     };
@@ -64,7 +64,7 @@ pub(crate) fn authorize(options: &Options, operation: &str, body: &Json) -> Resu
         if !list(&policy["Statement"]).iter().any(allows) {
             let message =
                 format!("User is not authorized to perform: {action} on resource: {resource}");
-            return Err(Error::new(ErrorKind::AccessDenied, message));
+            return Err(Error::new(ExceptionKind::AccessDenied, message));
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The HTTP server: a socket and a clock around a [`World`].
+//! The HTTP server: a socket and a clock around a [`SimulatedService`].
 //!
 //! The world handles one request at a time, in the order of arrival.
 
@@ -18,9 +18,9 @@ use serde_json::{Value as Json, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::options::Options;
+use crate::options::SimulatorOptions;
 use crate::table::utc;
-use crate::world::{Answer, Request, World};
+use crate::world::{ClientRequest, ServiceResponse, SimulatedService};
 
 /// LIMIT: bytes of a request's body. There is room for 16 MB of items as base64 in JSON.
 const LARGEST_BODY: usize = 32 << 20;
@@ -31,14 +31,14 @@ const HTTP_DATE: &str = "%a, %d %b %Y %H:%M:%S GMT";
 
 /// The simulator's virtual time.
 #[derive(Debug)]
-pub struct Clock {
+pub struct SimulatorClock {
     /// The virtual time at which the clock began, in milliseconds since 1970.
     start: u64,
     started: Instant,
     speed: u32,
 }
 
-impl Clock {
+impl SimulatorClock {
     /// Creates a clock that begins at `start`, and runs `speed` times as fast as real time. At speed 0, only the call
     /// `/_simulator/advance` moves it.
     pub fn new(start: SystemTime, speed: u32) -> Self {
@@ -61,27 +61,31 @@ fn milliseconds(duration: Duration) -> u64 {
 
 /// A simulated DynamoDB that listens on a port.
 #[derive(Debug)]
-pub struct Server {
+pub struct SimulatorServer {
     listener: TcpListener,
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    world: Mutex<World>,
-    clock: Clock,
+struct ServerState {
+    world: Mutex<SimulatedService>,
+    clock: SimulatorClock,
 }
 
-impl Server {
+impl SimulatorServer {
     /// Listens on `address`; port 0 takes a free port. Call it within a Tokio runtime.
     ///
     /// # Errors
     /// If the address is not available.
-    pub fn bind(address: SocketAddr, options: Options, clock: Clock) -> io::Result<Self> {
+    pub fn bind(
+        address: SocketAddr,
+        options: SimulatorOptions,
+        clock: SimulatorClock,
+    ) -> io::Result<Self> {
         let listener = std::net::TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
-        let shared = Shared {
-            world: Mutex::new(World::new(options)),
+        let shared = ServerState {
+            world: Mutex::new(SimulatedService::new(options)),
             clock,
         };
         Ok(Self {
@@ -119,7 +123,7 @@ impl Server {
     }
 }
 
-async fn converse(stream: TcpStream, shared: Arc<Shared>) {
+async fn converse(stream: TcpStream, shared: Arc<ServerState>) {
     // Small responses must not wait for the client's next packet.
     drop(stream.set_nodelay(true));
     let service = service_fn(|request: HttpRequest<Incoming>| answer(&shared, request));
@@ -132,7 +136,7 @@ async fn converse(stream: TcpStream, shared: Arc<Shared>) {
 }
 
 async fn answer(
-    shared: &Shared,
+    shared: &ServerState,
     request: HttpRequest<Incoming>,
 ) -> io::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
@@ -167,7 +171,7 @@ async fn answer(
         .and_then(|header| header.to_str().ok());
     let answer = world.handle(
         now,
-        &Request {
+        &ClientRequest {
             target,
             authorization,
             body: &body,
@@ -176,8 +180,8 @@ async fn answer(
     let now = world.now;
     drop(world);
     match answer {
-        Answer::Disconnect => Err(io::ErrorKind::ConnectionAborted.into()),
-        Answer::Response { status, body, id } => Ok(response(status, body, &id, now)),
+        ServiceResponse::Disconnect => Err(io::ErrorKind::ConnectionAborted.into()),
+        ServiceResponse::Response { status, body, id } => Ok(response(status, body, &id, now)),
     }
 }
 

@@ -1,22 +1,22 @@
-//! Tests the service's rules on a [`World`], through its protocol. Each test sets the time.
+//! Tests the service's rules on a [`SimulatedService`], through its protocol. Each test sets the time.
 
 use serde_json::{Value as Json, json};
 
-use crate::options::{Options, Rates};
-use crate::world::{Answer, Request, World};
+use crate::options::{FaultRates, SimulatorOptions};
+use crate::world::{ClientRequest, ServiceResponse, SimulatedService};
 
 /// A simulator in which the test sets the time.
 struct Ask {
-    world: World,
+    world: SimulatedService,
     now: u64,
 }
 
 const HOUR: u64 = 3_600_000;
 
 impl Ask {
-    fn new(options: Options) -> Self {
+    fn new(options: SimulatorOptions) -> Self {
         Self {
-            world: World::new(options),
+            world: SimulatedService::new(options),
             now: 1_775_044_800_000,
         }
     }
@@ -36,17 +36,17 @@ impl Ask {
         };
         let target = format!("{service}.{target}");
         let text = body.to_string();
-        let request = Request {
+        let request = ClientRequest {
             target: &target,
             authorization: Some(""),
             body: text.as_bytes(),
         };
         match self.world.handle(self.now, &request) {
-            Answer::Response {
+            ServiceResponse::Response {
                 status: 200, body, ..
             } => Ok(serde_json::from_slice(&body).unwrap()),
-            Answer::Response { body, .. } => Err(serde_json::from_slice(&body).unwrap()),
-            Answer::Disconnect => Err(json!({ "__type": "cut" })),
+            ServiceResponse::Response { body, .. } => Err(serde_json::from_slice(&body).unwrap()),
+            ServiceResponse::Disconnect => Err(json!({ "__type": "cut" })),
         }
     }
 
@@ -140,17 +140,19 @@ fn id(shard: &Json) -> String {
 
 #[test]
 fn unsigned_and_unknown_requests_are_refused() {
-    let mut world = World::new(Options::default());
+    let mut world = SimulatedService::new(SimulatorOptions::default());
     let mut said = |target: &str, signed: bool, body: &[u8]| match world.handle(
         1,
-        &Request {
+        &ClientRequest {
             target,
             authorization: signed.then_some(""),
             body,
         },
     ) {
-        Answer::Response { status, body, .. } => (status, String::from_utf8(body).unwrap()),
-        Answer::Disconnect => panic!("the connection closed without an answer"),
+        ServiceResponse::Response { status, body, .. } => {
+            (status, String::from_utf8(body).unwrap())
+        }
+        ServiceResponse::Disconnect => panic!("the connection closed without an answer"),
     };
     assert!(
         said("DynamoDB_20120810.ListTables", false, b"{}")
@@ -175,7 +177,7 @@ fn unsigned_and_unknown_requests_are_refused() {
 
 #[test]
 fn only_writes_that_change_an_item_create_records() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     ask.put(1, "a");
     ask.put(1, "a");
@@ -206,7 +208,7 @@ fn only_writes_that_change_an_item_create_records() {
 
 #[test]
 fn last_page_of_a_shard_has_no_next_iterator() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     ask.put(1, "a");
     ask.now += 4 * HOUR;
@@ -231,9 +233,9 @@ fn last_page_of_a_shard_has_no_next_iterator() {
 
 #[test]
 fn iterators_expire_after_15_minutes_and_records_after_a_day() {
-    let mut ask = Ask::new(Options {
+    let mut ask = Ask::new(SimulatorOptions {
         rotate_every_seconds: 0,
-        ..Options::default()
+        ..SimulatorOptions::default()
     });
     ask.table("tab");
     ask.put(1, "a");
@@ -267,7 +269,7 @@ fn iterators_expire_after_15_minutes_and_records_after_a_day() {
 
 #[test]
 fn expired_shard_is_gone_but_still_named_as_a_parent() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     let first = id(&ask.shards()[0]);
     ask.now += 29 * HOUR;
@@ -292,7 +294,7 @@ fn expired_shard_is_gone_but_still_named_as_a_parent() {
 
 #[test]
 fn disabled_stream_stays_readable_for_a_day() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     ask.put(1, "a");
     let (arn, shard) = (ask.arn(), id(&ask.shards()[0]));
@@ -320,7 +322,7 @@ fn disabled_stream_stays_readable_for_a_day() {
 
 #[test]
 fn record_pages_are_limited_by_count_and_size() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     for r in 0..1200 {
         ask.put(r, "x");
@@ -347,9 +349,9 @@ fn record_pages_are_limited_by_count_and_size() {
 
 #[test]
 fn listings_have_pages_of_100_and_a_parent_filter() {
-    let mut ask = Ask::new(Options {
+    let mut ask = Ask::new(SimulatorOptions {
         rotate_every_seconds: 600,
-        ..Options::default()
+        ..SimulatorOptions::default()
     });
     ask.table("tab");
     ask.now += 22 * HOUR;
@@ -392,7 +394,7 @@ fn listings_have_pages_of_100_and_a_parent_filter() {
 
 #[test]
 fn describe_stream_and_get_records_are_rate_limited() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     let (arn, shard) = (ask.arn(), id(&ask.shards()[0]));
     ask.now += 1000;
@@ -415,9 +417,9 @@ fn describe_stream_and_get_records_are_rate_limited() {
 
 #[test]
 fn expired_item_is_deleted_by_the_service() {
-    let mut ask = Ask::new(Options {
+    let mut ask = Ask::new(SimulatorOptions {
         rotate_every_seconds: 0,
-        ..Options::default()
+        ..SimulatorOptions::default()
     });
     ask.table("tab");
     ask.call(
@@ -478,7 +480,7 @@ fn expired_item_is_deleted_by_the_service() {
 
 #[test]
 fn transaction_is_atomic_and_reports_why_it_failed() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     ask.put(1, "a");
     let body = json!({"TransactItems": [
@@ -527,7 +529,7 @@ fn transaction_is_atomic_and_reports_why_it_failed() {
 
 #[test]
 fn request_token_is_idempotent_for_ten_minutes() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     let add = |by: &str| {
         json!({"ClientRequestToken": "one", "TransactItems": [{"Update": {"TableName": "tab", "Key": key(1),
@@ -550,12 +552,12 @@ fn request_token_is_idempotent_for_ten_minutes() {
 
 #[test]
 fn batch_write_takes_25_items_and_may_return_some() {
-    let mut ask = Ask::new(Options {
-        faults: Rates {
+    let mut ask = Ask::new(SimulatorOptions {
+        faults: FaultRates {
             unprocessed: 1000,
-            ..Rates::default()
+            ..FaultRates::default()
         },
-        ..Options::default()
+        ..SimulatorOptions::default()
     });
     ask.table("tab");
     let batch = |n: u64| json!({"RequestItems": {"tab": (0..n).map(|r| json!({"PutRequest": {"Item": item(r, "x")}})).collect::<Vec<_>>()}});
@@ -576,7 +578,7 @@ fn batch_write_takes_25_items_and_may_return_some() {
 
 #[test]
 fn an_item_of_more_than_400_kilobytes_is_refused() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     let fits = 400 * 1024 - "h".len() - "a".len() - "r".len() - 2 - "v".len();
     ask.put(1, &"x".repeat(fits));
@@ -586,7 +588,7 @@ fn an_item_of_more_than_400_kilobytes_is_refused() {
 
 #[test]
 fn query_pages_continue_in_both_directions() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     for r in 0..25 {
         ask.put(r, "x");
@@ -622,7 +624,7 @@ fn query_pages_continue_in_both_directions() {
 
 #[test]
 fn scan_segments_together_cover_the_table_once() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     for n in 0..200 {
         let item = json!({"h": {"S": format!("h{n}")}, "r": {"N": "1"}});
@@ -647,7 +649,7 @@ fn scan_segments_together_cover_the_table_once() {
 
 #[test]
 fn scripted_faults_hit_the_named_calls() {
-    let mut ask = Ask::new(Options::default());
+    let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     let rules = br#"{"rules":[{"operation":"PutItem","skip":1,"fault":"lost_answer"},{"operation":"PutItem","fault":"lost_request"},
         {"operation":"PutItem","fault":"throttle"},{"operation":"TransactWriteItems","fault":"transaction_conflict"}]}"#;
@@ -684,19 +686,19 @@ fn scripted_faults_hit_the_named_calls() {
 #[test]
 fn the_same_seed_and_requests_give_the_same_answers() {
     let run = |seed: u64| {
-        let faults = Rates {
+        let faults = FaultRates {
             throttle: 100,
             internal_error: 50,
             lost_answer: 50,
-            ..Rates::default()
+            ..FaultRates::default()
         };
-        let options = Options {
+        let options = SimulatorOptions {
             seed,
             rotate_every_seconds: 60,
             split_permille: 300,
             late_milliseconds: 2000,
             faults,
-            ..Options::default()
+            ..SimulatorOptions::default()
         };
         let mut ask = Ask::new(options);
         ask.table("tab");

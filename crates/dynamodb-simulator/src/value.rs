@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::number::Number;
+use crate::number::DecimalNumber;
 
 /// An item: its attributes by name.
-pub type Item = BTreeMap<String, Value>;
+pub type AttributeMap = BTreeMap<String, SimulatedValue>;
 
 /// The value of an attribute, of one of ten types. Values are ordered as DynamoDB orders sort keys: texts by their
 /// UTF-8 bytes, and bytes as unsigned numbers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Value {
+pub enum SimulatedValue {
     /// Text.
     S(String),
     /// A number.
-    N(Number),
+    N(DecimalNumber),
     /// Bytes.
     B(Vec<u8>),
     /// A boolean.
@@ -26,16 +26,16 @@ pub enum Value {
     /// A set of texts.
     Ss(BTreeSet<String>),
     /// A set of numbers.
-    Ns(BTreeSet<Number>),
+    Ns(BTreeSet<DecimalNumber>),
     /// A set of bytes.
     Bs(BTreeSet<Vec<u8>>),
     /// A list.
-    L(Vec<Value>),
+    L(Vec<SimulatedValue>),
     /// A map.
-    M(Item),
+    M(AttributeMap),
 }
 
-impl Value {
+impl SimulatedValue {
     /// Returns the name that the value's type has in requests.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -78,7 +78,7 @@ impl Value {
             Self::B(bytes) => bytes.len(),
             Self::Bool(_) | Self::Null => 1,
             Self::Ss(set) => set.iter().map(String::len).sum(),
-            Self::Ns(set) => set.iter().map(Number::size).sum(),
+            Self::Ns(set) => set.iter().map(DecimalNumber::size).sum(),
             Self::Bs(set) => set.iter().map(Vec::len).sum(),
             Self::L(list) => 3 + list.iter().map(|value| 1 + value.size()).sum::<usize>(),
             Self::M(map) => {
@@ -107,7 +107,7 @@ impl Value {
 }
 
 /// Returns the size of an item in bytes: the lengths of its names and values.
-pub fn item_size(item: &Item) -> usize {
+pub fn item_size(item: &AttributeMap) -> usize {
     item.iter()
         .map(|(name, value)| name.len() + value.size())
         .sum()
@@ -119,20 +119,27 @@ mod tests {
 
     #[test]
     fn sizes_follow_the_documented_sums() {
-        let number = |text| Value::N(Number::parse(text).unwrap());
-        assert_eq!(Value::S("ä".into()).size(), 2);
+        let number = |text| SimulatedValue::N(DecimalNumber::parse(text).unwrap());
+        assert_eq!(SimulatedValue::S("ä".into()).size(), 2);
         assert_eq!(number("1234").size(), 3);
-        assert_eq!(Value::L(vec![]).size(), 3);
+        assert_eq!(SimulatedValue::L(vec![]).size(), 3);
         assert_eq!(
-            Value::L(vec![Value::Null, Value::Bool(true)]).size(),
+            SimulatedValue::L(vec![SimulatedValue::Null, SimulatedValue::Bool(true)]).size(),
             3 + 2 + 2
         );
         assert_eq!(
-            Value::M(Item::from([("ab".into(), Value::S("c".into()))])).size(),
+            SimulatedValue::M(AttributeMap::from([(
+                "ab".into(),
+                SimulatedValue::S("c".into())
+            )]))
+            .size(),
             3 + 1 + 2 + 1
         );
         assert_eq!(
-            item_size(&Item::from([("id".into(), Value::B(vec![0; 10]))])),
+            item_size(&AttributeMap::from([(
+                "id".into(),
+                SimulatedValue::B(vec![0; 10])
+            )])),
             12
         );
     }

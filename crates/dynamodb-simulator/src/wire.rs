@@ -1,4 +1,4 @@
-//! Converts attribute values between the protocol's JSON and [`Value`].
+//! Converts attribute values between the protocol's JSON and [`SimulatedValue`].
 //!
 //! Values that the protocol does not allow are refused here, so that the other modules never see them: a value with two
 //! types, an empty set, too many levels of nesting. Sets come back sorted, because they have no order.
@@ -9,25 +9,25 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value as Json, json};
 
-use crate::error::{Error, ErrorKind, Reason, Result};
-use crate::number::Number;
-use crate::value::{Item, Value};
+use crate::error::{CancellationReason, Error, ExceptionKind, Result};
+use crate::number::DecimalNumber;
+use crate::value::{AttributeMap, SimulatedValue};
 
 /// LIMIT: levels of nested values, as documented. A list in a list is on the second level, its elements on the third.
 const DEPTH: usize = 32;
 
 /// Reads an item of a request.
-pub fn item(json: &Json) -> Result<Item> {
+pub fn item(json: &Json) -> Result<AttributeMap> {
     members(object(json)?, 0)
 }
 
 /// Reads a value of a request.
-pub fn value(json: &Json) -> Result<Value> {
+pub fn value(json: &Json) -> Result<SimulatedValue> {
     nested(json, 0)
 }
 
 /// Converts an item to the JSON of an answer.
-pub fn item_json(item: &Item) -> Json {
+pub fn item_json(item: &AttributeMap) -> Json {
     Json::Object(
         item.iter()
             .map(|(name, value)| (name.clone(), value_json(value)))
@@ -36,20 +36,22 @@ pub fn item_json(item: &Item) -> Json {
 }
 
 /// Converts a value to the JSON of an answer.
-pub fn value_json(value: &Value) -> Json {
+pub fn value_json(value: &SimulatedValue) -> Json {
     match value {
-        Value::S(text) => json!({ "S": text }),
-        Value::N(number) => json!({ "N": number.to_string() }),
-        Value::B(bytes) => json!({ "B": BASE64.encode(bytes) }),
-        Value::Bool(truth) => json!({ "BOOL": truth }),
-        Value::Null => json!({ "NULL": true }),
-        Value::Ss(set) => json!({ "SS": set }),
-        Value::Ns(set) => json!({ "NS": set.iter().map(Number::to_string).collect::<Vec<_>>() }),
-        Value::Bs(set) => {
+        SimulatedValue::S(text) => json!({ "S": text }),
+        SimulatedValue::N(number) => json!({ "N": number.to_string() }),
+        SimulatedValue::B(bytes) => json!({ "B": BASE64.encode(bytes) }),
+        SimulatedValue::Bool(truth) => json!({ "BOOL": truth }),
+        SimulatedValue::Null => json!({ "NULL": true }),
+        SimulatedValue::Ss(set) => json!({ "SS": set }),
+        SimulatedValue::Ns(set) => {
+            json!({ "NS": set.iter().map(DecimalNumber::to_string).collect::<Vec<_>>() })
+        }
+        SimulatedValue::Bs(set) => {
             json!({ "BS": set.iter().map(|bytes| BASE64.encode(bytes)).collect::<Vec<_>>() })
         }
-        Value::L(list) => json!({ "L": list.iter().map(value_json).collect::<Vec<_>>() }),
-        Value::M(map) => json!({ "M": item_json(map) }),
+        SimulatedValue::L(list) => json!({ "L": list.iter().map(value_json).collect::<Vec<_>>() }),
+        SimulatedValue::M(map) => json!({ "M": item_json(map) }),
     }
 }
 
@@ -62,7 +64,7 @@ pub fn present<const N: usize>(members: [(&str, Option<Json>); N]) -> Json {
 }
 
 fn serialization(message: &str) -> Error {
-    Error::new(ErrorKind::Serialization, message)
+    Error::new(ExceptionKind::Serialization, message)
 }
 
 /// Returns the members of an object. Fails for any other JSON.
@@ -81,15 +83,15 @@ fn list(json: &Json) -> Result<&Vec<Json>> {
         .ok_or_else(|| serialization("Unexpected value type in payload: a list was expected"))
 }
 
-fn members(map: &Map<String, Json>, depth: usize) -> Result<Item> {
+fn members(map: &Map<String, Json>, depth: usize) -> Result<AttributeMap> {
     map.iter()
         .map(|(name, json)| Ok((name.clone(), nested(json, depth)?)))
         .collect()
 }
 
-fn number(json: &Json) -> Result<Number> {
+fn number(json: &Json) -> Result<DecimalNumber> {
     let text = text(json)?;
-    Number::parse(text).map_err(|wrong| Error::invalid(wrong.sentence(text)))
+    DecimalNumber::parse(text).map_err(|wrong| Error::invalid(wrong.sentence(text)))
 }
 
 fn bytes(json: &Json) -> Result<Vec<u8>> {
@@ -114,7 +116,7 @@ fn set<T: Ord>(json: &Json, what: &str, one: impl Fn(&Json) -> Result<T>) -> Res
     Ok(set)
 }
 
-fn nested(json: &Json, depth: usize) -> Result<Value> {
+fn nested(json: &Json, depth: usize) -> Result<SimulatedValue> {
     if depth >= DEPTH {
         return Err(Error::invalid(
             "Nesting Levels have exceeded supported limits: Attributes should have no more than 32 levels deep",
@@ -133,32 +135,32 @@ fn nested(json: &Json, depth: usize) -> Result<Value> {
         ));
     }
     Ok(match kind.as_str() {
-        "S" => Value::S(text(inner)?.to_owned()),
-        "N" => Value::N(number(inner)?),
-        "B" => Value::B(bytes(inner)?),
-        "BOOL" => Value::Bool(
+        "S" => SimulatedValue::S(text(inner)?.to_owned()),
+        "N" => SimulatedValue::N(number(inner)?),
+        "B" => SimulatedValue::B(bytes(inner)?),
+        "BOOL" => SimulatedValue::Bool(
             inner
                 .as_bool()
                 .ok_or_else(|| serialization("A BOOL must be true or false"))?,
         ),
-        "NULL" if inner.as_bool() == Some(true) => Value::Null,
+        "NULL" if inner.as_bool() == Some(true) => SimulatedValue::Null,
         "NULL" => {
             return Err(Error::parameter(
                 "Null attribute value types must have the value of true",
             ));
         }
-        "SS" => Value::Ss(set(inner, "An string set  may not be empty", |one| {
+        "SS" => SimulatedValue::Ss(set(inner, "An string set  may not be empty", |one| {
             Ok(text(one)?.to_owned())
         })?),
-        "NS" => Value::Ns(set(inner, "An number set  may not be empty", number)?),
-        "BS" => Value::Bs(set(inner, "Binary sets should not be empty", bytes)?),
-        "L" => Value::L(
+        "NS" => SimulatedValue::Ns(set(inner, "An number set  may not be empty", number)?),
+        "BS" => SimulatedValue::Bs(set(inner, "Binary sets should not be empty", bytes)?),
+        "L" => SimulatedValue::L(
             list(inner)?
                 .iter()
                 .map(|one| nested(one, depth + 1))
                 .collect::<Result<_>>()?,
         ),
-        "M" => Value::M(members(object(inner)?, depth + 1)?),
+        "M" => SimulatedValue::M(members(object(inner)?, depth + 1)?),
         _ => {
             return Err(Error::invalid(
                 "Supplied AttributeValue is empty, must contain exactly one of the supported datatypes",
@@ -171,12 +173,12 @@ impl Error {
     /// Returns the JSON body of the response.
     pub fn body(&self) -> Json {
         // Only the error for a canceled transaction has `Message` with a capital letter.
-        let word = if self.kind == ErrorKind::TransactionCanceled {
+        let word = if self.kind == ExceptionKind::TransactionCanceled {
             "Message"
         } else {
             "message"
         };
-        let reason = |reason: &Reason| {
+        let reason = |reason: &CancellationReason| {
             present([
                 ("Code", Some(reason.code.into())),
                 ("Message", reason.message.as_deref().map(Json::from)),
@@ -223,14 +225,14 @@ mod tests {
         for json in refused {
             assert_eq!(
                 value(&json).unwrap_err().kind,
-                ErrorKind::Validation,
+                ExceptionKind::Validation,
                 "{json}"
             );
         }
         for json in [json!({"S": 1}), json!({"B": "*"}), json!("a")] {
             assert_eq!(
                 value(&json).unwrap_err().kind,
-                ErrorKind::Serialization,
+                ExceptionKind::Serialization,
                 "{json}"
             );
         }

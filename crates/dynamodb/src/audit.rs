@@ -16,21 +16,21 @@
 use std::sync::Arc;
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use driftless_core::convert::{Events, LeftOut};
+use driftless_core::convert::{AuditEventCodec, UnstorableReason};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Event, Micros, Row, Table};
+use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use crate::body::{
-    Attributes, Simple, {self},
+    AttributeRef, ItemAttributes, {self},
 };
 use crate::item::EXPIRES;
-use crate::layout::Keys;
+use crate::layout::DynamoKeyCodec;
 use crate::ledger::{n, s};
 use crate::number::seconds;
-use crate::shape::{Index, Part, Shape};
+use crate::shape::{DynamoTableShape, KeyAttributeShape, SecondaryIndexShape};
 use crate::txn::LARGEST;
 
 const SESSION: &str = "SessionID";
@@ -53,54 +53,54 @@ const HASHED: i64 = 1 << 52;
 const DEPTH: u32 = 32;
 /// LIMIT: bytes of a partition key, set by DynamoDB.
 const LONGEST_SESSION: usize = 2048;
-const SECOND: Micros = 1_000_000;
+const SECOND: UnixMicros = 1_000_000;
 
 /// Reads and writes events as Teleport stores them in DynamoDB.
-pub(crate) struct AuditTable {
-    table: Arc<Table>,
-    shape: Shape,
-    keys: Keys,
+pub(crate) struct DynamoAuditCodec {
+    table: Arc<SourceTable>,
+    shape: DynamoTableShape,
+    keys: DynamoKeyCodec,
 }
 
-impl AuditTable {
+impl DynamoAuditCodec {
     /// Describes the table as Teleport creates it. Adds a stream, which a copy in the reverse direction needs.
     pub(crate) fn new() -> Result<Self> {
-        let part = |name: &str, kind| Part {
+        let part = |name: &str, kind| KeyAttributeShape {
             name: name.to_owned(),
             kind,
         };
-        let search = Index {
+        let search = SecondaryIndexShape {
             name: "timesearchV2".to_owned(),
             key: vec![(DATE.to_owned(), true), (CREATED.to_owned(), false)],
             projection: "ALL".to_owned(),
-            ..Index::default()
+            ..SecondaryIndexShape::default()
         };
-        let shape = Shape {
+        let shape = DynamoTableShape {
             hash: part(SESSION, 'S'),
             range: Some(part(INDEX, 'N')),
             others: vec![part(DATE, 'S'), part(CREATED, 'N')],
             global: vec![search],
-            ..Shape::teleport(None)
+            ..DynamoTableShape::teleport(None)
         };
-        let table = Arc::new(Table {
+        let table = Arc::new(SourceTable {
             name: String::new(),
             shape: shape.encode()?,
         });
         Ok(Self {
             table,
-            keys: Keys::raw(&shape),
+            keys: DynamoKeyCodec::raw(&shape),
             shape,
         })
     }
 }
 
-impl Events for AuditTable {
-    fn table(&self) -> &Arc<Table> {
+impl AuditEventCodec for DynamoAuditCodec {
+    fn table(&self) -> &Arc<SourceTable> {
         &self.table
     }
 
-    fn refuse_other(&self, table: &Table) -> Result<()> {
-        let found = Shape::decode(&table.shape)?;
+    fn refuse_other(&self, table: &SourceTable) -> Result<()> {
+        let found = DynamoTableShape::decode(&table.shape)?;
         if found.has_key_of(&self.shape) {
             return Ok(());
         }
@@ -112,16 +112,16 @@ impl Events for AuditTable {
         )))
     }
 
-    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
+    fn has_kind(&self, row: RowChange<'_>, kinds: &[&str]) -> bool {
         let mut found = false;
         body::each(row.body, |name, value| {
-            found |= name == KIND && matches!(value, Simple::S(kind) if kinds.contains(&kind))
+            found |= name == KIND && matches!(value, AttributeRef::S(kind) if kinds.contains(&kind))
         })
         .is_ok()
             && found
     }
 
-    fn decode(&self, row: Row<'_>) -> Option<Event> {
+    fn decode(&self, row: RowChange<'_>) -> Option<AuditEvent> {
         let mut item = body::decode(row.body).ok()?;
         item.extend(self.keys.attributes(row.key).ok()?);
         let string = |name: &str| item.get(name)?.as_s().ok();
@@ -137,15 +137,15 @@ impl Events for AuditTable {
         let created = seconds(number(CREATED)?)?.checked_mul(SECOND)?;
         // Use the origin only if it matches the item's key. Otherwise a copy of an item under another key would get the
         // original's id.
-        let is_own = |(_, id): &(Micros, Uuid)| {
+        let is_own = |(_, id): &(UnixMicros, Uuid)| {
             key_of(session.as_deref(), *id) == (partition.clone(), index)
         };
         let origin = string(ORIGIN).and_then(|text| origin(text)).filter(is_own);
-        let (time, id) = origin.unwrap_or((Event::time_within(&fields, created), id));
+        let (time, id) = origin.unwrap_or((AuditEvent::time_within(&fields, created), id));
         let expires = number(EXPIRES)
             .and_then(|at| seconds(at))
             .map(|at| at.saturating_mul(SECOND));
-        Some(Event {
+        Some(AuditEvent {
             time,
             id,
             kind: string(KIND)?.clone(),
@@ -158,21 +158,21 @@ impl Events for AuditTable {
     }
 
     /// Teleport leaves expiry to DynamoDB, and deletes no event itself.
-    fn is_early_delete(&self, delete: Row<'_>, _: Micros) -> bool {
+    fn is_early_delete(&self, delete: RowChange<'_>, _: UnixMicros) -> bool {
         delete.by_client
     }
 
-    fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
+    fn encode(&self, event: &AuditEvent) -> Result<(Vec<u8>, Vec<u8>), UnstorableReason> {
         let (partition, index) = key_of(event.session.as_deref(), event.id);
         let created = event.time.div_euclid(SECOND);
         let date = Timestamp::from_second(created)
-            .map_err(|_| LeftOut::Malformed)?
+            .map_err(|_| UnstorableReason::Malformed)?
             .strftime("%Y-%m-%d")
             .to_string();
         let mut numbers = 0;
-        let fields = map(&event.fields, 1, &mut numbers).ok_or(LeftOut::Malformed)?;
+        let fields = map(&event.fields, 1, &mut numbers).ok_or(UnstorableReason::Malformed)?;
         let implied = (
-            Event::time_within(&event.fields, created * SECOND),
+            AuditEvent::time_within(&event.fields, created * SECOND),
             identify(&partition, index, &event.fields).1,
         );
         let origin =
@@ -189,7 +189,7 @@ impl Events for AuditTable {
             (EXPIRES, event.expires.map(|at| n(at.div_euclid(SECOND)))),
             (ORIGIN, origin.map(AttributeValue::S)),
         ];
-        let item: Attributes = all
+        let item: ItemAttributes = all
             .into_iter()
             .filter_map(|(name, value)| Some((name.to_owned(), value?)))
             .collect();
@@ -201,16 +201,17 @@ impl Events for AuditTable {
             .sum::<usize>()
             + 2 * numbers;
         if size > LARGEST || is_too_long {
-            return Err(LeftOut::TooLarge);
+            return Err(UnstorableReason::TooLarge);
         }
         let mut body = Vec::new();
-        body::encode(&item, &[SESSION, INDEX], &mut body).map_err(|_| LeftOut::Malformed)?;
+        body::encode(&item, &[SESSION, INDEX], &mut body)
+            .map_err(|_| UnstorableReason::Malformed)?;
         Ok((
             self.keys
                 .key(&item)
                 .ok()
                 .flatten()
-                .ok_or(LeftOut::Malformed)?,
+                .ok_or(UnstorableReason::Malformed)?,
             body,
         ))
     }
@@ -230,7 +231,7 @@ fn identify(partition: &str, index: i64, fields: &Map<String, Value>) -> (Option
     match Uuid::try_parse(partition) {
         Ok(id)
             if index == 0
-                && Event::sid(fields) != Some(partition)
+                && AuditEvent::sid(fields) != Some(partition)
                 && id.to_string() == partition =>
         {
             (None, id)
@@ -267,12 +268,12 @@ fn index_of(session: &str, id: Uuid) -> i64 {
         )) & (HASHED - 1))
 }
 
-fn origin(text: &str) -> Option<(Micros, Uuid)> {
+fn origin(text: &str) -> Option<(UnixMicros, Uuid)> {
     let (time, id) = text.split_once(' ')?;
     Some((time.parse().ok()?, id.parse().ok()?))
 }
 
-fn object(members: &Attributes) -> Option<Map<String, Value>> {
+fn object(members: &ItemAttributes) -> Option<Map<String, Value>> {
     // Sort the members, so that an item always gives the same JSON text.
     let mut members: Vec<_> = members.iter().collect();
     members.sort_unstable_by_key(|(name, _)| *name);
@@ -339,23 +340,23 @@ fn attribute(value: &Value, depth: u32, numbers: &mut usize) -> Option<Attribute
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::Op;
+    use driftless_core::model::ChangeOp;
     use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
 
     /// 2026-04-01T12:00:00Z.
-    const T: Micros = 1_775_044_800 * SECOND;
+    const T: UnixMicros = 1_775_044_800 * SECOND;
     const ID: &str = "7d0f3c52-9a41-4b6e-8c27-5e1d0a9b3f64";
 
-    fn event(session: Option<&str>, id: Uuid, fields: &Value) -> Event {
+    fn event(session: Option<&str>, id: Uuid, fields: &Value) -> AuditEvent {
         let (fields, session) = (
             fields.as_object().unwrap().clone(),
             session.map(str::to_owned),
         );
         let expires = Some(T + 365 * 86_400 * SECOND);
-        Event {
+        AuditEvent {
             time: T,
             id,
             kind: "user.login".into(),
@@ -367,10 +368,10 @@ mod tests {
         }
     }
 
-    fn decode(key: &[u8], body: &[u8]) -> Option<Event> {
-        let codec = AuditTable::new().unwrap();
-        codec.decode(Row {
-            op: Op::Put,
+    fn decode(key: &[u8], body: &[u8]) -> Option<AuditEvent> {
+        let codec = DynamoAuditCodec::new().unwrap();
+        codec.decode(RowChange {
+            op: ChangeOp::Put,
             fresh: false,
             by_client: false,
             table: codec.table(),
@@ -381,8 +382,8 @@ mod tests {
         })
     }
 
-    fn item(event: &Event) -> Attributes {
-        let codec = AuditTable::new().unwrap();
+    fn item(event: &AuditEvent) -> ItemAttributes {
+        let codec = DynamoAuditCodec::new().unwrap();
         let (key, body) = codec.encode(event).unwrap();
         assert!(decode(&key, &body).unwrap().is_same(event));
         codec
@@ -423,12 +424,12 @@ mod tests {
     #[test]
     fn legacy_fields_keep_their_text_and_give_the_exact_time() {
         let (codec, text) = (
-            AuditTable::new().unwrap(),
+            DynamoAuditCodec::new().unwrap(),
             r#"{"time": "2026-04-01T12:00:00.1234567Z"}"#,
         );
         let mut old = item(&event(None, ID.parse().unwrap(), &json!({})));
         old.remove(FIELDS);
-        let read = |item: &Attributes| {
+        let read = |item: &ItemAttributes| {
             let mut body = Vec::new();
             body::encode(item, &[SESSION, INDEX], &mut body).unwrap();
             decode(&codec.keys.key(item).unwrap().unwrap(), &body)
@@ -445,14 +446,14 @@ mod tests {
     #[test]
     fn events_that_dynamodb_would_refuse_are_left_out() {
         let why = |fields: Value| {
-            AuditTable::new()
+            DynamoAuditCodec::new()
                 .unwrap()
                 .encode(&event(None, Uuid::nil(), &fields))
                 .err()
         };
         assert_eq!(
             why(json!({"a": "x".repeat(LARGEST)})),
-            Some(LeftOut::TooLarge)
+            Some(UnstorableReason::TooLarge)
         );
         assert_eq!(why(json!({"a": "x".repeat(LARGEST - 1024)})), None);
         let deep = (0..DEPTH).fold(json!(1), |inner, _| json!([inner]));
@@ -462,7 +463,7 @@ mod tests {
             json!({"a": -1e-200}),
             json!({"a": deep}),
         ] {
-            assert_eq!(why(fields), Some(LeftOut::Malformed));
+            assert_eq!(why(fields), Some(UnstorableReason::Malformed));
         }
     }
 
@@ -488,7 +489,7 @@ mod tests {
 
         #[test]
         fn an_event_keeps_its_time_and_id(session in proptest::option::of(".{1,40}"), id: u128, time in 0..2 * T) {
-            item(&Event { time, ..event(session.as_deref(), Uuid::from_u128(id), &json!({"sid": session})) });
+            item(&AuditEvent { time, ..event(session.as_deref(), Uuid::from_u128(id), &json!({"sid": session})) });
         }
     }
 }

@@ -30,7 +30,7 @@ const VERSION: u8 = 1;
 pub(crate) const DEPTH: u32 = 40;
 
 /// The attributes of an item, by name.
-pub(crate) type Attributes = HashMap<String, AttributeValue>;
+pub(crate) type ItemAttributes = HashMap<String, AttributeValue>;
 
 /// The attributes that DynamoDB itself writes into each item of a global table of version 2017. They are not copied,
 /// because they describe only the source's own replication.
@@ -41,7 +41,7 @@ const OF_REPLICATION: [&str; 3] = [
 ];
 
 /// Encodes `attributes` and appends them to `out`. Leaves out the attributes in `leave` and in `OF_REPLICATION`.
-pub(crate) fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>) -> Result<()> {
+pub(crate) fn encode(attributes: &ItemAttributes, leave: &[&str], out: &mut Vec<u8>) -> Result<()> {
     out.push(VERSION);
     let is_left = |name: &str| leave.contains(&name) || OF_REPLICATION.contains(&name);
     let kept = attributes.iter().filter(|(name, _)| !is_left(name));
@@ -49,8 +49,8 @@ pub(crate) fn encode(attributes: &Attributes, leave: &[&str], out: &mut Vec<u8>)
 }
 
 /// Decodes what [`encode`] wrote.
-pub(crate) fn decode(bytes: &[u8]) -> Result<Attributes> {
-    let mut read = Decoder::begin(bytes)?;
+pub(crate) fn decode(bytes: &[u8]) -> Result<ItemAttributes> {
+    let mut read = AttributeDecoder::begin(bytes)?;
     let attributes = read.map(0)?;
     if read.0.is_empty() {
         Ok(attributes)
@@ -61,7 +61,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Attributes> {
 
 /// An attribute's value, as [`each`] passes it to its callback. Only texts, numbers, bytes and null are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Simple<'a> {
+pub(crate) enum AttributeRef<'a> {
     /// Text.
     S(&'a str),
     /// A number, as its canonical text.
@@ -75,8 +75,11 @@ pub(crate) enum Simple<'a> {
 }
 
 /// Calls `take` with the name and the value of each attribute in a body, in the order of names.
-pub(crate) fn each<'a>(bytes: &'a [u8], mut take: impl FnMut(&'a str, Simple<'a>)) -> Result<()> {
-    let mut read = Decoder::begin(bytes)?;
+pub(crate) fn each<'a>(
+    bytes: &'a [u8],
+    mut take: impl FnMut(&'a str, AttributeRef<'a>),
+) -> Result<()> {
+    let mut read = AttributeDecoder::begin(bytes)?;
     for _ in 0..read.number()? {
         take(read.text()?, read.simple(0)?);
     }
@@ -182,9 +185,9 @@ fn number(text: &str) -> Result<String> {
 }
 
 /// Decodes a body. Holds the bytes that are not decoded yet.
-struct Decoder<'a>(&'a [u8]);
+struct AttributeDecoder<'a>(&'a [u8]);
 
-impl<'a> Decoder<'a> {
+impl<'a> AttributeDecoder<'a> {
     fn begin(bytes: &'a [u8]) -> Result<Self> {
         match bytes.split_first() {
             Some((&VERSION, rest)) => Ok(Self(rest)),
@@ -218,7 +221,7 @@ impl<'a> Decoder<'a> {
         self.0.split_off_first().copied().ok_or_else(broken)
     }
 
-    fn map(&mut self, depth: u32) -> Result<Attributes> {
+    fn map(&mut self, depth: u32) -> Result<ItemAttributes> {
         let count = self.number()?;
         let mut members = HashMap::with_capacity(count.min(self.0.len() / 5));
         for _ in 0..count {
@@ -252,16 +255,16 @@ impl<'a> Decoder<'a> {
         })
     }
 
-    fn simple(&mut self, depth: u32) -> Result<Simple<'a>> {
+    fn simple(&mut self, depth: u32) -> Result<AttributeRef<'a>> {
         if depth > DEPTH {
             return Err(broken());
         }
         Ok(match self.tag()? {
-            b'S' => Simple::S(self.text()?),
-            b'N' => Simple::N(self.text()?),
-            b'B' => Simple::B(self.bytes()?),
-            b'0' => Simple::Null,
-            b't' | b'f' => Simple::Other,
+            b'S' => AttributeRef::S(self.text()?),
+            b'N' => AttributeRef::N(self.text()?),
+            b'B' => AttributeRef::B(self.bytes()?),
+            b'0' => AttributeRef::Null,
+            b't' | b'f' => AttributeRef::Other,
             tag @ (b'M' | b'L') => {
                 for _ in 0..self.number()? {
                     if tag == b'M' {
@@ -269,13 +272,13 @@ impl<'a> Decoder<'a> {
                     }
                     self.simple(depth + 1)?;
                 }
-                Simple::Other
+                AttributeRef::Other
             }
             b's' | b'n' | b'b' => {
                 for _ in 0..self.number()? {
                     self.bytes()?;
                 }
-                Simple::Other
+                AttributeRef::Other
             }
             _ => return Err(broken()),
         })
@@ -331,13 +334,13 @@ mod tests {
 
     use super::*;
 
-    fn encoded(attributes: &Attributes) -> Vec<u8> {
+    fn encoded(attributes: &ItemAttributes) -> Vec<u8> {
         let mut out = Vec::new();
         encode(attributes, &[], &mut out).unwrap();
         out
     }
 
-    fn item(all: &[(&str, AttributeValue)]) -> Attributes {
+    fn item(all: &[(&str, AttributeValue)]) -> ItemAttributes {
         all.iter()
             .map(|(name, value)| ((*name).to_owned(), value.clone()))
             .collect()
@@ -421,10 +424,10 @@ mod tests {
         let (bytes, mut found) = (encoded(&all), Vec::new());
         each(&bytes, |name, value| found.push((name, value))).unwrap();
         let wanted = [
-            ("a", Simple::Other),
-            ("b", Simple::Other),
-            ("c", Simple::S("text")),
-            ("d", Simple::Null),
+            ("a", AttributeRef::Other),
+            ("b", AttributeRef::Other),
+            ("c", AttributeRef::S("text")),
+            ("d", AttributeRef::Null),
         ];
         assert_eq!(found, wanted);
     }

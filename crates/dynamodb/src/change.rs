@@ -9,23 +9,23 @@ use aws_sdk_dynamodb::types::{
 };
 use driftless_core::error::Result;
 
-use crate::body::Attributes;
+use crate::body::ItemAttributes;
 use crate::ledger;
 use crate::txn::incomplete;
 
 /// An update of one item: the attributes that it sets, and the conditions under which it applies.
 #[derive(Default)]
-pub(crate) struct Change {
-    key: Attributes,
+pub(crate) struct ConditionalUpdate {
+    key: ItemAttributes,
     names: BTreeMap<String, String>,
-    values: Attributes,
+    values: ItemAttributes,
     sets: Vec<String>,
     conditions: Vec<String>,
 }
 
-impl Change {
+impl ConditionalUpdate {
     /// Begins a change of the item with this `key`.
-    pub(crate) fn of(key: Attributes) -> Self {
+    pub(crate) fn of(key: ItemAttributes) -> Self {
         Self {
             key,
             ..Self::default()

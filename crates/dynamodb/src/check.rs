@@ -1,22 +1,22 @@
 //! Checks the tables of one side for problems before a pipeline uses them. Changes nothing.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Layout, Level};
+use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 
-use crate::connect::Access;
+use crate::connect::TableClient;
 use crate::cut::MAX_KEYS;
-use crate::describe::{Described, describe, expiry};
+use crate::describe::{DescribedTable, describe, expiry};
 use crate::item::EXPIRES;
-use crate::options::{Changes, Options, Role};
+use crate::options::{CaptureSetting, DynamoOptions, DynamoRole};
 use crate::read::TableReader;
 use crate::store::refuse_unless_teleport;
 use crate::stream::{
-    Streams, {self},
+    StreamsClient, {self},
 };
 use crate::{cost, create, protection, rights, units};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
-pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
+pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
     let mut found = Vec::new();
     let role = access.options().role;
     if access.options().region.is_none()
@@ -26,18 +26,18 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
             "`region` is not set; driftless looks for table {} in {region}",
             access.table()
         );
-        found.push(Finding::note(what));
+        found.push(CheckFinding::note(what));
     }
     let checkpoints = async {
         match role {
-            Role::Sink => check_checkpoint_table(access).await,
-            Role::Source => None,
+            DynamoRole::Sink => check_checkpoint_table(access).await,
+            DynamoRole::Source => None,
         }
     };
     let expiry = async {
         match access.options().layout {
-            Layout::Cluster => check_expiry(access).await,
-            Layout::Raw => None,
+            DataLayout::Cluster => check_expiry(access).await,
+            DataLayout::Raw => None,
         }
     };
     let (described, checkpoints, expiry) = tokio::join!(
@@ -46,18 +46,18 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
         Box::pin(expiry)
     );
     match &described {
-        Err(error) => found.push(Finding::of_error(error)),
+        Err(error) => found.push(CheckFinding::of_error(error)),
         Ok(Some(table)) => check_table(access, table, expiry, &mut found).await,
-        Ok(None) if role == Role::Sink => {
+        Ok(None) if role == DynamoRole::Sink => {
             let what = format!(
                 "table {} does not exist yet; `run` and `clone` create it",
                 access.table()
             );
-            found.push(Finding::note(what));
+            found.push(CheckFinding::note(what));
         }
         Ok(None) => {
             let what = access.at(&format!("table {} does not exist", access.table()));
-            found.push(Finding::error(
+            found.push(CheckFinding::error(
                 what,
                 "check `table_name`, `region` and the account",
             ));
@@ -72,33 +72,36 @@ pub(crate) async fn findings(access: &Access) -> Vec<Finding> {
 
 /// Adds the findings about an existing table. `expiry` is that of [`check_expiry`].
 async fn check_table(
-    access: &Access,
-    table: &Described,
-    expiry: Option<Finding>,
-    found: &mut Vec<Finding>,
+    access: &TableClient,
+    table: &DescribedTable,
+    expiry: Option<CheckFinding>,
+    found: &mut Vec<CheckFinding>,
 ) {
     let options = access.options();
-    if options.layout == Layout::Cluster
+    if options.layout == DataLayout::Cluster
         && let Err(error) = refuse_unless_teleport(&options.table, table)
     {
-        return found.push(Finding::of_error(&error));
+        return found.push(CheckFinding::of_error(&error));
     }
     if !table.ready {
         let what = format!("table {} is being created or deleted", options.table);
-        found.push(Finding::warning(what, "wait until its status is ACTIVE"));
+        found.push(CheckFinding::warning(
+            what,
+            "wait until its status is ACTIVE",
+        ));
     }
     let lacking = async {
         match options.role {
-            Role::Source => Ok(Vec::new()),
-            Role::Sink => Box::pin(protection::findings(access, table)).await,
+            DynamoRole::Source => Ok(Vec::new()),
+            DynamoRole::Sink => Box::pin(protection::findings(access, table)).await,
         }
     };
     let (is_readable, lacking) = tokio::join!(may_read(access), lacking);
     match is_readable {
-        Err(error) => found.push(Finding::of_error(&error)),
-        Ok(false) if options.role == Role::Source => {
+        Err(error) => found.push(CheckFinding::of_error(&error)),
+        Ok(false) if options.role == DynamoRole::Source => {
             let what = format!("table {} holds no Teleport items", options.table);
-            found.push(Finding::error(
+            found.push(CheckFinding::error(
                 what,
                 "set `table_name` to the table in Teleport's own configuration",
             ));
@@ -107,46 +110,46 @@ async fn check_table(
     }
     found.extend(expiry);
     match options.role {
-        Role::Source => {
+        DynamoRole::Source => {
             if table.shape.kms {
                 let what = "the table has a KMS key; a new replica gets the key aws/dynamodb";
                 let advice = "for a key of your own, set `sse_kms_key` in `dst`";
-                found.push(Finding::new(Level::Note, what, advice));
+                found.push(CheckFinding::new(FindingSeverity::Note, what, advice));
             }
             check_reading(table, options, found);
             check_stream(access, table, found).await;
         }
-        Role::Sink => {
+        DynamoRole::Sink => {
             check_writing(table, found);
-            found.extend(lacking.unwrap_or_else(|error| vec![Finding::of_error(&error)]));
+            found.extend(lacking.unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]));
         }
     }
 }
 
 /// Tries to read the table. Returns false only if the table has Teleport's layout but no Teleport items.
-async fn may_read(access: &Access) -> Result<bool> {
+async fn may_read(access: &TableClient) -> Result<bool> {
     let reader = TableReader::new(access);
     match access.options().layout {
-        Layout::Raw => reader.scan(0, 1, None, 1).await.map(|_| true),
-        Layout::Cluster => reader.has_teleport_items().await,
+        DataLayout::Raw => reader.scan(0, 1, None, 1).await.map(|_| true),
+        DataLayout::Cluster => reader.has_teleport_items().await,
     }
 }
 
-async fn check_expiry(access: &Access) -> Option<Finding> {
+async fn check_expiry(access: &TableClient) -> Option<CheckFinding> {
     let table = access.table();
     let advice = "Teleport sets expiry when it opens the table; to set it now, run `aws dynamodb update-time-to-live`";
     let what = match expiry(access).await {
-        Err(error) => return Some(Finding::of_error(&error)),
+        Err(error) => return Some(CheckFinding::of_error(&error)),
         Ok(Some(attribute)) if attribute == EXPIRES => return None,
         Ok(Some(_)) => {
             format!("items of table {table} expire by an attribute other than `{EXPIRES}`")
         }
         Ok(None) => format!("items of table {table} do not expire"),
     };
-    Some(Finding::warning(what, advice))
+    Some(CheckFinding::warning(what, advice))
 }
 
-fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>) {
+fn check_reading(table: &DescribedTable, options: &DynamoOptions, found: &mut Vec<CheckFinding>) {
     let provisioned = table.shape.units.map(|(read, _)| read);
     let limit = options.max_read_units(provisioned);
     let units = table.bytes.div_ceil(4 << 10).max(table.items.div_ceil(4));
@@ -159,7 +162,7 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
     let time = limit.map(time).unwrap_or_default();
     // Keys are read with eventual consistency, which takes half as many units.
     let probes = match options.layout {
-        Layout::Cluster => {
+        DataLayout::Cluster => {
             units
                 .saturating_mul(MAX_KEYS as u64)
                 .checked_div(table.items)
@@ -167,7 +170,7 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
                 .min(units)
                 / 2
         }
-        Layout::Raw => 0,
+        DataLayout::Raw => 0,
     };
     let probes = if probes > 0 {
         format!(", and up to {probes} more to divide the keys into ranges")
@@ -178,64 +181,64 @@ fn check_reading(table: &Described, options: &Options, found: &mut Vec<Finding>)
         "the table has about {} items; one copy takes about {units} read units{time}{probes}",
         table.items
     );
-    found.push(Finding::note(what));
+    found.push(CheckFinding::note(what));
     if let (Some(limit), Some(provisioned)) = (options.read_limit, provisioned)
         && i64::from(limit) > provisioned / 2
     {
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             format!("`read_limit` lets a copy take {limit} of the table's {provisioned} read units a second"),
             "lower `read_limit`, so that the application is not throttled; the default is at most a third of the units",
         ));
     }
     let written = units::of_items(table.items, table.bytes);
-    found.push(Finding::note(format!(
+    found.push(CheckFinding::note(format!(
         "if the destination is DynamoDB, the initial snapshot takes about {written} write units"
     )));
 }
 
 /// Says how driftless will find the table's changes, and checks that it can.
-async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Finding>) {
+async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut Vec<CheckFinding>) {
     let (options, limit) = (access.options(), access.reads().units());
     let take = cost::read_time(limit, table.bytes);
     let passes = cost::pace(options, limit, table.bytes, take).feed(take);
-    if options.changes == Changes::Compare {
-        return found.push(Finding::info(format!("driftless {passes}")));
+    if options.changes == CaptureSetting::Compare {
+        return found.push(CheckFinding::info(format!("driftless {passes}")));
     }
     let arn = match stream::followable(access.options(), table) {
         Ok(Some(arn)) => arn,
         Ok(None) => {
-            return found.push(Finding::note(
+            return found.push(CheckFinding::note(
                 "the table has no stream; `run` turns on a stream of new images",
             ));
         }
         Err(error) => {
-            return found.push(Finding::error(
+            return found.push(CheckFinding::error(
                 error.to_string(),
                 "`clone` and `verify` need no stream",
             ));
         }
     };
-    let (streams, reader) = (Streams::new(access), TableReader::new(access));
+    let (streams, reader) = (StreamsClient::new(access), TableReader::new(access));
     let (listing, servers) = match tokio::join!(streams.list(&arn), reader.servers()) {
         (Ok(listing), servers) => (listing, servers.map_or(0, |servers| servers.len())),
-        (Err(error), _) => return found.push(Finding::of_error(&error)),
+        (Err(error), _) => return found.push(CheckFinding::of_error(&error)),
     };
     let open = stream::lineage::leaves(&listing.shards).len();
     let what = format!(
         "the table's stream has {} shards, {open} of them without child shards; DynamoDB keeps changes for 24 hours",
         listing.shards.len()
     );
-    found.push(Finding::new(
-        Level::Note,
+    found.push(CheckFinding::new(
+        FindingSeverity::Note,
         what,
         "`reader_budget` sets how often driftless reads a shard",
     ));
     let stream = cost::stream(options, open, servers >= 2, servers >= 2);
     if servers < 2 {
-        return found.push(Finding::info(format!("driftless {stream}")));
+        return found.push(CheckFinding::info(format!("driftless {stream}")));
     }
     let (refused, advice) = match options.changes {
-        Changes::Auto => (
+        CaptureSetting::Auto => (
             passes.to_string(),
             "`status` shows the way in use; `changes: compare` never reads the stream",
         ),
@@ -248,29 +251,29 @@ async fn check_stream(access: &Access, table: &Described, found: &mut Vec<Findin
         "{servers} auth servers read the table's stream, and AWS promises only two readers; driftless lets them go \
          first and {stream}; if AWS refuses that, it {refused}"
     );
-    found.push(Finding::warning(what, advice));
+    found.push(CheckFinding::warning(what, advice));
 }
 
-fn check_writing(table: &Described, found: &mut Vec<Finding>) {
+fn check_writing(table: &DescribedTable, found: &mut Vec<CheckFinding>) {
     let Some(write) = table.shape.write_capacity() else {
         return;
     };
-    found.push(Finding::warning(
+    found.push(CheckFinding::warning(
         format!("the table and its indexes allow {write} write units a second; a transaction takes two per KiB"),
         "raise this limit for the initial snapshot, or switch the table to on-demand billing",
     ));
 }
 
 /// Returns a note if driftless will create the checkpoint table, or an error if another program uses that table.
-async fn check_checkpoint_table(access: &Access) -> Option<Finding> {
+async fn check_checkpoint_table(access: &TableClient) -> Option<CheckFinding> {
     match create::find_checkpoint_table(access).await {
-        Err(error) => Some(Finding::of_error(&error)),
+        Err(error) => Some(CheckFinding::of_error(&error)),
         Ok(None) => {
             let name = &access.options().checkpoints;
             let what = format!(
                 "table {name}, for checkpoints, does not exist yet; `run` and `clone` create it"
             );
-            Some(Finding::note(what))
+            Some(CheckFinding::note(what))
         }
         Ok(Some(_)) => None,
     }
@@ -278,10 +281,10 @@ async fn check_checkpoint_table(access: &Access) -> Option<Finding> {
 
 /// Warns of a provisioned table that is too small for all agents at once. `storage` has the auth servers' keys.
 pub(crate) fn server_capacity(
-    options: &Options,
-    table: &Described,
+    options: &DynamoOptions,
+    table: &DescribedTable,
     storage: &serde_json::Value,
-) -> Option<Finding> {
+) -> Option<CheckFinding> {
     /// The units of a table that Teleport creates.
     const USUAL: i64 = 10;
     let (read, write) = table.shape.units?;
@@ -307,5 +310,5 @@ pub(crate) fn server_capacity(
         options.command("update-table", &units)
     );
     (read <= least("read_min_capacity") || write <= least("write_min_capacity"))
-        .then(|| Finding::warning(what, advice))
+        .then(|| CheckFinding::warning(what, advice))
 }

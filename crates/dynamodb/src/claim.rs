@@ -9,20 +9,20 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
-use driftless_core::conditional::{CONFLICTS, Claimed, StoredPipeline};
+use driftless_core::conditional::{CONFLICTS, ClaimedLane, StoredPipeline};
 use driftless_core::control::ControlStore;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::ledger::Takeover;
-use driftless_core::model::{Claim, LaneRecord, PipelineId, Slice};
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::ledger::LaneTakeover;
+use driftless_core::model::{LaneClaim, LaneRecord, PipelineId, TopicPartition};
+use driftless_core::source::BoxedFuture;
 use futures_util::{TryStreamExt as _, stream};
 
-use crate::change::Change;
-use crate::connect::{Access, is_transient};
-use crate::fault::{Cause, cause, of_cause, of_reason};
+use crate::change::ConditionalUpdate;
+use crate::connect::{TableClient, is_transient};
+use crate::fault::{DynamoErrorCause, cause, of_cause, of_reason};
 use crate::inspect;
 use crate::ledger::{
-    Own, n, s, {self},
+    DynamoLedgerFields, n, s, {self},
 };
 use crate::txn::incomplete;
 use crate::writer::DynamoLane;
@@ -30,13 +30,13 @@ use crate::writer::DynamoLane;
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
 /// data table. If a removed pipeline has left its reservation of the data table behind, `holder` names that pipeline.
 pub(crate) async fn claim(
-    access: &Access,
-    claim: &Claim,
-    takeover: &Takeover,
-    stored: Option<StoredPipeline<Own>>,
+    access: &TableClient,
+    claim: &LaneClaim,
+    takeover: &LaneTakeover,
+    stored: Option<StoredPipeline<DynamoLedgerFields>>,
     table_id: String,
     holder: Option<String>,
-) -> Result<Option<Claimed<DynamoLane>>> {
+) -> Result<Option<ClaimedLane<DynamoLane>>> {
     let division = match &stored {
         Some(stored) if !takeover.resets => stored.own.division.clone(),
         // The name is random, so that no later division uses it again.
@@ -47,7 +47,7 @@ pub(crate) async fn claim(
         actions = end_lanes(access, &claim.pipeline, stored, claim.seen_commit.is_some())?;
     }
     let version = stored.as_ref().map_or(0, |stored| stored.own.version) + 1;
-    let mut manifest = Change::of(ledger::key(claim.pipeline.as_str(), ledger::MAIN));
+    let mut manifest = ConditionalUpdate::of(ledger::key(claim.pipeline.as_str(), ledger::MAIN));
     manifest.set(ledger::JSON, s(&takeover.record.manifest()));
     manifest.set("TableId", s(&table_id));
     manifest.set("Division", s(&division));
@@ -83,8 +83,8 @@ pub(crate) async fn claim(
             .unwrap_or_default();
     }
     let record = lane.record();
-    let positions = super::writer::Positions::of(&record, &lane);
-    Ok(Some(Claimed {
+    let positions = super::writer::CommittedPositions::of(&record, &lane);
+    Ok(Some(ClaimedLane {
         record,
         positions,
         lane: DynamoLane::new(access, claim, &division, takeover.lane.epoch),
@@ -93,12 +93,12 @@ pub(crate) async fn claim(
 
 /// Builds the action that raises the epoch of the claimed lane, or creates the lane's record.
 fn lane_record(
-    access: &Access,
-    claim: &Claim,
-    takeover: &Takeover,
+    access: &TableClient,
+    claim: &LaneClaim,
+    takeover: &LaneTakeover,
     division: &str,
 ) -> Result<TransactWriteItem> {
-    let mut lane = Change::of(ledger::key(
+    let mut lane = ConditionalUpdate::of(ledger::key(
         claim.pipeline.as_str(),
         &ledger::lane(division, claim.lane),
     ));
@@ -124,9 +124,9 @@ fn lane_record(
 /// Builds the actions that delete the records of all claimed lanes. Each action requires that the lane's epoch is
 /// unchanged. If `must_be_idle` is set, the lane's commit number must be unchanged, too.
 fn end_lanes(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
-    stored: &StoredPipeline<Own>,
+    stored: &StoredPipeline<DynamoLedgerFields>,
     must_be_idle: bool,
 ) -> Result<Vec<TransactWriteItem>> {
     let claimed = (0..)
@@ -143,7 +143,7 @@ fn end_lanes(
 
 /// Builds the action that deletes a record, if its attributes have the values in `same`.
 fn delete(
-    access: &Access,
+    access: &TableClient,
     pipeline: &str,
     record: &str,
     same: &[(&str, AttributeValue)],
@@ -169,12 +169,12 @@ fn delete(
 /// Builds the action that reserves the data table for the pipeline of `pipeline`. If a removed pipeline has left its
 /// reservation behind, `holder` names that pipeline, and the action takes over the reservation.
 fn reserve(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
     holder: Option<&str>,
 ) -> Result<TransactWriteItem> {
-    let mut held = Change::of(ledger::key(ledger::RESERVED, access.table()));
-    let name = Slice::pipeline(pipeline.as_str());
+    let mut held = ConditionalUpdate::of(ledger::key(ledger::RESERVED, access.table()));
+    let name = TopicPartition::pipeline(pipeline.as_str());
     held.set("By", s(name));
     held.require_absent_or("By", &[name, holder.unwrap_or(name)]);
     held.action(&access.options().checkpoints)
@@ -182,8 +182,12 @@ fn reserve(
 
 /// Writes the data table's `id` into the record of `pipeline`, unless the record already has one. The id is missing if
 /// the pipeline was claimed before the table existed.
-pub(crate) async fn note_table(access: &Access, pipeline: &PipelineId, id: &str) -> Result<()> {
-    let mut record = Change::of(ledger::key(pipeline.as_str(), ledger::MAIN));
+pub(crate) async fn note_table(
+    access: &TableClient,
+    pipeline: &PipelineId,
+    id: &str,
+) -> Result<()> {
+    let mut record = ConditionalUpdate::of(ledger::key(pipeline.as_str(), ledger::MAIN));
     record.set("TableId", s(id));
 
     record.require("TableId", s(""));
@@ -201,8 +205,12 @@ pub(crate) async fn note_table(access: &Access, pipeline: &PipelineId, id: &str)
 /// Runs the transaction `actions`. Returns false if DynamoDB refused it for a failed condition or a
 /// conflict. If the answer is lost, returns an error. The caller must then read the records again, because
 /// the transaction may have been applied.
-async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) -> Result<bool> {
-    let is_throttled = |error: &Error| matches!(error.fault(), Fault::Throttled(_));
+async fn write(
+    access: &TableClient,
+    attempt: &str,
+    actions: Vec<TransactWriteItem>,
+) -> Result<bool> {
+    let is_throttled = |error: &Error| matches!(error.fault(), ErrorKind::Throttled(_));
     CONFLICTS
         .retry(
             || write_once(access, attempt, actions.clone()),
@@ -212,7 +220,7 @@ async fn write(access: &Access, attempt: &str, actions: Vec<TransactWriteItem>) 
 }
 
 async fn write_once(
-    access: &Access,
+    access: &TableClient,
     attempt: &str,
     actions: Vec<TransactWriteItem>,
 ) -> Result<bool> {
@@ -224,16 +232,16 @@ async fn write_once(
         .await
     {
         Ok(_) => Ok(true),
-        Err(error) if matches!(cause(&error), Cause::Canceled) => {
+        Err(error) if matches!(cause(&error), DynamoErrorCause::Canceled) => {
             let reasons = match error.as_service_error() {
                 Some(TransactWriteItemsError::TransactionCanceledException(error)) => {
                     error.cancellation_reasons()
                 }
                 _ => &[],
             };
-            let is_error = |cause: &Cause| {
-                *cause == Cause::Throttled
-                    || (*cause != Cause::ConditionFailed && !is_transient(*cause))
+            let is_error = |cause: &DynamoErrorCause| {
+                *cause == DynamoErrorCause::Throttled
+                    || (*cause != DynamoErrorCause::ConditionFailed && !is_transient(*cause))
             };
             reasons
                 .iter()
@@ -241,13 +249,13 @@ async fn write_once(
                 .find(is_error)
                 .map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
         }
-        Err(error) if cause(&error) == Cause::Conflict => Ok(false),
+        Err(error) if cause(&error) == DynamoErrorCause::Conflict => Ok(false),
         Err(error) => Err(access.fault(attempt, &error)),
     }
 }
 
 async fn remove(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
     records: impl Iterator<Item = &String>,
 ) -> Result<()> {
@@ -276,10 +284,10 @@ async fn remove(
 
 /// Increments the keepalive counter of the lane `number`. Takes the lane's epoch from `stored`.
 pub(crate) async fn keepalive(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
     number: u16,
-    stored: &StoredPipeline<Own>,
+    stored: &StoredPipeline<DynamoLedgerFields>,
 ) -> Result<()> {
     let Some(lane) = stored.record.lanes.get(usize::from(number)) else {
         return Ok(());
@@ -304,7 +312,7 @@ pub(crate) async fn keepalive(
         .await;
     match answer {
         Ok(_) => Ok(()),
-        Err(error) if cause(&error) == Cause::ConditionFailed => Ok(()),
+        Err(error) if cause(&error) == DynamoErrorCause::ConditionFailed => Ok(()),
         Err(error) => Err(access.fault(
             &format!("send a keepalive for lane {number} of pipeline {pipeline}"),
             &error,
@@ -314,9 +322,9 @@ pub(crate) async fn keepalive(
 
 /// Deletes the records of a pipeline. Returns false if the pipeline was claimed since `stored` was read.
 pub(crate) async fn forget(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
-    stored: &StoredPipeline<Own>,
+    stored: &StoredPipeline<DynamoLedgerFields>,
 ) -> Result<bool> {
     let mut actions = end_lanes(access, pipeline, stored, false)?;
     actions.push(delete(
@@ -342,20 +350,20 @@ pub(crate) async fn forget(
 
 /// Builds the action that ends the reservation of the data table by `pipeline`, so that another pipeline may write to
 /// it.
-fn release(access: &Access, pipeline: &PipelineId) -> Result<TransactWriteItem> {
+fn release(access: &TableClient, pipeline: &PipelineId) -> Result<TransactWriteItem> {
     let held = Delete::builder()
         .table_name(&access.options().checkpoints)
         .set_key(Some(ledger::key(ledger::RESERVED, access.table())))
         .condition_expression("attribute_not_exists(#by) OR #by = :pipeline")
         .expression_attribute_names("#by", "By")
-        .expression_attribute_values(":pipeline", s(Slice::pipeline(pipeline.as_str())))
+        .expression_attribute_values(":pipeline", s(TopicPartition::pipeline(pipeline.as_str())))
         .build()
         .map_err(|_| incomplete())?;
     Ok(TransactWriteItem::builder().delete(held).build())
 }
 
-impl ControlStore for Access {
-    fn load(&self) -> Fut<'_, Option<String>> {
+impl ControlStore for TableClient {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             let (table, key) = (
                 &self.options().checkpoints,
@@ -374,15 +382,15 @@ impl ControlStore for Access {
                     .item
                     .map(|item| ledger::text(&item, ledger::JSON))
                     .transpose(),
-                Err(error) if cause(&error) == Cause::Missing => Ok(None),
+                Err(error) if cause(&error) == DynamoErrorCause::Missing => Ok(None),
                 Err(error) => Err(self.fault("read the control record", &error)),
             }
         })
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         Box::pin(async move {
-            let mut record = Change::of(ledger::key(ledger::CONTROL, self.table()));
+            let mut record = ConditionalUpdate::of(ledger::key(ledger::CONTROL, self.table()));
             record.set(ledger::JSON, s(new));
             match seen {
                 Some(seen) => record.require(ledger::JSON, s(seen)),
@@ -405,7 +413,7 @@ impl ControlStore for Access {
                 match self.try_send(send).await? {
                     Ok(_) => Ok(Some(true)),
                     // The condition has failed, or else the table is busy.
-                    Err(error) if cause(&error) == Cause::Canceled => {
+                    Err(error) if cause(&error) == DynamoErrorCause::Canceled => {
                         Ok((self.load().await?.as_deref() != seen).then_some(false))
                     }
                     Err(error) => Err(self.fault("write the control record", &error)),

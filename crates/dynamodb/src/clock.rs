@@ -8,11 +8,11 @@ use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use driftless_core::error::Result;
 use parking_lot::Mutex;
 
-use crate::connect::Access;
+use crate::connect::TableClient;
 
 /// Returns how many seconds the service's clock is ahead of this machine's; `None` if the answer has no time.
-pub(crate) async fn ahead(access: &Access) -> Result<Option<i64>> {
-    let clock = Clock::default();
+pub(crate) async fn ahead(access: &TableClient) -> Result<Option<i64>> {
+    let clock = ServerClockInterceptor::default();
     // Every response has a `Date` header, even the error for a missing table.
     let answer = access.try_send(|client| {
         client
@@ -37,16 +37,16 @@ pub(crate) fn local_time() -> i64 {
 
 /// An interceptor that saves the `Date` header of each response.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Clock(Arc<Mutex<Option<i64>>>);
+pub(crate) struct ServerClockInterceptor(Arc<Mutex<Option<i64>>>);
 
-impl Clock {
+impl ServerClockInterceptor {
     /// Returns the time of the last answer, in seconds since the Unix epoch; `None` if the answer had no time.
     pub(crate) fn second(&self) -> Option<i64> {
         *self.0.lock()
     }
 }
 
-impl Intercept for Clock {
+impl Intercept for ServerClockInterceptor {
     fn name(&self) -> &'static str {
         "driftless-clock"
     }

@@ -4,25 +4,25 @@
 use std::sync::Arc;
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use driftless_core::convert::columns::{Columns, Description, Type, bytes};
+use driftless_core::convert::columns::{ColumnReader, ColumnType, TableColumns, bytes};
 use driftless_core::error::Result;
-use driftless_core::model::{Row, Table};
+use driftless_core::model::{RowChange, SourceTable};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 use crate::body::{
-    Attributes, {self},
+    ItemAttributes, {self},
 };
-use crate::layout::Keys;
-use crate::shape::Shape;
+use crate::layout::DynamoKeyCodec;
+use crate::shape::DynamoTableShape;
 
 /// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
 #[derive(Default)]
-pub(crate) struct DynamoColumns(Mutex<Option<(Arc<Table>, Keys)>>);
+pub(crate) struct DynamoColumns(Mutex<Option<(Arc<SourceTable>, DynamoKeyCodec)>>);
 
-impl Columns for DynamoColumns {
-    fn describe(&self, table: &Arc<Table>) -> Result<Description> {
-        let shape = Shape::decode(&table.shape)?;
+impl ColumnReader for DynamoColumns {
+    fn describe(&self, table: &Arc<SourceTable>) -> Result<TableColumns> {
+        let shape = DynamoTableShape::decode(&table.shape)?;
         let parts = [Some(&shape.hash), shape.range.as_ref()]
             .into_iter()
             .flatten();
@@ -31,9 +31,9 @@ impl Columns for DynamoColumns {
                 (
                     part.name.clone(),
                     if part.kind == 'B' {
-                        Type::Bytes
+                        ColumnType::Bytes
                     } else {
-                        Type::Text
+                        ColumnType::Text
                     },
                 )
             })
@@ -42,21 +42,24 @@ impl Columns for DynamoColumns {
         let is_taken = columns.iter().any(|(name, _)| name == "item");
         columns.push((
             if is_taken { "__item" } else { "item" }.to_owned(),
-            Type::Json,
+            ColumnType::Json,
         ));
-        Ok(Description {
+        Ok(TableColumns {
             columns,
             key,
             signature: shape.key(),
-            ..Description::default()
+            ..TableColumns::default()
         })
     }
 
-    fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Value>> {
+    fn key(&self, table: &Arc<SourceTable>, key: &[u8]) -> Result<Vec<Value>> {
         let mut last = self.0.lock();
         let (_, keys) = match &mut *last {
             Some(known) if Arc::ptr_eq(&known.0, table) => known,
-            other => other.insert((Arc::clone(table), Keys::raw(&Shape::decode(&table.shape)?))),
+            other => other.insert((
+                Arc::clone(table),
+                DynamoKeyCodec::raw(&DynamoTableShape::decode(&table.shape)?),
+            )),
         };
         let attributes = keys.attributes(key)?;
         let plain = |name| match attributes.get(name) {
@@ -67,18 +70,18 @@ impl Columns for DynamoColumns {
         Ok(keys.names().into_iter().map(plain).collect())
     }
 
-    fn values(&self, row: Row<'_>) -> Result<Vec<Value>> {
+    fn values(&self, row: RowChange<'_>) -> Result<Vec<Value>> {
         let mut values = self.key(row.table, row.key)?;
         values.push(typed_map(&body::decode(row.body)?).to_string().into());
         Ok(values)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(super::convert::no_patches())
     }
 }
 
-fn typed_map(attributes: &Attributes) -> Value {
+fn typed_map(attributes: &ItemAttributes) -> Value {
     attributes
         .iter()
         .map(|(name, value)| (name.clone(), typed(value)))

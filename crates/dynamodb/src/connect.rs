@@ -13,18 +13,18 @@ use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::SdkError;
-use driftless_aws::{Account, Session, endpoint, find, parts};
-use driftless_core::backoff::Backoff;
+use driftless_aws::{AwsSession, AwsSettings, endpoint, find, parts};
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
-use driftless_core::timing::Limits;
+use driftless_core::timing::PeerTimeouts;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::address::LastAddress;
 use crate::budget::WriteBudget;
-use crate::fault::{ApiError, Cause, cause, fault};
-use crate::options::Options;
+use crate::fault::{ApiError, DynamoErrorCause, cause, fault};
+use crate::options::DynamoOptions;
 use crate::rate_limit::RateLimit;
 
 /// LIMIT: how long a request is retried while the service is unavailable. It is the default time to connect.
@@ -42,11 +42,11 @@ const LONGEST: Duration = Duration::from_secs(3);
 
 /// A handle for requests to one table. Cheap to clone; all clones share its connections and its rate limits.
 #[derive(Clone)]
-pub struct Access(Arc<Inner>);
+pub struct TableClient(Arc<TableClientInner>);
 
-struct Inner {
-    options: Options,
-    found: OnceCell<Session>,
+struct TableClientInner {
+    options: DynamoOptions,
+    found: OnceCell<AwsSession>,
     client: OnceCell<Client>,
     streams: OnceCell<aws_sdk_dynamodbstreams::Client>,
     address: LastAddress,
@@ -64,12 +64,12 @@ struct Inner {
 }
 
 /// The result of a call of the AWS client.
-pub(crate) type Answer<T, E> = Result<T, SdkError<E>>;
+pub(crate) type SdkResult<T, E> = Result<T, SdkError<E>>;
 
-impl Access {
+impl TableClient {
     /// Creates a handle for the table in `options`. Connects to nothing yet.
-    pub fn new(options: &Options) -> Self {
-        Self(Arc::new(Inner {
+    pub fn new(options: &DynamoOptions) -> Self {
+        Self(Arc::new(TableClientInner {
             options: options.clone(),
             found: OnceCell::new(),
             client: OnceCell::new(),
@@ -86,7 +86,7 @@ impl Access {
     }
 
     /// Returns the table's options.
-    pub fn options(&self) -> &Options {
+    pub fn options(&self) -> &DynamoOptions {
         &self.0.options
     }
 
@@ -129,7 +129,7 @@ impl Access {
     }
 
     /// Returns the region and the credentials. Looks for them on first use.
-    async fn session(&self) -> Result<&Session> {
+    async fn session(&self) -> Result<&AwsSession> {
         // Boxed, because the future that finds credentials is large.
         self.0
             .found
@@ -186,8 +186,8 @@ impl Access {
         error: &SdkError<E, R>,
     ) -> Error {
         let translated = fault(at, error);
-        let is_replaced =
-            cause(error) == Cause::BadCredentials && self.0.has_succeeded.get().is_some();
+        let is_replaced = cause(error) == DynamoErrorCause::BadCredentials
+            && self.0.has_succeeded.get().is_some();
         self.note_refusal(cause(error));
         if is_replaced {
             Error::transient(translated.to_string())
@@ -197,11 +197,13 @@ impl Access {
     }
 
     /// Has the credentials read again, if new ones may help.
-    pub(crate) fn note_refusal(&self, cause: Cause) {
+    pub(crate) fn note_refusal(&self, cause: DynamoErrorCause) {
         if let Some(session) = self.0.found.get()
             && matches!(
                 cause,
-                Cause::BadCredentials | Cause::Expired | Cause::Denied
+                DynamoErrorCause::BadCredentials
+                    | DynamoErrorCause::Expired
+                    | DynamoErrorCause::Denied
             )
         {
             session.credentials.refused();
@@ -270,40 +272,40 @@ impl Access {
         request: impl Fn(Client) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = Answer<T, E>>,
+        F: Future<Output = SdkResult<T, E>>,
     {
         self.try_send(request)
             .await?
             .map_err(|error| self.fault(attempt, &error))
     }
 
-    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`Access::send`], returns
+    /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`TableClient::send`], returns
     /// the AWS client's own error, so that the caller can inspect it.
     pub async fn try_send<T, E: ApiError, F>(
         &self,
         request: impl Fn(Client) -> F,
-    ) -> Result<Answer<T, E>>
+    ) -> Result<SdkResult<T, E>>
     where
-        F: Future<Output = Answer<T, E>>,
+        F: Future<Output = SdkResult<T, E>>,
     {
         let client = self.client().await?;
         let attempt = move || {
             let (asked, answer) = (Instant::now(), Box::pin(request(client.clone())));
             async move { (asked, answer.await) }
         };
-        let should_retry = |(asked, answer): &(Instant, Answer<T, E>)| {
+        let should_retry = |(asked, answer): &(Instant, SdkResult<T, E>)| {
             let failure = answer.as_ref().err().map(cause);
             match failure {
                 None => {
                     self.0.has_succeeded.get_or_init(|| ());
                 }
-                Some(Cause::Throttled) => self.0.reads.throttled(),
+                Some(DynamoErrorCause::Throttled) => self.0.reads.throttled(),
                 Some(cause) => self.note_refusal(cause),
             }
-            !self.should_give_up(*asked, failure == Some(Cause::Unavailable))
+            !self.should_give_up(*asked, failure == Some(DynamoErrorCause::Unavailable))
                 && failure.is_some_and(is_transient)
         };
-        Ok(Backoff::new(FIRST, LONGEST)
+        Ok(RetryBackoff::new(FIRST, LONGEST)
             .tries(TRIES)
             .retry(attempt, should_retry)
             .await
@@ -325,20 +327,20 @@ impl Access {
 }
 
 /// Whether a retry may succeed after an error with this `cause`.
-pub(crate) fn is_transient(cause: Cause) -> bool {
+pub(crate) fn is_transient(cause: DynamoErrorCause) -> bool {
     matches!(
         cause,
-        Cause::Throttled
-            | Cause::Conflict
-            | Cause::Unavailable
-            | Cause::Unreadable
-            | Cause::Expired
-            | Cause::InUse
+        DynamoErrorCause::Throttled
+            | DynamoErrorCause::Conflict
+            | DynamoErrorCause::Unavailable
+            | DynamoErrorCause::Unreadable
+            | DynamoErrorCause::Expired
+            | DynamoErrorCause::InUse
     )
 }
 
-pub(crate) fn account(options: &Options) -> Account {
-    let Options {
+pub(crate) fn account(options: &DynamoOptions) -> AwsSettings {
+    let DynamoOptions {
         table,
         region,
         profile,
@@ -347,7 +349,7 @@ pub(crate) fn account(options: &Options) -> Account {
         insecure,
         ..
     } = options.clone();
-    Account {
+    AwsSettings {
         resource: format!("table {table}"),
         region,
         profile,
@@ -389,7 +391,7 @@ fn has_streams(url: &str) -> bool {
     !is_of_aws || host.split('.').any(|label| label.starts_with("streams"))
 }
 
-fn timeouts(limits: &Limits) -> TimeoutConfig {
+fn timeouts(limits: &PeerTimeouts) -> TimeoutConfig {
     TimeoutConfig::builder()
         .connect_timeout(limits.connect)
         .operation_attempt_timeout(limits.request)

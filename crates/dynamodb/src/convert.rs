@@ -3,41 +3,49 @@
 
 use std::borrow::Cow;
 
-use driftless_core::convert::{Bodies, Codec, Converter, LeftOut, Verdict};
+use driftless_core::convert::{
+    ConversionResult, ItemBodyEditor, ItemCodec, RowConverter, UnstorableReason,
+};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros, Row};
+use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
 use crate::item::{
-    View, {self},
+    TeleportItemRef, {self},
 };
-use crate::shape::Expiries;
+use crate::shape::TtlAttributeCache;
 use crate::units;
 
 /// A timestamp with many digits. The size check assumes this timestamp, to avoid underestimating an item's size.
-const LONGEST_TIME: Micros = 1_999_999_999_000_000;
+const LONGEST_TIME: UnixMicros = 1_999_999_999_000_000;
 
-pub(crate) struct Dynamodb;
+pub(crate) struct DynamoItemCodec;
 
-impl Codec for Dynamodb {
-    fn item(&self, row: Row<'_>) -> Result<Item> {
+impl ItemCodec for DynamoItemCodec {
+    fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
         item::to_item(row.body)
     }
 
-    fn encode(&self, row: Row<'_>, item: &Item, now: Micros, out: &mut Vec<u8>) -> Result<()> {
+    fn encode(
+        &self,
+        row: RowChange<'_>,
+        item: &BackendItem,
+        now: UnixMicros,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         // In a first copy, `row.at` is 0, because the time of writing is not known. As a time, that would be 1970.
         item::from_item(item, if row.at == 0 { now } else { row.at }, out)
     }
 
-    fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
-        View::of(row.body).map(|view| view.expired(now))
+    fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
+        TeleportItemRef::of(row.body).map(|view| view.expired(now))
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         // Equal content has equal bytes.
         Ok(source.body == sink.body)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(no_patches())
     }
 
@@ -45,11 +53,11 @@ impl Codec for Dynamodb {
         1_000_000_000
     }
 
-    fn may_leave_out(&self, row: Row<'_>) -> bool {
+    fn may_leave_out(&self, row: RowChange<'_>) -> bool {
         !units::surely_fits(row.key, row.body)
     }
 
-    fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
+    fn left_out(&self, key: &[u8], item: &BackendItem) -> Result<Option<UnstorableReason>> {
         // Nearly all items are small enough to fit in any case. Only the others are encoded and measured.
         if units::surely_fits(key, &item.value) {
             return Ok(None);
@@ -57,7 +65,7 @@ impl Codec for Dynamodb {
         let mut body = Vec::new();
         item::from_item(item, LONGEST_TIME, &mut body)?;
         let fits = units::size(key, &body)?.is_some_and(units::fits);
-        Ok((!fits).then_some(LeftOut::TooLarge))
+        Ok((!fits).then_some(UnstorableReason::TooLarge))
     }
 
     fn holds_revision(&self, revision: &[u8]) -> bool {
@@ -65,18 +73,18 @@ impl Codec for Dynamodb {
     }
 }
 
-impl Bodies for Dynamodb {
-    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
-        View::of(row.body).map(|view| Some(view.expires.is_some()))
+impl ItemBodyEditor for DynamoItemCodec {
+    fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
+        TeleportItemRef::of(row.body).map(|view| Some(view.expires.is_some()))
     }
 
-    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
-        View::of(row.body).map(|view| Some(Cow::Borrowed(view.value)))
+    fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+        TeleportItemRef::of(row.body).map(|view| Some(Cow::Borrowed(view.value)))
     }
 
     fn rewrite(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         _: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
@@ -91,35 +99,40 @@ impl Bodies for Dynamodb {
 /// Copies the items of raw tables unchanged. Leaves out expired items, because DynamoDB deletes them from source and
 /// destination at different times.
 #[derive(Default)]
-pub(crate) struct Raw {
-    expiries: Expiries,
+pub(crate) struct RawDynamoConverter {
+    expiries: TtlAttributeCache,
 }
 
-impl Converter for Raw {
-    fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
+impl RowConverter for RawDynamoConverter {
+    fn translate(
+        &self,
+        row: RowChange<'_>,
+        now: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
         Ok(if self.expired(row, false, now)? {
-            Verdict::Delete
+            ConversionResult::Delete
         } else {
-            Verdict::AsIs
+            ConversionResult::AsIs
         })
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(no_patches())
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         Ok(source.body == sink.body)
     }
 
-    fn expired(&self, row: Row<'_>, _: bool, now: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, _: bool, now: UnixMicros) -> Result<bool> {
         match self.expiries.get(row.table)? {
             Some(attribute) => item::expired_on(&attribute, row.body, now),
             None => Ok(false),
         }
     }
 
-    fn expires(&self, row: Row<'_>, _: bool) -> Result<bool> {
+    fn expires(&self, row: RowChange<'_>, _: bool) -> Result<bool> {
         match self.expiries.get(row.table)? {
             Some(attribute) => item::expiry_on(&attribute, row.body).map(|expiry| expiry.is_some()),
             None => Ok(false),

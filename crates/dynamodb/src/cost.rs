@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use driftless_core::passes::Pace;
-use driftless_core::source::{Evidence, Feed, Way};
+use driftless_core::passes::PollingInterval;
+use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
 
-use crate::options::Options;
+use crate::options::DynamoOptions;
 
 /// Millions of seconds in a month of thirty days.
 const MONTH: f64 = 2.592;
@@ -20,14 +20,19 @@ const PASS_UNITS: f64 = 125.0;
 
 /// Returns how often to compare a table of `bytes`. Passes take at most half of the time, and half of the `limit` on
 /// read units a second. The rest is for snapshots and `verify`.
-pub(crate) fn pace(options: &Options, limit: Option<u32>, bytes: u64, took: Duration) -> Pace {
+pub(crate) fn pace(
+    options: &DynamoOptions,
+    limit: Option<u32>,
+    bytes: u64,
+    took: Duration,
+) -> PollingInterval {
     let (units, rescan) = (
         bytes.div_ceil(4 << 10) as f64,
         options.timing.periods.rescan,
     );
     let thrifty = Duration::from_secs_f64(units / PASS_UNITS).clamp(rescan * 2, rescan * 10);
     let interval = thrifty.max(took.max(read_time(limit, bytes)) * 2);
-    Pace {
+    PollingInterval {
         interval,
         dollars_a_month: Some(units / interval.as_secs_f64() * READ_UNIT),
     }
@@ -41,16 +46,21 @@ pub(crate) fn read_time(limit: Option<u32>, bytes: u64) -> Duration {
 }
 
 /// Describes the reading of a stream with this many open `shards`, if all are busy.
-pub(crate) fn stream(options: &Options, shards: usize, is_crowded: bool, may_pause: bool) -> Feed {
+pub(crate) fn stream(
+    options: &DynamoOptions,
+    shards: usize,
+    is_crowded: bool,
+    may_pause: bool,
+) -> CaptureProfile {
     let (pause, periods) = (options.shard_pause(is_crowded), options.timing.periods);
     let giving_way = if may_pause {
         periods.give_way
     } else {
         Duration::ZERO
     };
-    Feed {
-        way: Way::Stream,
-        evidence: Evidence::Estimated,
+    CaptureProfile {
+        way: CaptureMethod::Stream,
+        evidence: CompletenessEvidence::Estimated,
         delay_seconds: (options.stream_settle + pause.max(periods.quiet_shard) + giving_way)
             .as_secs_f64(),
         dollars_a_month: Some(shards as f64 / pause.as_secs_f64().max(0.05) * GET_RECORDS),
@@ -61,13 +71,13 @@ pub(crate) fn stream(options: &Options, shards: usize, is_crowded: bool, may_pau
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Role;
+    use crate::DynamoRole;
 
     #[test]
     fn passes_slow_down_with_the_size_and_obey_the_read_limit() {
         let of = |limit, bytes| {
             let pace = pace(
-                &Options::new("p", Role::Source, "t"),
+                &DynamoOptions::new("p", DynamoRole::Source, "t"),
                 Some(limit),
                 bytes,
                 Duration::ZERO,

@@ -14,20 +14,20 @@ use aws_sdk_dynamodb::types::{
     ProjectionType, ProvisionedThroughput, ScalarAttributeType, SseSpecification, SseType,
     StreamSpecification, StreamViewType, TableClass, TimeToLiveSpecification,
 };
-use driftless_core::backoff::Backoff;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
 use tokio::sync::OnceCell;
 
-use crate::connect::{Access, Answer};
+use crate::connect::{SdkResult, TableClient};
 use crate::describe::{
-    Described, describe, {self},
+    DescribedTable, describe, {self},
 };
-use crate::fault::{ApiError, Cause, cause};
+use crate::fault::{ApiError, DynamoErrorCause, cause};
 use crate::ledger::{
     PIPELINE, RECORD, {self},
 };
 use crate::protection::TableProtection;
-use crate::shape::{Index, MaxThroughput, Part, Shape};
+use crate::shape::{DynamoTableShape, KeyAttributeShape, MaxThroughput, SecondaryIndexShape};
 
 /// LIMIT: how long to wait until a new table is ready. That takes up to a minute, or several minutes with indexes.
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -35,17 +35,17 @@ const READY_TIMEOUT: Duration = Duration::from_secs(600);
 /// create a table, and an emulator none.
 const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
-pub(crate) fn checkpoint_shape() -> Shape {
-    let text = |name: &str| Part {
+pub(crate) fn checkpoint_shape() -> DynamoTableShape {
+    let text = |name: &str| KeyAttributeShape {
         name: name.to_owned(),
         kind: 'S',
     };
-    Shape {
+    DynamoTableShape {
         hash: text(PIPELINE),
         range: Some(text(RECORD)),
         expiry: None,
         stream: None,
-        ..Shape::teleport(None)
+        ..DynamoTableShape::teleport(None)
     }
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn checkpoint_shape() -> Shape {
 ///
 /// # Errors
 /// Config if the table belongs to another program.
-pub(crate) async fn find_checkpoint_table(access: &Access) -> Result<Option<Described>> {
+pub(crate) async fn find_checkpoint_table(access: &TableClient) -> Result<Option<DescribedTable>> {
     let name = &access.options().checkpoints;
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(&checkpoint_shape()) => Err(Error::config(format!(
@@ -66,13 +66,13 @@ pub(crate) async fn find_checkpoint_table(access: &Access) -> Result<Option<Desc
 }
 
 /// Whether the table `name` is ready, and has the key of a checkpoint table.
-pub(crate) async fn is_checkpoint_table(access: &Access, name: &str) -> Result<bool> {
+pub(crate) async fn is_checkpoint_table(access: &TableClient, name: &str) -> Result<bool> {
     let found = describe(access, name).await?;
     Ok(found.is_some_and(|found| found.ready && found.shape.has_key_of(&checkpoint_shape())))
 }
 
 /// Creates the checkpoint table unless it exists.
-pub(crate) async fn checkpoint_table(access: &Access) -> Result<()> {
+pub(crate) async fn checkpoint_table(access: &TableClient) -> Result<()> {
     let name = &access.options().checkpoints;
     match find_checkpoint_table(access).await? {
         Some(found) if found.ready => Ok(()),
@@ -85,7 +85,10 @@ pub(crate) async fn checkpoint_table(access: &Access) -> Result<()> {
 ///
 /// # Errors
 /// Config if the table's key differs from the key in `shape`.
-pub(crate) async fn find_data_table(access: &Access, shape: &Shape) -> Result<Option<Described>> {
+pub(crate) async fn find_data_table(
+    access: &TableClient,
+    shape: &DynamoTableShape,
+) -> Result<Option<DescribedTable>> {
     let name = access.table();
     match describe(access, name).await? {
         Some(found) if !found.shape.has_key_of(shape) => Err(Error::config(format!(
@@ -101,7 +104,7 @@ pub(crate) async fn find_data_table(access: &Access, shape: &Shape) -> Result<Op
 /// Creates the data table from `shape` and the configured billing, unless the table exists. If an earlier process began
 /// to create the table, finishes its setup. Returns the table's id. The checkpoint table must exist, see
 /// [`checkpoint_table`].
-pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String> {
+pub(crate) async fn data_table(access: &TableClient, shape: &DynamoTableShape) -> Result<String> {
     let name = access.table();
     let protection = OnceCell::new();
     let wanted = || protection.get_or_init(|| Box::pin(TableProtection::wanted(access)));
@@ -134,8 +137,8 @@ pub(crate) async fn data_table(access: &Access, shape: &Shape) -> Result<String>
 }
 
 /// Logs how the new table, `made`, differs from the source's table.
-fn log_differences(access: &Access, source: &Shape, made: &Shape) {
-    let (table, write) = (access.table(), |shape: &Shape| {
+fn log_differences(access: &TableClient, source: &DynamoTableShape, made: &DynamoTableShape) {
+    let (table, write) = (access.table(), |shape: &DynamoTableShape| {
         shape.units.map(|(_, write)| write)
     });
     if made.kms && access.options().kms_key.is_none() {
@@ -158,7 +161,7 @@ fn log_differences(access: &Access, source: &Shape, made: &Shape) {
 
 /// Warns if the destination's table expires items that the source keeps. Does nothing if the table's TTL setting cannot
 /// be read, because the permission to read it is optional.
-async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
+async fn warn_if_expiry_differs(access: &TableClient, source: &DynamoTableShape) {
     let table = access.table();
     if let Ok(Some(attribute)) = describe::expiry(access).await
         && source.expiry.as_ref() != Some(&attribute)
@@ -173,7 +176,7 @@ async fn warn_if_expiry_differs(access: &Access, source: &Shape) {
 }
 
 /// Records in the checkpoint table that the data table is being created.
-async fn mark_unfinished(access: &Access) -> Result<()> {
+async fn mark_unfinished(access: &TableClient) -> Result<()> {
     let (ours, item) = (
         &access.options().checkpoints,
         ledger::key(ledger::UNFINISHED, access.table()),
@@ -192,7 +195,7 @@ async fn mark_unfinished(access: &Access) -> Result<()> {
 }
 
 /// Whether driftless began to create the data table and has not finished it.
-async fn is_unfinished(access: &Access) -> Result<bool> {
+async fn is_unfinished(access: &TableClient) -> Result<bool> {
     let (ours, key) = (
         &access.options().checkpoints,
         ledger::key(ledger::UNFINISHED, access.table()),
@@ -213,7 +216,7 @@ async fn is_unfinished(access: &Access) -> Result<bool> {
 }
 
 /// Deletes the marker that [`mark_unfinished`] wrote.
-async fn mark_finished(access: &Access) -> Result<()> {
+async fn mark_finished(access: &TableClient) -> Result<()> {
     let (ours, key) = (
         &access.options().checkpoints,
         ledger::key(ledger::UNFINISHED, access.table()),
@@ -231,7 +234,11 @@ async fn mark_finished(access: &Access) -> Result<()> {
         .map(drop)
 }
 
-async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
+async fn make(
+    access: &TableClient,
+    name: &str,
+    shape: &DynamoTableShape,
+) -> Result<DescribedTable> {
     let attributes = definitions(shape)?;
     let (key, global) = (
         key_of(shape)?,
@@ -286,16 +293,16 @@ async fn make(access: &Access, name: &str, shape: &Shape) -> Result<Described> {
     };
     // `InUse` means that another process has created the table, or that the answer to the first try was lost.
     if let Err(error) = access.try_send(create).await?
-        && cause(&error) != Cause::InUse
+        && cause(&error) != DynamoErrorCause::InUse
     {
         return Err(access.fault(&format!("create table {name}"), &error));
     }
     wait(access, name).await
 }
 
-async fn wait(access: &Access, name: &str) -> Result<Described> {
+async fn wait(access: &TableClient, name: &str) -> Result<DescribedTable> {
     let ready = || async { Result::Ok(describe(access, name).await?.filter(|found| found.ready)) };
-    let polls = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1).within(READY_TIMEOUT);
+    let polls = RetryBackoff::new(POLL_PAUSES.0, POLL_PAUSES.1).within(READY_TIMEOUT);
     let late = || {
         Error::transient(format!(
             "cannot use table {name}: it is not ready after ten minutes"
@@ -307,7 +314,7 @@ async fn wait(access: &Access, name: &str) -> Result<Described> {
         .ok_or_else(late)
 }
 
-async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {
+async fn enable_expiry(access: &TableClient, shape: &DynamoTableShape) -> Result<()> {
     let Some(attribute) = &shape.expiry else {
         return Ok(());
     };
@@ -337,7 +344,7 @@ async fn enable_expiry(access: &Access, shape: &Shape) -> Result<()> {
     }
 }
 
-async fn enable_backups(access: &Access) -> Result<()> {
+async fn enable_backups(access: &TableClient) -> Result<()> {
     let backups = PointInTimeRecoverySpecification::builder()
         .point_in_time_recovery_enabled(true)
         .build();
@@ -358,14 +365,19 @@ async fn enable_backups(access: &Access) -> Result<()> {
 
 /// Sends a change of a table's settings. A table that has just become active refuses those for a while.
 async fn change_new_table<T, E: ApiError, F>(
-    access: &Access,
+    access: &TableClient,
     request: impl Fn(Client) -> F,
-) -> Result<Answer<T, E>>
+) -> Result<SdkResult<T, E>>
 where
-    F: Future<Output = Answer<T, E>>,
+    F: Future<Output = SdkResult<T, E>>,
 {
-    let is_early = |error| matches!(error, Cause::InUse | Cause::Missing | Cause::Limit);
-    Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1)
+    let is_early = |error| {
+        matches!(
+            error,
+            DynamoErrorCause::InUse | DynamoErrorCause::Missing | DynamoErrorCause::Limit
+        )
+    };
+    RetryBackoff::new(POLL_PAUSES.0, POLL_PAUSES.1)
         .within(READY_TIMEOUT)
         .retry(
             || access.try_send(&request),
@@ -374,8 +386,8 @@ where
         .await
 }
 
-fn definitions(shape: &Shape) -> Result<Vec<AttributeDefinition>> {
-    let one = |part: &Part| {
+fn definitions(shape: &DynamoTableShape) -> Result<Vec<AttributeDefinition>> {
+    let one = |part: &KeyAttributeShape| {
         let kind = ScalarAttributeType::from(part.kind.to_string().as_str());
         AttributeDefinition::builder()
             .attribute_name(&part.name)
@@ -390,7 +402,7 @@ fn definitions(shape: &Shape) -> Result<Vec<AttributeDefinition>> {
         .collect()
 }
 
-fn key_of(shape: &Shape) -> Result<Vec<KeySchemaElement>> {
+fn key_of(shape: &DynamoTableShape) -> Result<Vec<KeySchemaElement>> {
     let range = shape
         .range
         .as_ref()
@@ -411,7 +423,7 @@ fn element((name, hash): &(String, bool)) -> Result<KeySchemaElement> {
         .map_err(|_| incomplete())
 }
 
-fn projection(index: &Index) -> Projection {
+fn projection(index: &SecondaryIndexShape) -> Projection {
     let include = Some(index.include.clone()).filter(|names| !names.is_empty());
     let kind = ProjectionType::from(index.projection.as_str());
     Projection::builder()
@@ -420,7 +432,7 @@ fn projection(index: &Index) -> Projection {
         .build()
 }
 
-fn global(index: &Index) -> Result<GlobalSecondaryIndex> {
+fn global(index: &SecondaryIndexShape) -> Result<GlobalSecondaryIndex> {
     let key = index.key.iter().map(element).collect::<Result<_>>()?;
     GlobalSecondaryIndex::builder()
         .index_name(&index.name)
@@ -432,7 +444,7 @@ fn global(index: &Index) -> Result<GlobalSecondaryIndex> {
         .map_err(|_| incomplete())
 }
 
-fn local(index: &Index) -> Result<LocalSecondaryIndex> {
+fn local(index: &SecondaryIndexShape) -> Result<LocalSecondaryIndex> {
     let key = index.key.iter().map(element).collect::<Result<_>>()?;
     let local = LocalSecondaryIndex::builder()
         .index_name(&index.name)

@@ -26,7 +26,7 @@ const AT_ONCE: usize = 6;
 pub(crate) const MAX_KEYS: usize = REQUESTS * PROBE_KEYS;
 
 /// A range of keys that begin with the same characters.
-struct Branch {
+struct KeyPrefixRange {
     first: String,
     /// The end of the range, exclusive.
     end: String,
@@ -35,7 +35,7 @@ struct Branch {
     is_split: bool,
 }
 
-impl Branch {
+impl KeyPrefixRange {
     fn heavy(&self) -> bool {
         self.count >= PROBE_KEYS
     }
@@ -51,12 +51,12 @@ pub(crate) enum KeyQuery {
 }
 
 /// Sends the requests for keys, and counts how many more are allowed.
-struct Prober<A> {
+struct KeyProber<A> {
     ask: A,
     left: Mutex<usize>,
 }
 
-impl<A, F> Prober<A>
+impl<A, F> KeyProber<A>
 where
     A: Fn(String, String, KeyQuery) -> F,
     F: Future<Output = Result<Vec<String>>>,
@@ -74,7 +74,7 @@ where
 
     /// Splits the branch `whole` at the first character in which its keys differ. Returns the new branches in order, or
     /// `None` if the requests run out.
-    async fn split(&self, whole: &Branch) -> Result<Option<Vec<Branch>>> {
+    async fn split(&self, whole: &KeyPrefixRange) -> Result<Option<Vec<KeyPrefixRange>>> {
         let Some(last) = self
             .ask(&whole.first, &whole.end, KeyQuery::Last)
             .await?
@@ -106,7 +106,7 @@ where
             for keys in branches {
                 from = prefix_end(&keys[0], depth);
                 let end = from.clone().min(whole.end.clone());
-                found.push(Branch {
+                found.push(KeyPrefixRange {
                     first: keys[0].clone(),
                     end,
                     count: keys.len(),
@@ -135,7 +135,7 @@ where
     if parts < 2 {
         return Ok(Vec::new());
     }
-    let prober = Prober {
+    let prober = KeyProber {
         ask,
         left: Mutex::new(REQUESTS),
     };
@@ -146,14 +146,14 @@ where
     let Some(first) = seen.first() else {
         return Ok(Vec::new());
     };
-    let mut all = vec![Branch {
+    let mut all = vec![KeyPrefixRange {
         first: first.clone(),
         end: end.to_owned(),
         count: seen.len(),
         is_split: false,
     }];
     let (mut level, mut families) = (0..1, Vec::new());
-    let heavy = |all: &[Branch]| all.iter().filter(|branch| branch.heavy()).count();
+    let heavy = |all: &[KeyPrefixRange]| all.iter().filter(|branch| branch.heavy()).count();
     while (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
         let next = all.len();
         for some in level
@@ -186,7 +186,7 @@ where
 
 /// Returns how many keys `branches` have together. The count of a heavy branch that was not split is only a lower
 /// bound, so this function first raises that count to the mean count of the split branches.
-fn weigh(branches: &mut [Branch]) -> usize {
+fn weigh(branches: &mut [KeyPrefixRange]) -> usize {
     let known: Vec<usize> = branches
         .iter()
         .filter(|branch| branch.is_split)
@@ -202,7 +202,7 @@ fn weigh(branches: &mut [Branch]) -> usize {
     branches.iter().map(|branch| branch.count).sum()
 }
 
-fn evenly(branches: Vec<Branch>, parts: usize) -> Vec<String> {
+fn evenly(branches: Vec<KeyPrefixRange>, parts: usize) -> Vec<String> {
     let part = branches
         .iter()
         .map(|branch| branch.count)

@@ -8,16 +8,16 @@ use aws_sdk_dynamodb::types::{
 };
 use driftless_core::error::{Error, Result};
 
-use crate::connect::Access;
-use crate::fault::{Cause, cause};
-use crate::options::Role;
-use crate::shape::{Index, MaxThroughput, Part, Shape};
+use crate::connect::TableClient;
+use crate::fault::{DynamoErrorCause, cause};
+use crate::options::DynamoRole;
+use crate::shape::{DynamoTableShape, KeyAttributeShape, MaxThroughput, SecondaryIndexShape};
 
 /// A table, as the service describes it.
 #[derive(Clone, Debug)]
-pub(crate) struct Described {
+pub(crate) struct DescribedTable {
     /// The table's key, indexes and settings.
-    pub shape: Shape,
+    pub shape: DynamoTableShape,
     /// The table's id. A new table of the same name has another id.
     pub id: String,
     /// The table's ARN.
@@ -37,7 +37,7 @@ pub(crate) struct Described {
 }
 
 /// Reads the description of the table `name`; `None` if there is no such table.
-pub(crate) async fn describe(access: &Access, name: &str) -> Result<Option<Described>> {
+pub(crate) async fn describe(access: &TableClient, name: &str) -> Result<Option<DescribedTable>> {
     let attempt = format!("open table {name}");
     match access
         .try_send(|client| client.describe_table().table_name(name).send())
@@ -58,22 +58,22 @@ pub(crate) async fn describe(access: &Access, name: &str) -> Result<Option<Descr
             }
             Ok(Some(found))
         }
-        Err(error) if cause(&error) == Cause::Missing => Ok(None),
+        Err(error) if cause(&error) == DynamoErrorCause::Missing => Ok(None),
         Err(error) => Err(access.fault(&attempt, &error)),
     }
 }
 
 /// Reads the description of the data table. At a source, fails unless the table exists and is ready. At a destination,
 /// returns `None` if the table does not exist.
-pub(crate) async fn by_role(access: &Access) -> Result<Option<Described>> {
+pub(crate) async fn by_role(access: &TableClient) -> Result<Option<DescribedTable>> {
     match access.options().role {
-        Role::Source => present(access).await.map(Some),
-        Role::Sink => describe(access, access.table()).await,
+        DynamoRole::Source => present(access).await.map(Some),
+        DynamoRole::Sink => describe(access, access.table()).await,
     }
 }
 
 /// Reads the description of the data table. Fails unless the table exists and is ready.
-pub(crate) async fn present(access: &Access) -> Result<Described> {
+pub(crate) async fn present(access: &TableClient) -> Result<DescribedTable> {
     let name = access.table();
     match describe(access, name).await? {
         Some(table) if table.ready => Ok(table),
@@ -89,7 +89,7 @@ pub(crate) async fn present(access: &Access) -> Result<Described> {
 }
 
 /// Reads which attribute holds the expiry time of the data table's items; `None` if they do not expire.
-pub(crate) async fn expiry(access: &Access) -> Result<Option<String>> {
+pub(crate) async fn expiry(access: &TableClient) -> Result<Option<String>> {
     let attempt = format!("read the expiry setting of table {}", access.table());
     let answer = access
         .send(&attempt, |client| {
@@ -126,7 +126,7 @@ fn refuse_if_locked(table: &TableDescription) -> Result<()> {
     }))
 }
 
-fn read(table: &TableDescription) -> Result<Described> {
+fn read(table: &TableDescription) -> Result<DescribedTable> {
     refuse_if_locked(table)?;
     let attributes = table.attribute_definitions();
     let key = table.key_schema();
@@ -137,7 +137,7 @@ fn read(table: &TableDescription) -> Result<Described> {
     let hash = hash.ok_or_else(|| {
         Error::corrupt("DynamoDB's description of the table has no partition key")
     })?;
-    let named = |part: &Part| {
+    let named = |part: &KeyAttributeShape| {
         part.name == hash.name || range.as_ref().is_some_and(|range| range.name == part.name)
     };
     let others = attributes
@@ -156,7 +156,7 @@ fn read(table: &TableDescription) -> Result<Described> {
             .filter(|(read, write)| *read > 0 && *write > 0);
         units.filter(|_| !on_demand)
     };
-    let global = |index: &GlobalSecondaryIndexDescription| Index {
+    let global = |index: &GlobalSecondaryIndexDescription| SecondaryIndexShape {
         units: units_of(index.provisioned_throughput()),
         most: most_of(index.on_demand_throughput()),
         ..index_of(index.index_name(), index.key_schema(), index.projection())
@@ -177,7 +177,7 @@ fn read(table: &TableDescription) -> Result<Described> {
     let infrequent = table
         .table_class_summary()
         .and_then(|class| class.table_class());
-    Ok(Described {
+    Ok(DescribedTable {
         id: table
             .table_id()
             .map_or_else(|| fallback_id(table), str::to_owned),
@@ -199,7 +199,7 @@ fn read(table: &TableDescription) -> Result<Described> {
         has_legacy_layout: attributes
             .iter()
             .any(|attribute| attribute.attribute_name() == "Key"),
-        shape: Shape {
+        shape: DynamoTableShape {
             hash,
             range,
             others,
@@ -271,7 +271,7 @@ fn part(
     key: &[KeySchemaElement],
     role: &KeyType,
     attributes: &[AttributeDefinition],
-) -> Option<Part> {
+) -> Option<KeyAttributeShape> {
     let name = key
         .iter()
         .find(|element| element.key_type() == role)?
@@ -282,14 +282,14 @@ fn part(
         .map(defined)
 }
 
-fn defined(attribute: &AttributeDefinition) -> Part {
+fn defined(attribute: &AttributeDefinition) -> KeyAttributeShape {
     let kind = attribute
         .attribute_type()
         .as_str()
         .chars()
         .next()
         .unwrap_or('S');
-    Part {
+    KeyAttributeShape {
         name: attribute.attribute_name().to_owned(),
         kind,
     }
@@ -299,7 +299,7 @@ fn index_of(
     name: Option<&str>,
     key: &[KeySchemaElement],
     projection: Option<&Projection>,
-) -> Index {
+) -> SecondaryIndexShape {
     let kind = projection.and_then(|projection| projection.projection_type());
     let element = |element: &KeySchemaElement| {
         (
@@ -307,14 +307,14 @@ fn index_of(
             *element.key_type() == KeyType::Hash,
         )
     };
-    Index {
+    SecondaryIndexShape {
         name: name.unwrap_or_default().to_owned(),
         key: key.iter().map(element).collect(),
         projection: kind.map_or("ALL", |kind| kind.as_str()).to_owned(),
         include: projection
             .map(|projection| projection.non_key_attributes().to_vec())
             .unwrap_or_default(),
-        ..Index::default()
+        ..SecondaryIndexShape::default()
     }
 }
 
@@ -356,7 +356,7 @@ mod tests {
         ] {
             let error = read(&table().table_status(status).build()).unwrap_err();
             assert!(
-                error.fault() == driftless_core::error::Fault::Refused
+                error.fault() == driftless_core::error::ErrorKind::Refused
                     && error.to_string().contains(said),
                 "{error}"
             );

@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Largest;
+use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
-    Capacity, Facts, FreshLogin, Inspect, PipelineOptions, Replicas, SinkEndpoint, SourceEndpoint,
-    settings_of,
+    BackendInspector, FreshLogin, GlobalTableReplicas, ItemCapacity, PipelineOptions, SideSummary,
+    SinkEndpoint, SourceEndpoint, settings_of,
 };
-use driftless_core::model::{Checkpoint, Finding, Layout, Table};
+use driftless_core::model::{CheckFinding, Checkpoint, DataLayout, SourceTable};
 use driftless_core::passes;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
 use crate::{
-    Access, DynamoSink, DynamoSource, DynamoStore, Options, Role, check, clock, describe, iam,
-    units,
+    DynamoOptions, DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient, check, clock,
+    describe, iam, units,
 };
 
-pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
+pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
     let access = access(
         settings,
         pipeline,
-        Role::Source,
+        DynamoRole::Source,
         u32::try_from(pipeline.readers).unwrap_or(u32::MAX),
     );
     let source = Arc::new(DynamoSource::new(&access));
@@ -33,15 +33,15 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Sour
     }
 }
 
-pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
-    let access = access(settings, pipeline, Role::Sink, 1);
+pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
+    let access = access(settings, pipeline, DynamoRole::Sink, 1);
     let (sink, store) = (
         Arc::new(DynamoSink::new(&access)),
         Arc::new(DynamoStore::new(&access)),
     );
-    let capacity = Capacity {
+    let capacity = ItemCapacity {
         limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
-        largest: Largest::default(),
+        largest: ItemSizeLimit::default(),
         unit_price: Some(crate::cost::WRITE_UNIT),
         write_units: Some(|key, body| {
             Ok(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64)))
@@ -60,15 +60,20 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> SinkEn
     }
 }
 
-fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, readers: u32) -> Access {
+fn access(
+    settings: &DynamoOptions,
+    pipeline: &PipelineOptions<'_>,
+    role: DynamoRole,
+    readers: u32,
+) -> TableClient {
     let heartbeat_prefix =
-        (settings.layout == Layout::Cluster).then_some(pipeline.heartbeat_prefix);
-    let source = settings_of::<Options>(pipeline.source)
-        .filter(|_| role == Role::Sink)
+        (settings.layout == DataLayout::Cluster).then_some(pipeline.heartbeat_prefix);
+    let source = settings_of::<DynamoOptions>(pipeline.source)
+        .filter(|_| role == DynamoRole::Sink)
         .cloned()
         .map(Box::new);
     let (pipeline, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
-    Access::new(&Options {
+    TableClient::new(&DynamoOptions {
         pipeline,
         role,
         readers,
@@ -81,7 +86,7 @@ fn access(settings: &Options, pipeline: &PipelineOptions<'_>, role: Role, reader
 
 /// Returns the options for an IAM policy. Its ARNs contain the region, so a region that is set only in the
 /// environment is filled in.
-fn options_in_region(access: &Access) -> Options {
+fn options_in_region(access: &TableClient) -> DynamoOptions {
     let mut options = access.options().clone();
     if options.region.is_none() && options.profile.is_none() {
         let named = |name: &str| std::env::var(name).ok().filter(|region| !region.is_empty());
@@ -90,13 +95,13 @@ fn options_in_region(access: &Access) -> Options {
     options
 }
 
-/// Implements [`Inspect`] for one table.
+/// Implements [`BackendInspector`] for one table.
 struct TableInspector {
-    access: Access,
+    access: TableClient,
 }
 
-impl Inspect for TableInspector {
-    fn log_in(&self) -> Fut<'_, FreshLogin> {
+impl BackendInspector for TableInspector {
+    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
         Box::pin(async {
             let open = describe::by_role(&self.access).await?.map(|table| table.id);
             let fresh = describe::by_role(&self.access.reconnected().await?).await?;
@@ -117,7 +122,7 @@ impl Inspect for TableInspector {
     }
 
     /// Returns the unique id that DynamoDB gave the table.
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             let found = describe::by_role(&self.access).await?;
             Ok(found.map(|found| format!("dynamodb {}", found.id)))
@@ -125,14 +130,14 @@ impl Inspect for TableInspector {
     }
 
     /// Returns the ARN of the table, and those of its replicas if it belongs to a global table.
-    fn replicas(&self) -> Fut<'_, Option<Replicas>> {
+    fn replicas(&self) -> BoxedFuture<'_, Option<GlobalTableReplicas>> {
         Box::pin(async {
             let found = describe::describe(&self.access, self.access.table()).await?;
             Ok(found.map(|found| (found.arn, found.replicas)))
         })
     }
 
-    fn lineage(&self) -> Fut<'_, Option<String>> {
+    fn lineage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(Some(describe::present(&self.access).await?.id)) })
     }
 
@@ -140,7 +145,7 @@ impl Inspect for TableInspector {
         &'a self,
         lineage: Option<&'a str>,
         _: &'a Checkpoint,
-    ) -> Fut<'a, Option<String>> {
+    ) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async move {
             let is_new = lineage.is_some() && self.lineage().await?.as_deref() != lineage;
             Ok(is_new
@@ -148,7 +153,7 @@ impl Inspect for TableInspector {
         })
     }
 
-    fn server_findings<'a>(&'a self, storage: &'a Value) -> Fut<'a, Vec<Finding>> {
+    fn server_findings<'a>(&'a self, storage: &'a Value) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
             let found = describe::describe(&self.access, self.access.table()).await?;
             Ok(Vec::from_iter(found.and_then(|table| {
@@ -157,16 +162,16 @@ impl Inspect for TableInspector {
         })
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async { Ok(Box::pin(check::findings(&self.access)).await) })
     }
 
-    fn facts<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
+    fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
         Box::pin(async {
-            let (access, mut facts) = (&self.access, Facts::default());
+            let (access, mut facts) = (&self.access, SideSummary::default());
             facts.clock_ahead = clock::ahead(access).await?;
             // Teleport sets the expiry of its own tables, so only a raw table's expiry needs a check.
-            if access.options().layout == Layout::Raw
+            if access.options().layout == DataLayout::Raw
                 && describe::describe(access, access.table()).await?.is_some()
             {
                 // If an access policy forbids this request, the expiry stays unknown.

@@ -13,7 +13,7 @@ use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_dynamodb::types::CancellationReason;
 use driftless_aws::fault::{DENIED, because, chain, describe_response, find_cause, status};
-use driftless_core::error::{Error, Fault, root_cause};
+use driftless_core::error::{Error, ErrorKind, root_cause};
 
 /// The error type of any call of the AWS client.
 pub trait ApiError: ProvideErrorMetadata + StdError + Send + Sync + 'static {}
@@ -22,7 +22,7 @@ impl<E: ProvideErrorMetadata + StdError + Send + Sync + 'static> ApiError for E 
 
 /// The cause of an error, for callers that react differently to some causes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum DynamoErrorCause {
     /// The table does not exist.
     Missing,
     /// The table is being created, changed or removed.
@@ -62,67 +62,69 @@ pub(crate) enum Cause {
 }
 
 /// Returns the cause of an error of the AWS client.
-pub(crate) fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> Cause {
+pub(crate) fn cause<E: ApiError, R: Debug + 'static>(error: &SdkError<E, R>) -> DynamoErrorCause {
     match error {
         SdkError::ServiceError(service) => {
             let meta = service.err();
             if meta.code().is_none() && status(service.raw()).is_some_and(|status| status < 300) {
-                return Cause::Unreadable;
+                return DynamoErrorCause::Unreadable;
             }
             match of_code(
                 meta.code().unwrap_or_default(),
                 meta.message().unwrap_or_default(),
             ) {
-                Cause::Unavailable
+                DynamoErrorCause::Unavailable
                     if meta.code().is_some() && status(service.raw()) == Some(400) =>
                 {
-                    Cause::Unknown
+                    DynamoErrorCause::Unknown
                 }
                 cause => cause,
             }
         }
-        SdkError::ResponseError(_) => Cause::Unreadable,
+        SdkError::ResponseError(_) => DynamoErrorCause::Unreadable,
         // Credentials were loaded once at startup. If they are missing now, their provider is unavailable.
-        _ if find_cause::<CredentialsError>(error).is_some() => Cause::Expired,
-        SdkError::ConstructionFailure(_) => Cause::BadConfig,
-        SdkError::DispatchFailure(failure) if failure.is_user() => Cause::BadConfig,
-        _ => Cause::Unavailable,
+        _ if find_cause::<CredentialsError>(error).is_some() => DynamoErrorCause::Expired,
+        SdkError::ConstructionFailure(_) => DynamoErrorCause::BadConfig,
+        SdkError::DispatchFailure(failure) if failure.is_user() => DynamoErrorCause::BadConfig,
+        _ => DynamoErrorCause::Unavailable,
     }
 }
 
 /// Returns why an action of a canceled transaction failed; `None` if the action did not fail.
-pub(crate) fn of_reason(reason: &CancellationReason) -> Option<Cause> {
+pub(crate) fn of_reason(reason: &CancellationReason) -> Option<DynamoErrorCause> {
     let code = reason.code().filter(|code| *code != "None")?;
     Some(of_code(code, reason.message().unwrap_or_default()))
 }
 
 /// Maps an error code to its cause. The code comes from a failed request, or from an action of a canceled transaction.
-fn of_code(code: &str, message: &str) -> Cause {
+fn of_code(code: &str, message: &str) -> DynamoErrorCause {
     match code {
-        "ResourceNotFoundException" | "TableNotFoundException" => Cause::Missing,
+        "ResourceNotFoundException" | "TableNotFoundException" => DynamoErrorCause::Missing,
         "ResourceInUseException"
         | "TableInUseException"
-        | "ContinuousBackupsUnavailableException" => Cause::InUse,
+        | "ContinuousBackupsUnavailableException" => DynamoErrorCause::InUse,
         "ProvisionedThroughputExceededException"
         | "ProvisionedThroughputExceeded"
         | "ThrottlingException"
         | "ThrottlingError"
         | "Throttling"
-        | "RequestLimitExceeded" => Cause::Throttled,
+        | "RequestLimitExceeded" => DynamoErrorCause::Throttled,
         "TransactionConflictException"
         | "TransactionConflict"
         | "TransactionInProgressException"
-        | "ReplicatedWriteConflictException" => Cause::Conflict,
-        "TransactionCanceledException" => Cause::Canceled,
-        "ConditionalCheckFailedException" | "ConditionalCheckFailed" => Cause::ConditionFailed,
-        _ if DENIED.contains(&code) => Cause::Denied,
+        | "ReplicatedWriteConflictException" => DynamoErrorCause::Conflict,
+        "TransactionCanceledException" => DynamoErrorCause::Canceled,
+        "ConditionalCheckFailedException" | "ConditionalCheckFailed" => {
+            DynamoErrorCause::ConditionFailed
+        }
+        _ if DENIED.contains(&code) => DynamoErrorCause::Denied,
         // The clock of this machine or of the service is off by minutes. The client learns the difference from this
         // answer, and corrects the time of the next request.
         "InvalidSignatureException"
             if message.contains("Signature expired")
                 || message.contains("Signature not yet current") =>
         {
-            Cause::Expired
+            DynamoErrorCause::Expired
         }
         "UnrecognizedClientException"
         | "InvalidSignatureException"
@@ -130,27 +132,27 @@ fn of_code(code: &str, message: &str) -> Cause {
         | "MissingAuthenticationTokenException"
         | "MissingAuthenticationToken"
         | "IncompleteSignatureException"
-        | "SignatureDoesNotMatch" => Cause::BadCredentials,
-        "ExpiredTokenException" | "ExpiredToken" | "RequestExpired" => Cause::Expired,
-        "LimitExceededException" => Cause::Limit,
+        | "SignatureDoesNotMatch" => DynamoErrorCause::BadCredentials,
+        "ExpiredTokenException" | "ExpiredToken" | "RequestExpired" => DynamoErrorCause::Expired,
+        "LimitExceededException" => DynamoErrorCause::Limit,
         "ItemCollectionSizeLimitExceededException" | "ItemCollectionSizeLimitExceeded" => {
-            Cause::TooLarge
+            DynamoErrorCause::TooLarge
         }
         // This case must come before the search for "size": the message may name an attribute with that word.
         "ValidationException" | "ValidationError" if is_index_mismatch(message) => {
-            Cause::IndexMismatch
+            DynamoErrorCause::IndexMismatch
         }
         "ValidationException" | "ValidationError"
             if message.to_ascii_lowercase().contains("size") =>
         {
-            Cause::TooLarge
+            DynamoErrorCause::TooLarge
         }
-        "UnknownOperationException" => Cause::Unsupported,
+        "UnknownOperationException" => DynamoErrorCause::Unsupported,
         "ValidationException"
         | "ValidationError"
         | "SerializationException"
-        | "IdempotentParameterMismatchException" => Cause::InvalidRequest,
-        _ => Cause::Unavailable,
+        | "IdempotentParameterMismatchException" => DynamoErrorCause::InvalidRequest,
+        _ => DynamoErrorCause::Unavailable,
     }
 }
 
@@ -212,7 +214,9 @@ pub(crate) fn fault<E: ApiError, R: Debug + 'static>(
     let cause = cause(error);
     let said = match error {
         SdkError::ServiceError(service) => Some(describe_response(service.err(), service.raw())),
-        SdkError::DispatchFailure(_) | SdkError::TimeoutError(_) if cause == Cause::Unavailable => {
+        SdkError::DispatchFailure(_) | SdkError::TimeoutError(_)
+            if cause == DynamoErrorCause::Unavailable =>
+        {
             Some(root_cause(error))
         }
         _ => by_system(error),
@@ -221,70 +225,77 @@ pub(crate) fn fault<E: ApiError, R: Debug + 'static>(
 }
 
 /// Builds the error for `cause`, for callers that have no error of the AWS client. `attempt` says what was being done.
-pub(crate) fn of_cause(attempt: &str, cause: Cause) -> Error {
+pub(crate) fn of_cause(attempt: &str, cause: DynamoErrorCause) -> Error {
     let (fault, what) = match cause {
-        Cause::Missing => (
-            Fault::Refused,
+        DynamoErrorCause::Missing => (
+            ErrorKind::Refused,
             "the table does not exist; check `table_name`, `region` and the account",
         ),
-        Cause::InUse => (
-            Fault::Transient,
+        DynamoErrorCause::InUse => (
+            ErrorKind::Transient,
             "the table is being created, changed or deleted",
         ),
-        Cause::Throttled => (
-            Fault::Throttled(Duration::from_secs(1)),
+        DynamoErrorCause::Throttled => (
+            ErrorKind::Throttled(Duration::from_secs(1)),
             "the capacity of the table, or a limit of the account, is used up",
         ),
-        Cause::Conflict => (
-            Fault::Transient,
+        DynamoErrorCause::Conflict => (
+            ErrorKind::Transient,
             "another transaction is changing the same items",
         ),
-        Cause::Canceled => (Fault::Transient, "DynamoDB canceled the transaction"),
-        Cause::ConditionFailed => (Fault::Bug, "a condition of the request does not hold"),
-        Cause::Denied => (Fault::Refused, "AWS does not allow this"),
-        Cause::BadCredentials => (
-            Fault::Refused,
+        DynamoErrorCause::Canceled => (ErrorKind::Transient, "DynamoDB canceled the transaction"),
+        DynamoErrorCause::ConditionFailed => {
+            (ErrorKind::Bug, "a condition of the request does not hold")
+        }
+        DynamoErrorCause::Denied => (ErrorKind::Refused, "AWS does not allow this"),
+        DynamoErrorCause::BadCredentials => (
+            ErrorKind::Refused,
             "AWS rejects the credentials; check them and this machine's clock",
         ),
-        Cause::Expired => (
-            Fault::Transient,
+        DynamoErrorCause::Expired => (
+            ErrorKind::Transient,
             "the credentials have expired, or a clock is wrong",
         ),
-        Cause::TooLarge => (
-            Fault::Rejected,
+        DynamoErrorCause::TooLarge => (
+            ErrorKind::Rejected,
             "an item, or a key of an index, is larger than DynamoDB allows",
         ),
-        Cause::IndexMismatch => (Fault::Rejected, "an index of the table cannot hold an item"),
-        Cause::Limit => (
-            Fault::Transient,
+        DynamoErrorCause::IndexMismatch => (
+            ErrorKind::Rejected,
+            "an index of the table cannot hold an item",
+        ),
+        DynamoErrorCause::Limit => (
+            ErrorKind::Transient,
             "the account has reached its limit of tables, or of simultaneous changes to tables",
         ),
-        Cause::BadConfig => (
-            Fault::Config,
+        DynamoErrorCause::BadConfig => (
+            ErrorKind::Config,
             "the AWS client rejects the settings; check `region` and `endpoint`",
         ),
-        Cause::Unavailable => (
-            Fault::Transient,
+        DynamoErrorCause::Unavailable => (
+            ErrorKind::Transient,
             "DynamoDB does not answer or is unavailable",
         ),
-        Cause::Unreadable => (
-            Fault::Transient,
+        DynamoErrorCause::Unreadable => (
+            ErrorKind::Transient,
             "the answer is truncated, or not from DynamoDB; check `endpoint`, and any proxy in front of it",
         ),
-        Cause::Unsupported => (
-            Fault::Config,
+        DynamoErrorCause::Unsupported => (
+            ErrorKind::Config,
             "the server does not support this DynamoDB request; check `endpoint`",
         ),
-        Cause::Unknown => (
-            Fault::Rejected,
+        DynamoErrorCause::Unknown => (
+            ErrorKind::Rejected,
             "DynamoDB rejects the request; look up the code in its documentation",
         ),
-        Cause::InvalidRequest => (Fault::Bug, "DynamoDB rejects the request as invalid"),
+        DynamoErrorCause::InvalidRequest => {
+            (ErrorKind::Bug, "DynamoDB rejects the request as invalid")
+        }
     };
 
     let error = Error::new(fault, format!("cannot {attempt}: {what}"));
     match cause {
-        Cause::Denied => error.with_remedy(
+        DynamoErrorCause::Denied => error.with_remedy(
             "See the policy that it needs",
             "driftless check --print-iam",
         ),
@@ -370,64 +381,79 @@ mod tests {
 
     #[test]
     fn each_error_code_has_its_cause_and_fault() {
-        use Cause::*;
+        use DynamoErrorCause::*;
         for (code, message, wanted, reaction) in [
             (
                 "ResourceNotFoundException",
                 "Requested resource not found",
                 Missing,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
             (
                 "ThrottlingException",
                 "",
                 Throttled,
-                Fault::Throttled(Duration::from_secs(1)),
+                ErrorKind::Throttled(Duration::from_secs(1)),
             ),
             (
                 "ProvisionedThroughputExceededException",
                 "",
                 Throttled,
-                Fault::Throttled(Duration::from_secs(1)),
+                ErrorKind::Throttled(Duration::from_secs(1)),
             ),
-            ("TransactionConflict", "", Conflict, Fault::Transient),
+            ("TransactionConflict", "", Conflict, ErrorKind::Transient),
             (
                 "UnrecognizedClientException",
                 "",
                 BadCredentials,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
-            ("ExpiredTokenException", "", Expired, Fault::Transient),
+            ("ExpiredTokenException", "", Expired, ErrorKind::Transient),
             (
                 "InvalidSignatureException",
                 "Signature expired: 20260401T1200Z is now earlier than",
                 Expired,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 "InvalidSignatureException",
                 "The request signature we calculated does not match",
                 BadCredentials,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
-            ("AccessDeniedException", "", Denied, Fault::Refused),
+            ("AccessDeniedException", "", Denied, ErrorKind::Refused),
             (
                 "ValidationException",
                 "Item size has exceeded the maximum allowed size",
                 TooLarge,
-                Fault::Rejected,
+                ErrorKind::Rejected,
             ),
             (
                 "ValidationException",
                 "One or more parameter values were invalid",
                 InvalidRequest,
-                Fault::Bug,
+                ErrorKind::Bug,
             ),
-            ("ValidationError", MISMATCH, IndexMismatch, Fault::Rejected),
-            ("ValidationException", EMPTY, IndexMismatch, Fault::Rejected),
-            ("UnknownOperationException", "", Unsupported, Fault::Config),
-            ("InternalServerError", "", Unavailable, Fault::Transient),
-            ("SomethingNew", "", Unavailable, Fault::Transient),
+            (
+                "ValidationError",
+                MISMATCH,
+                IndexMismatch,
+                ErrorKind::Rejected,
+            ),
+            (
+                "ValidationException",
+                EMPTY,
+                IndexMismatch,
+                ErrorKind::Rejected,
+            ),
+            (
+                "UnknownOperationException",
+                "",
+                Unsupported,
+                ErrorKind::Config,
+            ),
+            ("InternalServerError", "", Unavailable, ErrorKind::Transient),
+            ("SomethingNew", "", Unavailable, ErrorKind::Transient),
         ] {
             let error = said(code, message);
             assert_eq!(cause(&error), wanted, "{code}");
@@ -461,27 +487,27 @@ mod tests {
         let missing = || CredentialsError::not_loaded("planted");
         let wrapped =
             SdkError::<Said, ()>::dispatch_failure(ConnectorError::other(missing().into(), None));
-        assert_eq!(cause(&wrapped), Cause::Expired);
+        assert_eq!(cause(&wrapped), DynamoErrorCause::Expired);
         assert_eq!(
             cause(&SdkError::<Said, ()>::timeout_error("planted")),
-            Cause::Unavailable
+            DynamoErrorCause::Unavailable
         );
         // At startup, missing credentials are an operator's mistake, unless their provider does not answer.
         let told = |error| of_credentials("find credentials", "there are none", &error);
-        assert_eq!(told(missing()).fault(), Fault::Refused);
+        assert_eq!(told(missing()).fault(), ErrorKind::Refused);
         let people = "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: credentials-login.  ";
         let people = told(CredentialsError::invalid_configuration(people));
         assert!(
-            people.fault() == Fault::Config && people.to_string().contains("`aws login`"),
+            people.fault() == ErrorKind::Config && people.to_string().contains("`aws login`"),
             "{people}"
         );
         assert!(!told(missing()).to_string().contains("planted"));
         let away = SdkError::<Said, ()>::dispatch_failure(ConnectorError::io("planted".into()));
         assert_eq!(
             told(CredentialsError::provider_error(away)).fault(),
-            Fault::Transient
+            ErrorKind::Transient
         );
         let refused = CredentialsError::provider_error(said("AccessDenied", "planted"));
-        assert_eq!(told(refused).fault(), Fault::Refused);
+        assert_eq!(told(refused).fault(), ErrorKind::Refused);
     }
 }

@@ -1,10 +1,10 @@
 //! Writes the AWS policies for a table: one for driftless, and one for auth servers. Pure.
 
 use driftless_aws::{allow_key, partition};
-use driftless_core::model::Layout;
+use driftless_core::model::DataLayout;
 use serde_json::{Value, json};
 
-use crate::options::{Options, Role};
+use crate::options::{DynamoOptions, DynamoRole};
 
 /// The IAM actions that a Teleport auth server needs on its table and the table's stream. Taken from "DynamoDB backend"
 /// in Teleport's reference. `CreateTable` is left out: with a wrong name or region, the server would create an empty
@@ -30,7 +30,7 @@ const SERVER: [&str; 17] = [
 ];
 
 /// Returns the policy that auth servers need to use the table as their backend.
-pub(crate) fn server_policy(options: &Options) -> Value {
+pub(crate) fn server_policy(options: &DynamoOptions) -> Value {
     let part = if options.is_audit { "index" } else { "stream" };
     let mut allowed = vec![
         allow(options, &options.table, &SERVER),
@@ -60,7 +60,7 @@ pub(crate) fn server_policy(options: &Options) -> Value {
 
 /// Returns a policy statement that allows `actions` on the resource `table/<table>`: a table or, for example, its
 /// stream. The statement applies to every account. If no region is configured, it applies to every region, too.
-fn allow(options: &Options, table: &str, actions: &[&str]) -> Value {
+fn allow(options: &DynamoOptions, table: &str, actions: &[&str]) -> Value {
     let region = options.region.as_deref().unwrap_or("*");
     let actions: Vec<_> = actions
         .iter()
@@ -75,35 +75,35 @@ fn allow(options: &Options, table: &str, actions: &[&str]) -> Value {
 
 /// What an action is allowed on.
 #[derive(Clone, Copy)]
-pub(crate) enum Resource {
+pub(crate) enum IamResource {
     Table,
     Stream,
     Checkpoints,
 }
 
 /// Returns the actions that a side needs. The policy and `check` both come from this.
-pub(crate) fn grants(options: &Options) -> Vec<(Resource, Vec<&'static str>)> {
+pub(crate) fn grants(options: &DynamoOptions) -> Vec<(IamResource, Vec<&'static str>)> {
     let mut table = vec![
         "DescribeTable",
         "DescribeTimeToLive",
         "DescribeContinuousBackups",
         "BatchGetItem",
     ];
-    if options.role == Role::Source {
-        table.push(if options.layout == Layout::Raw {
+    if options.role == DynamoRole::Source {
+        table.push(if options.layout == DataLayout::Raw {
             "Scan"
         } else {
             "Query"
         });
         table.extend(options.manage_stream.then_some("UpdateTable"));
         return vec![
-            (Resource::Table, table),
+            (IamResource::Table, table),
             (
-                Resource::Stream,
+                IamResource::Stream,
                 vec!["DescribeStream", "GetShardIterator", "GetRecords"],
             ),
             // If this table is a copy that was promoted, its checkpoint table holds the mark of the promotion.
-            (Resource::Checkpoints, vec!["Query", "GetItem"]),
+            (IamResource::Checkpoints, vec!["Query", "GetItem"]),
         ];
     }
 
@@ -131,26 +131,26 @@ pub(crate) fn grants(options: &Options) -> Vec<(Resource, Vec<&'static str>)> {
         "ConditionCheckItem",
     ];
     vec![
-        (Resource::Table, table),
-        (Resource::Checkpoints, checkpoints),
+        (IamResource::Table, table),
+        (IamResource::Checkpoints, checkpoints),
     ]
 }
 
 /// Returns the actions that a side needs on its `sse_kms_key`.
-pub(crate) fn key_actions(options: &Options) -> &'static [&'static str] {
+pub(crate) fn key_actions(options: &DynamoOptions) -> &'static [&'static str] {
     match (&options.kms_key, options.role) {
         (None, _) => &[],
-        (Some(_), Role::Source) => &["kms:Decrypt"],
-        (Some(_), Role::Sink) => &["kms:Decrypt", "kms:DescribeKey", "kms:CreateGrant"],
+        (Some(_), DynamoRole::Source) => &["kms:Decrypt"],
+        (Some(_), DynamoRole::Sink) => &["kms:Decrypt", "kms:DescribeKey", "kms:CreateGrant"],
     }
 }
 
 /// Returns the policy for the side with these `options`.
-pub(crate) fn policy(options: &Options) -> Value {
-    let statement = |(resource, actions): (Resource, Vec<_>)| match resource {
-        Resource::Table => allow(options, &options.table, &actions),
-        Resource::Stream => allow(options, &format!("{}/stream/*", options.table), &actions),
-        Resource::Checkpoints => allow(options, &options.checkpoints, &actions),
+pub(crate) fn policy(options: &DynamoOptions) -> Value {
+    let statement = |(resource, actions): (IamResource, Vec<_>)| match resource {
+        IamResource::Table => allow(options, &options.table, &actions),
+        IamResource::Stream => allow(options, &format!("{}/stream/*", options.table), &actions),
+        IamResource::Checkpoints => allow(options, &options.checkpoints, &actions),
     };
     let mut statements: Vec<_> = grants(options).into_iter().map(statement).collect();
     statements.extend(
@@ -173,9 +173,9 @@ mod tests {
 
     #[test]
     fn iam_policy_grants_the_minimum_on_named_tables() {
-        let options = Options {
+        let options = DynamoOptions {
             region: Some("cn-north-1".into()),
-            ..Options::new("s", Role::Source, "teleport")
+            ..DynamoOptions::new("s", DynamoRole::Source, "teleport")
         };
         let text = policy(&options).to_string();
         assert!(
@@ -190,7 +190,7 @@ mod tests {
             assert!(!text.contains(word), "{word}: {text}");
         }
         let role = Some("arn:aws:iam::1:role/r".into());
-        let text = policy(&Options {
+        let text = policy(&DynamoOptions {
             manage_stream: true,
             role_arn: role,
             ..options
@@ -200,12 +200,13 @@ mod tests {
             text.contains("dynamodb:UpdateTable\"") && text.contains("sts:AssumeRole"),
             "{text}"
         );
-        let sink = policy(&Options::new("s", Role::Sink, "teleport")).to_string();
+        let sink = policy(&DynamoOptions::new("s", DynamoRole::Sink, "teleport")).to_string();
         assert!(
             sink.contains("table/teleport_driftless\"") && !sink.contains("table/*"),
             "{sink}"
         );
-        let server = server_policy(&Options::new("s", Role::Sink, "teleport")).to_string();
+        let server =
+            server_policy(&DynamoOptions::new("s", DynamoRole::Sink, "teleport")).to_string();
         assert!(
             server.contains("table/teleport/stream/*\"")
                 && server.contains("table/teleport_driftless\""),

@@ -6,16 +6,16 @@
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{Get, TransactGetItem};
-use driftless_core::conditional::{CONFLICTS, Neighbours, StoredPipeline};
+use driftless_core::conditional::{CONFLICTS, NeighbourPipelines, StoredPipeline};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::PipelineId;
 
-use crate::body::Attributes;
-use crate::connect::Access;
+use crate::body::ItemAttributes;
+use crate::connect::TableClient;
 use crate::create;
-use crate::fault::{Cause, cause};
+use crate::fault::{DynamoErrorCause, cause};
 use crate::ledger::{
-    Own, SLOTS, StoredLane, s, {self},
+    DynamoLaneRecord, DynamoLedgerFields, SLOTS, s, {self},
 };
 use crate::txn::incomplete;
 
@@ -24,12 +24,12 @@ use crate::txn::incomplete;
 /// # Errors
 /// Refused, if the table is missing although this process `has_claimed` there. The service may only say so for a while.
 pub(crate) async fn read(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
     has_claimed: bool,
-) -> Result<Option<StoredPipeline<Own>>> {
+) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
     let attempt = format!("read the record of pipeline {pipeline}");
-    let (mut items, mut start) = (Vec::new(), None::<Attributes>);
+    let (mut items, mut start) = (Vec::new(), None::<ItemAttributes>);
     loop {
         let query = |client: Client| {
             client
@@ -44,14 +44,14 @@ pub(crate) async fn read(
         };
         let answer = match access.try_send(query).await? {
             Ok(answer) => answer,
-            Err(error) if cause(&error) == Cause::Missing && has_claimed => {
+            Err(error) if cause(&error) == DynamoErrorCause::Missing && has_claimed => {
                 return Err(Error::refused(format!(
                     "cannot {attempt}: table {} is not found any more; if it was deleted, \
                      restart `driftless run` to copy everything again",
                     access.options().checkpoints
                 )));
             }
-            Err(error) if cause(&error) == Cause::Missing => return Ok(None),
+            Err(error) if cause(&error) == DynamoErrorCause::Missing => return Ok(None),
             Err(error) => return Err(access.fault(&attempt, &error)),
         };
         items.extend(answer.items.unwrap_or_default());
@@ -64,11 +64,11 @@ pub(crate) async fn read(
 
 /// Reads the records of the lane `number` in one transaction. Returns the lane, or `None` if it has no record.
 pub(crate) async fn lane(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
     division: &str,
     number: u16,
-) -> Result<Option<StoredLane>> {
+) -> Result<Option<DynamoLaneRecord>> {
     let mut records = vec![
         ledger::lane(division, number),
         ledger::keepalive(division, number),
@@ -93,7 +93,7 @@ pub(crate) async fn lane(
     // The read is canceled while a commit changes one of the items.
     let answer = CONFLICTS.retry(
         || access.try_send(get_all),
-        |answer| matches!(answer, Ok(Err(error)) if cause(error) == Cause::Canceled),
+        |answer| matches!(answer, Ok(Err(error)) if cause(error) == DynamoErrorCause::Canceled),
     );
     let answer = answer.await?.map_err(|error| {
         access.fault(
@@ -108,7 +108,7 @@ pub(crate) async fn lane(
         .map(|part| part.item);
     let (found, keepalive) = (items.next().flatten(), items.next().flatten());
     let Some(found) = found else { return Ok(None) };
-    let mut lane = StoredLane::read(&found)?;
+    let mut lane = DynamoLaneRecord::read(&found)?;
     for (slot, item) in items
         .enumerate()
         .filter_map(|(slot, item)| Some((slot, item?)))
@@ -116,26 +116,26 @@ pub(crate) async fn lane(
         lane.slots.insert(slot, ledger::read_positions(&item)?);
     }
     lane.keepalive = keepalive
-        .map(|keepalive| StoredLane::read_keepalive(&keepalive))
+        .map(|keepalive| DynamoLaneRecord::read_keepalive(&keepalive))
         .transpose()?
         .unwrap_or_default();
     Ok(Some(lane))
 }
 
-/// Finds the other pipelines that write to the same table as `pipeline`. [`Neighbours::proof`] names the pipeline that
+/// Finds the other pipelines that write to the same table as `pipeline`. [`NeighbourPipelines::proof`] names the pipeline that
 /// has reserved the table, if any. That pipeline may have no record, if an operator has deleted the record by hand.
 pub(crate) async fn neighbours(
-    access: &Access,
+    access: &TableClient,
     pipeline: &PipelineId,
-) -> Result<Neighbours<Option<String>>> {
-    let mut found = Neighbours {
+) -> Result<NeighbourPipelines<Option<String>>> {
+    let mut found = NeighbourPipelines {
         pipelines: Vec::new(),
         proof: None,
     };
     if create::find_checkpoint_table(access).await?.is_none() {
         return Ok(found);
     }
-    let mut start = None::<Attributes>;
+    let mut start = None::<ItemAttributes>;
     loop {
         let scan = |client: Client| {
             client

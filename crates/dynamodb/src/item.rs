@@ -7,10 +7,10 @@
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros};
+use driftless_core::model::{BackendItem, UnixMicros};
 
 use crate::body::{
-    Attributes, Simple, {self},
+    AttributeRef, ItemAttributes, {self},
 };
 use crate::number;
 
@@ -26,7 +26,7 @@ const SECOND: i128 = 1_000_000_000;
 
 /// The parts of an item that Teleport reads, borrowed from the item's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct View<'a> {
+pub struct TeleportItemRef<'a> {
     /// The item's value.
     pub value: &'a [u8],
     /// The item's expiry time, in seconds since the Unix epoch; `None` if it never expires.
@@ -35,18 +35,18 @@ pub struct View<'a> {
     pub revision: &'a str,
 }
 
-impl<'a> View<'a> {
+impl<'a> TeleportItemRef<'a> {
     /// Finds the parts of an item in the body `bytes`.
     pub fn of(bytes: &'a [u8]) -> Result<Self> {
         let (mut view, mut readable) = (Self::default(), true);
         body::each(bytes, |name, value| match (name, value) {
-            (VALUE, Simple::B(value)) => view.value = value,
-            (VALUE, Simple::S(value)) => view.value = value.as_bytes(),
-            (REVISION, Simple::S(revision)) => view.revision = revision,
-            (EXPIRES, Simple::N(text)) => {
+            (VALUE, AttributeRef::B(value)) => view.value = value,
+            (VALUE, AttributeRef::S(value)) => view.value = value.as_bytes(),
+            (REVISION, AttributeRef::S(revision)) => view.revision = revision,
+            (EXPIRES, AttributeRef::N(text)) => {
                 view.expires = number::seconds(text).filter(|at| *at != 0)
             }
-            (VALUE, Simple::Null) | (EXPIRES | REVISION, _) => {}
+            (VALUE, AttributeRef::Null) | (EXPIRES | REVISION, _) => {}
             (VALUE, _) => readable = false,
             _ => {}
         })?;
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
     }
 
     /// Whether the item has expired at `now`.
-    pub fn expired(&self, now: Micros) -> bool {
+    pub fn expired(&self, now: UnixMicros) -> bool {
         self.expires
             .is_some_and(|at| i128::from(at) * 1_000_000 <= i128::from(now))
     }
@@ -68,7 +68,7 @@ impl<'a> View<'a> {
 const REMOVED_FOR: i64 = 5 * 365 * 24 * 3600;
 
 /// Whether DynamoDB's TTL treats the item in the body `bytes` as expired at `now`. `attribute` is the TTL attribute.
-pub(crate) fn expired_on(attribute: &str, bytes: &[u8], now: Micros) -> Result<bool> {
+pub(crate) fn expired_on(attribute: &str, bytes: &[u8], now: UnixMicros) -> Result<bool> {
     let now = now.div_euclid(1_000_000);
     let is_past = |at: i64| at <= now && at > now.saturating_sub(REMOVED_FOR);
     Ok(expiry_on(attribute, bytes)?.is_some_and(is_past))
@@ -78,7 +78,7 @@ pub(crate) fn expired_on(attribute: &str, bytes: &[u8], now: Micros) -> Result<b
 pub(crate) fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
     let mut expiry = None;
     body::each(bytes, |name, value| {
-        if let (true, Simple::N(text)) = (name == attribute, value) {
+        if let (true, AttributeRef::N(text)) = (name == attribute, value) {
             expiry = number::seconds(text);
         }
     })?;
@@ -86,9 +86,9 @@ pub(crate) fn expiry_on(attribute: &str, bytes: &[u8]) -> Result<Option<i64>> {
 }
 
 /// Decodes the item in the body `bytes`.
-pub fn to_item(bytes: &[u8]) -> Result<Item> {
-    let view = View::of(bytes)?;
-    Ok(Item {
+pub fn to_item(bytes: &[u8]) -> Result<BackendItem> {
+    let view = TeleportItemRef::of(bytes)?;
+    Ok(BackendItem {
         value: view.value.to_vec(),
         expires: view.expires.map(|at| i128::from(at) * SECOND),
         revision: view.revision.as_bytes().to_vec(),
@@ -97,8 +97,8 @@ pub fn to_item(bytes: &[u8]) -> Result<Item> {
 
 /// Encodes an item of another backend, and appends the body to `out`. `at` is the time at which the item was written.
 /// The expiry is rounded up to a second.
-pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
-    let mut all = Attributes::with_capacity(4);
+pub fn from_item(item: &BackendItem, at: UnixMicros, out: &mut Vec<u8>) -> Result<()> {
+    let mut all = ItemAttributes::with_capacity(4);
     let mut put = |name: &str, value| drop(all.insert(name.to_owned(), value));
     let number = |seconds: i64| AttributeValue::N(seconds.to_string());
     put(VALUE, AttributeValue::B(Blob::new(item.value.as_slice())));
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(item.value, b"{\"kind\":\"node\"}");
         assert_eq!(item.expires, Some(i128::from(E) * SECOND));
         assert_eq!(item.revision, revision.as_bytes());
-        let view = View::of(&bytes).unwrap();
+        let view = TeleportItemRef::of(&bytes).unwrap();
         assert!(view.expired(E * 1_000_000) && !view.expired(E * 1_000_000 - 1));
     }
 
@@ -176,8 +176,8 @@ mod tests {
             ("ID", n("1775044800000000000")),
         ]);
         assert_eq!(
-            View::of(&old).unwrap(),
-            View {
+            TeleportItemRef::of(&old).unwrap(),
+            TeleportItemRef {
                 value: b"v",
                 expires: None,
                 revision: ""
@@ -185,14 +185,17 @@ mod tests {
         );
         for never in [n(0), AttributeValue::Null(true)] {
             let bytes = encoded(&[("Value", AttributeValue::Null(true)), ("Expires", never)]);
-            assert_eq!(View::of(&bytes).unwrap(), View::default());
+            assert_eq!(
+                TeleportItemRef::of(&bytes).unwrap(),
+                TeleportItemRef::default()
+            );
         }
-        assert!(View::of(&encoded(&[("Value", AttributeValue::L(vec![]))])).is_err());
+        assert!(TeleportItemRef::of(&encoded(&[("Value", AttributeValue::L(vec![]))])).is_err());
     }
 
     #[test]
     fn converted_item_has_the_attributes_that_teleport_reads() {
-        let item = Item {
+        let item = BackendItem {
             value: b"v".to_vec(),
             expires: Some(i128::from(E) * SECOND + 1),
             revision: b"17".to_vec(),
@@ -205,7 +208,7 @@ mod tests {
         assert_eq!(all["Revision"], AttributeValue::S("17".into()));
         assert_eq!(all["Value"], AttributeValue::B(Blob::new("v")));
         for revision in [&b""[..], NIL, b"\xff"] {
-            let item = Item {
+            let item = BackendItem {
                 value: vec![],
                 expires: None,
                 revision: revision.to_vec(),
@@ -223,15 +226,15 @@ mod tests {
         for (nanos, seconds) in [(0, 1), (-5, 1), (i128::MAX / 2, i64::MAX)] {
             let mut out = Vec::new();
             from_item(
-                &Item {
+                &BackendItem {
                     expires: Some(nanos),
-                    ..Item::default()
+                    ..BackendItem::default()
                 },
                 0,
                 &mut out,
             )
             .unwrap();
-            assert_eq!(View::of(&out).unwrap().expires, Some(seconds));
+            assert_eq!(TeleportItemRef::of(&out).unwrap().expires, Some(seconds));
         }
     }
 

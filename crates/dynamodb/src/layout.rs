@@ -13,11 +13,11 @@ use std::iter::once;
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Table, shown};
+use driftless_core::model::{DataLayout, SourceTable, shown};
 
-use crate::body::Attributes;
+use crate::body::ItemAttributes;
 use crate::number::canonical;
-use crate::shape::{HASH, PATH, Part, Shape};
+use crate::shape::{DynamoTableShape, HASH, KeyAttributeShape, PATH};
 /// The value of the partition key in all of Teleport's items. Every sort key begins with it, too.
 pub(crate) const TELEPORT: &str = "teleport";
 /// The exclusive upper bound of Teleport's sort keys.
@@ -27,24 +27,24 @@ const LONGEST_PATH: usize = 1024;
 
 /// How the items of a table store their keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Keys {
+pub(crate) enum DynamoKeyCodec {
     /// The key is stored in `HashKey` and `FullPath`, as Teleport does it.
     Teleport,
     /// The key is stored in the table's own key attributes: the partition key, and the sort key if there is one.
-    Raw(Part, Option<Part>),
+    Raw(KeyAttributeShape, Option<KeyAttributeShape>),
 }
 
-impl Keys {
+impl DynamoKeyCodec {
     /// Returns the key format of `table`: Teleport's fixed one, or the table's own key attributes if `layout` is raw.
-    pub(crate) fn of(layout: Layout, table: &Table) -> Result<Self> {
+    pub(crate) fn of(layout: DataLayout, table: &SourceTable) -> Result<Self> {
         match layout {
-            Layout::Cluster => Ok(Self::Teleport),
-            Layout::Raw => Ok(Self::raw(&Shape::decode(&table.shape)?)),
+            DataLayout::Cluster => Ok(Self::Teleport),
+            DataLayout::Raw => Ok(Self::raw(&DynamoTableShape::decode(&table.shape)?)),
         }
     }
 
     /// Returns how a raw table of this `shape` stores keys.
-    pub(crate) fn raw(shape: &Shape) -> Self {
+    pub(crate) fn raw(shape: &DynamoTableShape) -> Self {
         Self::Raw(shape.hash.clone(), shape.range.clone())
     }
 
@@ -57,7 +57,7 @@ impl Keys {
     }
 
     /// Returns the key of `item`; `None` if another program wrote the item into Teleport's table.
-    pub(crate) fn key(&self, item: &Attributes) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn key(&self, item: &ItemAttributes) -> Result<Option<Vec<u8>>> {
         match self {
             Self::Teleport => Ok(match (item.get(HASH), item.get(PATH)) {
                 (Some(AttributeValue::S(hash)), Some(AttributeValue::S(path)))
@@ -83,8 +83,8 @@ impl Keys {
     ///
     /// # Errors
     /// Rejected if the table cannot store the key.
-    pub(crate) fn attributes(&self, key: &[u8]) -> Result<Attributes> {
-        let mut item = Attributes::with_capacity(8);
+    pub(crate) fn attributes(&self, key: &[u8]) -> Result<ItemAttributes> {
+        let mut item = ItemAttributes::with_capacity(8);
         match self {
             Self::Teleport => {
                 item.insert(HASH.to_owned(), AttributeValue::S(TELEPORT.to_owned()));
@@ -143,7 +143,7 @@ fn sort_key(key: &[u8]) -> Result<String> {
     Ok(format!("{TELEPORT}{text}"))
 }
 
-fn put(value: Option<&AttributeValue>, part: &Part, key: &mut Vec<u8>) -> Result<()> {
+fn put(value: Option<&AttributeValue>, part: &KeyAttributeShape, key: &mut Vec<u8>) -> Result<()> {
     let number;
     let bytes = match (part.kind, value) {
         ('S', Some(AttributeValue::S(text))) => text.as_bytes(),
@@ -164,7 +164,7 @@ fn put(value: Option<&AttributeValue>, part: &Part, key: &mut Vec<u8>) -> Result
     Ok(())
 }
 
-fn take(rest: &mut &[u8], part: &Part) -> Result<AttributeValue> {
+fn take(rest: &mut &[u8], part: &KeyAttributeShape) -> Result<AttributeValue> {
     let (kind, tail) = rest.split_first().ok_or_else(not_a_key)?;
     let (length, tail) = tail.split_first_chunk().ok_or_else(not_a_key)?;
     let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| not_a_key())?;
@@ -199,7 +199,7 @@ mod tests {
         AttributeValue::S(text.into())
     }
 
-    fn item(all: &[(&str, AttributeValue)]) -> Attributes {
+    fn item(all: &[(&str, AttributeValue)]) -> ItemAttributes {
         all.iter()
             .map(|(name, value)| ((*name).to_owned(), value.clone()))
             .collect()
@@ -216,9 +216,12 @@ mod tests {
             ("/a?>b/ÿ~", "teleport/a?>b/ÿ~"),
         ] {
             let stored = item(&[("HashKey", s("teleport")), ("FullPath", s(path))]);
-            assert_eq!(Keys::Teleport.attributes(key.as_bytes()).unwrap(), stored);
             assert_eq!(
-                Keys::Teleport.key(&stored).unwrap().as_deref(),
+                DynamoKeyCodec::Teleport.attributes(key.as_bytes()).unwrap(),
+                stored
+            );
+            assert_eq!(
+                DynamoKeyCodec::Teleport.key(&stored).unwrap().as_deref(),
                 Some(key.as_bytes())
             );
         }
@@ -233,14 +236,16 @@ mod tests {
             ("teleport", "teleport"),
         ] {
             assert_eq!(
-                Keys::Teleport
+                DynamoKeyCodec::Teleport
                     .key(&item(&[("HashKey", s(hash)), ("FullPath", s(path))]))
                     .unwrap(),
                 None
             );
         }
         assert_eq!(
-            Keys::Teleport.key(&item(&[("SessionID", s("x"))])).unwrap(),
+            DynamoKeyCodec::Teleport
+                .key(&item(&[("SessionID", s("x"))]))
+                .unwrap(),
             None
         );
     }
@@ -249,11 +254,11 @@ mod tests {
     fn unstorable_key_is_refused_without_showing_it() {
         let long = [&b"/tokens/static/planted/"[..], &[b'x'; 1010]].concat();
         for key in [&b""[..], b"/tokens/static/planted/\xff", &long] {
-            let said = Keys::Teleport.attributes(key).unwrap_err();
-            assert_eq!(said.fault(), driftless_core::error::Fault::Rejected);
+            let said = DynamoKeyCodec::Teleport.attributes(key).unwrap_err();
+            assert_eq!(said.fault(), driftless_core::error::ErrorKind::Rejected);
             assert!(!said.to_string().contains("planted"), "{said}");
         }
-        assert!(Keys::Teleport.attributes(&[b'/'; 1016]).is_ok());
+        assert!(DynamoKeyCodec::Teleport.attributes(&[b'/'; 1016]).is_ok());
     }
 
     #[test]
@@ -265,12 +270,12 @@ mod tests {
         assert!("teleport\u{10ffff}" < PATH_END);
     }
 
-    fn audit() -> Keys {
-        let part = |name: &str, kind| Part {
+    fn audit() -> DynamoKeyCodec {
+        let part = |name: &str, kind| KeyAttributeShape {
             name: name.into(),
             kind,
         };
-        Keys::Raw(part("SessionID", 'S'), Some(part("EventIndex", 'N')))
+        DynamoKeyCodec::Raw(part("SessionID", 'S'), Some(part("EventIndex", 'N')))
     }
 
     #[test]
@@ -298,7 +303,7 @@ mod tests {
     proptest! {
         #[test]
         fn keys_keep_their_order_in_teleports_layout(a in "/\\PC{1,9}", b in "/\\PC{1,9}") {
-            let path = |key: &str| match &Keys::Teleport.attributes(key.as_bytes()).unwrap()[PATH] {
+            let path = |key: &str| match &DynamoKeyCodec::Teleport.attributes(key.as_bytes()).unwrap()[PATH] {
                 AttributeValue::S(path) => path.clone(),
                 other => panic!("{other:?}"),
             };
@@ -308,7 +313,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             drop(audit().attributes(&bytes));
-            drop(Keys::Teleport.attributes(&bytes));
+            drop(DynamoKeyCodec::Teleport.attributes(&bytes));
         }
     }
 }

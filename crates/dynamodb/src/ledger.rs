@@ -37,7 +37,7 @@ use driftless_core::ledger::slot_of;
 use driftless_core::model::document::damaged;
 use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineRecord, Position};
 
-use crate::body::Attributes;
+use crate::body::ItemAttributes;
 
 /// The name of the checkpoint table's partition key.
 pub(crate) const PIPELINE: &str = "Pipeline";
@@ -62,32 +62,32 @@ pub(crate) const SLOTS: usize = 16;
 const AHEAD: usize = 16;
 
 /// A lane's positions, grouped by slot (the item that stores them).
-pub(crate) type Slots = BTreeMap<usize, Checkpoint>;
+pub(crate) type PositionSlots = BTreeMap<usize, Checkpoint>;
 
 /// Positions in the lane's own item, which override those in its slots. `None` means that the partition was forgotten.
-pub(crate) type Ahead = BTreeMap<PartitionId, Option<Position>>;
+pub(crate) type InlinePositions = BTreeMap<PartitionId, Option<Position>>;
 
 /// What the destination stores about a claimed lane.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct StoredLane {
+pub struct DynamoLaneRecord {
     pub epoch: u64,
     pub number: u64,
     /// The lane's keepalive: its epoch and its count.
     pub keepalive: (u64, u64),
-    pub slots: Slots,
-    pub ahead: Ahead,
+    pub slots: PositionSlots,
+    pub ahead: InlinePositions,
 }
 
 /// The positions that a commit writes: into the lane's own item, and into slots.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct PositionWrites {
-    pub ahead: Ahead,
+    pub ahead: InlinePositions,
     pub slots: Vec<(usize, Checkpoint)>,
 }
 
 /// The part of a pipeline's records that only the DynamoDB backend needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct DynamoLedgerFields {
     /// How often the manifest was written.
     pub version: u64,
     /// The service's id of the data table. A new table of the same name has another id. Empty if there was none yet.
@@ -100,7 +100,7 @@ pub struct Own {
     pub leftovers: Vec<String>,
 }
 
-impl Own {
+impl DynamoLedgerFields {
     /// Whether the data table was replaced: its current id, `table_id`, differs from the id that the pipeline has
     /// recorded.
     pub(crate) fn is_other_table(&self, table_id: &str) -> bool {
@@ -124,7 +124,7 @@ pub(crate) fn at(division: &str, lane: u16, slot: usize) -> String {
 }
 
 /// Returns the key of the item `record` of a pipeline.
-pub(crate) fn key(pipeline: &str, record: &str) -> Attributes {
+pub(crate) fn key(pipeline: &str, record: &str) -> ItemAttributes {
     [
         (PIPELINE.to_owned(), s(pipeline)),
         (RECORD.to_owned(), s(record)),
@@ -133,7 +133,7 @@ pub(crate) fn key(pipeline: &str, record: &str) -> Attributes {
 }
 
 /// Returns an item that holds the positions of `checkpoint`.
-pub(crate) fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> Attributes {
+pub(crate) fn positions(pipeline: &str, record: &str, checkpoint: &Checkpoint) -> ItemAttributes {
     let all = checkpoint
         .iter()
         .map(|(partition, at)| (partition.as_str().to_owned(), s(&at.to_string())));
@@ -191,7 +191,7 @@ pub(crate) fn writes(
 
 /// Encodes a lane's newest positions as an attribute of the lane's item. They stay there until a commit moves them into
 /// separate items (slots).
-pub(crate) fn ahead(ahead: &Ahead) -> AttributeValue {
+pub(crate) fn ahead(ahead: &InlinePositions) -> AttributeValue {
     let one = |(partition, at): (&PartitionId, &Option<Position>)| {
         let at = at
             .as_ref()
@@ -201,9 +201,9 @@ pub(crate) fn ahead(ahead: &Ahead) -> AttributeValue {
     AttributeValue::M(ahead.iter().map(one).collect())
 }
 
-impl StoredLane {
+impl DynamoLaneRecord {
     /// Decodes a lane's own item. Leaves `keepalive` and `slots` empty, because other items hold them.
-    pub fn read(item: &Attributes) -> Result<Self> {
+    pub fn read(item: &ItemAttributes) -> Result<Self> {
         let (epoch, number) = (number(item, "Epoch")?, number(item, "Number")?);
         Ok(Self {
             epoch,
@@ -214,7 +214,7 @@ impl StoredLane {
     }
 
     /// Reads the item of a lane's keepalive. Returns the epoch and the count.
-    pub(crate) fn read_keepalive(item: &Attributes) -> Result<(u64, u64)> {
+    pub(crate) fn read_keepalive(item: &ItemAttributes) -> Result<(u64, u64)> {
         Ok((number(item, "Epoch")?, number(item, "Count")?))
     }
 
@@ -248,7 +248,7 @@ impl StoredLane {
 }
 
 /// Reads all items of a pipeline; `None` if the pipeline's main record is not among them.
-pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> {
+pub(crate) fn read(items: &[ItemAttributes]) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
     let named = items
         .iter()
         .map(|item| Ok((text(item, RECORD)?, item)))
@@ -262,14 +262,14 @@ pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> 
         text(main, "TableId")?,
         text(main, "Division")?,
     );
-    let mut own = Own {
+    let mut own = DynamoLedgerFields {
         version,
         table_id,
         division,
         records: Vec::new(),
         leftovers: Vec::new(),
     };
-    let mut claimed = BTreeMap::<u16, StoredLane>::new();
+    let mut claimed = BTreeMap::<u16, DynamoLaneRecord>::new();
     for (record, item) in named {
         let parts: Vec<&str> = record.split('/').collect();
         let slot = |text: &str| {
@@ -287,17 +287,17 @@ pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> 
             }
             ["lane", _, lane] => {
                 let lane = claimed.entry(number(lane)?).or_default();
-                *lane = StoredLane {
+                *lane = DynamoLaneRecord {
                     slots: std::mem::take(&mut lane.slots),
                     keepalive: lane.keepalive,
-                    ..StoredLane::read(item)?
+                    ..DynamoLaneRecord::read(item)?
                 };
                 continue;
             }
 
             ["beat", _, lane] => {
                 claimed.entry(number(lane)?).or_default().keepalive =
-                    StoredLane::read_keepalive(item)?
+                    DynamoLaneRecord::read_keepalive(item)?
             }
             ["at", _, lane, at] => {
                 claimed
@@ -319,12 +319,12 @@ pub(crate) fn read(items: &[Attributes]) -> Result<Option<StoredPipeline<Own>>> 
 }
 
 /// Decodes the item of a manifest.
-pub(crate) fn manifest(item: &Attributes) -> Result<PipelineRecord> {
+pub(crate) fn manifest(item: &ItemAttributes) -> Result<PipelineRecord> {
     PipelineRecord::from_manifest(text(item, JSON)?.as_bytes())
 }
 
 /// Reads the positions in the item of a slot.
-pub(crate) fn read_positions(item: &Attributes) -> Result<Checkpoint> {
+pub(crate) fn read_positions(item: &ItemAttributes) -> Result<Checkpoint> {
     let Some(AttributeValue::M(all)) = item.get("Positions") else {
         return Err(damaged());
     };
@@ -335,9 +335,9 @@ pub(crate) fn read_positions(item: &Attributes) -> Result<Checkpoint> {
     all.iter().map(one).collect()
 }
 
-fn read_ahead(item: &Attributes) -> Result<Ahead> {
+fn read_ahead(item: &ItemAttributes) -> Result<InlinePositions> {
     let Some(all) = item.get("Ahead") else {
-        return Ok(Ahead::new());
+        return Ok(InlinePositions::new());
     };
     let one = |(partition, at): (&String, &AttributeValue)| {
         let at = match at {
@@ -360,14 +360,14 @@ pub(crate) fn s(text: &str) -> AttributeValue {
     AttributeValue::S(text.to_owned())
 }
 
-fn number(item: &Attributes, name: &str) -> Result<u64> {
+fn number(item: &ItemAttributes, name: &str) -> Result<u64> {
     item.get(name)
         .and_then(|value| value.as_n().ok())
         .and_then(|text| text.parse().ok())
         .ok_or_else(damaged)
 }
 
-pub(crate) fn text(item: &Attributes, name: &str) -> Result<String> {
+pub(crate) fn text(item: &ItemAttributes, name: &str) -> Result<String> {
     item.get(name)
         .and_then(|value| value.as_s().ok())
         .cloned()
@@ -378,14 +378,14 @@ pub(crate) fn text(item: &Attributes, name: &str) -> Result<String> {
 mod tests {
     use super::*;
 
-    fn main_item() -> Attributes {
-        let scope = driftless_core::model::Scope {
+    fn main_item() -> ItemAttributes {
+        let scope = driftless_core::model::PipelineScope {
             layout: "l".into(),
             extent: String::new(),
             lanes: 2,
             history: None,
         };
-        let new = PipelineRecord::new(driftless_core::model::Owner("test".into()), scope);
+        let new = PipelineRecord::new(driftless_core::model::OwnerId("test".into()), scope);
         let manifest = s(&PipelineRecord {
             start: reached("3"),
             ..new
@@ -408,7 +408,7 @@ mod tests {
             .collect()
     }
 
-    fn item(record: &str, all: &[(&str, AttributeValue)]) -> Attributes {
+    fn item(record: &str, all: &[(&str, AttributeValue)]) -> ItemAttributes {
         let mut item = key("s", record);
         item.extend(
             all.iter()
@@ -461,7 +461,7 @@ mod tests {
     fn checkpoint_is_restored_after_commits_of_any_size() {
         let name = |n: usize| PartitionId::new(format!("p{n}"));
         let (mut lane, mut names, mut checkpoint) = (
-            StoredLane::default(),
+            DynamoLaneRecord::default(),
             BTreeSet::new(),
             Checkpoint::default(),
         );
@@ -490,9 +490,9 @@ mod tests {
                 &[("Epoch", n(1)), ("Number", n(step))],
             );
             item.insert("Ahead".into(), ahead(&writes.ahead));
-            lane = StoredLane {
+            lane = DynamoLaneRecord {
                 slots: lane.slots,
-                ..StoredLane::read(&item).unwrap()
+                ..DynamoLaneRecord::read(&item).unwrap()
             };
             for (number, inside) in writes.slots {
                 lane.slots.insert(
@@ -524,7 +524,7 @@ mod tests {
         for broken in [
             item(MAIN, &[]),
             item(MAIN, &[(JSON, n(1))]),
-            Attributes::new(),
+            ItemAttributes::new(),
         ] {
             assert!(read(&[broken]).is_err());
         }

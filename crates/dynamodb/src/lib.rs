@@ -62,24 +62,24 @@ mod writer;
 
 use std::sync::Arc;
 
-pub use connect::Access;
-use driftless_core::endpoint::Registration;
-use driftless_core::model::Backend;
-pub use options::{Changes, Options, Role};
+pub use connect::TableClient;
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::BackendName;
+pub use options::{CaptureSetting, DynamoOptions, DynamoRole};
 pub use sink::DynamoSink;
 pub use source::DynamoSource;
 pub use store::DynamoStore;
 pub use stream::offset::is_ahead_without_record;
 
 /// The name of this backend.
-pub const BACKEND: Backend = Backend("dynamodb");
+pub const BACKEND: BackendName = BackendName("dynamodb");
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
     read: settings::read,
-    codec: |_| Ok(Arc::new(convert::Dynamodb)),
-    raw: Some(|_| Arc::new(convert::Raw::default())),
-    events: Some(|| Ok(Arc::new(audit::AuditTable::new()?))),
+    codec: |_| Ok(Arc::new(convert::DynamoItemCodec)),
+    raw: Some(|_| Arc::new(convert::RawDynamoConverter::default())),
+    events: Some(|| Ok(Arc::new(audit::DynamoAuditCodec::new()?))),
 };

@@ -4,12 +4,12 @@ use std::fmt;
 use std::time::Duration;
 
 use driftless_aws::AccessKey;
-use driftless_core::model::{Layout, Retention};
-use driftless_core::timing::Timing;
+use driftless_core::model::{DataLayout, EventRetention};
+use driftless_core::timing::TimingSettings;
 
 /// The side of a pipeline that the table is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum DynamoRole {
     /// The source. Its items are only read.
     Source,
     /// The destination.
@@ -18,7 +18,7 @@ pub enum Role {
 
 /// How driftless finds the changes of a Teleport table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Changes {
+pub enum CaptureSetting {
     /// By the stream, but by passes while auth servers leave no room there.
     Auto,
     /// Only by the stream.
@@ -38,7 +38,7 @@ pub(crate) const STREAM_SETTLE: Duration = Duration::from_secs(2);
 
 /// The configured billing of a new table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Capacity {
+pub struct BillingSetting {
     /// True for provisioned units, false for an on-demand table, `None` for the same as the source's table.
     pub provisioned: Option<bool>,
     /// Provisioned read units a second, if they are configured.
@@ -47,7 +47,7 @@ pub struct Capacity {
     pub write: Option<i64>,
 }
 
-impl Capacity {
+impl BillingSetting {
     /// Teleport's default for provisioned units, for reads and for writes.
     const UNITS: i64 = 10;
 
@@ -65,22 +65,22 @@ impl Capacity {
 
 /// The options of one table, in one account and one region.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Options {
+pub struct DynamoOptions {
     /// The pipeline's name: the key of its records in the checkpoint table, and a label of metrics. Not a DynamoDB
     /// stream.
     pub pipeline: String,
     /// Which side the table is on.
-    pub role: Role,
+    pub role: DynamoRole,
     /// The table's name.
     pub table: String,
     /// How the table stores items.
-    pub layout: Layout,
+    pub layout: DataLayout,
     /// Whether the table holds Teleport's audit events. If so, `layout` is raw.
     pub is_audit: bool,
     /// Whether auth servers set auto scaling for the table.
     pub is_auto_scaled: bool,
     /// How long the table keeps an audit event from another backend, if that is configured.
-    pub retention: Option<Retention>,
+    pub retention: Option<EventRetention>,
     /// The name of the checkpoint table. driftless creates it only at a destination.
     pub checkpoints: String,
     /// The AWS region. If `None`, it comes from the environment, the profile or the machine.
@@ -97,12 +97,12 @@ pub struct Options {
     pub role_arn: Option<String>,
     /// An access key and its secret. If `None`, the AWS library looks for credentials in its usual places.
     pub keys: Option<AccessKey>,
-    /// The configured limit on read units a second; see [`Options::max_read_units`].
+    /// The configured limit on read units a second; see [`DynamoOptions::max_read_units`].
     pub read_limit: Option<u32>,
     /// How many pipelines read the table at the same time, each with its own rate limit.
     pub readers: u32,
     /// How changes are found.
-    pub changes: Changes,
+    pub changes: CaptureSetting,
     /// The prefix of the keys under which the other readers of the stream write their heartbeats, if they do.
     pub heartbeat_prefix: Option<&'static [u8]>,
     /// The shortest pause between an answer of a shard and the next request to it.
@@ -112,25 +112,25 @@ pub struct Options {
     /// Whether driftless may turn on the source table's stream if it is off.
     pub manage_stream: bool,
     /// How a new table is billed.
-    pub capacity: Capacity,
+    pub capacity: BillingSetting,
     /// Whether a new table gets continuous backups, with which it can be restored to any moment.
     pub recoverable: bool,
     /// The KMS key of a new table.
     pub kms_key: Option<String>,
     /// At a destination whose source is a table too: that table, whose protections a new one gets.
-    pub source: Option<Box<Options>>,
+    pub source: Option<Box<DynamoOptions>>,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
-impl Options {
+impl DynamoOptions {
     /// Returns the default options for the table `table`. `pipeline` is the name of the pipeline.
-    pub fn new(pipeline: &str, role: Role, table: &str) -> Self {
+    pub fn new(pipeline: &str, role: DynamoRole, table: &str) -> Self {
         Self {
             pipeline: pipeline.to_owned(),
             role,
             table: table.to_owned(),
-            layout: Layout::Cluster,
+            layout: DataLayout::Cluster,
             is_audit: false,
             retention: None,
             is_auto_scaled: false,
@@ -144,16 +144,16 @@ impl Options {
             keys: None,
             read_limit: None,
             readers: 1,
-            changes: Changes::Auto,
+            changes: CaptureSetting::Auto,
             heartbeat_prefix: None,
             reader_pause: READER_PAUSE,
             stream_settle: STREAM_SETTLE,
             manage_stream: false,
-            capacity: Capacity::default(),
+            capacity: BillingSetting::default(),
             recoverable: false,
             kms_key: None,
             source: None,
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         }
     }
 
@@ -210,8 +210,8 @@ impl Options {
     /// set. Otherwise, at a source, it is a third of `provisioned`, which leaves most of the capacity to the source's
     /// own application. A Teleport source gets at most `SHARED_UNITS` by default, even if its table is on-demand.
     pub fn max_read_units(&self, provisioned: Option<i64>) -> Option<u32> {
-        let is_source = self.role == Role::Source;
-        let shared = (is_source && self.layout == Layout::Cluster).then_some(SHARED_UNITS);
+        let is_source = self.role == DynamoRole::Source;
+        let shared = (is_source && self.layout == DataLayout::Cluster).then_some(SHARED_UNITS);
         let third = provisioned
             .filter(|_| is_source)
             .map(|units| u32::try_from(units / 3).unwrap_or(u32::MAX));
@@ -223,7 +223,7 @@ impl Options {
 }
 
 /// Leaves out the access key and its secret.
-impl fmt::Debug for Options {
+impl fmt::Debug for DynamoOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
             .field("role", &self.role)

@@ -4,11 +4,11 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::PointInTimeRecoveryStatus;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 
-use crate::connect::Access;
-use crate::describe::{Described, describe};
-use crate::fault::{Cause, cause};
+use crate::connect::TableClient;
+use crate::describe::{DescribedTable, describe};
+use crate::fault::{DynamoErrorCause, cause};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TableProtection {
@@ -19,14 +19,14 @@ pub(crate) struct TableProtection {
 
 impl TableProtection {
     /// Reads that of a table; `None` if it does not exist.
-    async fn read(access: &Access) -> Result<Option<Self>> {
+    async fn read(access: &TableClient) -> Result<Option<Self>> {
         match describe(access, access.table()).await? {
             Some(table) => Self::of(access, &table).await.map(Some),
             None => Ok(None),
         }
     }
 
-    async fn of(access: &Access, table: &Described) -> Result<Self> {
+    async fn of(access: &TableClient, table: &DescribedTable) -> Result<Self> {
         let ask = |client: Client| {
             client
                 .describe_continuous_backups()
@@ -39,7 +39,9 @@ impl TableProtection {
             Err(error)
                 if matches!(
                     cause(&error),
-                    Cause::Unsupported | Cause::Unknown | Cause::Denied
+                    DynamoErrorCause::Unsupported
+                        | DynamoErrorCause::Unknown
+                        | DynamoErrorCause::Denied
                 ) =>
             {
                 None
@@ -59,10 +61,10 @@ impl TableProtection {
 
     /// Returns what the destination `access` must have: what its source has, and what is configured. A restore must not
     /// wait for a lost source, so a silent one counts as unprotected until `check` can compare the two.
-    pub(crate) async fn wanted(access: &Access) -> Self {
+    pub(crate) async fn wanted(access: &TableClient) -> Self {
         let options = access.options();
         let mut wanted = Self::default();
-        if let Some(source) = options.source.as_deref().map(Access::new) {
+        if let Some(source) = options.source.as_deref().map(TableClient::new) {
             let read =
                 tokio::time::timeout(options.timing.limits.answer, Box::pin(Self::read(&source)))
                     .await;
@@ -81,7 +83,10 @@ impl TableProtection {
 }
 
 /// Returns a warning for each protection that an existing destination lacks.
-pub(crate) async fn findings(access: &Access, table: &Described) -> Result<Vec<Finding>> {
+pub(crate) async fn findings(
+    access: &TableClient,
+    table: &DescribedTable,
+) -> Result<Vec<CheckFinding>> {
     let (wanted, found) = tokio::join!(
         TableProtection::wanted(access),
         TableProtection::of(access, table)
@@ -120,7 +125,7 @@ pub(crate) async fn findings(access: &Access, table: &Described) -> Result<Vec<F
     let lacking = all.into_iter().filter(|(is_lacking, ..)| *is_lacking);
     Ok(lacking
         .map(|(_, what, command)| {
-            Finding::warning(
+            CheckFinding::warning(
                 format!("table {} lacks {what}, unlike its source", options.table),
                 command,
             )

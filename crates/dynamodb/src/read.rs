@@ -9,25 +9,25 @@ use aws_sdk_dynamodb::operation::query::builders::QueryFluentBuilder;
 use aws_sdk_dynamodb::types::{ConsumedCapacity, KeysAndAttributes, ReturnConsumedCapacity};
 use driftless_core::backoff::jitter;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op};
+use driftless_core::model::{ChangeBatch, ChangeOp};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use crate::body::{
-    Attributes, {self},
+    ItemAttributes, {self},
 };
 use crate::clock::local_time;
-use crate::connect::Access;
+use crate::connect::TableClient;
 use crate::cut::{
     KeyQuery, {self},
 };
 use crate::item::{EXPIRES, VALUE};
 use crate::layout::{
-    Keys, PATH_END, TELEPORT, {self},
+    DynamoKeyCodec, PATH_END, TELEPORT, {self},
 };
 use crate::ledger::s;
 use crate::shape::{HASH, PATH};
-use crate::stream::readers::Servers;
+use crate::stream::readers::AuthServerExpiries;
 
 /// LIMIT: keys in one request, set by DynamoDB.
 const AT_ONCE: usize = 100;
@@ -49,10 +49,10 @@ const SMALL: usize = 2 << 10;
 const SPARSE: usize = 4;
 
 /// The items of a page, and the key after which the next page starts. The last page has no such key.
-pub(crate) type Page = (Vec<Attributes>, Option<Attributes>);
+pub(crate) type ItemPage = (Vec<ItemAttributes>, Option<ItemAttributes>);
 
 pub(crate) struct TableReader {
-    pub access: Access,
+    pub access: TableClient,
     /// The estimated size of a large row, in bytes.
     large: AtomicUsize,
     /// The estimated size of an ordinary row, in bytes.
@@ -61,7 +61,7 @@ pub(crate) struct TableReader {
 
 impl TableReader {
     /// Creates a reader of a table. Sends no request.
-    pub(crate) fn new(access: &Access) -> Self {
+    pub(crate) fn new(access: &TableClient) -> Self {
         Self {
             access: access.clone(),
             large: AtomicUsize::new(1 << 10),
@@ -77,7 +77,7 @@ impl TableReader {
         to: &str,
         after: Option<&str>,
         bytes: usize,
-    ) -> Result<Page> {
+    ) -> Result<ItemPage> {
         let start = after.map(|path| {
             HashMap::from([(HASH.to_owned(), s(TELEPORT)), (PATH.to_owned(), s(path))])
         });
@@ -98,14 +98,14 @@ impl TableReader {
     }
 
     /// Reads the auth servers whose heartbeats are valid. That takes a read unit, and does not queue behind scans.
-    pub(crate) async fn servers(&self) -> Result<Servers> {
+    pub(crate) async fn servers(&self) -> Result<AuthServerExpiries> {
         let bounds = self
             .access
             .options()
             .heartbeat_prefix
             .and_then(|prefix| layout::between(prefix, b""));
         let Some((from, _)) = bounds else {
-            return Ok(Servers::new());
+            return Ok(AuthServerExpiries::new());
         };
         let to = format!("{from}{}", char::MAX);
         let query = |client: Client| {
@@ -117,7 +117,7 @@ impl TableReader {
             .access
             .send("read the heartbeats of the auth servers", query)
             .await?;
-        let server = |item: &Attributes| {
+        let server = |item: &ItemAttributes| {
             Some((
                 item.get(PATH)?.as_s().ok()?.clone(),
                 item.get(EXPIRES)?.as_n().ok()?.parse().ok()?,
@@ -178,7 +178,8 @@ impl TableReader {
         self.access
             .reads()
             .consumed(units(answer.consumed_capacity.as_ref()));
-        let path = |item: &Attributes| item.get(PATH).and_then(|path| path.as_s().ok()).cloned();
+        let path =
+            |item: &ItemAttributes| item.get(PATH).and_then(|path| path.as_s().ok()).cloned();
         let mut paths: Vec<String> = answer
             .items()
             .iter()
@@ -197,9 +198,9 @@ impl TableReader {
         &self,
         segment: i32,
         of: i32,
-        after: Option<Attributes>,
+        after: Option<ItemAttributes>,
         bytes: usize,
-    ) -> Result<Page> {
+    ) -> Result<ItemPage> {
         self.access.reads().wait().await;
         let limit = self.at_once(bytes);
         let scan = |client: Client| {
@@ -227,7 +228,7 @@ impl TableReader {
     pub(crate) async fn by_range<'k>(
         &self,
         wanted: &[&'k [u8]],
-    ) -> Result<(Vec<Attributes>, Vec<&'k [u8]>)> {
+    ) -> Result<(Vec<ItemAttributes>, Vec<&'k [u8]>)> {
         let mut found = Vec::new();
         let mut left: BTreeSet<&[u8]> = wanted.iter().copied().collect();
         while left.len() >= MANY && self.mean() < SMALL {
@@ -241,7 +242,7 @@ impl TableReader {
                 .await?;
             let (read, before) = (items.len(), found.len());
             for item in items {
-                if Keys::Teleport
+                if DynamoKeyCodec::Teleport
                     .key(&item)?
                     .is_some_and(|key| left.contains(&*key))
                 {
@@ -251,7 +252,7 @@ impl TableReader {
             let Some(more) = more else {
                 return Ok((found, Vec::new()));
             };
-            let passed = Keys::Teleport.key(&more)?.unwrap_or_default();
+            let passed = DynamoKeyCodec::Teleport.key(&more)?.unwrap_or_default();
             left.retain(|key| **key > *passed);
             if (found.len() - before) * SPARSE < read {
                 break;
@@ -261,11 +262,15 @@ impl TableReader {
     }
 
     /// Reads the items with the keys `wanted`, in any order. Leaves out keys that do not exist.
-    pub(crate) async fn items(&self, keys: &Keys, wanted: &[&[u8]]) -> Result<Vec<Attributes>> {
+    pub(crate) async fn items(
+        &self,
+        keys: &DynamoKeyCodec,
+        wanted: &[&[u8]],
+    ) -> Result<Vec<ItemAttributes>> {
         let mut found = Vec::new();
         // A key that the table cannot hold does not exist, so it is left out.
         let distinct: BTreeSet<&[u8]> = wanted.iter().copied().collect();
-        let mut left: Vec<Attributes> = distinct
+        let mut left: Vec<ItemAttributes> = distinct
             .into_iter()
             .filter_map(|key| keys.attributes(key).ok())
             .collect();
@@ -302,7 +307,10 @@ impl TableReader {
     }
 
     /// Returns the items found, and the keys that DynamoDB has left unprocessed.
-    async fn batch(&self, now: Vec<Attributes>) -> Result<(Vec<Attributes>, Vec<Attributes>)> {
+    async fn batch(
+        &self,
+        now: Vec<ItemAttributes>,
+    ) -> Result<(Vec<ItemAttributes>, Vec<ItemAttributes>)> {
         const ATTEMPT: &str = "read items by key";
         self.access.reads().wait().await;
         let request = KeysAndAttributes::builder()
@@ -344,9 +352,9 @@ impl TableReader {
     /// `None` for a lookup, and for a scan that resumes by key.
     pub(crate) fn push(
         &self,
-        keys: &Keys,
-        item: &Attributes,
-        batch: &mut Batch,
+        keys: &DynamoKeyCodec,
+        item: &ItemAttributes,
+        batch: &mut ChangeBatch,
         table: u16,
         cursor: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
     ) -> Result<Option<Vec<u8>>> {
@@ -357,7 +365,7 @@ impl TableReader {
         body::encode(item, &keys.names(), &mut bytes)?;
         match cursor(&key) {
             Some(cursor) => batch.push_scanned(table, &key, &bytes, &cursor),
-            None => batch.push(Op::Put, false, table, &key, &bytes, 0),
+            None => batch.push(ChangeOp::Put, false, table, &key, &bytes, 0),
         }
         let size = key.len() + bytes.len() + 64;
         let (large, mean) = (self.large(), self.mean());

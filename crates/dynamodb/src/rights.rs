@@ -11,18 +11,18 @@ use aws_sdk_dynamodb::types::{
     AttributeValue, ConditionCheck, Delete, KeysAndAttributes, Put, TransactWriteItem, Update,
 };
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 
-use crate::body::Attributes;
-use crate::connect::{Access, Answer};
-use crate::describe::Described;
-use crate::fault::{ApiError, Cause, cause};
-use crate::iam::{self, Resource};
-use crate::options::Changes;
-use crate::shape::{Part, Shape};
-use crate::stream::{ReadError, Streams};
+use crate::body::ItemAttributes;
+use crate::connect::{SdkResult, TableClient};
+use crate::describe::DescribedTable;
+use crate::fault::{ApiError, DynamoErrorCause, cause};
+use crate::iam::{self, IamResource};
+use crate::options::CaptureSetting;
+use crate::shape::{DynamoTableShape, KeyAttributeShape};
+use crate::stream::{ReadError, StreamsClient};
 use crate::{create, txn};
 
 const NEVER: &str = "attribute_exists(#key) AND attribute_not_exists(#key)";
@@ -31,24 +31,30 @@ const PROBE: &str = "!driftless-check";
 const AT_ONCE: usize = 3;
 
 /// Returns an error for each right that is missing, and names those that were not tried.
-pub(crate) async fn findings(access: &Access, table: Option<&Described>) -> Vec<Finding> {
+pub(crate) async fn findings(
+    access: &TableClient,
+    table: Option<&DescribedTable>,
+) -> Vec<CheckFinding> {
     let options = access.options();
     let mut found = Vec::new();
     let mut untried = BTreeSet::new();
 
     for (resource, actions) in iam::grants(options) {
         let (name, shape) = match resource {
-            Resource::Table => (
+            IamResource::Table => (
                 &options.table,
-                table.map_or_else(|| Shape::teleport(None), |table| table.shape.clone()),
+                table.map_or_else(
+                    || DynamoTableShape::teleport(None),
+                    |table| table.shape.clone(),
+                ),
             ),
-            Resource::Checkpoints => (&options.checkpoints, create::checkpoint_shape()),
-            Resource::Stream if options.changes == Changes::Compare => continue,
-            Resource::Stream => {
+            IamResource::Checkpoints => (&options.checkpoints, create::checkpoint_shape()),
+            IamResource::Stream if options.changes == CaptureSetting::Compare => continue,
+            IamResource::Stream => {
                 match try_stream(access, table).await {
                     Ok(true) => {}
                     Ok(false) => untried.extend(actions),
-                    Err(error) => found.push(Finding::of_error(&error)),
+                    Err(error) => found.push(CheckFinding::of_error(&error)),
                 }
                 continue;
             }
@@ -70,7 +76,7 @@ pub(crate) async fn findings(access: &Access, table: Option<&Described>) -> Vec<
             match answer {
                 Ok(true) => {}
                 Ok(false) => untried.extend([action]),
-                Err(error) => found.push(Finding::of_error(&error)),
+                Err(error) => found.push(CheckFinding::of_error(&error)),
             }
         }
     }
@@ -86,7 +92,7 @@ pub(crate) async fn findings(access: &Access, table: Option<&Described>) -> Vec<
             .map(|action| (*action).to_owned()),
     );
     if !untried.is_empty() {
-        found.push(Finding::info(format!(
+        found.push(CheckFinding::info(format!(
             "rights not tried: {}",
             untried.join(", ")
         )));
@@ -95,11 +101,11 @@ pub(crate) async fn findings(access: &Access, table: Option<&Described>) -> Vec<
 }
 
 /// Reads one page, if the table has a stream. Prefers a closed shard, which no auth server reads.
-async fn try_stream(access: &Access, table: Option<&Described>) -> Result<bool> {
+async fn try_stream(access: &TableClient, table: Option<&DescribedTable>) -> Result<bool> {
     let Some(arn) = table.and_then(|table| table.stream.as_ref()) else {
         return Ok(false);
     };
-    let streams = Streams::new(access);
+    let streams = StreamsClient::new(access);
     let listing = streams.list(arn).await?;
     let Some(shard) = listing.shards.iter().max_by_key(|shard| shard.closed) else {
         return Ok(false);
@@ -114,9 +120,9 @@ async fn try_stream(access: &Access, table: Option<&Described>) -> Result<bool> 
 }
 
 struct TableProbe<'a> {
-    access: &'a Access,
+    access: &'a TableClient,
     name: &'a str,
-    shape: Shape,
+    shape: DynamoTableShape,
     turns: Semaphore,
 }
 
@@ -224,7 +230,7 @@ impl TableProbe<'_> {
         Some(write.build())
     }
 
-    fn key(&self) -> Attributes {
+    fn key(&self) -> ItemAttributes {
         let parts = std::iter::once(&self.shape.hash).chain(&self.shape.range);
         parts
             .map(|part| (part.name.clone(), value_of(part)))
@@ -233,25 +239,27 @@ impl TableProbe<'_> {
 
     async fn send<T, E: ApiError, F>(&self, request: impl Fn(Client) -> F) -> Result<bool>
     where
-        F: Future<Output = Answer<T, E>>,
+        F: Future<Output = SdkResult<T, E>>,
     {
         let _turn = self.turns.acquire().await;
         let Err(error) = Box::pin(self.access.try_send(request)).await? else {
             return Ok(true);
         };
         match cause(&error) {
-            Cause::Denied => Err(self
+            DynamoErrorCause::Denied => Err(self
                 .access
                 .fault(&format!("use table {}", self.name), &error)),
             cause => Ok(matches!(
                 cause,
-                Cause::Missing | Cause::Canceled | Cause::Throttled
+                DynamoErrorCause::Missing
+                    | DynamoErrorCause::Canceled
+                    | DynamoErrorCause::Throttled
             )),
         }
     }
 }
 
-fn value_of(part: &Part) -> AttributeValue {
+fn value_of(part: &KeyAttributeShape) -> AttributeValue {
     match part.kind {
         'N' => AttributeValue::N("0".to_owned()),
         'B' => AttributeValue::B(Blob::new(PROBE)),

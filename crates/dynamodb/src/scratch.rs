@@ -5,39 +5,45 @@ use std::time::Duration;
 
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::AttributeValue;
-use driftless_core::backoff::Backoff;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
 use driftless_core::error::Result;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
 use crate::connect::account;
-use crate::fault::{Cause, cause};
-use crate::options::Capacity;
-use crate::shape::Shape;
-use crate::{Access, Options, create, ledger};
+use crate::fault::{DynamoErrorCause, cause};
+use crate::options::BillingSetting;
+use crate::shape::DynamoTableShape;
+use crate::{DynamoOptions, TableClient, create, ledger};
 
 const CHECKPOINTS: &str = ".checkpoints";
 /// The partition key of the mark. Its sort key is the store's name.
 const MARK: &str = "!scratch";
 /// LIMIT: a table cannot be deleted while it is created or updated, which takes up to a minute.
-const WHILE_IN_USE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2))
-    .within(Duration::from_secs(120));
+const WHILE_IN_USE: RetryBackoff =
+    RetryBackoff::new(Duration::from_millis(100), Duration::from_secs(2))
+        .within(Duration::from_secs(120));
 
-impl ScratchSpace for Access {
+impl ScratchSpace for TableClient {
     /// Takes nothing from the standby: its auto scaling and its continuous backups would outlive the table.
-    fn create<'a>(&'a self, name: &'a str, mark: &'a str, _: &'a Value) -> Fut<'a, ScratchStore> {
+    fn create<'a>(
+        &'a self,
+        name: &'a str,
+        mark: &'a str,
+        _: &'a Value,
+    ) -> BoxedFuture<'a, ScratchStore> {
         Box::pin(async move {
-            let options = Options {
+            let options = DynamoOptions {
                 table: name.to_owned(),
                 checkpoints: format!("{name}{CHECKPOINTS}"),
-                capacity: Capacity::default(),
+                capacity: BillingSetting::default(),
                 is_auto_scaled: false,
                 recoverable: false,
                 source: None,
                 ..self.options().clone()
             };
-            let scratch = Access::new(&options);
+            let scratch = TableClient::new(&options);
             Box::pin(create::checkpoint_table(&scratch)).await?;
 
             let mut item = ledger::key(MARK, name);
@@ -51,7 +57,11 @@ impl ScratchSpace for Access {
             };
             scratch.send("mark a scratch table", put).await?;
             // A copy would give it the replica's protection against deletion.
-            Box::pin(create::data_table(&scratch, &Shape::teleport(None))).await?;
+            Box::pin(create::data_table(
+                &scratch,
+                &DynamoTableShape::teleport(None),
+            ))
+            .await?;
 
             let mut store = ScratchStore::new(Arc::new(options.clone()));
             store.variables = Box::pin(driftless_aws::variables(&account(&options))).await?;
@@ -75,7 +85,7 @@ impl ScratchSpace for Access {
         })
     }
 
-    fn marked(&self) -> Fut<'_, Vec<(String, String)>> {
+    fn marked(&self) -> BoxedFuture<'_, Vec<(String, String)>> {
         Box::pin(async {
             let mut all = Vec::new();
             let mut after = Some(SCRATCH_PREFIX.to_owned());
@@ -104,17 +114,17 @@ impl ScratchSpace for Access {
         })
     }
 
-    fn remove<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
+    fn remove<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             for table in [name, &format!("{name}{CHECKPOINTS}")] {
                 let delete =
                     || self.try_send(|client| client.delete_table().table_name(table).send());
                 let answer = WHILE_IN_USE.retry(
                     delete,
-                    |answer| matches!(answer, Ok(Err(error)) if cause(error) == Cause::InUse),
+                    |answer| matches!(answer, Ok(Err(error)) if cause(error) == DynamoErrorCause::InUse),
                 );
                 if let Err(error) = answer.await?
-                    && cause(&error) != Cause::Missing
+                    && cause(&error) != DynamoErrorCause::Missing
                 {
                     return Err(self.fault(&format!("delete table {table}"), &error));
                 }
@@ -124,7 +134,7 @@ impl ScratchSpace for Access {
     }
 }
 
-async fn mark_of(access: &Access, name: &str) -> Result<Option<String>> {
+async fn mark_of(access: &TableClient, name: &str) -> Result<Option<String>> {
     let table = format!("{name}{CHECKPOINTS}");
     if !create::is_checkpoint_table(access, &table).await? {
         return Ok(None);

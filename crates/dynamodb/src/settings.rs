@@ -5,25 +5,29 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::columns::Columns;
+use driftless_core::convert::columns::ColumnReader;
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
-    settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Dataset, Layout, Retention, is_loopback};
-use driftless_core::yaml::Section;
+use driftless_core::model::{DataLayout, DatasetKind, EventRetention, is_loopback};
+use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::options::{Capacity, Changes};
-use crate::{BACKEND, Options, Role, endpoint};
+use crate::options::{BillingSetting, CaptureSetting};
+use crate::{BACKEND, DynamoOptions, DynamoRole, endpoint};
 
-pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    _: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
     // driftless ignores these keys: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
-    let mut options = Options::new("", Role::Source, &table_name(&keys)?);
+    let mut options = DynamoOptions::new("", DynamoRole::Source, &table_name(&keys)?);
     options.timing = keys.context.timing;
-    (options.layout, options.is_audit) = (dataset.layout(), dataset == Dataset::Audit);
+    (options.layout, options.is_audit) = (dataset.layout(), dataset == DatasetKind::Audit);
     if options.is_audit {
         options.retention = keys.retention()?;
     }
@@ -53,12 +57,12 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         .number("read_limit", 1, 1_000_000)?
         .and_then(|units| u32::try_from(units).ok());
     let ways = [
-        ("auto", Changes::Auto),
-        ("stream", Changes::Stream),
-        ("compare", Changes::Compare),
+        ("auto", CaptureSetting::Auto),
+        ("stream", CaptureSetting::Stream),
+        ("compare", CaptureSetting::Compare),
     ];
     options.changes = keys.choice("changes", &ways)?.unwrap_or(options.changes);
-    if options.changes == Changes::Compare && options.layout == Layout::Raw {
+    if options.changes == CaptureSetting::Compare && options.layout == DataLayout::Raw {
         return Err(keys.wrong(
             "changes",
             "can be `compare` only for the state of a Teleport cluster; remove it",
@@ -75,7 +79,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         ("pay_per_request", Some(false)),
         ("provisioned", Some(true)),
     ];
-    options.capacity = Capacity {
+    options.capacity = BillingSetting {
         provisioned: keys.choice("billing_mode", &modes)?.flatten(),
         read: keys
             .number("read_capacity_units", 0, 1_000_000)?
@@ -121,12 +125,12 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
 /// than with one; eight were no faster. Each lane writes every new position, which costs money.
 const BETWEEN_TABLES: u16 = 4;
 
-impl Settings for Options {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for DynamoOptions {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.layout
     }
 
@@ -134,7 +138,7 @@ impl Settings for Options {
         self.is_audit
     }
 
-    fn audit_retention(&self) -> Option<Retention> {
+    fn audit_retention(&self) -> Option<EventRetention> {
         self.retention
     }
 
@@ -149,15 +153,15 @@ impl Settings for Options {
             .then(|| format!("dynamodb://{}{mark}{}", self.table, query.join("&")))
     }
 
-    fn columns(&self) -> Option<Arc<dyn Columns>> {
+    fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
         Some(Arc::new(super::columns::DynamoColumns::default()))
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         settings_of(other) == Some(self)
     }
 
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         let place = |table: &Self| {
             (
                 table.table.clone(),
@@ -182,7 +186,7 @@ impl Settings for Options {
             forgets: true,
             is_billed: true,
             has_fixed_address: true,
-            lacks_commit_times: self.changes == Changes::Compare,
+            lacks_commit_times: self.changes == CaptureSetting::Compare,
             merges_backlog: false,
             one_lane: None,
             extent: vec![format!("table {:?}", self.table)],
@@ -191,7 +195,7 @@ impl Settings for Options {
 
     /// Returns the default number of lanes: several between two tables, otherwise one. Several lanes are safe
     /// there, because DynamoDB orders changes only per key, and all changes of a key go through the same lane.
-    fn lanes(&self, source: &dyn Settings) -> u16 {
+    fn lanes(&self, source: &dyn EndpointSettings) -> u16 {
         if source.backend() == BACKEND {
             BETWEEN_TABLES
         } else {
@@ -226,7 +230,7 @@ fn is_name(name: &str) -> bool {
     (3..=255).contains(&name.len()) && name.chars().all(plain)
 }
 
-fn table_name(keys: &Section<'_>) -> Result<String> {
+fn table_name(keys: &ConfigSection<'_>) -> Result<String> {
     const MEANING: &str = "the name of the table";
     if !keys.has("table") {
         return keys.required("table_name", MEANING);
@@ -245,7 +249,7 @@ fn table_name(keys: &Section<'_>) -> Result<String> {
     Ok(name)
 }
 
-fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Option<String>> {
+fn address(keys: &ConfigSection<'_>, key: &'static str, insecure: bool) -> Result<Option<String>> {
     const EXPECTED: &str =
         "must be an address such as https://vpce-1.dynamodb.us-east-1.vpce.amazonaws.com";
     let Some(text) = keys.text(key)?.filter(|text| !text.is_empty()) else {
@@ -268,7 +272,7 @@ fn address(keys: &Section<'_>, key: &'static str, insecure: bool) -> Result<Opti
     Ok(Some(format!("{scheme}://{address}")))
 }
 
-fn accept_auto_scaling(keys: &Section<'_>, options: &Options) -> Result<()> {
+fn accept_auto_scaling(keys: &ConfigSection<'_>, options: &DynamoOptions) -> Result<()> {
     keys.accept(&[
         "read_min_capacity",
         "read_max_capacity",
@@ -277,7 +281,7 @@ fn accept_auto_scaling(keys: &Section<'_>, options: &Options) -> Result<()> {
         "write_max_capacity",
         "write_target_value",
     ]);
-    if options.is_auto_scaled && options.layout == Layout::Raw && !options.is_audit {
+    if options.is_auto_scaled && options.layout == DataLayout::Raw && !options.is_audit {
         let what = "works only for Teleport's tables, where Teleport sets it; for a raw table, use \
                     `aws application-autoscaling`";
         return Err(keys.wrong("auto_scaling", what));

@@ -1,17 +1,17 @@
 //! Describes a table so that another one can be created like it: its key, indexes, billing, expiry, stream, encryption
 //! and deletion protection.
 //!
-//! The description is stored as JSON in the source's `Table`. Optional fields are written only if set. Pure.
+//! The description is stored as JSON in the source's `SourceTable`. Optional fields are written only if set. Pure.
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Table;
+use driftless_core::model::SourceTable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::item::EXPIRES;
-use crate::options::Capacity;
+use crate::options::BillingSetting;
 
 /// The name of the partition key in Teleport's tables.
 pub(crate) const HASH: &str = "HashKey";
@@ -20,7 +20,7 @@ pub(crate) const PATH: &str = "FullPath";
 
 /// An attribute of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Part {
+pub(crate) struct KeyAttributeShape {
     /// The attribute's name.
     pub name: String,
     /// The attribute's type: `S`, `N` or `B`.
@@ -29,7 +29,7 @@ pub(crate) struct Part {
 
 /// An index of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Index {
+pub(crate) struct SecondaryIndexShape {
     /// The index's name.
     pub name: String,
     /// The attributes of the index's key, as (name, whether it is the partition key).
@@ -57,17 +57,17 @@ fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
 
 /// The description of a table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Shape {
+pub(crate) struct DynamoTableShape {
     /// The partition key.
-    pub hash: Part,
+    pub hash: KeyAttributeShape,
     /// The sort key, if the table has one.
-    pub range: Option<Part>,
+    pub range: Option<KeyAttributeShape>,
     /// The attributes that are part of an index's key, but not of the table's key.
-    pub others: Vec<Part>,
+    pub others: Vec<KeyAttributeShape>,
     /// The global indexes.
-    pub global: Vec<Index>,
+    pub global: Vec<SecondaryIndexShape>,
     /// The local indexes.
-    pub local: Vec<Index>,
+    pub local: Vec<SecondaryIndexShape>,
     /// Provisioned read and write units; `None` for on-demand billing.
     pub units: Option<(i64, i64)>,
     /// The attribute that holds the expiry time of items; `None` if they do not expire.
@@ -87,10 +87,10 @@ pub(crate) struct Shape {
     pub kms: bool,
 }
 
-impl Shape {
+impl DynamoTableShape {
     /// Returns the shape of Teleport's own table, with these provisioned `units`.
     pub(crate) fn teleport(units: Option<(i64, i64)>) -> Self {
-        let text = |name: &str| Part {
+        let text = |name: &str| KeyAttributeShape {
             name: name.to_owned(),
             kind: 'S',
         };
@@ -133,10 +133,10 @@ impl Shape {
             .map_err(|_| Error::bug("cannot encode the description of a table as JSON"))
     }
 
-    /// Decodes what [`Shape::encode`] wrote.
+    /// Decodes what [`DynamoTableShape::encode`] wrote.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let read: Option<Self> = serde_json::from_slice(bytes).ok();
-        let known = |part: &Part| matches!(part.kind, 'S' | 'N' | 'B');
+        let known = |part: &KeyAttributeShape| matches!(part.kind, 'S' | 'N' | 'B');
         read.filter(|shape| known(&shape.hash) && shape.range.as_ref().is_none_or(known))
             .ok_or_else(|| {
                 Error::corrupt("cannot read the description of a table: it is not a DynamoDB table")
@@ -146,7 +146,7 @@ impl Shape {
     /// Returns this shape with the billing in `capacity`. By default, the table gets twice the source's write units,
     /// because driftless writes in transactions, which cost twice as much as plain writes. The units of indexes are not
     /// doubled, because a transaction costs nothing extra in an index.
-    pub(crate) fn with_billing(mut self, capacity: &Capacity) -> Self {
+    pub(crate) fn with_billing(mut self, capacity: &BillingSetting) -> Self {
         let ours = |write: i64| write.saturating_mul(2).min(MOST_UNITS.max(write));
         self.units = capacity.units(self.units.map(|(read, write)| (read, ours(write))));
         for index in &mut self.global {
@@ -169,7 +169,7 @@ impl Shape {
     /// Whether the shapes are equal, ignoring the amount of capacity, deletion protection and encryption.
     pub(crate) fn equals_ignoring_capacity(&self, other: &Self) -> bool {
         let lasting = |shape: &Self| {
-            let mut shape = shape.clone().with_billing(&Capacity {
+            let mut shape = shape.clone().with_billing(&BillingSetting {
                 provisioned: Some(false),
                 read: None,
                 write: None,
@@ -191,7 +191,7 @@ impl Shape {
 
     /// Returns the table's key as text for messages.
     pub(crate) fn key(&self) -> String {
-        let part = |part: &Part| format!("{} ({})", part.name, part.kind);
+        let part = |part: &KeyAttributeShape| format!("{} ({})", part.name, part.kind);
         let range = self
             .range
             .as_ref()
@@ -201,22 +201,22 @@ impl Shape {
 }
 
 /// The attribute that holds the expiry time of a table's items; `None` if they do not expire.
-type Expiry = Option<Arc<str>>;
+type TtlAttribute = Option<Arc<str>>;
 
 /// Caches the expiry attributes of tables, so that a description is not decoded for each row. Finds a table by the
 /// address of its `Arc`.
 #[derive(Debug, Default)]
-pub(crate) struct Expiries(Mutex<Vec<(Arc<Table>, Expiry)>>);
+pub(crate) struct TtlAttributeCache(Mutex<Vec<(Arc<SourceTable>, TtlAttribute)>>);
 
-impl Expiries {
+impl TtlAttributeCache {
     /// LIMIT: how many table descriptions are cached. A table whose description changes takes a new entry.
     const KEPT: usize = 16;
 
     /// Returns the expiry attribute of `table`; `None` if its items do not expire.
     ///
     /// # Errors
-    /// As [`Shape::decode`].
-    pub(crate) fn get(&self, table: &Arc<Table>) -> Result<Expiry> {
+    /// As [`DynamoTableShape::decode`].
+    pub(crate) fn get(&self, table: &Arc<SourceTable>) -> Result<TtlAttribute> {
         let mut known = self.0.lock();
         if let Some((_, found)) = known
             .iter()
@@ -225,7 +225,9 @@ impl Expiries {
         {
             return Ok(found.clone());
         }
-        let expiry = Shape::decode(&table.shape)?.expiry.map(Arc::from);
+        let expiry = DynamoTableShape::decode(&table.shape)?
+            .expiry
+            .map(Arc::from);
         if known.len() == Self::KEPT {
             known.remove(0);
         }
@@ -238,9 +240,9 @@ impl Expiries {
 mod tests {
     use super::*;
 
-    fn index(units: Option<(i64, i64)>) -> Index {
+    fn index(units: Option<(i64, i64)>) -> SecondaryIndexShape {
         let (key, include) = (vec![], vec![]);
-        Index {
+        SecondaryIndexShape {
             name: "i".into(),
             key,
             projection: "ALL".into(),
@@ -252,9 +254,9 @@ mod tests {
 
     #[test]
     fn slowest_index_limits_the_write_rate() {
-        let with = |units, all: &[Index]| Shape {
+        let with = |units, all: &[SecondaryIndexShape]| DynamoTableShape {
             global: all.to_vec(),
-            ..Shape::teleport(units)
+            ..DynamoTableShape::teleport(units)
         };
         assert_eq!(
             with(
@@ -271,18 +273,18 @@ mod tests {
             "an on-demand table must have no units"
         );
         let most = |write| (None, Some(write));
-        let limited = Shape {
+        let limited = DynamoTableShape {
             most: most(80),
             ..with(
                 None,
-                &[Index {
+                &[SecondaryIndexShape {
                     most: most(1),
                     ..index(None)
                 }],
             )
         };
         assert_eq!(limited.write_capacity(), Some(60));
-        let paid = limited.with_billing(&Capacity {
+        let paid = limited.with_billing(&BillingSetting {
             provisioned: Some(true),
             read: None,
             write: Some(7),
@@ -296,11 +298,11 @@ mod tests {
     #[test]
     fn configured_capacity_overrides_that_of_the_source() {
         let paid = |source: Option<(i64, i64)>, provisioned, read, write| {
-            let shape = Shape {
+            let shape = DynamoTableShape {
                 global: vec![index(source.map(|_| (7, 8)))],
-                ..Shape::teleport(source)
+                ..DynamoTableShape::teleport(source)
             };
-            let shape = shape.with_billing(&Capacity {
+            let shape = shape.with_billing(&BillingSetting {
                 provisioned,
                 read,
                 write,
@@ -332,8 +334,8 @@ mod tests {
     #[test]
     fn write_units_are_doubled_up_to_the_table_limit() {
         let paid = |write| {
-            Shape::teleport(Some((1, write)))
-                .with_billing(&Capacity::default())
+            DynamoTableShape::teleport(Some((1, write)))
+                .with_billing(&BillingSetting::default())
                 .units
         };
         for (write, wanted) in [(1, 2), (20_000, 40_000), (30_000, 40_000), (50_000, 50_000)] {
@@ -343,18 +345,18 @@ mod tests {
 
     #[test]
     fn tables_that_differ_only_in_units_count_as_equal() {
-        let table = Shape::teleport(Some((10, 5)));
-        assert!(table.equals_ignoring_capacity(&Shape::teleport(Some((700, 5)))));
+        let table = DynamoTableShape::teleport(Some((10, 5)));
+        assert!(table.equals_ignoring_capacity(&DynamoTableShape::teleport(Some((700, 5)))));
         assert!(
-            !table.equals_ignoring_capacity(&Shape::teleport(None)),
+            !table.equals_ignoring_capacity(&DynamoTableShape::teleport(None)),
             "a provisioned table must differ from an on-demand one"
         );
-        assert!(table.equals_ignoring_capacity(&Shape {
+        assert!(table.equals_ignoring_capacity(&DynamoTableShape {
             protected: true,
             kms: true,
             ..table.clone()
         }));
-        assert!(!table.equals_ignoring_capacity(&Shape {
+        assert!(!table.equals_ignoring_capacity(&DynamoTableShape {
             expiry: None,
             ..table.clone()
         }));
@@ -362,28 +364,28 @@ mod tests {
 
     #[test]
     fn shape_encoding_is_stable() {
-        let shape = Shape::teleport(Some((10, 5)));
+        let shape = DynamoTableShape::teleport(Some((10, 5)));
         let text = String::from_utf8(shape.encode().unwrap()).unwrap();
         assert_eq!(
             text,
             r#"{"hash":{"name":"HashKey","kind":"S"},"range":{"name":"FullPath","kind":"S"},"others":[],"global":[],"local":[],"units":[10,5],"expiry":"Expires","stream":"NEW_IMAGE","infrequent":false}"#
         );
-        assert_eq!(Shape::decode(text.as_bytes()).unwrap(), shape);
+        assert_eq!(DynamoTableShape::decode(text.as_bytes()).unwrap(), shape);
         assert_eq!(shape.key(), "HashKey (S), FullPath (S)");
-        let more = Shape {
+        let more = DynamoTableShape {
             most: (None, Some(40)),
             protected: true,
             kms: true,
-            ..Shape::teleport(None)
+            ..DynamoTableShape::teleport(None)
         };
         let text = String::from_utf8(more.encode().unwrap()).unwrap();
         assert!(
             text.ends_with(r#""infrequent":false,"most":[null,40],"protected":true,"kms":true}"#),
             "{text}"
         );
-        assert_eq!(Shape::decode(text.as_bytes()).unwrap(), more);
+        assert_eq!(DynamoTableShape::decode(text.as_bytes()).unwrap(), more);
         for broken in ["", "{}", &text.replace(r#""kind":"S""#, r#""kind":"X""#)] {
-            assert!(Shape::decode(broken.as_bytes()).is_err());
+            assert!(DynamoTableShape::decode(broken.as_bytes()).is_err());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Implements [`Records`] for a destination, which has one table for the data and one for checkpoints.
+//! Implements [`CheckpointStore`] for a destination, which has one table for the data and one for checkpoints.
 //!
 //! A commit writes data and positions in one transaction. A claim is one transaction, too. [`super::ledger`] describes
 //! the conditions of both. If a source transaction is larger than DynamoDB allows, several commits write it, each with
@@ -11,18 +11,18 @@
 use std::sync::{Arc, OnceLock};
 
 use driftless_core::conditional::{
-    Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target,
+    CheckpointStore, ClaimedLane, ConditionalSink, NeighbourPipelines, StoredPipeline, WriteTarget,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::Takeover;
-use driftless_core::model::{Claim, Layout, PipelineId, Table};
-use driftless_core::sink::Limits;
+use driftless_core::ledger::LaneTakeover;
+use driftless_core::model::{DataLayout, LaneClaim, PipelineId, SourceTable};
+use driftless_core::sink::CommitLimits;
 use parking_lot::Mutex;
 
-use crate::connect::Access;
+use crate::connect::TableClient;
 use crate::describe::describe;
-use crate::ledger::Own;
-use crate::shape::Shape;
+use crate::ledger::DynamoLedgerFields;
+use crate::shape::DynamoTableShape;
 use crate::txn::ACTIONS;
 use crate::writer::DynamoLane;
 use crate::{claim, create, inspect};
@@ -53,19 +53,19 @@ fn commit_limits(units: Option<i64>) -> (usize, usize) {
 }
 
 /// A sink that is one DynamoDB table.
-pub type DynamoSink = ConditionalSink<Tables>;
+pub type DynamoSink = ConditionalSink<DestinationTables>;
 
 /// The two tables of a destination: one for the data, and one for checkpoints.
-pub struct Tables {
-    access: Access,
+pub struct DestinationTables {
+    access: TableClient,
     /// The service's id of the data table. Empty if the table does not exist yet.
     id: Mutex<String>,
     /// The pipeline that was claimed through this sink.
     pipeline: OnceLock<PipelineId>,
 }
 
-impl From<&Access> for Tables {
-    fn from(access: &Access) -> Self {
+impl From<&TableClient> for DestinationTables {
+    fn from(access: &TableClient) -> Self {
         Self {
             access: access.clone(),
             id: Mutex::default(),
@@ -74,9 +74,9 @@ impl From<&Access> for Tables {
     }
 }
 
-impl Tables {
+impl DestinationTables {
     fn is_raw(&self) -> bool {
-        self.access.options().layout == Layout::Raw
+        self.access.options().layout == DataLayout::Raw
     }
 
     fn id(&self) -> parking_lot::MutexGuard<'_, String> {
@@ -113,15 +113,15 @@ impl Tables {
     }
 }
 
-impl Records for Tables {
-    type Own = Own;
+impl CheckpointStore for DestinationTables {
+    type Own = DynamoLedgerFields;
     type Proof = Option<String>;
     type Lane = DynamoLane;
 
-    fn target(&self) -> Target<'_> {
+    fn target(&self) -> WriteTarget<'_> {
         let options = self.access.options();
         let (name, layout, pipeline) = (&options.table, options.layout, &options.pipeline);
-        Target {
+        WriteTarget {
             name,
             noun: "table",
             key: "table_name",
@@ -130,9 +130,9 @@ impl Records for Tables {
         }
     }
 
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         let (changes, bytes) = commit_limits(self.access.write_units());
-        Limits {
+        CommitLimits {
             changes,
             bytes,
             stage: false,
@@ -177,31 +177,37 @@ impl Records for Tables {
         let (checkpoints, id) = tokio::join!(Box::pin(checkpoints), Box::pin(self.find()));
         let mut id = checkpoints.and(id)?;
         if create && !self.is_raw() {
-            id = create::data_table(&self.access, &Shape::teleport(None)).await?;
+            id = create::data_table(&self.access, &DynamoTableShape::teleport(None)).await?;
         }
         *self.id() = id;
         Ok(())
     }
 
-    async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+    async fn read(
+        &self,
+        pipeline: &PipelineId,
+    ) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
         inspect::read(&self.access, pipeline, self.pipeline.get().is_some()).await
     }
 
-    async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<Option<String>>> {
+    async fn neighbours(
+        &self,
+        pipeline: &PipelineId,
+    ) -> Result<NeighbourPipelines<Option<String>>> {
         inspect::neighbours(&self.access, pipeline).await
     }
 
-    fn is_replaced(&self, own: &Own) -> bool {
+    fn is_replaced(&self, own: &DynamoLedgerFields) -> bool {
         own.is_other_table(&self.id())
     }
 
     async fn claim(
         self: &Arc<Self>,
-        claim: &Claim,
-        takeover: Takeover,
-        stored: Option<StoredPipeline<Own>>,
+        claim: &LaneClaim,
+        takeover: LaneTakeover,
+        stored: Option<StoredPipeline<DynamoLedgerFields>>,
         holder: Option<Option<String>>,
-    ) -> Result<Option<Claimed<DynamoLane>>> {
+    ) -> Result<Option<ClaimedLane<DynamoLane>>> {
         self.pipeline.get_or_init(|| claim.pipeline.clone());
         let id = self.id().clone();
         claim::claim(&self.access, claim, &takeover, stored, id, holder.flatten()).await
@@ -211,22 +217,27 @@ impl Records for Tables {
         &self,
         pipeline: &PipelineId,
         lane: u16,
-        stored: &StoredPipeline<Own>,
+        stored: &StoredPipeline<DynamoLedgerFields>,
     ) -> Result<()> {
         claim::keepalive(&self.access, pipeline, lane, stored).await
     }
 
-    async fn forget(&self, pipeline: &PipelineId, stored: &StoredPipeline<Own>) -> Result<bool> {
+    async fn forget(
+        &self,
+        pipeline: &PipelineId,
+        stored: &StoredPipeline<DynamoLedgerFields>,
+    ) -> Result<bool> {
         claim::forget(&self.access, pipeline, stored).await
     }
 
-    async fn create_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
+    async fn create_tables(&self, tables: &[Arc<SourceTable>]) -> Result<()> {
         if !self.is_raw() {
             return Ok(());
         }
         let known = self.access.write_units();
         for table in tables {
-            let id = create::data_table(&self.access, &Shape::decode(&table.shape)?).await?;
+            let id =
+                create::data_table(&self.access, &DynamoTableShape::decode(&table.shape)?).await?;
             if let Some(pipeline) = self.pipeline.get() {
                 claim::note_table(&self.access, pipeline, &id).await?;
             }
@@ -234,9 +245,9 @@ impl Records for Tables {
         self.refuse_if_smaller(known)
     }
 
-    async fn check_tables(&self, tables: &[Arc<Table>]) -> Result<()> {
+    async fn check_tables(&self, tables: &[Arc<SourceTable>]) -> Result<()> {
         for table in tables.iter().filter(|_| self.is_raw()) {
-            create::find_data_table(&self.access, &Shape::decode(&table.shape)?).await?;
+            create::find_data_table(&self.access, &DynamoTableShape::decode(&table.shape)?).await?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Implements [`Source`] for a table: by its stream, or by [`Passes`] if auth servers leave no room on the stream.
+//! Implements [`Source`] for a table: by its stream, or by [`PollingSource`] if auth servers leave no room on the stream.
 //!
 //! The way is chosen with each snapshot position. A tail ends with a lost position when the other way is due, so a
 //! change of the way is a gap, and the resync closes it.
@@ -7,47 +7,49 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Layout, Micros};
-use driftless_core::passes::{self, Look, Pace, Passes, Polled};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Feed, Fut, Source, Spectator, Tail, TailSpectator};
+use driftless_core::model::{Checkpoint, DataLayout, UnixMicros};
+use driftless_core::passes::{self, PolledStore, PollingInterval, PollingSource, StoreProbe};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{
+    BoxedFuture, CaptureProfile, ChangeObserver, ChangeStream, Source, TailSpectator,
+};
 use tokio::time::Instant;
 
-use crate::connect::Access;
-use crate::options::Changes;
-use crate::stream::{self, StreamState, Streams};
+use crate::connect::TableClient;
+use crate::options::CaptureSetting;
+use crate::stream::{self, StreamState, StreamsClient};
 use crate::{DynamoStore, cost, describe};
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {
-    streams: Streams,
+    streams: StreamsClient,
     shared: Arc<StreamState>,
-    passes: Passes,
-    changes: Changes,
+    passes: PollingSource,
+    changes: CaptureSetting,
     /// The source that a spectator of a cluster follows.
     spectated: OnceLock<Box<Self>>,
 }
 
 impl DynamoSource {
     /// Creates the source. Connects to nothing yet.
-    pub fn new(access: &Access) -> Self {
+    pub fn new(access: &TableClient) -> Self {
         Self::with_changes(access, access.options().changes)
     }
 
-    fn with_changes(access: &Access, changes: Changes) -> Self {
+    fn with_changes(access: &TableClient, changes: CaptureSetting) -> Self {
         let shared = Arc::new(StreamState::new(access));
         let table = Arc::new(PolledTable {
             access: access.clone(),
             shared: Arc::clone(&shared),
             changes,
         });
-        let passes = Passes::new(
+        let passes = PollingSource::new(
             access.options().place(),
             Arc::new(DynamoStore::new(access)),
             table,
         );
         Self {
-            streams: Streams::new(access),
+            streams: StreamsClient::new(access),
             shared,
             passes,
             changes,
@@ -56,7 +58,7 @@ impl DynamoSource {
     }
 
     fn compares(&self) -> bool {
-        self.changes == Changes::Compare || self.passes.feed().is_some()
+        self.changes == CaptureSetting::Compare || self.passes.feed().is_some()
     }
 
     async fn begin(&self, again: bool) -> Result<Checkpoint> {
@@ -81,7 +83,7 @@ impl DynamoSource {
 impl Source for DynamoSource {
     /// DynamoDB does not report where an open shard ends. So this method waits until the running tail has caught up,
     /// and returns the tail's positions. Returns an empty checkpoint if this process does not follow the table.
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             match self.shared.head().await? {
                 Some(head) => Ok(head),
@@ -90,33 +92,37 @@ impl Source for DynamoSource {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.begin(false))
     }
 
-    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+    fn resync_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.begin(true))
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         if self.compares() || passes::stamp(from).is_some() {
             return self.passes.tail(from, pool);
         }
         Box::pin(async move {
             let tail =
                 Box::pin(stream::tail::open(&self.streams, &self.shared, from, pool)).await?;
-            Ok(Box::new(tail) as Box<dyn Tail>)
+            Ok(Box::new(tail) as Box<dyn ChangeStream>)
         })
     }
 
     /// A shard has room for two readers, and a cluster's are its auth servers and `run`. So its table is compared.
-    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+    fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         let access = self.streams.access();
         let source: &Self = match access.options().layout {
-            Layout::Raw => self,
-            Layout::Cluster => self
+            DataLayout::Raw => self,
+            DataLayout::Cluster => self
                 .spectated
-                .get_or_init(|| Box::new(Self::with_changes(access, Changes::Compare))),
+                .get_or_init(|| Box::new(Self::with_changes(access, CaptureSetting::Compare))),
         };
         Box::pin(TailSpectator::open(source))
     }
@@ -125,11 +131,11 @@ impl Source for DynamoSource {
         self.shared.problem()
     }
 
-    fn repeats_until(&self, from: &Checkpoint) -> Option<Micros> {
+    fn repeats_until(&self, from: &Checkpoint) -> Option<UnixMicros> {
         stream::offset::snapshot_time(from)
     }
 
-    fn feed(&self) -> Option<Feed> {
+    fn feed(&self) -> Option<CaptureProfile> {
         if let Some(spectated) = self.spectated.get() {
             return spectated.feed();
         }
@@ -143,7 +149,7 @@ impl Source for DynamoSource {
         self.passes
             .feed()
             .or(*self.shared.feed.lock())
-            .map(|feed| Feed {
+            .map(|feed| CaptureProfile {
                 is_answering,
                 ..feed
             })
@@ -151,22 +157,22 @@ impl Source for DynamoSource {
 }
 
 struct PolledTable {
-    access: Access,
+    access: TableClient,
     shared: Arc<StreamState>,
-    changes: Changes,
+    changes: CaptureSetting,
 }
 
-impl Polled for PolledTable {
-    fn look(&self) -> Fut<'_, Look> {
+impl PolledStore for PolledTable {
+    fn look(&self) -> BoxedFuture<'_, StoreProbe> {
         Box::pin(async {
-            Ok(Look {
+            Ok(StoreProbe {
                 lineage: format!("dynamodb {}", describe::present(&self.access).await?.id),
-                ..Look::default()
+                ..StoreProbe::default()
             })
         })
     }
 
-    fn pace(&self, bytes: u64, took: Duration) -> Pace {
+    fn pace(&self, bytes: u64, took: Duration) -> PollingInterval {
         cost::pace(
             self.access.options(),
             self.access.reads().units(),
@@ -179,10 +185,10 @@ impl Polled for PolledTable {
         false
     }
 
-    fn before_pass(&self) -> Fut<'_, ()> {
+    fn before_pass(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let options = self.access.options();
-            if self.changes == Changes::Compare {
+            if self.changes == CaptureSetting::Compare {
                 return Ok(());
             }
             self.shared.find_servers().await?;

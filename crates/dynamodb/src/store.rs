@@ -13,20 +13,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Layout, Position, Steps, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store, between, bounds};
+use driftless_core::model::{ChangeBatch, DataLayout, Position, PositionStepping, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange, between, bounds};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::body::Attributes;
-use crate::connect::Access;
+use crate::body::ItemAttributes;
+use crate::connect::TableClient;
 use crate::layout::{
-    Keys, {self},
+    DynamoKeyCodec, {self},
 };
-use crate::options::Role;
+use crate::options::DynamoRole;
 use crate::read::TableReader;
-use crate::shape::{PATH, Shape};
+use crate::shape::{DynamoTableShape, PATH};
 use crate::{create, describe};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
@@ -40,17 +40,17 @@ const DIGITS: usize = 16;
 pub struct DynamoStore {
     reader: TableReader,
     /// The description of a table in Teleport's layout, which is always the same.
-    teleport: Arc<Table>,
+    teleport: Arc<SourceTable>,
     /// The table as it was last described. A change of capacity alone does not replace the description, because auto
     /// scaling changes the capacity all the time.
-    described: Mutex<Option<Arc<Table>>>,
+    described: Mutex<Option<Arc<SourceTable>>>,
     /// When a destination in Teleport's layout was last described.
     seen: Mutex<Option<Instant>>,
 }
 
 impl DynamoStore {
     /// Creates the store. Connects to nothing yet.
-    pub fn new(access: &Access) -> Self {
+    pub fn new(access: &TableClient) -> Self {
         Self {
             reader: TableReader::new(access),
             teleport: Arc::default(),
@@ -59,27 +59,27 @@ impl DynamoStore {
         }
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.reader.access.options().layout
     }
 
     /// Returns the table, if it exists. Requests only its description.
-    async fn table(&self) -> Result<Option<Arc<Table>>> {
+    async fn table(&self) -> Result<Option<Arc<SourceTable>>> {
         let access = &self.reader.access;
         *self.seen.lock() = None;
         let Some(found) = describe::by_role(access).await? else {
             return Ok(None);
         };
         match self.layout() {
-            Layout::Cluster => {
+            DataLayout::Cluster => {
                 refuse_unless_teleport(access.table(), &found)?;
                 *self.described.lock() = Some(Arc::clone(&self.teleport));
-                *self.seen.lock() = (access.options().role == Role::Sink).then(Instant::now);
+                *self.seen.lock() = (access.options().role == DynamoRole::Sink).then(Instant::now);
                 Ok(Some(Arc::clone(&self.teleport)))
             }
-            Layout::Raw => {
+            DataLayout::Raw => {
                 let expiry = describe::expiry(access).await?;
-                self.described(&Shape {
+                self.described(&DynamoTableShape {
                     expiry,
                     ..found.shape
                 })
@@ -88,14 +88,14 @@ impl DynamoStore {
         }
     }
 
-    fn described(&self, shape: &Shape) -> Result<Arc<Table>> {
+    fn described(&self, shape: &DynamoTableShape) -> Result<Arc<SourceTable>> {
         let mut described = self.described.lock();
         if let Some(table) = &*described
-            && Shape::decode(&table.shape)?.equals_ignoring_capacity(shape)
+            && DynamoTableShape::decode(&table.shape)?.equals_ignoring_capacity(shape)
         {
             return Ok(Arc::clone(table));
         }
-        let table = Arc::new(Table {
+        let table = Arc::new(SourceTable {
             name: String::new(),
             shape: shape.encode()?,
         });
@@ -103,7 +103,7 @@ impl DynamoStore {
         Ok(table)
     }
 
-    async fn cut(&self, count: usize) -> Result<Vec<Range>> {
+    async fn cut(&self, count: usize) -> Result<Vec<ScanRange>> {
         let is_just_seen = self.seen.lock().is_some_and(|at| at.elapsed() < JUST_SEEN);
         let table = if is_just_seen {
             Some(Arc::clone(&self.teleport))
@@ -115,10 +115,10 @@ impl DynamoStore {
         };
 
         let count = count.clamp(1, MAX_RANGES);
-        if self.layout() == Layout::Raw {
+        if self.layout() == DataLayout::Raw {
             let name = |segment: usize| format!("segment/{segment}/{count}");
             return Ok((0..count)
-                .map(|segment| Range {
+                .map(|segment| ScanRange {
                     name: name(segment),
                     table: Arc::clone(&table),
                 })
@@ -134,7 +134,7 @@ impl DynamoStore {
             .chain(keys)
             .chain([&b""[..]])
             .collect();
-        let range = |pair: &[&[u8]]| Range {
+        let range = |pair: &[&[u8]]| ScanRange {
             name: between(pair[0], pair[1]),
             table: Arc::clone(&table),
         };
@@ -143,17 +143,17 @@ impl DynamoStore {
 
     async fn fill(
         &self,
-        range: &Range,
+        range: &ScanRange,
         after: &Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Result<Batch> {
+    ) -> Result<ChangeBatch> {
         let after = after
             .boundary()
             .ok_or_else(|| Error::bug("cannot scan a range that was read to its end"))?;
         let last = match self.layout() {
-            Layout::Cluster => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
-            Layout::Raw => {
+            DataLayout::Cluster => self.fill_keys(range, after, &mut batch, fill_bytes).await?,
+            DataLayout::Raw => {
                 self.fill_segment(range, after, &mut batch, fill_bytes)
                     .await?
             }
@@ -164,9 +164,9 @@ impl DynamoStore {
 
     async fn fill_keys(
         &self,
-        range: &Range,
+        range: &ScanRange,
         after: &[u8],
-        batch: &mut Batch,
+        batch: &mut ChangeBatch,
         fill_bytes: usize,
     ) -> Result<Position> {
         let index = batch.table(&range.table);
@@ -196,9 +196,9 @@ impl DynamoStore {
                 if path.is_some_and(|path| *path >= to) {
                     return Ok(Position::End);
                 }
-                if let Some(key) = self
-                    .reader
-                    .push(&Keys::Teleport, item, batch, index, |_| None)?
+                if let Some(key) =
+                    self.reader
+                        .push(&DynamoKeyCodec::Teleport, item, batch, index, |_| None)?
                 {
                     last = Some(key);
                 }
@@ -215,15 +215,15 @@ impl DynamoStore {
 
     async fn fill_segment(
         &self,
-        range: &Range,
+        range: &ScanRange,
         after: &[u8],
-        batch: &mut Batch,
+        batch: &mut ChangeBatch,
         fill_bytes: usize,
     ) -> Result<Position> {
         let index = batch.table(&range.table);
-        batch.steps = Steps::Cursor;
+        batch.steps = PositionStepping::Cursor;
         let (segment, of) = segment_of(&range.name).ok_or_else(mismatch)?;
-        let keys = Keys::of(Layout::Raw, &range.table)?;
+        let keys = DynamoKeyCodec::of(DataLayout::Raw, &range.table)?;
         let (mut number, mut start_after) = match parse_cursor(after)? {
             Some((number, key)) => (number, Some(keys.attributes(key)?)),
             None => (0, None),
@@ -253,28 +253,37 @@ impl DynamoStore {
         }
     }
 
-    async fn items(&self, keys: &Keys, wanted: &[&[u8]]) -> Result<Vec<Attributes>> {
+    async fn items(&self, keys: &DynamoKeyCodec, wanted: &[&[u8]]) -> Result<Vec<ItemAttributes>> {
         let (mut found, left) = match keys {
-            Keys::Teleport => self.reader.by_range(wanted).await?,
-            Keys::Raw(..) => (Vec::new(), wanted.to_vec()),
+            DynamoKeyCodec::Teleport => self.reader.by_range(wanted).await?,
+            DynamoKeyCodec::Raw(..) => (Vec::new(), wanted.to_vec()),
         };
         found.extend(self.reader.items(keys, &left).await?);
         Ok(found)
     }
 
-    async fn find(&self, table: &Arc<Table>, wanted: &[&[u8]], mut batch: Batch) -> Result<Batch> {
-        let keys = Keys::of(self.layout(), table)?;
+    async fn find(
+        &self,
+        table: &Arc<SourceTable>,
+        wanted: &[&[u8]],
+        mut batch: ChangeBatch,
+    ) -> Result<ChangeBatch> {
+        let keys = DynamoKeyCodec::of(self.layout(), table)?;
         let items = match self.items(&keys, wanted).await {
             // A table that was not created yet holds nothing.
             Err(_)
-                if self.reader.access.options().role == Role::Sink
+                if self.reader.access.options().role == DynamoRole::Sink
                     && self.table().await?.is_none() =>
             {
                 Vec::new()
             }
             // If the table was replaced by one with another key, `find_data_table` returns an error that says so.
-            Err(error) if self.layout() == Layout::Raw => {
-                create::find_data_table(&self.reader.access, &Shape::decode(&table.shape)?).await?;
+            Err(error) if self.layout() == DataLayout::Raw => {
+                create::find_data_table(
+                    &self.reader.access,
+                    &DynamoTableShape::decode(&table.shape)?,
+                )
+                .await?;
                 return Err(error);
             }
             found => found?,
@@ -288,15 +297,15 @@ impl DynamoStore {
 }
 
 /// Whether `batch` holds at least three quarters of `fill_bytes`. Filling the rest is not worth another request.
-fn is_full(batch: &Batch, fill_bytes: usize) -> bool {
+fn is_full(batch: &ChangeBatch, fill_bytes: usize) -> bool {
     batch.bytes() >= fill_bytes / 4 * 3
 }
 
-impl Store for DynamoStore {
-    fn begin(&self) -> Fut<'_, ()> {
+impl RowStore for DynamoStore {
+    fn begin(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let options = self.reader.access.options();
-            if options.role == Role::Sink || options.layout == Layout::Raw {
+            if options.role == DynamoRole::Sink || options.layout == DataLayout::Raw {
                 return Ok(());
             }
             self.table().await?;
@@ -311,28 +320,28 @@ impl Store for DynamoStore {
         })
     }
 
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { Ok(self.table().await?.into_iter().collect()) })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(self.cut(count))
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
             let known = match self.layout() {
-                Layout::Cluster => bounds(name).is_some(),
-                Layout::Raw => segment_of(name).is_some(),
+                DataLayout::Cluster => bounds(name).is_some(),
+                DataLayout::Raw => segment_of(name).is_some(),
             };
             // Teleport's layout never changes, and its readers ask for a dozen ranges in a row.
             let described = self.described.lock().clone();
             let table = match (self.layout(), described) {
-                (Layout::Cluster, Some(table)) => Some(table),
+                (DataLayout::Cluster, Some(table)) => Some(table),
                 _ => self.table().await?,
             };
             let table = table.filter(|_| known).ok_or_else(mismatch)?;
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table,
             })
@@ -341,42 +350,42 @@ impl Store for DynamoStore {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
     fn has_stable_positions(&self) -> bool {
-        self.layout() == Layout::Cluster
+        self.layout() == DataLayout::Cluster
     }
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        batch: Batch,
-    ) -> Fut<'a, Batch> {
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.find(table, keys, batch))
     }
 }
 
 /// Fails unless the table `name` has Teleport's layout. `found` is its description.
-pub(crate) fn refuse_unless_teleport(name: &str, found: &describe::Described) -> Result<()> {
+pub(crate) fn refuse_unless_teleport(name: &str, found: &describe::DescribedTable) -> Result<()> {
     if found.has_legacy_layout {
         return Err(Error::config(format!(
             "cannot open table {name}: it has Teleport's layout from before 2018, which Teleport itself now refuses; \
              convert the table by starting the newest Teleport version that can still migrate it"
         )));
     }
-    if !found.shape.has_key_of(&Shape::teleport(None)) {
+    if !found.shape.has_key_of(&DynamoTableShape::teleport(None)) {
         return Err(Error::config(format!(
             "cannot open table {name}: its key is {}, but a Teleport table's key is {}; to copy any other table, set \
              `layout: raw`",
             found.shape.key(),
-            Shape::teleport(None).key()
+            DynamoTableShape::teleport(None).key()
         )));
     }
     Ok(())

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, Put, TransactWriteItem};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Changes, Layout, Micros, Op, Row, shown};
+use driftless_core::model::{ChangeOp, ChangeSelection, DataLayout, RowChange, UnixMicros, shown};
 
 use crate::body::{
-    Attributes, {self},
+    ItemAttributes, {self},
 };
 use crate::fault::IndexMismatch;
-use crate::item::View;
-use crate::layout::{Keys, can_store};
+use crate::item::TeleportItemRef;
+use crate::layout::{DynamoKeyCodec, can_store};
 
 /// LIMIT: actions of a transaction, set by DynamoDB.
 pub(crate) const ACTIONS: usize = 100;
@@ -25,42 +25,50 @@ pub(crate) const LARGEST: usize = 400 << 10;
 
 /// What a commit does with one item.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Action {
+pub(crate) enum ItemAction {
     /// Deletes the item with this key.
-    Delete(Attributes),
+    Delete(ItemAttributes),
     /// Writes this item, and replaces any item with the same key.
-    Put(Attributes),
+    Put(ItemAttributes),
 }
 
 /// A commit's changes, at most one per item.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Coalesced {
+pub(crate) struct CoalescedItemChanges {
     /// What happens to each item, together with the item's name in messages.
-    pub items: Vec<(String, Action)>,
+    pub items: Vec<(String, ItemAction)>,
     /// Set if the table must be emptied before these changes. Holds the table's key schema.
-    pub clears: Option<Keys>,
+    pub clears: Option<DynamoKeyCodec>,
 }
 
-impl Coalesced {
+impl CoalescedItemChanges {
     /// Reduces `changes` to the last change of each item. `now` is the time of the write.
-    pub(crate) fn of(changes: &Changes, layout: Layout, now: Micros) -> Result<Self> {
+    pub(crate) fn of(
+        changes: &ChangeSelection,
+        layout: DataLayout,
+        now: UnixMicros,
+    ) -> Result<Self> {
         let mut coalesced = Self::default();
         let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
-        let mut known: Option<(*const driftless_core::model::Table, Keys)> = None;
+        let mut known: Option<(*const driftless_core::model::SourceTable, DynamoKeyCodec)> = None;
         for row in changes.iter() {
             let table = std::sync::Arc::as_ptr(row.table);
             let keys = match &known {
                 Some((of, keys)) if *of == table => keys,
-                _ => &known.insert((table, Keys::of(layout, row.table)?)).1,
+                _ => {
+                    &known
+                        .insert((table, DynamoKeyCodec::of(layout, row.table)?))
+                        .1
+                }
             };
-            if row.op == Op::Clear {
+            if row.op == ChangeOp::Clear {
                 coalesced.clears = Some(keys.clone());
                 coalesced.items.clear();
                 index.clear();
                 continue;
             }
             // The table cannot hold an item with this key, so there is nothing to delete.
-            if row.op == Op::Delete && layout == Layout::Cluster && !can_store(row.key) {
+            if row.op == ChangeOp::Delete && layout == DataLayout::Cluster && !can_store(row.key) {
                 continue;
             }
             let action = action_of(row, keys, layout, now)?;
@@ -75,7 +83,7 @@ impl Coalesced {
         if coalesced.clears.is_some() {
             coalesced
                 .items
-                .retain(|(_, action)| matches!(action, Action::Put(_)));
+                .retain(|(_, action)| matches!(action, ItemAction::Put(_)));
         }
         Ok(coalesced)
     }
@@ -84,8 +92,8 @@ impl Coalesced {
     pub(crate) fn actions(&self, table: &str, out: &mut Vec<TransactWriteItem>) -> Result<()> {
         for (_, action) in &self.items {
             out.push(match action {
-                Action::Put(item) => put(table, item.clone())?,
-                Action::Delete(key) => delete(table, key.clone())?,
+                ItemAction::Put(item) => put(table, item.clone())?,
+                ItemAction::Delete(key) => delete(table, key.clone())?,
             });
         }
         Ok(())
@@ -93,9 +101,9 @@ impl Coalesced {
 }
 
 /// Returns the name of an item for messages.
-fn name_of(row: Row<'_>, layout: Layout) -> String {
+fn name_of(row: RowChange<'_>, layout: DataLayout) -> String {
     // A raw key is binary, so the name shows only its hash.
-    if layout == Layout::Raw {
+    if layout == DataLayout::Raw {
         shown("item", row.key)
     } else {
         format!("item {}", shown(&row.table.name, row.key))
@@ -103,7 +111,7 @@ fn name_of(row: Row<'_>, layout: Layout) -> String {
 }
 
 /// Returns the action that writes a whole item.
-pub(crate) fn put(table: &str, item: Attributes) -> Result<TransactWriteItem> {
+pub(crate) fn put(table: &str, item: ItemAttributes) -> Result<TransactWriteItem> {
     let put = Put::builder()
         .table_name(table)
         .set_item(Some(item))
@@ -113,7 +121,7 @@ pub(crate) fn put(table: &str, item: Attributes) -> Result<TransactWriteItem> {
 }
 
 /// Returns the action that deletes the item with this `key`.
-pub(crate) fn delete(table: &str, key: Attributes) -> Result<TransactWriteItem> {
+pub(crate) fn delete(table: &str, key: ItemAttributes) -> Result<TransactWriteItem> {
     let delete = Delete::builder()
         .table_name(table)
         .set_key(Some(key))
@@ -127,17 +135,22 @@ pub(crate) fn incomplete() -> Error {
     Error::bug("cannot write changes: an action is incomplete")
 }
 
-fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<Action> {
+fn action_of(
+    row: RowChange<'_>,
+    keys: &DynamoKeyCodec,
+    layout: DataLayout,
+    now: UnixMicros,
+) -> Result<ItemAction> {
     match row.op {
-        Op::Delete | Op::Clear => keys.attributes(row.key).map(Action::Delete),
+        ChangeOp::Delete | ChangeOp::Clear => keys.attributes(row.key).map(ItemAction::Delete),
         // A DynamoDB source sends whole items, and driftless completes the rows of other backends before this.
-        Op::Patch => Err(Error::bug(
+        ChangeOp::Patch => Err(Error::bug(
             "cannot write a partial row: DynamoDB accepts only whole items",
         )),
-        Op::Put => {
+        ChangeOp::Put => {
             let mut item = keys.attributes(row.key)?;
-            if layout == Layout::Cluster && View::of(row.body)?.expired(now) {
-                return Ok(Action::Delete(item));
+            if layout == DataLayout::Cluster && TeleportItemRef::of(row.body)?.expired(now) {
+                return Ok(ItemAction::Delete(item));
             }
             item.extend(body::decode(row.body)?);
             let size: usize = item
@@ -147,7 +160,7 @@ fn action_of(row: Row<'_>, keys: &Keys, layout: Layout, now: Micros) -> Result<A
             if size > LARGEST {
                 Err(too_large(&name_of(row, layout), size))
             } else {
-                Ok(Action::Put(item))
+                Ok(ItemAction::Put(item))
             }
         }
     }
@@ -205,19 +218,19 @@ pub(crate) fn refused(
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::{Batch, Item, Table};
+    use driftless_core::model::{BackendItem, ChangeBatch, SourceTable};
 
     use super::*;
     use crate::item::from_item;
-    use crate::shape::Shape;
+    use crate::shape::DynamoTableShape;
 
-    const NOW: Micros = 1_775_044_800_000_000;
+    const NOW: UnixMicros = 1_775_044_800_000_000;
 
-    fn row(expires: Option<Micros>, value: &[u8]) -> Vec<u8> {
+    fn row(expires: Option<UnixMicros>, value: &[u8]) -> Vec<u8> {
         let expires = expires.map(|at| i128::from(at) * 1_000);
         let mut out = Vec::new();
         from_item(
-            &Item {
+            &BackendItem {
                 value: value.to_vec(),
                 expires,
                 revision: vec![],
@@ -229,25 +242,26 @@ mod tests {
         out
     }
 
-    fn changes(table: &Arc<Table>, rows: &[(Op, &[u8], Vec<u8>)]) -> Changes {
-        let mut batch = Batch::unpooled();
+    fn changes(table: &Arc<SourceTable>, rows: &[(ChangeOp, &[u8], Vec<u8>)]) -> ChangeSelection {
+        let mut batch = ChangeBatch::unpooled();
         let table = batch.table(table);
         for (op, key, body) in rows {
             batch.push(*op, false, table, key, body, 0);
         }
-        Changes::of(&Arc::new(batch))
+        ChangeSelection::of(&Arc::new(batch))
     }
 
-    fn coalesced(rows: &[(Op, &str, Vec<u8>)]) -> Result<Vec<String>> {
+    fn coalesced(rows: &[(ChangeOp, &str, Vec<u8>)]) -> Result<Vec<String>> {
         let rows: Vec<_> = rows
             .iter()
             .map(|(op, key, body)| (*op, key.as_bytes(), body.clone()))
             .collect();
-        let coalesced = Coalesced::of(&changes(&Arc::default(), &rows), Layout::Cluster, NOW)?;
-        let path = |item: &Attributes| item["FullPath"].as_s().unwrap().clone();
-        let say = |(_, action): &(String, Action)| match action {
-            Action::Delete(key) => format!("{} goes", path(key)),
-            Action::Put(item) => {
+        let coalesced =
+            CoalescedItemChanges::of(&changes(&Arc::default(), &rows), DataLayout::Cluster, NOW)?;
+        let path = |item: &ItemAttributes| item["FullPath"].as_s().unwrap().clone();
+        let say = |(_, action): &(String, ItemAction)| match action {
+            ItemAction::Delete(key) => format!("{} goes", path(key)),
+            ItemAction::Put(item) => {
                 let value = item["Value"].as_b().unwrap().as_ref().to_vec();
                 format!("{} is {}", path(item), String::from_utf8(value).unwrap())
             }
@@ -258,26 +272,26 @@ mod tests {
     #[test]
     fn last_change_of_each_item_wins() {
         let all = [
-            (Op::Put, "/a", row(None, b"1")),
-            (Op::Put, "/b", row(None, b"1")),
-            (Op::Delete, "/a", vec![]),
-            (Op::Put, "/b", row(Some(NOW + 1), b"2")),
-            (Op::Put, "/past", row(Some(NOW), b"x")),
+            (ChangeOp::Put, "/a", row(None, b"1")),
+            (ChangeOp::Put, "/b", row(None, b"1")),
+            (ChangeOp::Delete, "/a", vec![]),
+            (ChangeOp::Put, "/b", row(Some(NOW + 1), b"2")),
+            (ChangeOp::Put, "/past", row(Some(NOW), b"x")),
         ];
         assert_eq!(
             coalesced(&all).unwrap(),
             ["teleport/a goes", "teleport/b is 2", "teleport/past goes"]
         );
-        assert!(coalesced(&[(Op::Patch, "/a", vec![])]).is_err());
+        assert!(coalesced(&[(ChangeOp::Patch, "/a", vec![])]).is_err());
     }
 
     #[test]
     fn only_puts_after_a_clear_are_written() {
         let all = [
-            (Op::Put, "/old", row(None, b"1")),
-            (Op::Clear, "", vec![]),
-            (Op::Put, "/a", row(None, b"2")),
-            (Op::Delete, "/b", vec![]),
+            (ChangeOp::Put, "/old", row(None, b"1")),
+            (ChangeOp::Clear, "", vec![]),
+            (ChangeOp::Put, "/a", row(None, b"2")),
+            (ChangeOp::Delete, "/b", vec![]),
         ];
         assert_eq!(coalesced(&all).unwrap(), ["teleport/a is 2"]);
     }
@@ -287,19 +301,19 @@ mod tests {
         let most = LARGEST - 200;
         assert!(
             coalesced(&[(
-                Op::Put,
+                ChangeOp::Put,
                 "/tokens/static/planted",
                 row(None, &vec![b'x'; most])
             )])
             .is_ok()
         );
         let said = coalesced(&[(
-            Op::Put,
+            ChangeOp::Put,
             "/tokens/static/planted",
             row(None, &vec![b'x'; LARGEST]),
         )])
         .unwrap_err();
-        assert_eq!(said.fault(), driftless_core::error::Fault::Rejected);
+        assert_eq!(said.fault(), driftless_core::error::ErrorKind::Rejected);
         let said = said.to_string();
         assert!(
             said.contains("/tokens/… #") && said.contains("401 KiB") && !said.contains("planted"),
@@ -309,10 +323,15 @@ mod tests {
 
     #[test]
     fn item_refused_by_an_index_is_found_by_its_attribute() {
-        let item =
-            |value: AttributeValue| put("t", Attributes::from([("g".to_owned(), value)])).unwrap();
+        let item = |value: AttributeValue| {
+            put("t", ItemAttributes::from([("g".to_owned(), value)])).unwrap()
+        };
         let (text, number) = (AttributeValue::S("x".into()), AttributeValue::N("1".into()));
-        let elsewhere = put("ours", Attributes::from([("g".to_owned(), number.clone())])).unwrap();
+        let elsewhere = put(
+            "ours",
+            ItemAttributes::from([("g".to_owned(), number.clone())]),
+        )
+        .unwrap();
         let all = [
             elsewhere,
             item(text),
@@ -328,7 +347,7 @@ mod tests {
         assert_eq!(refused(&all, "t", &wanted(None)), Some(3));
         assert_eq!(refused(&all[..2], "t", &wanted(None)), None);
         let said = index_mismatch("item #1", Some(&wanted(None)));
-        assert_eq!(said.fault(), driftless_core::error::Fault::Rejected);
+        assert_eq!(said.fault(), driftless_core::error::ErrorKind::Rejected);
         assert!(
             said.to_string()
                 .contains("item #1: index by-g does not accept its value of `g`"),
@@ -338,19 +357,19 @@ mod tests {
 
     #[test]
     fn expired_raw_item_is_written_with_every_attribute() {
-        let shape = Shape::teleport(None);
-        let keys = Keys::raw(&shape);
-        let table = Arc::new(Table {
+        let shape = DynamoTableShape::teleport(None);
+        let keys = DynamoKeyCodec::raw(&shape);
+        let table = Arc::new(SourceTable {
             name: String::new(),
             shape: shape.encode().unwrap(),
         });
         let key = keys
-            .key(&Keys::Teleport.attributes(b"/k").unwrap())
+            .key(&DynamoKeyCodec::Teleport.attributes(b"/k").unwrap())
             .unwrap()
             .unwrap();
-        let changes = changes(&table, &[(Op::Put, &key, row(Some(1), b"v"))]);
-        let coalesced = Coalesced::of(&changes, Layout::Raw, NOW).unwrap();
-        let (_, Action::Put(item)) = &coalesced.items[0] else {
+        let changes = changes(&table, &[(ChangeOp::Put, &key, row(Some(1), b"v"))]);
+        let coalesced = CoalescedItemChanges::of(&changes, DataLayout::Raw, NOW).unwrap();
+        let (_, ItemAction::Put(item)) = &coalesced.items[0] else {
             panic!("{coalesced:?}")
         };
         let mut names: Vec<_> = item.keys().collect();

@@ -8,13 +8,13 @@ use driftless_core::error::Result;
 
 use crate::body;
 use crate::layout::{
-    Keys, {self},
+    DynamoKeyCodec, {self},
 };
 use crate::txn::LARGEST;
 
 /// Returns the size in bytes of the DynamoDB item that stores a Teleport row; `None` if DynamoDB cannot store `key`.
 pub(crate) fn size(key: &[u8], bytes: &[u8]) -> Result<Option<usize>> {
-    let Ok(mut item) = Keys::Teleport.attributes(key) else {
+    let Ok(mut item) = DynamoKeyCodec::Teleport.attributes(key) else {
         return Ok(None);
     };
     item.extend(body::decode(bytes)?);
@@ -73,7 +73,7 @@ pub(crate) fn of_items(items: u64, bytes: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::Item;
+    use driftless_core::model::BackendItem;
 
     use super::*;
     use crate::item::from_item;
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn row_size_is_counted_as_dynamodb_does() {
         let mut bytes = Vec::new();
-        let item = Item {
+        let item = BackendItem {
             value: vec![7; 100],
             expires: None,
             revision: b"12".to_vec(),
@@ -108,7 +108,7 @@ mod tests {
         let sized = |key: &[u8], value: usize| {
             let (mut bytes, item) = (
                 Vec::new(),
-                Item {
+                BackendItem {
                     value: vec![7; value],
                     expires: Some(1),
                     revision: vec![b'7'; 36],

@@ -16,23 +16,23 @@ use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{
     CancellationReason, ConditionCheck, ReturnValuesOnConditionCheckFailure, TransactWriteItem,
 };
-use driftless_core::backoff::Backoff;
-use driftless_core::conditional::{Answer, LaneCommits};
+use driftless_core::backoff::RetryBackoff;
+use driftless_core::conditional::{CommitResponse, LaneCommits};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Claim, Commit, LaneRecord, PartitionId};
+use driftless_core::model::{Checkpoint, LaneClaim, LaneCommit, LaneRecord, PartitionId};
 use driftless_core::timing::wall_clock;
 use tokio::time::{Instant, sleep_until};
 
-use crate::body::Attributes;
-use crate::change::Change;
-use crate::connect::{Access, is_transient};
-use crate::fault::{Cause, IndexMismatch, cause, of_cause, of_reason};
-use crate::layout::Keys;
+use crate::body::ItemAttributes;
+use crate::change::ConditionalUpdate;
+use crate::connect::{TableClient, is_transient};
+use crate::fault::{DynamoErrorCause, IndexMismatch, cause, of_cause, of_reason};
+use crate::layout::DynamoKeyCodec;
 use crate::ledger::{
     PositionWrites, n, {self},
 };
 use crate::txn::{
-    ACTIONS, Coalesced, incomplete, {self},
+    ACTIONS, CoalescedItemChanges, incomplete, {self},
 };
 
 /// LIMIT: for how long a transaction is sent again, before the engine hears of the trouble. That is far less than the ten
@@ -51,7 +51,7 @@ const ATTEMPT: &str = "send a transaction";
 
 /// Sends the commits of one lane, under the epoch of one claim.
 pub struct DynamoLane {
-    access: Access,
+    access: TableClient,
     pipeline: String,
     /// The sort key of the lane's record.
     lane: String,
@@ -62,7 +62,7 @@ pub struct DynamoLane {
 }
 
 /// The positions of a lane after a commit.
-pub struct Positions {
+pub struct CommittedPositions {
     checkpoint: Checkpoint,
     /// Partitions whose positions are in the lane's own item.
     ahead: BTreeSet<PartitionId>,
@@ -70,9 +70,9 @@ pub struct Positions {
     writes: PositionWrites,
 }
 
-impl Positions {
+impl CommittedPositions {
     /// Returns the positions in the record of a lane that was just claimed.
-    pub fn of(record: &LaneRecord, lane: &ledger::StoredLane) -> Self {
+    pub fn of(record: &LaneRecord, lane: &ledger::DynamoLaneRecord) -> Self {
         let (checkpoint, ahead) = (
             record.checkpoint.clone(),
             lane.ahead.keys().cloned().collect(),
@@ -86,9 +86,13 @@ impl Positions {
 }
 
 impl LaneCommits for DynamoLane {
-    type Positions = Positions;
+    type CommittedPositions = CommittedPositions;
 
-    fn positions_after(&self, before: &Positions, commit: &Commit) -> Positions {
+    fn positions_after(
+        &self,
+        before: &CommittedPositions,
+        commit: &LaneCommit,
+    ) -> CommittedPositions {
         let (checkpoint, mut ahead) = (
             commit.checkpoint_after(&before.checkpoint),
             before.ahead.clone(),
@@ -102,28 +106,32 @@ impl LaneCommits for DynamoLane {
         );
         let room = ACTIONS.saturating_sub(1 + commit.changes.len());
         let writes = ledger::writes(&checkpoint, &mut ahead, room);
-        Positions {
+        CommittedPositions {
             checkpoint,
             ahead,
             writes,
         }
     }
 
-    async fn send(&self, commit: &Commit, Positions { writes, .. }: &Positions) -> Result<Answer> {
+    async fn send(
+        &self,
+        commit: &LaneCommit,
+        CommittedPositions { writes, .. }: &CommittedPositions,
+    ) -> Result<CommitResponse> {
         let layout = self.access.options().layout;
-        let coalesced = Coalesced::of(&commit.changes, layout, wall_clock())?;
+        let coalesced = CoalescedItemChanges::of(&commit.changes, layout, wall_clock())?;
         let before = commit
             .number
             .checked_sub(1)
             .ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
         if let Some(keys) = &coalesced.clears {
             let answer = self.clear(keys, before).await?;
-            if answer != Answer::Applied {
+            if answer != CommitResponse::Applied {
                 return Ok(answer);
             }
         }
         let ours = &self.access.options().checkpoints;
-        let mut lane = Change::of(ledger::key(&self.pipeline, &self.lane));
+        let mut lane = ConditionalUpdate::of(ledger::key(&self.pipeline, &self.lane));
         lane.set("Number", n(commit.number));
         lane.set("Ahead", ledger::ahead(&writes.ahead));
         lane.require("Number", n(before));
@@ -148,7 +156,7 @@ impl LaneCommits for DynamoLane {
         self.transact(actions, &name).await
     }
 
-    async fn read_state(&self) -> Result<Answer> {
+    async fn read_state(&self) -> Result<CommitResponse> {
         let get = |client: Client| {
             let request = client
                 .get_item()
@@ -161,13 +169,13 @@ impl LaneCommits for DynamoLane {
         let answer = self.access.send("read the record of a lane", get).await?;
         answer
             .item
-            .map_or(Ok(Answer::Gone), |item| self.read(&item))
+            .map_or(Ok(CommitResponse::Gone), |item| self.read(&item))
     }
 }
 
 impl DynamoLane {
     /// Creates the writer of a lane that was just claimed.
-    pub fn new(access: &Access, claim: &Claim, division: &str, epoch: u64) -> Self {
+    pub fn new(access: &TableClient, claim: &LaneClaim, division: &str, epoch: u64) -> Self {
         let (pipeline, lane) = (
             claim.pipeline.as_str().to_owned(),
             ledger::lane(division, claim.lane),
@@ -184,18 +192,18 @@ impl DynamoLane {
 
     /// Decodes the lane's record `item`. Returns whether this writer still owns the lane and, if so, the number of the
     /// lane's last commit.
-    fn read(&self, item: &Attributes) -> Result<Answer> {
-        let lane = ledger::StoredLane::read(item)?;
+    fn read(&self, item: &ItemAttributes) -> Result<CommitResponse> {
+        let lane = ledger::DynamoLaneRecord::read(item)?;
         Ok(if lane.epoch == self.epoch {
-            Answer::At(lane.number)
+            CommitResponse::At(lane.number)
         } else {
-            Answer::Superseded
+            CommitResponse::Superseded
         })
     }
 
     /// Empties the table, but keeps the items of other programs. Uses as many transactions as needed. Each transaction
     /// checks that the lane still has this writer's epoch, and that the lane's commit number is still `before`.
-    async fn clear(&self, keys: &Keys, before: u64) -> Result<Answer> {
+    async fn clear(&self, keys: &DynamoKeyCodec, before: u64) -> Result<CommitResponse> {
         tracing::warn!(
             pipeline = self.pipeline,
             "the source's table was emptied; deleting all items of the destination's table, in several transactions"
@@ -203,7 +211,7 @@ impl DynamoLane {
         loop {
             let found = self.keys_to_delete(keys).await?;
             if found.is_empty() {
-                return Ok(Answer::Applied);
+                return Ok(CommitResponse::Applied);
             }
             let check = ConditionCheck::builder()
                 .table_name(&self.access.options().checkpoints)
@@ -223,18 +231,18 @@ impl DynamoLane {
                 actions.push(txn::delete(self.access.table(), key)?);
             }
             let answer = self.transact(actions, &|_| "a deletion".to_owned()).await?;
-            if answer != Answer::Applied {
+            if answer != CommitResponse::Applied {
                 return Ok(answer);
             }
         }
     }
 
     /// Returns the keys of at most [`CLEARED`] items. An empty result means that nothing is left to delete.
-    async fn keys_to_delete(&self, keys: &Keys) -> Result<Vec<Attributes>> {
+    async fn keys_to_delete(&self, keys: &DynamoKeyCodec) -> Result<Vec<ItemAttributes>> {
         let names = keys.names();
         let placeholders: Vec<_> = (0..names.len()).map(|index| format!("#k{index}")).collect();
         let limit = i32::try_from(CLEARED).unwrap_or(1);
-        let mut start = None::<Attributes>;
+        let mut start = None::<ItemAttributes>;
         loop {
             let scan = |client: Client| {
                 let mut request = client
@@ -267,7 +275,7 @@ impl DynamoLane {
         &self,
         actions: Vec<TransactWriteItem>,
         name: &(dyn Fn(usize) -> String + Sync),
-    ) -> Result<Answer> {
+    ) -> Result<CommitResponse> {
         let client = self.access.client().await?;
         let (token, units) = (
             uuid::Uuid::new_v4().to_string(),
@@ -286,18 +294,18 @@ impl DynamoLane {
                 .send()
                 .await
             else {
-                return Ok(Ok(Answer::Applied));
+                return Ok(Ok(CommitResponse::Applied));
             };
             let found = match error.as_service_error() {
                 Some(TransactWriteItemsError::TransactionCanceledException(canceled)) => {
                     match self.judge(canceled.cancellation_reasons(), name).await? {
-                        Verdict::Refused(answer) => return Ok(Ok(answer)),
-                        Verdict::Retry(cause) => cause,
+                        CancellationResponse::Refused(answer) => return Ok(Ok(answer)),
+                        CancellationResponse::Retry(cause) => cause,
                     }
                 }
                 _ => cause(&error),
             };
-            if found == Cause::IndexMismatch {
+            if found == DynamoErrorCause::IndexMismatch {
                 // The service refuses the whole request, and does not name the item.
                 let wanted = error
                     .as_service_error()
@@ -308,13 +316,13 @@ impl DynamoLane {
                 let item = at.map_or_else(|| "an item of this commit".to_owned(), name);
                 return Err(txn::index_mismatch(&item, wanted.as_ref()));
             }
-            if found == Cause::Throttled {
+            if found == DynamoErrorCause::Throttled {
                 self.access
                     .writes()
                     .lock()
                     .throttled(Instant::now(), self.access.write_units());
             }
-            if !is_transient(found) && found != Cause::Canceled {
+            if !is_transient(found) && found != DynamoErrorCause::Canceled {
                 return Err(self.access.fault(ATTEMPT, &error));
             }
             // If the transaction was canceled, `found` is the reason, which says more than `error`.
@@ -325,7 +333,7 @@ impl DynamoLane {
                 of_found()
             }))
         };
-        Backoff::new(FIRST, LONGEST)
+        RetryBackoff::new(FIRST, LONGEST)
             .within(PATIENCE)
             .retry(attempt, |outcome| matches!(outcome, Ok(Err(_))))
             .await?
@@ -336,20 +344,20 @@ impl DynamoLane {
         &self,
         reasons: &[CancellationReason],
         name: &(dyn Fn(usize) -> String + Sync),
-    ) -> Result<Verdict> {
-        let mut later = Cause::Canceled;
+    ) -> Result<CancellationResponse> {
+        let mut later = DynamoErrorCause::Canceled;
         for (index, reason) in reasons.iter().enumerate() {
             let Some(cause) = of_reason(reason) else {
                 continue;
             };
             match cause {
-                Cause::ConditionFailed if index == 0 => {
-                    return Ok(Verdict::Refused(match reason.item() {
+                DynamoErrorCause::ConditionFailed if index == 0 => {
+                    return Ok(CancellationResponse::Refused(match reason.item() {
                         Some(item) => self.read(item)?,
                         None => self.read_state().await?,
                     }));
                 }
-                Cause::IndexMismatch => {
+                DynamoErrorCause::IndexMismatch => {
                     let wanted = reason.message().and_then(IndexMismatch::read);
                     return Err(txn::index_mismatch(&name(index), wanted.as_ref()));
                 }
@@ -357,12 +365,12 @@ impl DynamoLane {
                 cause => return Err(of_cause(&format!("write {}", name(index)), cause)),
             }
         }
-        Ok(Verdict::Retry(later))
+        Ok(CancellationResponse::Retry(later))
     }
 }
 
 /// What to do about a canceled transaction.
-enum Verdict {
-    Refused(Answer),
-    Retry(Cause),
+enum CancellationResponse {
+    Refused(CommitResponse),
+    Retry(DynamoErrorCause),
 }

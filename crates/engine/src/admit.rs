@@ -1,15 +1,15 @@
 //! Decides whether a command may write: the one table of what driftless refuses, and of what overrides each refusal.
 //! Pure.
 //!
-//! Callers observe [`Fact`]s and pass them to [`admit`]. They may skip a costly observation if
-//! [`Permissions::overrides`] says that its fact would not matter.
+//! Callers observe [`WriteRefusal`]s and pass them to [`admit`]. They may skip a costly observation if
+//! [`Overrides::overrides`] says that its fact would not matter.
 
-use driftless_core::error::{Error, Fault, Objection, Result};
-use driftless_core::model::Hold;
+use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
+use driftless_core::model::BrakeHold;
 
 /// What the operator allows. By default, nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Permissions {
+pub struct Overrides {
     /// Write over data in the destination that this pipeline did not write.
     pub force: bool,
     /// With `force`: remove rows that only the destination has.
@@ -22,7 +22,7 @@ pub struct Permissions {
     pub replace_copy: bool,
     /// Claim the pipeline without waiting for its current owner.
     pub takeover: bool,
-    /// Run without a [`driftless_core::guard::Guard`]: write even if a cluster runs on the destination.
+    /// Run without a [`driftless_core::guard::LiveClusterGuard`]: write even if a cluster runs on the destination.
     pub overwrite_live_cluster: bool,
     /// Promote without using the source, whatever it answers, and lose the changes that were not copied.
     pub source_lost: bool,
@@ -36,7 +36,7 @@ pub struct Permissions {
 
 /// An observation that speaks against a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fact {
+pub enum WriteRefusal {
     /// The destination has rows in this table, and no record of the pipeline. The name is empty in a key-value layout.
     ForeignData(String),
     /// The destination should hold an older state of the source, but this sample says otherwise.
@@ -54,7 +54,7 @@ pub enum Fact {
     /// The source has gone back in time. The text has the sign.
     RolledBack(String),
     /// The brake holds changes. The remedies are the choices.
-    Held(Objection),
+    Held(CommandObjection),
     /// Another program has added items to the copy since the last `clone`.
     AddedItems {
         /// Their number.
@@ -71,9 +71,9 @@ pub enum Fact {
     /// Test data would be written to the cluster that it came from, or to a replica of it.
     NoTestCluster,
     /// The copy cannot become the live store, for this reason.
-    Unfit(Objection),
+    Unfit(CommandObjection),
     /// The replica may be harmed, or servers could not use it or would harm it, for this reason.
-    Risky(Objection),
+    Risky(CommandObjection),
     /// A promotion cannot use its source. The text says why, and follows "the source".
     SourceUnusable(String),
     /// The source of a promotion is still written. The text says what has changed.
@@ -82,28 +82,30 @@ pub enum Fact {
     ServersRunning(String),
 }
 
-impl Permissions {
+impl Overrides {
     /// Returns whether a command may go on in spite of `fact`.
-    pub fn overrides(self, fact: &Fact) -> bool {
+    pub fn overrides(self, fact: &WriteRefusal) -> bool {
         match fact {
-            Fact::ForeignData(_)
-            | Fact::JournalSource
-            | Fact::OwnReplica(_)
-            | Fact::ForeignAuthorities => self.force,
-            Fact::Risky(_) => self.accept_risk,
-            Fact::UnrelatedData(_)
-            | Fact::EmptySource
-            | Fact::OtherSource
-            | Fact::OtherCluster
-            | Fact::ClusterGone
-            | Fact::DamagedSource(_) => self.replace_copy,
-            Fact::RolledBack(_) | Fact::Held(_) => self.replace_copy || self.accept_held,
-            Fact::AddedItems { may_keep, .. } => {
+            WriteRefusal::ForeignData(_)
+            | WriteRefusal::JournalSource
+            | WriteRefusal::OwnReplica(_)
+            | WriteRefusal::ForeignAuthorities => self.force,
+            WriteRefusal::Risky(_) => self.accept_risk,
+            WriteRefusal::UnrelatedData(_)
+            | WriteRefusal::EmptySource
+            | WriteRefusal::OtherSource
+            | WriteRefusal::OtherCluster
+            | WriteRefusal::ClusterGone
+            | WriteRefusal::DamagedSource(_) => self.replace_copy,
+            WriteRefusal::RolledBack(_) | WriteRefusal::Held(_) => {
+                self.replace_copy || self.accept_held
+            }
+            WriteRefusal::AddedItems { may_keep, .. } => {
                 self.removes_added_items() || (self.force && *may_keep)
             }
-            Fact::Unfit(_) | Fact::NoTestCluster => false,
-            Fact::SourceUnusable(_) | Fact::SourceWritten(_) => self.source_lost,
-            Fact::ServersRunning(_) => self.servers_stopped || self.source_lost,
+            WriteRefusal::Unfit(_) | WriteRefusal::NoTestCluster => false,
+            WriteRefusal::SourceUnusable(_) | WriteRefusal::SourceWritten(_) => self.source_lost,
+            WriteRefusal::ServersRunning(_) => self.servers_stopped || self.source_lost,
         }
     }
 
@@ -119,8 +121,8 @@ impl Permissions {
 /// Config, with the first fact that stands and its remedies.
 pub fn admit(
     attempt: &str,
-    facts: impl IntoIterator<Item = Fact>,
-    permissions: Permissions,
+    facts: impl IntoIterator<Item = WriteRefusal>,
+    permissions: Overrides,
 ) -> Result<()> {
     match facts.into_iter().find(|fact| !permissions.overrides(fact)) {
         Some(fact) => Err(refusal(fact).during(attempt)),
@@ -128,10 +130,10 @@ pub fn admit(
     }
 }
 
-impl Fact {
+impl WriteRefusal {
     /// Returns what `hold` has against a write into its replica.
-    pub fn of_hold(hold: &Hold) -> Self {
-        let objection = Objection::new(format!("{hold:#}"))
+    pub fn of_hold(hold: &BrakeHold) -> Self {
+        let objection = CommandObjection::new(format!("{hold:#}"))
             .with_remedy(
                 "Fail over to before that",
                 "driftless promote --source-lost",
@@ -153,9 +155,9 @@ impl Fact {
     }
 }
 
-fn refusal(fact: Fact) -> Error {
+fn refusal(fact: WriteRefusal) -> Error {
     match fact {
-        Fact::ForeignData(table) => {
+        WriteRefusal::ForeignData(table) => {
             let data = if table.is_empty() {
                 "items".to_owned()
             } else {
@@ -170,25 +172,25 @@ fn refusal(fact: Fact) -> Error {
             .with_remedy("To write over it, set", "force: true")
             .with_remedy("With `restore`, add", "--force")
         }
-        Fact::UnrelatedData(sample) => Error::config(format!(
+        WriteRefusal::UnrelatedData(sample) => Error::config(format!(
             "it should hold an older state of the source, but holds other data: {sample}. Check that it is the \
              right place"
         ))
         .with_remedy("To overwrite it, add", "--replace-copy"),
-        Fact::EmptySource
-        | Fact::OtherSource
-        | Fact::OtherCluster
-        | Fact::ClusterGone
-        | Fact::DamagedSource(_)
-        | Fact::RolledBack(_) => Error::config(format!(
+        WriteRefusal::EmptySource
+        | WriteRefusal::OtherSource
+        | WriteRefusal::OtherCluster
+        | WriteRefusal::ClusterGone
+        | WriteRefusal::DamagedSource(_)
+        | WriteRefusal::RolledBack(_) => Error::config(format!(
             "the source {}. driftless changed nothing in the replica, which may be the last good data. Check `src`. \
              If another pipeline made the replica, give this pipeline a `name` of its own",
             fact.harm()
         ))
         .with_remedy("The replica is right", "driftless promote --source-lost")
         .with_remedy("To overwrite the replica, add", "--replace-copy"),
-        Fact::Held(why) => why.into_error(Fault::Config),
-        Fact::AddedItems { count, may_keep } => {
+        WriteRefusal::Held(why) => why.into_error(ErrorKind::Config),
+        WriteRefusal::AddedItems { count, may_keep } => {
             let keep = if may_keep {
                 "To keep them, set"
             } else {
@@ -201,40 +203,40 @@ fn refusal(fact: Fact) -> Error {
             .with_remedy(keep, "force: true")
             .with_remedy("To remove them, add", "--replace-copy")
         }
-        Fact::JournalSource => Error::config(
+        WriteRefusal::JournalSource => Error::config(
             "the destination is the database that the journal was captured from, or a copy of its files; choose \
              another destination",
         )
         .with_remedy("If it is a copy, add", "--force"),
-        Fact::OwnReplica(name) => Error::config(format!(
+        WriteRefusal::OwnReplica(name) => Error::config(format!(
             "the destination is the replica of pipeline {name}, and this command would overwrite it with old data; \
              choose another destination"
         ))
         .with_remedy("To overwrite it, add", "--force"),
-        Fact::ForeignAuthorities => Error::config(
+        WriteRefusal::ForeignAuthorities => Error::config(
             "the destination holds certificate authorities that this pipeline did not write, so it is another \
              cluster, or the source itself; choose another destination",
         )
         .with_remedy("To write over its items, add", "--force"),
-        Fact::NoTestCluster => Error::config(
+        WriteRefusal::NoTestCluster => Error::config(
             "the destination is no test cluster, but the cluster of this history or a replica of it; choose an empty \
              backend, or that of a cluster with its own authorities",
         ),
-        Fact::Unfit(why) if why.remedies.is_empty() => why
-            .into_error(Fault::Config)
+        WriteRefusal::Unfit(why) if why.remedies.is_empty() => why
+            .into_error(ErrorKind::Config)
             .with_remedy("See how far the replica is", "driftless status"),
-        Fact::Unfit(why) => why.into_error(Fault::Config),
-        Fact::Risky(why) => why
-            .into_error(Fault::Config)
+        WriteRefusal::Unfit(why) => why.into_error(ErrorKind::Config),
+        WriteRefusal::Risky(why) => why
+            .into_error(ErrorKind::Config)
             .with_remedy("To promote the replica anyway, add", "--accept-risk"),
-        Fact::SourceUnusable(why) => Error::config(format!("the source {why}"))
+        WriteRefusal::SourceUnusable(why) => Error::config(format!("the source {why}"))
             .with_remedy("To promote the replica without it, add", "--source-lost"),
-        Fact::SourceWritten(what) => Error::config(format!(
+        WriteRefusal::SourceWritten(what) => Error::config(format!(
             "the source is still being written: {what}. Stop whatever writes there, and try again"
         ))
         .with_remedy("To be told when to stop it, add", "--planned")
         .with_remedy("To lose its last changes, add", "--source-lost"),
-        Fact::ServersRunning(what) => {
+        WriteRefusal::ServersRunning(what) => {
             Error::config(what).with_remedy("Once it is stopped, add", "--servers-stopped")
         }
     }
@@ -260,43 +262,46 @@ mod tests {
     #[test]
     fn each_fact_is_overridden_by_its_own_permissions_alone() {
         let text = String::new;
-        let table: [(Fact, &[&str]); 20] = [
-            (Fact::ForeignData(text()), &["force"]),
-            (Fact::UnrelatedData(text()), &["replace-copy"]),
-            (Fact::EmptySource, &["replace-copy"]),
-            (Fact::OtherSource, &["replace-copy"]),
-            (Fact::OtherCluster, &["replace-copy"]),
-            (Fact::ClusterGone, &["replace-copy"]),
+        let table: [(WriteRefusal, &[&str]); 20] = [
+            (WriteRefusal::ForeignData(text()), &["force"]),
+            (WriteRefusal::UnrelatedData(text()), &["replace-copy"]),
+            (WriteRefusal::EmptySource, &["replace-copy"]),
+            (WriteRefusal::OtherSource, &["replace-copy"]),
+            (WriteRefusal::OtherCluster, &["replace-copy"]),
+            (WriteRefusal::ClusterGone, &["replace-copy"]),
             (
-                Fact::AddedItems {
+                WriteRefusal::AddedItems {
                     count: 1,
                     may_keep: true,
                 },
                 &["force", "prune", "diff", "replace-copy"],
             ),
             (
-                Fact::AddedItems {
+                WriteRefusal::AddedItems {
                     count: 1,
                     may_keep: false,
                 },
                 &["replace-copy", "prune", "diff"],
             ),
-            (Fact::JournalSource, &["force"]),
-            (Fact::OwnReplica(text()), &["force"]),
-            (Fact::ForeignAuthorities, &["force"]),
-            (Fact::NoTestCluster, &[]),
-            (Fact::Unfit(text().into()), &[]),
-            (Fact::DamagedSource(text()), &["replace-copy"]),
-            (Fact::RolledBack(text()), &["replace-copy", "accept-held"]),
+            (WriteRefusal::JournalSource, &["force"]),
+            (WriteRefusal::OwnReplica(text()), &["force"]),
+            (WriteRefusal::ForeignAuthorities, &["force"]),
+            (WriteRefusal::NoTestCluster, &[]),
+            (WriteRefusal::Unfit(text().into()), &[]),
+            (WriteRefusal::DamagedSource(text()), &["replace-copy"]),
             (
-                Fact::Held(Objection::new("").with_remedy("Add", "--accept-held")),
+                WriteRefusal::RolledBack(text()),
+                &["replace-copy", "accept-held"],
+            ),
+            (
+                WriteRefusal::Held(CommandObjection::new("").with_remedy("Add", "--accept-held")),
                 &["accept-held", "replace-copy"],
             ),
-            (Fact::Risky(text().into()), &["accept-risk"]),
-            (Fact::SourceUnusable(text()), &["source-lost"]),
-            (Fact::SourceWritten(text()), &["source-lost"]),
+            (WriteRefusal::Risky(text().into()), &["accept-risk"]),
+            (WriteRefusal::SourceUnusable(text()), &["source-lost"]),
+            (WriteRefusal::SourceWritten(text()), &["source-lost"]),
             (
-                Fact::ServersRunning(text()),
+                WriteRefusal::ServersRunning(text()),
                 &["servers-stopped", "source-lost"],
             ),
         ];
@@ -314,7 +319,7 @@ mod tests {
                 accept_held,
                 accept_risk,
             ] = given;
-            let permissions = Permissions {
+            let permissions = Overrides {
                 force,
                 prune,
                 starts_with_diff,

@@ -12,15 +12,15 @@ use std::sync::Arc;
 
 use driftless_core::damage::{DamagePolicy, ItemWeight, VitalItems};
 use driftless_core::model::{
-    Backlog, Batch, Census, Checkpoint, Damage, Hold, Micros, Op, PartitionId, Position, Row,
-    commit_time,
+    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, DetectedDamage, HeldBacklog, ItemCensus,
+    PartitionId, Position, RowChange, UnixMicros, commit_time,
 };
 use foldhash::quality::FixedState;
 use jiff::Timestamp;
 
 /// The time within which deletions add up, in microseconds of commit time: five minutes.
-pub const WINDOW: Micros = 300 * SECOND;
-const SECOND: Micros = 1_000_000;
+pub const WINDOW: UnixMicros = 300 * SECOND;
+const SECOND: UnixMicros = 1_000_000;
 /// LIMIT: keys that the census has of one class; they take 150 KiB. Of a larger class it has a uniform sample, whose
 /// standard error at a threshold of 20 % is at most half a percentage point.
 const SAMPLE: usize = 14_000;
@@ -28,14 +28,14 @@ const HASHER: FixedState = FixedState::with_seed(0x62_7261_6b65);
 
 /// How many items without expiry a class may lose within [`WINDOW`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Threshold {
+pub struct BrakeThreshold {
     /// The brake trips above this share, in percent. At 100, only vital items and the last of an essential class trip it.
     pub percent: u8,
     /// A share trips it only with at least this many items.
     pub min_items: u64,
 }
 
-impl Default for Threshold {
+impl Default for BrakeThreshold {
     fn default() -> Self {
         Self {
             percent: 20,
@@ -50,7 +50,7 @@ pub struct BrakeRules {
     /// What each item is worth.
     pub policy: Arc<dyn DamagePolicy>,
     /// How many may go.
-    pub threshold: Threshold,
+    pub threshold: BrakeThreshold,
 }
 
 impl BrakeRules {
@@ -62,8 +62,8 @@ impl BrakeRules {
         deleted: u64,
         of: u64,
         has_items: impl Fn(&str) -> bool,
-    ) -> Option<Damage> {
-        let Threshold { percent, min_items } = self.threshold;
+    ) -> Option<DetectedDamage> {
+        let BrakeThreshold { percent, min_items } = self.threshold;
         let is_too_many = deleted >= min_items && deleted * 100 > of * u64::from(percent);
 
         let is_emptied =
@@ -71,7 +71,7 @@ impl BrakeRules {
         let is_last =
             deleted > 0 && deleted == of && self.policy.essential_classes().iter().any(is_emptied);
 
-        ((is_too_many || is_last) && self.policy.counts(class)).then(|| Damage::Deletions {
+        ((is_too_many || is_last) && self.policy.counts(class)).then(|| DetectedDamage::Deletions {
             class: class.to_owned(),
             deleted,
             of,
@@ -107,11 +107,11 @@ impl ClassCensuses {
     /// lost any, with the number of keys that it had.
     fn remove(
         &mut self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         class: Option<&str>,
         mut shrunk: impl FnMut(&str, &mut ClassCensus, usize),
     ) {
-        if row.op == Op::Clear {
+        if row.op == ChangeOp::Clear {
             let table = &row.table.name;
             for (name, class) in &mut self.0 {
                 if (table.is_empty() || table == name) && !class.keys.is_empty() {
@@ -142,7 +142,7 @@ struct ClassCensus {
     keys: HashSet<u64, FixedState>,
     level: u32,
     /// The sizes of `keys` before recent deletions, with their times. Sizes fall from front to back.
-    peaks: VecDeque<(Micros, usize)>,
+    peaks: VecDeque<(UnixMicros, usize)>,
 }
 
 impl ClassCensus {
@@ -158,7 +158,7 @@ impl ClassCensus {
     }
 
     /// Notes that the class had `size` keys until the time `at`.
-    fn shrunk(&mut self, size: usize, at: Micros) {
+    fn shrunk(&mut self, size: usize, at: UnixMicros) {
         let recent = self
             .peaks
             .partition_point(|(then, _)| *then < at.saturating_sub(WINDOW));
@@ -176,7 +176,7 @@ impl ClassCensus {
     }
 
     /// Returns when the class began to shrink within the window before `now`, and how many items it has lost since.
-    fn decline(&self, now: Micros) -> Option<(Micros, u64)> {
+    fn decline(&self, now: UnixMicros) -> Option<(UnixMicros, u64)> {
         let (since, peak) = self
             .peaks
             .iter()
@@ -191,10 +191,10 @@ impl ClassCensus {
 
 /// When something has happened within the last [`WINDOW`]: each second, with the first time in it.
 #[derive(Clone, Default)]
-struct RecentTimes(BTreeMap<i64, Micros>);
+struct RecentTimes(BTreeMap<i64, UnixMicros>);
 
 impl RecentTimes {
-    fn note(&mut self, at: Micros) {
+    fn note(&mut self, at: UnixMicros) {
         self.0
             .entry(at / SECOND)
             .and_modify(|first| *first = at.min(*first))
@@ -208,7 +208,7 @@ impl RecentTimes {
         }
     }
 
-    fn first(&self, now: Micros) -> Option<Micros> {
+    fn first(&self, now: UnixMicros) -> Option<UnixMicros> {
         self.0
             .range((now - WINDOW) / SECOND..)
             .next()
@@ -219,10 +219,10 @@ impl RecentTimes {
 /// The first and the last time of each transaction that reaches into the [`WINDOW`], if they differ. No recovery point
 /// lies in between, and SQLite gives a whole backlog as one transaction.
 #[derive(Clone, Default)]
-struct LongTransactions(BTreeMap<Micros, Micros>);
+struct LongTransactions(BTreeMap<UnixMicros, UnixMicros>);
 
 impl LongTransactions {
-    fn note(&mut self, first: Micros, last: Micros) {
+    fn note(&mut self, first: UnixMicros, last: UnixMicros) {
         if last <= first {
             return;
         }
@@ -236,7 +236,7 @@ impl LongTransactions {
     }
 
     /// Returns when the transaction of a change with the time `at` has begun.
-    fn start_of(&self, at: Micros) -> Micros {
+    fn start_of(&self, at: UnixMicros) -> UnixMicros {
         match self.0.range(..=at).next_back() {
             Some((first, last)) if at <= *last => *first,
             _ => at,
@@ -246,7 +246,7 @@ impl LongTransactions {
 
 /// The census of one replica, including the changes that are on their way there.
 #[derive(Clone)]
-pub struct Brake {
+pub struct DamageBrake {
     rules: BrakeRules,
     counted: ClassCensuses,
     uncounted: ClassCensuses,
@@ -260,17 +260,17 @@ pub struct Brake {
     /// Overwrites that have left a resource unreadable.
     garbled: RecentTimes,
     /// For each partition within a transaction, the time of its first change.
-    open_since: BTreeMap<PartitionId, Micros>,
+    open_since: BTreeMap<PartitionId, UnixMicros>,
     long_transactions: LongTransactions,
     /// While this is false, the brake only keeps its census.
     pub is_armed: bool,
     /// The hold whose accepted damage passes.
-    pub accepted: Option<Arc<Hold>>,
+    pub accepted: Option<Arc<BrakeHold>>,
     /// The census has every write up to this time. A stream may repeat earlier ones, which overwrite nothing.
-    pub complete: Option<Micros>,
+    pub complete: Option<UnixMicros>,
 }
 
-impl Brake {
+impl DamageBrake {
     /// Creates the brake of an empty replica. It is not armed.
     pub fn new(rules: BrakeRules) -> Self {
         Self {
@@ -291,13 +291,13 @@ impl Brake {
     }
 
     /// Notes a row that the replica has (`from_sink`), or a change that it gets without being judged.
-    pub fn note(&mut self, row: Row<'_>, from_sink: bool) {
+    pub fn note(&mut self, row: RowChange<'_>, from_sink: bool) {
         self.apply(row, from_sink, None, None);
     }
 
     /// Judges a batch of the change stream. If the brake trips, cuts `batch` before the damage, and returns the hold.
     /// The census is useless after that. `now` stands in for unknown commit times.
-    pub fn judge(&mut self, batch: &mut Batch, now: Micros) -> Option<Hold> {
+    pub fn judge(&mut self, batch: &mut ChangeBatch, now: UnixMicros) -> Option<BrakeHold> {
         let mut deletions = Vec::new();
         let accepted = self.accepted.clone();
         let mut open_since = self.open_since.remove(&batch.partition);
@@ -313,7 +313,9 @@ impl Brake {
                 .note(*open_since.get_or_insert(at), at);
 
             let covers = accepted.as_ref().map(|hold| {
-                |damage: &Damage| hold.covers(damage, &batch.partition, &batch.position(index))
+                |damage: &DetectedDamage| {
+                    hold.covers(damage, &batch.partition, &batch.position(index))
+                }
             });
             let covers = covers.as_ref().map(|covers| covers as _);
             let (deletes, damages) = self.apply(row, false, self.is_armed.then_some(at), covers);
@@ -325,8 +327,9 @@ impl Brake {
             let classes = self.counted.0.values().chain(self.uncounted.0.values());
             let declines = classes.filter_map(|class| class.decline(at));
             // So has an overwrite of everything. Its first writes look like any others, so none of them is trusted.
-            let is_overwrite = matches!(row.op, Op::Put | Op::Patch)
-                && (matches!(damage, Damage::Source(_)) || self.rules.policy.is_garbled(row));
+            let is_overwrite = matches!(row.op, ChangeOp::Put | ChangeOp::Patch)
+                && (matches!(damage, DetectedDamage::Source(_))
+                    || self.rules.policy.is_garbled(row));
             let overwrites = self
                 .overwrites
                 .first(at)
@@ -336,7 +339,7 @@ impl Brake {
             let began = declines
                 .map(|(since, _)| since)
                 .chain(overwrites)
-                .fold(at, Micros::min);
+                .fold(at, UnixMicros::min);
             let began = self.long_transactions.start_of(began);
             let through = reach(batch);
             batch.truncate_before(
@@ -346,8 +349,8 @@ impl Brake {
                     .map_or(index, |(first, _)| *first),
             );
             let before = commit_time(began.saturating_sub(1));
-            let hold = Hold::naming(damages, commit_time(now).unwrap_or_default());
-            return hold.map(|hold| Hold {
+            let hold = BrakeHold::naming(damages, commit_time(now).unwrap_or_default());
+            return hold.map(|hold| BrakeHold {
                 before,
                 through,
                 ..hold
@@ -361,7 +364,7 @@ impl Brake {
     }
 
     /// Adds to `backlog` all damage that the changes of `batch` after the position `from` do.
-    pub fn survey(&mut self, batch: &Batch, from: &Position, backlog: &mut Backlog) {
+    pub fn survey(&mut self, batch: &ChangeBatch, from: &Position, backlog: &mut HeldBacklog) {
         for row in batch.rows_after(from) {
             let (_, damages) = self.apply(row, false, Some(row.at), None);
             damages.into_iter().for_each(|damage| backlog.note(damage));
@@ -370,9 +373,9 @@ impl Brake {
     }
 
     /// Returns how many items there are. `at` is the time of that state.
-    pub fn census(&self, at: Timestamp) -> Census {
+    pub fn census(&self, at: Timestamp) -> ItemCensus {
         let size = |class: &ClassCensus| class.items(class.keys.len());
-        Census {
+        ItemCensus {
             at,
             classes: self
                 .counted
@@ -391,7 +394,7 @@ impl Brake {
     }
 
     /// Strikes a row of the source from a copy of the census. After the last row, the copy has what a resync removes.
-    pub fn strike(&mut self, row: Row<'_>) {
+    pub fn strike(&mut self, row: RowChange<'_>) {
         let policy = &self.rules.policy;
         let weight = policy.weight(row, false);
         if matches!(weight, None | Some(ItemWeight::Void)) {
@@ -412,9 +415,9 @@ impl Brake {
         }
     }
 
-    /// Judges a resync by what it would remove; see [`Brake::strike`]. Returns each damage that goes too far beyond
+    /// Judges a resync by what it would remove; see [`DamageBrake::strike`]. Returns each damage that goes too far beyond
     /// what was accepted.
-    pub fn judge_resync(&self, removed: &Self) -> Vec<Damage> {
+    pub fn judge_resync(&self, removed: &Self) -> Vec<DetectedDamage> {
         let rules = &self.rules;
         let has_items = |class: &str| removed.struck_classes.contains(class);
 
@@ -430,10 +433,10 @@ impl Brake {
                 has_items,
             )
         });
-        let mut damages: Vec<_> = vital.map(Damage::Source).chain(deletions).collect();
+        let mut damages: Vec<_> = vital.map(DetectedDamage::Source).chain(deletions).collect();
         if let Some(hold) = &self.accepted {
             damages.retain(|damage| match hold.uncovered_removal(damage) {
-                Some(Damage::Deletions { class, deleted, of }) => {
+                Some(DetectedDamage::Deletions { class, deleted, of }) => {
                     rules.judge(&class, deleted, of, has_items).is_some()
                 }
                 rest => rest.is_some(),
@@ -446,14 +449,14 @@ impl Brake {
     /// whether any did, and the damage.
     fn apply(
         &mut self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         from_sink: bool,
-        at: Option<Micros>,
-        covers: Option<&dyn Fn(&Damage) -> bool>,
-    ) -> (bool, Vec<Damage>) {
+        at: Option<UnixMicros>,
+        covers: Option<&dyn Fn(&DetectedDamage) -> bool>,
+    ) -> (bool, Vec<DetectedDamage>) {
         let weight = match row.op {
-            Op::Put | Op::Patch => self.rules.policy.weight(row, from_sink),
-            Op::Delete | Op::Clear => Some(ItemWeight::Void),
+            ChangeOp::Put | ChangeOp::Patch => self.rules.policy.weight(row, from_sink),
+            ChangeOp::Delete | ChangeOp::Clear => Some(ItemWeight::Void),
         };
         let is_void = weight == Some(ItemWeight::Void);
 
@@ -478,7 +481,7 @@ impl Brake {
             // The census does not know the keys that have no class.
             None => !is_void,
         };
-        if let Some(at) = at.filter(|_| matches!(row.op, Op::Put | Op::Patch)) {
+        if let Some(at) = at.filter(|_| matches!(row.op, ChangeOp::Put | ChangeOp::Patch)) {
             // Commit times may be rounded down to a second.
             let is_repeated = Some(at + SECOND) <= self.complete;
             if overwrites && !is_repeated {
@@ -494,10 +497,10 @@ impl Brake {
     /// The part of [`Self::apply`] for a row that leaves no item. Adds to `damages`.
     fn apply_deletion(
         &mut self,
-        row: Row<'_>,
-        at: Option<Micros>,
-        covers: Option<&dyn Fn(&Damage) -> bool>,
-        damages: &mut Vec<Damage>,
+        row: RowChange<'_>,
+        at: Option<UnixMicros>,
+        covers: Option<&dyn Fn(&DetectedDamage) -> bool>,
+        damages: &mut Vec<DetectedDamage>,
     ) -> bool {
         let class = self.rules.policy.class(row);
         let mut deletes = false;
@@ -516,7 +519,7 @@ impl Brake {
         let mut losses = Vec::new();
         self.counted.remove(row, class, |name, class, size| {
             let is_accepted = covers.is_some_and(|covers| {
-                covers(&Damage::Deletions {
+                covers(&DetectedDamage::Deletions {
                     class: name.to_owned(),
                     deleted: class.items(size - class.keys.len()),
                     of: class.items(size),
@@ -543,14 +546,19 @@ impl Brake {
     }
 
     /// Updates the vital items. Returns what is lost.
-    fn apply_vital(&mut self, row: Row<'_>, from_sink: bool, stays: bool) -> Vec<Damage> {
+    fn apply_vital(
+        &mut self,
+        row: RowChange<'_>,
+        from_sink: bool,
+        stays: bool,
+    ) -> Vec<DetectedDamage> {
         let policy = &self.rules.policy;
         let nothing = VitalItems::new();
-        if row.op == Op::Clear {
+        if row.op == ChangeOp::Clear {
             return std::mem::take(&mut self.vital)
                 .iter()
                 .filter_map(|(key, old)| policy.loss(key, old, &nothing))
-                .map(Damage::Source)
+                .map(DetectedDamage::Source)
                 .collect();
         }
 
@@ -563,12 +571,12 @@ impl Brake {
             None => self.vital.remove(row.key),
         };
         let loss = old.and_then(|old| policy.loss(row.key, &old, &self.vital));
-        Vec::from_iter(loss.map(Damage::Source))
+        Vec::from_iter(loss.map(DetectedDamage::Source))
     }
 }
 
 /// Returns a bound for the positions of all transactions that have begun in `batch`.
-fn reach(batch: &Batch) -> Checkpoint {
+fn reach(batch: &ChangeBatch) -> Checkpoint {
     let last = batch.upto();
     let bound = if batch.is_open() {
         last.plus(u64::MAX - last.ordinal())

@@ -8,32 +8,32 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Checkpoint, Claim, Micros, PartitionId, PipelineRecord, Position, Scope,
+    Checkpoint, LaneClaim, PartitionId, PipelineRecord, PipelineScope, Position, UnixMicros,
 };
-use driftless_core::pool::Pool;
-use driftless_core::sink::Writer;
-use driftless_core::source::{Fut, Way};
+use driftless_core::pool::BatchPool;
+use driftless_core::sink::SinkWriter;
+use driftless_core::source::{BoxedFuture, CaptureMethod};
 use driftless_core::telemetry::waits::waiting;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::flow::dispatcher::Dispatcher;
+use crate::flow::dispatcher::LaneDispatcher;
 use crate::flow::ended_partitions::EndedPartitions;
-use crate::flow::frontier::Frontier;
-use crate::flow::guard_watch::Watch;
-use crate::lane::Lane;
+use crate::flow::frontier::CommitFrontier;
+use crate::flow::guard_watch::GuardMonitor;
+use crate::lane::LaneStateMachine;
 use crate::lane::append_only::AppendOnlyFilter;
-use crate::lane::inbox::{Inbox, inbox};
-use crate::lane::keepalive::Keepalive;
-use crate::lane::patches::{Patches, Staged};
-use crate::lane::progress::Progress;
-use crate::lane::runner::{Runner, Signals};
-use crate::mode::Mode;
-use crate::pipeline::Pipeline;
-use crate::reason::Reason;
-use crate::status::{Access, Phase};
+use crate::lane::inbox::{LaneQueueReceiver, inbox};
+use crate::lane::keepalive::LaneKeepalive;
+use crate::lane::patches::{PatchResolver, StagedKeys};
+use crate::lane::progress::LaneProgress;
+use crate::lane::runner::{LaneRunner, LaneSignals};
+use crate::mode::ReplicationMode;
+use crate::pipeline::EnginePipeline;
+use crate::reason::StatusReason;
+use crate::status::{PipelinePhase, RequestKind};
 use crate::{preflight, report};
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
@@ -42,25 +42,25 @@ pub(crate) const SETTLE: &str = "the destination to build keys and indexes";
 
 /// State that the phases of a session share.
 pub(crate) struct ClaimedLanes<'a> {
-    pub(crate) pipeline: &'a Pipeline,
-    pub(crate) dispatcher: Dispatcher,
-    pub(crate) lanes: FuturesUnordered<Fut<'static, ()>>,
-    pub(crate) signals: Signals,
-    pub(crate) pool: Pool,
+    pub(crate) pipeline: &'a EnginePipeline,
+    pub(crate) dispatcher: LaneDispatcher,
+    pub(crate) lanes: FuturesUnordered<BoxedFuture<'static, ()>>,
+    pub(crate) signals: LaneSignals,
+    pub(crate) pool: BatchPool,
     pub(crate) foreign: bool,
-    pub(crate) gauges: report::Gauges,
+    pub(crate) gauges: report::PipelineGauges,
     pub(crate) ended: EndedPartitions,
     /// The epoch under which each lane was claimed.
     pub(crate) epochs: Vec<u64>,
     /// Detects a running cluster on the destination.
-    watch: Watch,
+    watch: GuardMonitor,
     /// Number of changes that earlier sessions committed.
     changes_before: u64,
     next_tick: Duration,
     /// Sequence number of the newest dispatch, and when [`ClaimedLanes::tick`] first saw it.
     newest: (u64, Duration),
     /// The pending request for the source's head, and when it was sent.
-    head: Option<(Duration, Fut<'a, Checkpoint>)>,
+    head: Option<(Duration, BoxedFuture<'a, Checkpoint>)>,
     /// The source's newest head. Cleared once the status shows that the frontier has reached this head.
     unreached_head: Option<Checkpoint>,
     /// Whether the source's stream is open.
@@ -68,7 +68,7 @@ pub(crate) struct ClaimedLanes<'a> {
 }
 
 /// The reason why a wait of the session has ended.
-pub(crate) enum Event<T> {
+pub(crate) enum SessionWakeup<T> {
     /// The awaited result has arrived.
     Ready(T),
     /// The frontier may have moved, or a tick is due.
@@ -84,18 +84,20 @@ impl<'a> ClaimedLanes<'a> {
         self.dispatcher.close();
         let mut first = None;
         while let Some(ended) = self.lanes.next().await {
-            let own = ended.err().filter(|error| error.fault() != Fault::Stopped);
+            let own = ended
+                .err()
+                .filter(|error| error.fault() != ErrorKind::Stopped);
             first = first.or(own);
         }
         match (result, first) {
-            (Err(error), Some(first)) if error.fault() == Fault::Stopped => Err(first),
+            (Err(error), Some(first)) if error.fault() == ErrorKind::Stopped => Err(first),
             (result, _) => result,
         }
     }
 
     /// Claims every lane and starts it. Also returns the checkpoint of each lane.
     pub(crate) async fn claim(
-        pipeline: &'a Pipeline,
+        pipeline: &'a EnginePipeline,
         record: Option<PipelineRecord>,
     ) -> Result<(ClaimedLanes<'a>, Vec<Checkpoint>)> {
         let foreign = is_foreign(pipeline, record.as_ref()).await?;
@@ -103,16 +105,19 @@ impl<'a> ClaimedLanes<'a> {
         let lanes = pipeline
             .unless_stopped(Box::pin(preflight::lanes(pipeline, record.as_ref())))
             .await?;
-        let scope = Scope {
+        let scope = PipelineScope {
             lanes,
             ..settings.scope.clone()
         };
         let (signals, periods) = (
-            Signals::new(pipeline.stop.clone()),
+            LaneSignals::new(pipeline.stop.clone()),
             pipeline.settings.timing.periods,
         );
-        let pool = Pool::for_memory(settings.memory);
-        let (mut claimed, is_shared) = (Vec::new(), foreign || settings.mode == Mode::Overlay);
+        let pool = BatchPool::for_memory(settings.memory);
+        let (mut claimed, is_shared) = (
+            Vec::new(),
+            foreign || settings.mode == ReplicationMode::Overlay,
+        );
         for lane in 0..scope.lanes {
             let seen_epoch = record
                 .as_ref()
@@ -124,7 +129,7 @@ impl<'a> ClaimedLanes<'a> {
             let seen_commit = of_other
                 .and_then(|r| r.lanes.get(usize::from(lane)))
                 .map(|lane| lane.number);
-            let claim = Claim {
+            let claim = LaneClaim {
                 pipeline: id,
                 lane,
                 owner,
@@ -134,7 +139,7 @@ impl<'a> ClaimedLanes<'a> {
                 foreign: is_shared,
             };
             let taken = pipeline.status.confirmed(
-                Access::Write,
+                RequestKind::Write,
                 pipeline.clock.now(),
                 pipeline.sink.claim(&claim),
             );
@@ -161,8 +166,8 @@ impl<'a> ClaimedLanes<'a> {
             // Since our last session, another process may have owned the stream, and left it in the middle of a resync.
             status.consistent &= before == Some(status.epoch);
             status.epoch = epoch;
-            if status.phase == Phase::Passive {
-                (status.phase, status.reason) = (Phase::Starting, None);
+            if status.phase == PipelinePhase::Passive {
+                (status.phase, status.reason) = (PipelinePhase::Starting, None);
             }
         });
         let limits = pipeline.sink.limits();
@@ -171,7 +176,7 @@ impl<'a> ClaimedLanes<'a> {
         for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
             // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
             let (feeder, work) = inbox(2 * pool.most() + 64);
-            let lane = Lane::new(
+            let lane = LaneStateMachine::new(
                 limits,
                 Arc::clone(&pipeline.converter),
                 &record,
@@ -183,18 +188,18 @@ impl<'a> ClaimedLanes<'a> {
             running.push(pipeline.host.start(format!("lane-{number}"), runner));
             inboxes.push(feeder);
         }
-        let frontier = Frontier::new(done, Checkpoint::meet(&checkpoints));
+        let frontier = CommitFrontier::new(done, Checkpoint::meet(&checkpoints));
         let claimed = ClaimedLanes {
             pipeline,
-            dispatcher: Dispatcher::new(inboxes, frontier, pipeline.guard.clone()),
+            dispatcher: LaneDispatcher::new(inboxes, frontier, pipeline.guard.clone()),
             lanes: running,
             signals,
             pool,
             foreign,
-            gauges: report::Gauges::new(settings.id.as_str()),
+            gauges: report::PipelineGauges::new(settings.id.as_str()),
             ended,
             epochs,
-            watch: Watch::new(
+            watch: GuardMonitor::new(
                 pipeline.guard.clone(),
                 Arc::clone(&pipeline.clock),
                 periods.guard,
@@ -210,35 +215,35 @@ impl<'a> ClaimedLanes<'a> {
     }
 
     fn runner(
-        pipeline: &Pipeline,
+        pipeline: &EnginePipeline,
         number: u16,
         epoch: u64,
-        mut lane: Lane,
-        writer: Box<dyn Writer>,
-        inbox: Inbox,
-        signals: &Signals,
-    ) -> Runner {
+        mut lane: LaneStateMachine,
+        writer: Box<dyn SinkWriter>,
+        inbox: LaneQueueReceiver,
+        signals: &LaneSignals,
+    ) -> LaneRunner {
         let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
         let id = &pipeline.settings.id;
         // Another process must claim this one first.
         lane.shows_life = number == 0;
         lane.coalescer.append_only.clone_from(&pipeline.append_only);
-        Runner {
+        LaneRunner {
             report: report::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
             lane,
             writer,
             inbox,
             answers: VecDeque::new(),
-            patches: Patches {
+            patches: PatchResolver {
                 source: Arc::clone(&pipeline.source),
                 source_store: Arc::clone(&pipeline.source_store),
                 sink_store: Arc::clone(&pipeline.sink_store),
             },
-            staged: Staged::default(),
+            staged: StagedKeys::default(),
             append_only: AppendOnlyFilter::of(pipeline).map(Arc::new),
-            done: Progress::default(),
+            done: LaneProgress::default(),
             signals: signals.clone(),
-            keepalive: Keepalive::new(
+            keepalive: LaneKeepalive::new(
                 sink,
                 id.clone(),
                 number,
@@ -294,20 +299,20 @@ impl<'a> ClaimedLanes<'a> {
     pub(crate) async fn event<T>(
         &mut self,
         other: impl Future<Output = Result<T>>,
-    ) -> Result<Event<T>> {
+    ) -> Result<SessionWakeup<T>> {
         let pipeline = self.pipeline;
         let pause = self.next_tick.saturating_sub(pipeline.clock.now());
         tokio::select! {
             biased;
             ended = self.lanes.next() => Err(lane_ended(ended)),
             live = self.watch.alarm() => Err(live),
-            came = other => Ok(Event::Ready(came?)),
+            came = other => Ok(SessionWakeup::Ready(came?)),
             head = answer(&mut self.head) => {
                 self.on_head(head)?;
-                Ok(Event::Poll)
+                Ok(SessionWakeup::Poll)
             }
-            () = self.signals.progress.notified() => Ok(Event::Poll),
-            () = pipeline.clock.sleep(pause) => Ok(Event::Poll),
+            () = self.signals.progress.notified() => Ok(SessionWakeup::Poll),
+            () = pipeline.clock.sleep(pause) => Ok(SessionWakeup::Poll),
         }
     }
 
@@ -370,9 +375,9 @@ impl<'a> ClaimedLanes<'a> {
         // A reader of a stream reports no head while it pauses or is refused.
         let unseen = pipeline.status.lag().age(now).filter(|age| {
             feed.is_some_and(|feed| match feed.way {
-                Way::Paused => true,
-                Way::Stream => *age > pipeline.settings.timing.limits.silence,
-                Way::Compare => false,
+                CaptureMethod::Paused => true,
+                CaptureMethod::Stream => *age > pipeline.settings.timing.limits.silence,
+                CaptureMethod::Compare => false,
             })
         });
         let lag = lag.max(unseen.unwrap_or_default());
@@ -382,7 +387,7 @@ impl<'a> ClaimedLanes<'a> {
         // In this order, a delay between the two readings cannot make the time later than the one that was observed.
         let wall = pipeline.clock.wall();
         let age = pipeline.status.lag().age(pipeline.clock.now());
-        let complete = age.map(|age| wall - age.as_nanos().div_ceil(1_000) as Micros);
+        let complete = age.map(|age| wall - age.as_nanos().div_ceil(1_000) as UnixMicros);
         let (silence, passed) = (
             pipeline.status.lag().silence(now, limit),
             frontier.has_passed(self.newest.0),
@@ -401,7 +406,7 @@ impl<'a> ClaimedLanes<'a> {
             status.set_silence(silence, feed);
             status.changes = changes;
             status.complete =
-                complete.map(|complete| complete - status.delay.as_micros() as Micros);
+                complete.map(|complete| complete - status.delay.as_micros() as UnixMicros);
             status.problem = pipeline.source.problem().or(throttling);
             status.feed = feed;
             status.lag_changes = routed.covers(&status.head).then_some(open);
@@ -465,10 +470,10 @@ impl<'a> ClaimedLanes<'a> {
             || self.pipeline.clock.now() < since + self.pipeline.settings.timing.periods.linger
     }
 
-    pub(crate) fn set_phase(&self, phase: Phase, reason: Reason) {
+    pub(crate) fn set_phase(&self, phase: PipelinePhase, reason: StatusReason) {
         self.pipeline.status.update(|status| {
             status.phase = phase;
-            status.consistent &= !matches!(phase, Phase::Snapshot | Phase::Gap);
+            status.consistent &= !matches!(phase, PipelinePhase::Snapshot | PipelinePhase::Gap);
             status.reason = Some(reason);
         });
     }
@@ -496,9 +501,9 @@ impl<'a> ClaimedLanes<'a> {
 
 /// Returns whether the session must compare both sides because the sink holds another writer's data. Without a
 /// `record`, also checks that the stream may begin.
-async fn is_foreign(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<bool> {
+async fn is_foreign(pipeline: &EnginePipeline, record: Option<&PipelineRecord>) -> Result<bool> {
     match record {
-        _ if pipeline.settings.mode == Mode::Overlay => Ok(false),
+        _ if pipeline.settings.mode == ReplicationMode::Overlay => Ok(false),
         Some(record) => Ok(record.foreign),
         None => {
             let checked =
@@ -510,7 +515,7 @@ async fn is_foreign(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Res
 
 /// Waits for the head that was requested. Never returns if no head was requested.
 async fn answer(
-    head: &mut Option<(Duration, Fut<'_, Checkpoint>)>,
+    head: &mut Option<(Duration, BoxedFuture<'_, Checkpoint>)>,
 ) -> Result<(Duration, Checkpoint)> {
     match head {
         Some((asked, head)) => head.await.map(|head| (*asked, head)),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use futures_util::future::BoxFuture;
 
 /// A source of time.
@@ -12,7 +12,7 @@ pub trait Clock: Send + Sync {
     fn now(&self) -> Duration;
 
     /// Returns the wall-clock time. Use it only for expiry and the age of changes.
-    fn wall(&self) -> Micros;
+    fn wall(&self) -> UnixMicros;
 
     /// Waits for the duration `pause`.
     fn sleep(&self, pause: Duration) -> BoxFuture<'static, ()>;
@@ -33,7 +33,7 @@ impl Clock for RealClock {
         self.0.elapsed()
     }
 
-    fn wall(&self) -> Micros {
+    fn wall(&self) -> UnixMicros {
         driftless_core::timing::wall_clock()
     }
 

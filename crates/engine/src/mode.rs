@@ -1,11 +1,11 @@
 //! What a pipeline makes of the rows that are already in the sink.
 
 use driftless_core::error::Result;
-use driftless_core::store::{Range, Store};
+use driftless_core::store::{RowStore, ScanRange};
 
 /// How the source's rows relate to those of the sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum ReplicationMode {
     /// The sink becomes equal to the source.
     Mirror,
     /// The sink gets all rows of the source. Rows that only the sink has are neither removed nor counted: in a log,
@@ -16,9 +16,13 @@ pub enum Mode {
     Overlay,
 }
 
-impl Mode {
+impl ReplicationMode {
     /// Returns about `count` ranges of `sink` in which to look for rows that the source lacks.
-    pub(crate) async fn swept_ranges(self, sink: &dyn Store, count: usize) -> Result<Vec<Range>> {
+    pub(crate) async fn swept_ranges(
+        self,
+        sink: &dyn RowStore,
+        count: usize,
+    ) -> Result<Vec<ScanRange>> {
         if self == Self::Mirror {
             sink.ranges(count).await
         } else {

@@ -7,16 +7,16 @@
 
 use std::time::Duration;
 
-use driftless_core::model::{Activity, Owner, PipelineRecord};
+use driftless_core::model::{LaneActivity, OwnerId, PipelineRecord};
 
 /// Watches the sink's record of one pipeline.
 #[derive(Debug)]
-pub(crate) struct Passive {
-    seen: Option<(Activity, Duration)>,
+pub(crate) struct PassiveWatcher {
+    seen: Option<(LaneActivity, Duration)>,
     takeover_after: Duration,
 }
 
-impl Passive {
+impl PassiveWatcher {
     /// Creates a passive process that may claim a pipeline whose record has not changed for `takeover_after`.
     pub(crate) fn new(takeover_after: Duration) -> Self {
         Self {
@@ -31,7 +31,7 @@ impl Passive {
     pub(crate) fn may_claim(
         &mut self,
         record: Option<&PipelineRecord>,
-        owner: &Owner,
+        owner: &OwnerId,
         takeover: bool,
         now: Duration,
     ) -> bool {
@@ -54,7 +54,7 @@ impl Passive {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{LaneRecord, Scope};
+    use driftless_core::model::{LaneRecord, PipelineScope};
 
     use super::*;
 
@@ -65,8 +65,8 @@ mod tests {
                 ..LaneRecord::default()
             }],
             ..PipelineRecord::new(
-                Owner(owner.into()),
-                Scope {
+                OwnerId(owner.into()),
+                PipelineScope {
                     layout: String::new(),
                     extent: String::new(),
                     lanes: 1,
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn keepalive_or_claim_keeps_a_passive_waiting() {
-        let (us, seconds) = (Owner("us".into()), Duration::from_secs);
+        let (us, seconds) = (OwnerId("us".into()), Duration::from_secs);
         let lane = |epoch, number, keepalive| PipelineRecord {
             lanes: vec![LaneRecord {
                 epoch,
@@ -88,7 +88,7 @@ mod tests {
             }],
             ..record("them", 0)
         };
-        let mut passive = Passive::new(seconds(10));
+        let mut passive = PassiveWatcher::new(seconds(10));
         // The last record is a new claim, although the sums of its counters equal those before.
         for (at, record) in [
             (0, lane(1, 5, 0)),
@@ -107,8 +107,8 @@ mod tests {
 
     #[test]
     fn owner_claims_at_once_and_a_passive_after_silence() {
-        let (us, seconds) = (Owner("us".into()), Duration::from_secs);
-        let mut passive = Passive::new(seconds(10));
+        let (us, seconds) = (OwnerId("us".into()), Duration::from_secs);
+        let mut passive = PassiveWatcher::new(seconds(10));
         assert!(passive.may_claim(None, &us, false, seconds(0)));
         assert!(passive.may_claim(Some(&record("us", 1)), &us, false, seconds(0)));
         assert!(passive.may_claim(Some(&record("them", 1)), &us, true, seconds(0)));

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use driftless_core::model::{
-    Census, Checkpoint, CheckpointEntry, PartitionId, Position, WalkId, commit_time,
+    Checkpoint, CheckpointEntry, ItemCensus, PartitionId, Position, WalkId, commit_time,
 };
 
 use crate::diff::key_digest::KeyDigest;
 
 /// The first step of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Plan {
+pub enum SessionPlan {
     /// Pin the source for a new generation. Needed if a lane has no pin yet, if there is a gap, if the copy's scope has
     /// changed, or if the sink's data does not match the lanes' positions.
     Begin {
@@ -90,7 +90,7 @@ pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
 /// Decides the first step of a session. `lanes` has the checkpoint of each lane. `extent` is what the configuration
 /// covers. `lost` says that the source has lost the changes after the lanes' position. `foreign` says that the
 /// destination holds data that this stream did not write.
-pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Plan {
+pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> SessionPlan {
     let met = Checkpoint::meet(lanes);
     let newest = generation(lanes);
     let (snapshot, sweep) = (WalkId::Snapshot(newest).id(), WalkId::Sweep(newest).id());
@@ -98,7 +98,7 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     let pinned = newest > 0 && in_all(&snapshot);
     let covered = in_all(&scope(extent));
     if !pinned || lost || !covered || is_replaced(lanes) {
-        return Plan::Begin {
+        return SessionPlan::Begin {
             generation: newest + 1,
             resync: foreign || lanes.iter().any(has_data),
         };
@@ -106,9 +106,9 @@ pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> Pl
     let resyncs = in_all(&sweep);
     let ended = |partition: &PartitionId| *met.get(partition) == Position::End;
     match (resyncs, ended(&snapshot), ended(&sweep)) {
-        (false, true, _) | (true, true, true) => Plan::Follow,
-        (false, false, _) => Plan::Load { generation: newest },
-        (true, _, _) => Plan::Resync { generation: newest },
+        (false, true, _) | (true, true, true) => SessionPlan::Follow,
+        (false, false, _) => SessionPlan::Load { generation: newest },
+        (true, _, _) => SessionPlan::Resync { generation: newest },
     }
 }
 
@@ -122,8 +122,8 @@ pub fn was_consistent(lanes: &[Checkpoint]) -> bool {
 }
 
 /// Returns what the sink with this `frontier` had when it last caught up with changes that an operator had accepted.
-/// It is [bounded](Census::bounded), and lacks the classes that the sink had none of.
-pub fn last_consent(frontier: &Checkpoint) -> Option<Census> {
+/// It is [bounded](ItemCensus::bounded), and lacks the classes that the sink had none of.
+pub fn last_consent(frontier: &Checkpoint) -> Option<ItemCensus> {
     let mut accepted = None;
     let mut classes = BTreeMap::new();
     for entry in frontier.entries() {
@@ -139,7 +139,7 @@ pub fn last_consent(frontier: &Checkpoint) -> Option<Census> {
     }
 
     let (at, vital) = accepted?;
-    Some(Census {
+    Some(ItemCensus {
         at: commit_time(at)?,
         classes,
         vital,
@@ -155,7 +155,7 @@ pub(crate) fn is_consent(entry: &CheckpointEntry<'_>) -> bool {
 }
 
 /// Returns the entries from which [`last_consent`] reads `census`.
-pub(crate) fn consent_entries(census: &Census) -> Vec<PartitionId> {
+pub(crate) fn consent_entries(census: &ItemCensus) -> Vec<PartitionId> {
     let accepted = CheckpointEntry::Accepted(census.at.as_microsecond(), census.vital);
     let classes = census
         .classes
@@ -230,7 +230,7 @@ mod tests {
     fn a_new_stream_pins_and_a_pinned_one_loads() {
         assert_eq!(
             plan(&[lane(&[])], "x", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 1,
                 resync: false
             }
@@ -238,7 +238,7 @@ mod tests {
         let pinned = scoped(&[("!snapshot/1", Position::Start), ("p", Position::Start)]);
         assert_eq!(
             plan(&[pinned], "x", false, false),
-            Plan::Load { generation: 1 }
+            SessionPlan::Load { generation: 1 }
         );
     }
 
@@ -248,7 +248,7 @@ mod tests {
         let lanes = [pinned, scoped(&[])];
         assert_eq!(
             plan(&lanes, "x", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 2,
                 resync: false
             }
@@ -260,7 +260,7 @@ mod tests {
         let reset = lane(&[("!snapshot/1", Position::Start), ("!reset", Position::End)]);
         assert_eq!(
             plan(&[reset], "other", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 2,
                 resync: true
             }
@@ -275,7 +275,7 @@ mod tests {
         ]);
         assert_eq!(
             plan(&[half], "x", true, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 2,
                 resync: true
             }
@@ -290,7 +290,7 @@ mod tests {
         ]);
         assert_eq!(
             plan(&[begun], "x", true, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 3,
                 resync: true
             }
@@ -307,7 +307,7 @@ mod tests {
         let whole = [("!snapshot/3", Position::End), ("!loaded", Position::End)];
         assert_eq!(
             plan(&[replaced(&whole)], "x", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 4,
                 resync: true
             }
@@ -315,7 +315,7 @@ mod tests {
         let begun = replaced(&[("!snapshot/1", Position::Start)]);
         assert_eq!(
             plan(&[begun], "x", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 2,
                 resync: true
             }
@@ -323,7 +323,7 @@ mod tests {
         // Only one of two lanes has got the pin of the resync.
         assert_eq!(
             plan(&[scoped(&whole), replaced(&whole)], "x", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 4,
                 resync: true
             }
@@ -354,18 +354,21 @@ mod tests {
         ]);
         assert_eq!(
             plan(&[resyncing.clone()], "x", false, false),
-            Plan::Resync { generation: 2 }
+            SessionPlan::Resync { generation: 2 }
         );
         resyncing.advance(&WalkId::Snapshot(2).id(), &Position::End);
         assert_eq!(
             plan(&[resyncing.clone()], "x", false, false),
-            Plan::Resync { generation: 2 }
+            SessionPlan::Resync { generation: 2 }
         );
         resyncing.advance(&WalkId::Sweep(2).id(), &Position::End);
-        assert_eq!(plan(&[resyncing.clone()], "x", false, false), Plan::Follow);
+        assert_eq!(
+            plan(&[resyncing.clone()], "x", false, false),
+            SessionPlan::Follow
+        );
         assert_eq!(
             plan(&[resyncing], "another scope", false, false),
-            Plan::Begin {
+            SessionPlan::Begin {
                 generation: 3,
                 resync: true
             }

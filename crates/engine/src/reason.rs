@@ -1,14 +1,14 @@
 //! Why a pipeline is in its state. A program decides by these values, and never by the sentences made from them.
 
 use driftless_core::append_only::TamperAlarm;
-use driftless_core::model::{Damage, Hold};
+use driftless_core::model::{BrakeHold, DetectedDamage};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// One fact that explains the state of a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", content = "detail", rename_all = "snake_case")]
-pub enum Reason {
+pub enum StatusReason {
     /// The source is being pinned.
     Preparing,
     /// All rows are being copied.
@@ -22,15 +22,15 @@ pub enum Reason {
     /// These tables get no changes until an operator has dealt with this error; the others do.
     StoppedTables(Vec<String>, String),
     /// The brake holds the changes.
-    Held(Box<Hold>),
+    Held(Box<BrakeHold>),
     /// The replica has refused to change or remove audit events.
     Tampered(TamperAlarm),
     /// The application lives, and could get back what it has lost since this time.
-    Undoable(Timestamp, Vec<LostItems>),
+    Undoable(Timestamp, Vec<LostItemCount>),
     /// The application has got back what it had lost.
     Undone,
     /// The held changes would do this damage to the replica.
-    HeldDamage(Vec<Damage>),
+    HeldDamage(Vec<DetectedDamage>),
     /// More damage may wait than is named, because of this error.
     HeldUnread(String),
     /// Changes are lost; holds the cause.
@@ -101,7 +101,7 @@ pub enum Reason {
 
 /// The counted items that one class has lost. The numbers are exact.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LostItems {
+pub struct LostItemCount {
     /// Their class.
     pub class: String,
     /// How many are lost.

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use driftless_core::append_only::TamperAlarm;
-use driftless_core::convert::LeftOut;
+use driftless_core::convert::UnstorableReason;
 use driftless_core::error::Error;
-use driftless_core::model::{Checkpoint, Commit, Hold, PartitionId, Position};
+use driftless_core::model::{BrakeHold, Checkpoint, LaneCommit, PartitionId, Position};
 use driftless_core::telemetry::{self, names};
 use metrics::{Counter, Gauge, counter, gauge};
 
-use crate::diff::tally::Tally;
-use crate::status::{Status, StatusHandle};
+use crate::diff::tally::ComparisonCounts;
+use crate::status::{EngineStatus, StatusHandle};
 
 /// Reports the commits of one lane.
 pub struct LaneReport {
@@ -52,7 +52,7 @@ impl LaneReport {
     }
 
     /// Reports that the lane has sent a commit.
-    pub fn sent(&self, commit: &Commit) {
+    pub fn sent(&self, commit: &LaneCommit) {
         let (pipeline, lane) = (self.pipeline.as_str(), self.lane);
         tracing::trace!(
             pipeline,
@@ -64,7 +64,7 @@ impl LaneReport {
     }
 
     /// Reports that the sink has applied a commit.
-    pub fn landed(&mut self, commit: &Commit) {
+    pub fn landed(&mut self, commit: &LaneCommit) {
         self.commits.increment(1);
         self.changes.increment(commit.changes.len() as u64);
         if !commit.changes.is_empty() {
@@ -88,27 +88,27 @@ impl LaneReport {
     }
 
     /// Reports items that are left out because the sink cannot hold them.
-    pub fn left_out(&mut self, items: &[(LeftOut, String)]) {
+    pub fn left_out(&mut self, items: &[(UnstorableReason, String)]) {
         for (why, item) in items {
             let (label, what, count) = match why {
-                LeftOut::Empty => (
+                UnstorableReason::Empty => (
                     "empty",
                     "the destination cannot hold an empty value",
                     &mut self.empty,
                 ),
-                LeftOut::TooLarge => (
+                UnstorableReason::TooLarge => (
                     "too_large",
                     "it is larger than the destination takes",
                     &mut self.too_large,
                 ),
-                LeftOut::Malformed => (
+                UnstorableReason::Malformed => (
                     "malformed",
                     "it is not a valid audit event",
                     &mut self.malformed,
                 ),
             };
             // Of the items with an empty value, log only the first, because a cluster may have many.
-            let is_logged = *count == 0 || (*why != LeftOut::Empty && should_log(*count));
+            let is_logged = *count == 0 || (*why != UnstorableReason::Empty && should_log(*count));
             *count = count.saturating_add(1);
             self.status.update(|status| status.left_out += 1);
             telemetry::unstorable(&self.pipeline, label, (item, what), is_logged);
@@ -231,7 +231,7 @@ pub fn tampered(pipeline: &str, alarm: TamperAlarm) {
 }
 
 /// Reports that the brake holds the changes of a pipeline.
-pub(crate) fn held(pipeline: &str, hold: &Hold) {
+pub(crate) fn held(pipeline: &str, hold: &BrakeHold) {
     tracing::error!(pipeline, "{hold}");
 }
 
@@ -260,8 +260,8 @@ pub fn loaded(pipeline: &str, rows: u64, bytes: u64) {
 }
 
 /// Reports the result of a finished comparison of both stores.
-pub fn compared(pipeline: &str, tally: &Tally) {
-    let Tally {
+pub fn compared(pipeline: &str, tally: &ComparisonCounts) {
+    let ComparisonCounts {
         compared,
         missing,
         different,
@@ -354,7 +354,7 @@ pub(crate) fn unconfirmed(pipeline: &str) {
 }
 
 /// Updates the gauges from the status, once a second.
-pub fn status(gauges: &Gauges, status: &Status) {
+pub fn status(gauges: &PipelineGauges, status: &EngineStatus) {
     gauges.consistent.set(if status.is_known_consistent() {
         1.0
     } else {
@@ -368,14 +368,14 @@ pub fn status(gauges: &Gauges, status: &Status) {
 }
 
 /// The gauges of one pipeline.
-pub struct Gauges {
+pub struct PipelineGauges {
     consistent: Gauge,
     lag_seconds: Gauge,
     epoch: Gauge,
     rows: Gauge,
 }
 
-impl Gauges {
+impl PipelineGauges {
     /// Creates the gauges of a pipeline.
     pub fn new(pipeline: &str) -> Self {
         let pipeline = pipeline.to_owned();

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use driftless_core::backoff;
-use driftless_core::error::Fault;
+use driftless_core::error::ErrorKind;
 
 /// The reaction to an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reaction {
+pub enum ErrorReaction {
     /// Retry the same operation after a pause.
     Retry(Duration),
     /// Drop everything in flight and start again from the sink's checkpoint, after a pause.
@@ -26,34 +26,41 @@ pub fn pause(attempt: u32, longest: Duration) -> Duration {
 
 /// Returns the reaction to an error of one commit in a lane. `attempt` is the number of earlier retries of this commit.
 /// `longest` caps the pause.
-pub(crate) fn of_commit(fault: Fault, attempt: u32, longest: Duration) -> Reaction {
+pub(crate) fn of_commit(fault: ErrorKind, attempt: u32, longest: Duration) -> ErrorReaction {
     match fault {
-        Fault::Transient => Reaction::Retry(pause(attempt, longest)),
-        Fault::Throttled(wait) => Reaction::Retry(wait.max(pause(attempt, longest))),
-        Fault::StageLost => Reaction::Restart(Duration::ZERO),
-        _ => Reaction::Stop,
+        ErrorKind::Transient => ErrorReaction::Retry(pause(attempt, longest)),
+        ErrorKind::Throttled(wait) => ErrorReaction::Retry(wait.max(pause(attempt, longest))),
+        ErrorKind::StageLost => ErrorReaction::Restart(Duration::ZERO),
+        _ => ErrorReaction::Stop,
     }
 }
 
 /// Returns the reaction to an error that ended a session. `attempt` counts the attempts since the pipeline last made
 /// progress. `has_worked` is true if the stream has ever written changes to its sink, even in an earlier process.
 /// `longest` caps the pause.
-pub fn of_attempt(fault: Fault, attempt: u32, has_worked: bool, longest: Duration) -> Reaction {
+pub fn of_attempt(
+    fault: ErrorKind,
+    attempt: u32,
+    has_worked: bool,
+    longest: Duration,
+) -> ErrorReaction {
     match fault {
-        Fault::Transient | Fault::StageLost => Reaction::Restart(pause(attempt, longest)),
-        Fault::Throttled(wait) => Reaction::Restart(wait.max(pause(attempt, longest))),
-        Fault::PositionLost => Reaction::Resync,
+        ErrorKind::Transient | ErrorKind::StageLost => {
+            ErrorReaction::Restart(pause(attempt, longest))
+        }
+        ErrorKind::Throttled(wait) => ErrorReaction::Restart(wait.max(pause(attempt, longest))),
+        ErrorKind::PositionLost => ErrorReaction::Resync,
         // A refused login may count against a limit of the server, so do not repeat it quickly.
-        Fault::Refused if has_worked => Reaction::Restart(longest),
-        Fault::Refused
-        | Fault::Fenced
-        | Fault::Rejected
-        | Fault::Corrupt
-        | Fault::Config
-        | Fault::Live
-        | Fault::NeedsRestart
-        | Fault::Stopped
-        | Fault::Bug => Reaction::Stop,
+        ErrorKind::Refused if has_worked => ErrorReaction::Restart(longest),
+        ErrorKind::Refused
+        | ErrorKind::Fenced
+        | ErrorKind::Rejected
+        | ErrorKind::Corrupt
+        | ErrorKind::Config
+        | ErrorKind::Live
+        | ErrorKind::NeedsRestart
+        | ErrorKind::Stopped
+        | ErrorKind::Bug => ErrorReaction::Stop,
     }
 }
 
@@ -78,32 +85,32 @@ mod tests {
     #[test]
     fn permanent_faults_stop_and_a_lost_position_resyncs() {
         for fault in [
-            Fault::Fenced,
-            Fault::Corrupt,
-            Fault::Rejected,
-            Fault::Config,
-            Fault::Live,
-            Fault::Bug,
-            Fault::Stopped,
+            ErrorKind::Fenced,
+            ErrorKind::Corrupt,
+            ErrorKind::Rejected,
+            ErrorKind::Config,
+            ErrorKind::Live,
+            ErrorKind::Bug,
+            ErrorKind::Stopped,
         ] {
-            assert_eq!(of_attempt(fault, 0, true, LONGEST), Reaction::Stop);
-            assert_eq!(of_commit(fault, 0, LONGEST), Reaction::Stop);
+            assert_eq!(of_attempt(fault, 0, true, LONGEST), ErrorReaction::Stop);
+            assert_eq!(of_commit(fault, 0, LONGEST), ErrorReaction::Stop);
         }
         assert_eq!(
-            of_attempt(Fault::PositionLost, 0, false, LONGEST),
-            Reaction::Resync
+            of_attempt(ErrorKind::PositionLost, 0, false, LONGEST),
+            ErrorReaction::Resync
         );
     }
 
     #[test]
     fn refusal_stops_only_a_stream_that_never_worked() {
         assert_eq!(
-            of_attempt(Fault::Refused, 1, false, LONGEST),
-            Reaction::Stop
+            of_attempt(ErrorKind::Refused, 1, false, LONGEST),
+            ErrorReaction::Stop
         );
         assert_eq!(
-            of_attempt(Fault::Refused, 1, true, LONGEST),
-            Reaction::Restart(LONGEST)
+            of_attempt(ErrorKind::Refused, 1, true, LONGEST),
+            ErrorReaction::Restart(LONGEST)
         );
     }
 }

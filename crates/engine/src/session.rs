@@ -10,28 +10,30 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Damage, Hold, PipelineRecord, Position, Table, WalkId};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{
+    BrakeHold, Checkpoint, DetectedDamage, PipelineRecord, Position, SourceTable, WalkId,
+};
 use driftless_core::pages::each_row_within;
-use driftless_core::source::Tail;
+use driftless_core::source::ChangeStream;
 use driftless_core::telemetry::waits::waiting;
-use driftless_core::transform::{Transform, Transformed};
+use driftless_core::transform::{RowTransform, WithTransform};
 use tokio::sync::mpsc;
 
-use crate::admit::Fact;
+use crate::admit::WriteRefusal;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::diff::rollback_loss::RollbackLoss;
 use crate::flow::needless_deletes::NeedlessDeletes;
-use crate::phase::copy_once::{self, Copied};
-use crate::phase::follow::Ended;
-use crate::phase::gap::Gap;
-use crate::phase::stale_tables::{Refitted, WithoutTables};
+use crate::phase::copy_once::{self, CopyOutcome};
+use crate::phase::follow::FollowEndReason;
+use crate::phase::gap::SuspectedGap;
+use crate::phase::stale_tables::{RefittedTables, WithoutTables};
 use crate::phase::{covered_tables, follow, hold, snapshot, stale_tables};
-use crate::pipeline::{Pipeline, RepairRequest};
-use crate::plan::{self, Plan};
-use crate::reason::Reason;
-use crate::retry::{self, Reaction};
-use crate::status::Phase;
+use crate::pipeline::{EnginePipeline, RepairRequest};
+use crate::plan::{self, SessionPlan};
+use crate::reason::StatusReason;
+use crate::retry::{self, ErrorReaction};
+use crate::status::PipelinePhase;
 use crate::{preflight, report};
 
 /// LIMIT: largest number of ranges in a first copy. Each range is an entry in every lane's checkpoint until all are
@@ -42,10 +44,10 @@ const RANGES_MAX: usize = 64;
 /// position, sets `gap` for the next session. If the brake trips, records the hold and ends; `tripped` has the hold
 /// until it is recorded. Sets `made_progress` once the sink is consistent.
 pub(crate) async fn run(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     record: Option<PipelineRecord>,
-    gap: &mut Option<Gap>,
-    tripped: &mut Option<Hold>,
+    gap: &mut Option<SuspectedGap>,
+    tripped: &mut Option<BrakeHold>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
 ) -> Result<()> {
@@ -56,7 +58,7 @@ pub(crate) async fn run(
     let gap_here = gap
         .take()
         .filter(|gap| gap.at == reached)
-        .or_else(|| Gap::of_lost_data(&lanes));
+        .or_else(|| SuspectedGap::of_lost_data(&lanes));
     if let Some(gap) = &gap_here {
         claimed.report_gap(gap);
     }
@@ -86,18 +88,19 @@ pub(crate) async fn run(
     let result = match pipeline.unless_stopped(Box::pin(phases)).await {
         Ok(hold) => {
             // With a far destination it takes a while until the next session holds. Readiness must not wait for that.
-            let reason = Some(Reason::Problem(format!(
+            let reason = Some(StatusReason::Problem(format!(
                 "the brake has tripped, because {}",
                 hold.damage
             )));
             pipeline.status.update(|status| {
-                (status.phase, status.consistent, status.reason) = (Phase::Starting, false, reason)
+                (status.phase, status.consistent, status.reason) =
+                    (PipelinePhase::Starting, false, reason)
             });
             pipeline.status.forget_lag();
             *tripped = Some(hold);
             claimed.drain().await
         }
-        Err(error) if error.fault() == Fault::Stopped && pipeline.is_stopping() => {
+        Err(error) if error.fault() == ErrorKind::Stopped && pipeline.is_stopping() => {
             wind_down(&mut claimed, tail.take()).await
         }
         Err(error) => Err(error),
@@ -125,12 +128,12 @@ pub(crate) async fn run(
             error
         };
         *gap = match error.fault() {
-            Fault::PositionLost => Some(Gap {
+            ErrorKind::PositionLost => Some(SuspectedGap {
                 at,
                 why: error.to_string(),
                 reported: false,
             }),
-            _ => remaining.map(|gap| Gap {
+            _ => remaining.map(|gap| SuspectedGap {
                 at,
                 reported: true,
                 ..gap
@@ -145,14 +148,14 @@ pub(crate) async fn run(
 async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) -> Result<()> {
     let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
     let has_worked = pipeline.status.has_worked() || !claimed.dispatcher.routed().tail().is_empty();
-    let Reaction::Restart(pause) =
+    let ErrorReaction::Restart(pause) =
         retry::of_attempt(error.fault(), failures, has_worked, timing.periods.retry)
     else {
         return Err(error);
     };
     pipeline
         .status
-        .update(|status| status.reason = Some(Reason::Failed(error.to_string())));
+        .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
     let is_away = async {
         tokio::select! {
             biased;
@@ -169,7 +172,10 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
 }
 
 /// Lets the lanes commit what they have received, and tells the source how far they have come.
-async fn wind_down(claimed: &mut ClaimedLanes<'_>, tail: Option<Box<dyn Tail>>) -> Result<()> {
+async fn wind_down(
+    claimed: &mut ClaimedLanes<'_>,
+    tail: Option<Box<dyn ChangeStream>>,
+) -> Result<()> {
     claimed.drain().await?;
     let Some(mut tail) = tail else { return Ok(()) };
     tail.release(&claimed.dispatcher.frontier().checkpoint().tail())
@@ -182,10 +188,10 @@ async fn run_phases(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
     has_gap: bool,
-    tail: &mut Option<Box<dyn Tail>>,
+    tail: &mut Option<Box<dyn ChangeStream>>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<Hold> {
+) -> Result<BrakeHold> {
     let pipeline = claimed.pipeline;
     if let Some(step) = claimed.ended.recovery_step() {
         claimed.edit_checkpoint(&step.forget, &step.upto).await?;
@@ -197,7 +203,7 @@ async fn run_phases(
         has_gap,
         claimed.foreign,
     );
-    if let Plan::Begin {
+    if let SessionPlan::Begin {
         resync: resync @ false,
         ..
     } = &mut plan
@@ -205,10 +211,13 @@ async fn run_phases(
         *resync = preflight::is_seeded(pipeline).await?;
     }
     stale_tables::resume(claimed, &plan)?;
-    let first = matches!(plan, Plan::Begin { resync: false, .. } | Plan::Load { .. });
-    let was_consistent = plan == Plan::Follow && plan::was_consistent(lanes);
+    let first = matches!(
+        plan,
+        SessionPlan::Begin { resync: false, .. } | SessionPlan::Load { .. }
+    );
+    let was_consistent = plan == SessionPlan::Follow && plan::was_consistent(lanes);
     claimed.signals.read_ahead.set_consistent(was_consistent);
-    if matches!(plan, Plan::Begin { generation: 1, .. }) {
+    if matches!(plan, SessionPlan::Begin { generation: 1, .. }) {
         pipeline.source_store.begin().await?;
     }
     hold::take_census(claimed, lanes).await?;
@@ -216,7 +225,7 @@ async fn run_phases(
     if preflight::needs_source_check(&plan, claimed.foreign)
         && let Some(hold) = Box::pin(check_resync(claimed, lanes, !repairs.is_empty())).await?
     {
-        return Ok(Hold {
+        return Ok(BrakeHold {
             gap_in: Some(plan::generation(lanes)),
             ..hold
         });
@@ -237,7 +246,7 @@ async fn run_phases(
             return Ok(hold);
         }
     }
-    if !matches!(plan, Plan::Begin { .. }) {
+    if !matches!(plan, SessionPlan::Begin { .. }) {
         covered_tables::prove(claimed, lanes, &tables).await?;
     }
     waiting(
@@ -247,7 +256,7 @@ async fn run_phases(
             .prepare(pipeline.converter.sink_tables(&tables), first),
     )
     .await?;
-    if let Plan::Begin { generation, resync } = plan {
+    if let SessionPlan::Begin { generation, resync } = plan {
         let before = std::mem::replace(
             &mut tables,
             snapshot_position(claimed, generation, resync, lanes).await?,
@@ -269,18 +278,18 @@ async fn run_phases(
         )
         .await?;
         plan = if resync {
-            Plan::Resync { generation }
+            SessionPlan::Resync { generation }
         } else {
-            Plan::Load { generation }
+            SessionPlan::Load { generation }
         };
     }
-    pipeline.demote(plan == Plan::Follow).await?;
-    if let Plan::Load { generation } = plan {
+    pipeline.demote(plan == SessionPlan::Follow).await?;
+    if let SessionPlan::Load { generation } = plan {
         pipeline
             .source
             .keep(&claimed.dispatcher.frontier().checkpoint().tail())
             .await?;
-        claimed.set_phase(Phase::Snapshot, Reason::Copying);
+        claimed.set_phase(PipelinePhase::Snapshot, StatusReason::Copying);
         snapshot::run(claimed, generation).await?;
     }
     waiting(
@@ -312,12 +321,12 @@ async fn note_stored_keys(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
 /// Follows the source until the brake trips. Opens its stream again whenever stale tables come back.
 async fn follow_rounds(
     claimed: &mut ClaimedLanes<'_>,
-    mut plan: Plan,
-    tables: &[Arc<Table>],
-    tail: &mut Option<Box<dyn Tail>>,
+    mut plan: SessionPlan,
+    tables: &[Arc<SourceTable>],
+    tail: &mut Option<Box<dyn ChangeStream>>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<Hold> {
+) -> Result<BrakeHold> {
     let mut refitted = None;
     loop {
         *tail = None;
@@ -335,8 +344,8 @@ async fn follow_rounds(
         )
         .await?
         {
-            Ended::Held(hold) => return Ok(hold),
-            Ended::Refitted(next) => (plan, refitted) = (Plan::Follow, Some(next)),
+            FollowEndReason::Held(hold) => return Ok(hold),
+            FollowEndReason::Refitted(next) => (plan, refitted) = (SessionPlan::Follow, Some(next)),
         }
     }
 }
@@ -344,8 +353,8 @@ async fn follow_rounds(
 /// Opens the source's stream at the frontier, without the stale tables that are not `refitted`.
 async fn open_tail(
     claimed: &mut ClaimedLanes<'_>,
-    refitted: Option<&Refitted>,
-) -> Result<Box<dyn Tail>> {
+    refitted: Option<&RefittedTables>,
+) -> Result<Box<dyn ChangeStream>> {
     let (mut from, stale) = (
         claimed.dispatcher.frontier().checkpoint().tail(),
         stale_tables::left_out(claimed.pipeline, refitted),
@@ -370,10 +379,10 @@ async fn open_tail(
     if stale.is_empty() {
         return Ok(opened);
     }
-    let without: Arc<dyn Transform> = Arc::new(WithoutTables(
+    let without: Arc<dyn RowTransform> = Arc::new(WithoutTables(
         from.stale_tables().map(str::to_owned).collect(),
     ));
-    Ok(Box::new(Transformed::new(opened, &without)))
+    Ok(Box::new(WithTransform::new(opened, &without)))
 }
 
 /// Checks the source before a resync. A repair that `is_requested` is meant to remove items, and is never held.
@@ -381,11 +390,11 @@ async fn check_resync(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
     is_requested: bool,
-) -> Result<Option<Hold>> {
+) -> Result<Option<BrakeHold>> {
     let fact = preflight::untrusted_source(claimed.pipeline).await?;
     let mut hold = hold::on_harm(claimed, lanes, fact, !is_requested)?;
     let pipeline = claimed.pipeline;
-    if let Some(Damage::RolledBack(sign)) = hold.as_mut().map(|hold| &mut hold.damage)
+    if let Some(DetectedDamage::RolledBack(sign)) = hold.as_mut().map(|hold| &mut hold.damage)
         && let Some(policy) = pipeline.damage_policy.rollback_policy()
     {
         match Box::pin(RollbackLoss::find(pipeline, policy, lanes)).await {
@@ -400,7 +409,7 @@ async fn check_resync(
 
     // A rollback is held even if its cost cannot be read. That is then judged after the acceptance.
     if let Some(hold) = &mut hold
-        && matches!(hold.damage, Damage::RolledBack(_))
+        && matches!(hold.damage, DetectedDamage::RolledBack(_))
         && let Ok(Some(cost)) = hold::judge_resync(claimed).await
     {
         hold.also.extend(cost.named().cloned());
@@ -414,11 +423,11 @@ async fn check_resync(
 
 /// Runs one session of `clone`, which copies the source once and does not follow it.
 pub(crate) async fn run_once(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     record: Option<PipelineRecord>,
-) -> Result<Copied> {
+) -> Result<CopyOutcome> {
     if let Some(hold) = hold::pending(pipeline).await? {
-        pipeline.admit(preflight::UPDATE, Fact::of_hold(&hold))?;
+        pipeline.admit(preflight::UPDATE, WriteRefusal::of_hold(&hold))?;
     }
     let (mut claimed, lanes) = ClaimedLanes::claim(pipeline, record).await?;
     let mut result = pipeline
@@ -426,7 +435,7 @@ pub(crate) async fn run_once(
         .await;
     if result
         .as_ref()
-        .is_err_and(|error| error.fault() == Fault::Stopped)
+        .is_err_and(|error| error.fault() == ErrorKind::Stopped)
         && pipeline.is_stopping()
     {
         result = claimed.drain().await.and(result);
@@ -441,15 +450,15 @@ async fn snapshot_position(
     generation: u64,
     resync: bool,
     lanes: &[Checkpoint],
-) -> Result<Vec<Arc<Table>>> {
+) -> Result<Vec<Arc<SourceTable>>> {
     let pipeline = claimed.pipeline;
     claimed.set_phase(
         if resync {
-            Phase::of_resync(generation).0
+            PipelinePhase::of_resync(generation).0
         } else {
-            Phase::Snapshot
+            PipelinePhase::Snapshot
         },
-        Reason::Preparing,
+        StatusReason::Preparing,
     );
     let scope = plan::scope(&pipeline.settings.scope.extent);
     if lanes.iter().any(|lane| lane.names(&scope)) {

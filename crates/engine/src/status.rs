@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::append_only::TamperAlarm;
-use driftless_core::model::{Checkpoint, Hold, Micros};
-use driftless_core::source::{Evidence, Feed, Way};
+use driftless_core::model::{BrakeHold, Checkpoint, UnixMicros};
+use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::diff::recent_changes::RecentChanges;
 use crate::diff::rollback_loss::SourceFork;
-use crate::reason::Reason;
+use crate::reason::StatusReason;
 
 /// What a pipeline is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Phase {
+pub enum PipelinePhase {
     /// Connects to both sides, and claims the stream.
     #[default]
     Starting,
@@ -37,20 +37,20 @@ pub enum Phase {
     Stopped,
 }
 
-impl Phase {
+impl PipelinePhase {
     /// Returns the state to show during a resync, and the reason for it. Generation 1 is a first copy into a
     /// destination that already held rows, so it is not shown as a gap.
-    pub fn of_resync(generation: u64) -> (Self, Reason) {
+    pub fn of_resync(generation: u64) -> (Self, StatusReason) {
         match generation {
-            1 => (Self::Snapshot, Reason::Comparing),
-            _ => (Self::Gap, Reason::Resyncing),
+            1 => (Self::Snapshot, StatusReason::Comparing),
+            _ => (Self::Gap, StatusReason::Resyncing),
         }
     }
 }
 
 /// Progress of a walk, which reads a store from end to end.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Walk {
+pub struct ScanProgress {
     /// Number of ranges.
     pub ranges: usize,
     /// Number of finished ranges.
@@ -63,11 +63,11 @@ pub struct Walk {
 
 /// A snapshot of a pipeline's status.
 #[derive(Clone, Debug, Default)]
-pub struct Status {
+pub struct EngineStatus {
     /// Pipeline name.
     pub name: String,
     /// What the pipeline is doing.
-    pub phase: Phase,
+    pub phase: PipelinePhase,
     /// Whether the sink equals a state that the source had, with nothing missing, except for `stale_tables`.
     pub consistent: bool,
     /// The tables that lack changes which the others have, by name. They count for `lag`, but not for `complete`.
@@ -81,15 +81,15 @@ pub struct Status {
     /// `complete` include this delay.
     pub delay: Duration,
     /// How the source gets its changes, if it is polled.
-    pub feed: Option<Feed>,
+    pub feed: Option<CaptureProfile>,
     /// Set by whoever has found both sides equal, until the next change arrives.
     pub is_compared: bool,
     /// When the source's stream last brought a new row. Deletes do not count, because rows expire.
-    pub last_write: Option<Micros>,
+    pub last_write: Option<UnixMicros>,
     /// Since when the source's stream has been open, and has brought no change at all.
-    pub quiet_since: Option<Micros>,
+    pub quiet_since: Option<UnixMicros>,
     /// The time up to which the sink has every change of the source. `None` until the frontier has reached a head.
-    pub complete: Option<Micros>,
+    pub complete: Option<UnixMicros>,
     /// Number of changes that were read and are not yet durable in the sink. `None` if the tail has not reached the
     /// newest head, so that the number of missing changes is unknown.
     pub lag_changes: Option<u64>,
@@ -104,10 +104,10 @@ pub struct Status {
     /// Epoch of the current claim; 0 if this process has claimed nothing.
     pub epoch: u64,
     /// The current walk over a store, or the last one.
-    pub walk: Walk,
+    pub walk: ScanProgress,
     /// For how long the source has not answered. Zero while it answers or sends changes.
     pub silence: Duration,
-    /// For how long the sink has confirmed no request. Zero until that exceeds `Limits::silence`.
+    /// For how long the sink has confirmed no request. Zero until that exceeds `PeerTimeouts::silence`.
     pub stall: Duration,
     /// Whether to count it as `silence` if the source is slow to report its head. False while changes still arrive,
     /// because some sources report their head only after the stream has caught up.
@@ -125,7 +125,7 @@ pub struct Status {
     /// Set if the pipeline copies objects.
     pub objects: Option<ObjectStatus>,
     /// Why the pipeline is not ready, or what it waits for.
-    pub reason: Option<Reason>,
+    pub reason: Option<StatusReason>,
     /// The sink's reason for refusing the last commit, in one sentence. Cleared when the sink accepts a commit.
     pub refusal: Option<String>,
     /// A problem of the source's stream that a person must solve, in one sentence.
@@ -137,7 +137,7 @@ pub struct Status {
     /// Set by whoever has found that the schemas of both sides differ in a way that a person must correct.
     pub schema_problem: Option<String>,
     /// The hold that the destination has recorded, until the replica has caught up after its acceptance.
-    pub hold: Option<Hold>,
+    pub hold: Option<BrakeHold>,
     /// Set by whoever has found that the sink differs from the source. The pipeline repairs it, unless the brake trips,
     /// and then clears this sentence.
     pub difference: Option<String>,
@@ -221,10 +221,12 @@ pub struct BackupStatus {
     pub error: Option<String>,
 }
 
-impl Status {
+impl EngineStatus {
     /// Returns the hold that keeps the pipeline from writing, if there is one.
-    pub fn pending_hold(&self) -> Option<&Hold> {
-        self.hold.as_ref().filter(|_| self.phase == Phase::Held)
+    pub fn pending_hold(&self) -> Option<&BrakeHold> {
+        self.hold
+            .as_ref()
+            .filter(|_| self.phase == PipelinePhase::Held)
     }
 
     /// Returns whether the sink certainly equals a state that the source had, with nothing missing. While the source
@@ -247,7 +249,7 @@ impl Status {
     }
 
     /// Returns `complete`, if it is certain and holds for all tables.
-    pub fn complete_in_all(&self) -> Option<Micros> {
+    pub fn complete_in_all(&self) -> Option<UnixMicros> {
         self.complete
             .filter(|_| !self.is_unconfirmed() && self.stale_tables.is_empty())
     }
@@ -267,16 +269,16 @@ impl Status {
     /// Returns whether old changes may still wait in the source's stream, although the source has reported its end.
     pub fn is_unconfirmed(&self) -> bool {
         self.feed
-            .is_some_and(|feed| feed.evidence == Evidence::Unconfirmed)
+            .is_some_and(|feed| feed.evidence == CompletenessEvidence::Unconfirmed)
     }
 
     /// Returns how long the source itself may take to see a change. Limits on lag and silence begin after that.
     pub fn feed_delay(&self) -> Duration {
-        self.feed.map_or(Duration::ZERO, Feed::delay)
+        self.feed.map_or(Duration::ZERO, CaptureProfile::delay)
     }
 
     /// Notes for how long the source's head is overdue. That is no outage while its `feed` keeps answering.
-    pub(crate) fn set_silence(&mut self, overdue: Duration, feed: Option<Feed>) {
+    pub(crate) fn set_silence(&mut self, overdue: Duration, feed: Option<CaptureProfile>) {
         let is_only_slow = self.silence.is_zero() && feed.is_some_and(|feed| feed.is_answering);
         self.silence = if self.counts_silence && !is_only_slow {
             overdue
@@ -291,29 +293,29 @@ impl Status {
         // Passes over a busy source always have another one ahead.
         let usual = self
             .feed
-            .filter(|feed| feed.way == Way::Compare)
-            .map_or(Duration::ZERO, Feed::delay);
+            .filter(|feed| feed.way == CaptureMethod::Compare)
+            .map_or(Duration::ZERO, CaptureProfile::delay);
         let has_all =
             self.lag.is_some_and(|lag| lag <= usual) || (!self.silence.is_zero() && self.drained);
         self.phase = if settled && has_all && self.stale_tables.is_empty() {
-            Phase::Following
+            PipelinePhase::Following
         } else {
-            Phase::CatchingUp
+            PipelinePhase::CatchingUp
         };
     }
 }
 
 /// The status of a pipeline, which other tasks can read. All clones share one status.
 #[derive(Clone, Debug, Default)]
-pub struct StatusHandle(Arc<Inner>);
+pub struct StatusHandle(Arc<StatusState>);
 
 #[derive(Debug, Default)]
-struct Inner {
-    status: Mutex<Status>,
+struct StatusState {
+    status: Mutex<EngineStatus>,
     /// The data from which the lag is computed. All sessions share it, so that a new session does not reset the lag
     /// while the source is silent.
-    lag: Mutex<Lag>,
-    /// For each [`Access`]: since when a request to the sink waits, if the sink has confirmed none since.
+    lag: Mutex<LagTracker>,
+    /// For each [`RequestKind`]: since when a request to the sink waits, if the sink has confirmed none since.
     unconfirmed: Mutex<[Option<Duration>; 2]>,
     /// These three outlive a [reset](StatusHandle::reset): they matter most when a name has moved.
     recent_changes: Mutex<RecentChanges>,
@@ -323,7 +325,7 @@ struct Inner {
 
 /// What a request does. A sink that is locked or full still answers reads.
 #[derive(Clone, Copy)]
-pub(crate) enum Access {
+pub(crate) enum RequestKind {
     Read,
     Write,
 }
@@ -331,23 +333,23 @@ pub(crate) enum Access {
 impl StatusHandle {
     /// Creates the status of a stream that does not run yet.
     pub fn new(name: &str) -> Self {
-        let status = Mutex::new(Status {
+        let status = Mutex::new(EngineStatus {
             name: name.to_owned(),
-            ..Status::default()
+            ..EngineStatus::default()
         });
-        Self(Arc::new(Inner {
+        Self(Arc::new(StatusState {
             status,
-            ..Inner::default()
+            ..StatusState::default()
         }))
     }
 
     /// Returns a copy of the status.
-    pub fn get(&self) -> Status {
+    pub fn get(&self) -> EngineStatus {
         self.lock().clone()
     }
 
     /// Changes the status, and returns the result of `change`.
-    pub fn update<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
+    pub fn update<T>(&self, change: impl FnOnce(&mut EngineStatus) -> T) -> T {
         change(&mut self.lock())
     }
 
@@ -355,27 +357,27 @@ impl StatusHandle {
     pub fn reset(&self) {
         self.forget_lag();
         self.update(|status| {
-            let Status {
+            let EngineStatus {
                 changes,
                 gaps,
                 repaired,
                 left_out,
                 ..
             } = *status;
-            *status = Status {
+            *status = EngineStatus {
                 name: status.name.clone(),
                 changes,
                 gaps,
                 repaired,
                 left_out,
-                ..Status::default()
+                ..EngineStatus::default()
             };
         });
     }
 
     /// Forgets the source's heads, because this process does not run the stream any more.
     pub fn forget_lag(&self) {
-        *self.lag() = Lag::default();
+        *self.lag() = LagTracker::default();
         *self.0.unconfirmed.lock() = [None; 2];
     }
 
@@ -383,7 +385,7 @@ impl StatusHandle {
     /// as stalled since then.
     pub(crate) async fn confirmed<T, E>(
         &self,
-        access: Access,
+        access: RequestKind,
         now: Duration,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
@@ -422,11 +424,11 @@ impl StatusHandle {
     }
 
     /// Returns the data to compute the lag.
-    pub(crate) fn lag(&self) -> MutexGuard<'_, Lag> {
+    pub(crate) fn lag(&self) -> MutexGuard<'_, LagTracker> {
         self.0.lag.lock()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Status> {
+    fn lock(&self) -> MutexGuard<'_, EngineStatus> {
         self.0.status.lock()
     }
 }
@@ -435,9 +437,9 @@ impl StatusHandle {
 ///
 /// In its methods, `limit` is how long the source may take to report its head before it counts as silent.
 #[derive(Debug, Default)]
-pub struct Lag {
+pub struct LagTracker {
     /// The heads that the frontier did not cover at the last check, the oldest first.
-    open: VecDeque<Head>,
+    open: VecDeque<ObservedHead>,
     /// When the newest head was requested. Changes at the source since then are unknown.
     asked: Option<Duration>,
     /// Request time of the newest head that the frontier has reached.
@@ -445,7 +447,7 @@ pub struct Lag {
 }
 
 #[derive(Debug)]
-struct Head {
+struct ObservedHead {
     /// The earliest time at which the source may have reached `checkpoint`.
     since: Duration,
     /// When this head was requested. If several requests returned it, the time of the last one.
@@ -457,7 +459,7 @@ struct Head {
 /// full list drops every other head, but never the oldest.
 const HEADS_MAX: usize = 4096;
 
-impl Lag {
+impl LagTracker {
     /// Records that a request for the head has failed. If the source has never answered, its silence counts from `now`.
     pub(crate) fn unanswered(&mut self, now: Duration) {
         self.asked.get_or_insert(now);
@@ -481,7 +483,7 @@ impl Lag {
                 keep
             });
         }
-        self.open.push_back(Head {
+        self.open.push_back(ObservedHead {
             since: before.unwrap_or(now),
             asked,
             checkpoint: head,
@@ -512,7 +514,7 @@ impl Lag {
     }
 
     /// Returns how long ago the engine requested the newest head that the frontier has reached. The sink has everything
-    /// that the source had at that time. Returns `None` if no head was reached yet. Call [`Lag::lag`] first.
+    /// that the source had at that time. Returns `None` if no head was reached yet. Call [`LagTracker::lag`] first.
     pub fn age(&self, now: Duration) -> Option<Duration> {
         self.covered.map(|covered| now.saturating_sub(covered))
     }
@@ -542,7 +544,7 @@ mod tests {
                 .collect::<Checkpoint>()
         };
         let seconds = Duration::from_secs;
-        let mut lag = Lag::default();
+        let mut lag = LagTracker::default();
         lag.head(seconds(1), seconds(1), at(1), LIMIT);
         lag.head(seconds(2), seconds(2), at(2), LIMIT);
         assert_eq!(lag.lag(seconds(4), &at(0), LIMIT), seconds(3));
@@ -560,7 +562,7 @@ mod tests {
                 .collect::<Checkpoint>()
         };
         let seconds = Duration::from_secs;
-        let mut lag = Lag::default();
+        let mut lag = LagTracker::default();
         assert_eq!(
             lag.lag(seconds(100), &at(0), LIMIT),
             seconds(0),

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::PipelineRecord;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
-use crate::passive::Passive;
-use crate::phase::copy_once::Copied;
-use crate::pipeline::{Pipeline, RepairRequest};
-use crate::reason::Reason;
-use crate::retry::{self, Reaction};
-use crate::status::{Access, Phase};
+use crate::passive::PassiveWatcher;
+use crate::phase::copy_once::CopyOutcome;
+use crate::pipeline::{EnginePipeline, RepairRequest};
+use crate::reason::StatusReason;
+use crate::retry::{self, ErrorReaction};
+use crate::status::{PipelinePhase, RequestKind};
 use crate::{preflight, report, session};
 
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
 const COPY_TRIES: u32 = 15;
 
-impl Pipeline {
+impl EnginePipeline {
     /// Runs the pipeline until it is told to stop (`Ok`) or an error stops it (`Err`). `repairs` delivers requests to
     /// compare both sides and repair the copy.
     pub async fn run(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
@@ -32,32 +32,35 @@ impl Pipeline {
         };
         let result = of_pipeline(self.settings.id.as_str().into(), work).await;
         let result = match result {
-            Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => Ok(()),
-            Err(error) if error.fault() == Fault::Stopped => Err(unexpected_stop()),
+            Err(error) if error.fault() == ErrorKind::Stopped && self.is_stopping() => Ok(()),
+            Err(error) if error.fault() == ErrorKind::Stopped => Err(unexpected_stop()),
             result => result,
         };
         let status = self.status.update(|status| {
-            status.phase = Phase::Stopped;
+            status.phase = PipelinePhase::Stopped;
             status.consistent = false;
             // Clear the lag: it grows from here on, but no code updates it any more.
             status.lag = None;
             status.reason = result
                 .as_ref()
                 .err()
-                .map(|error| Reason::Failed(error.to_string()));
+                .map(|error| StatusReason::Failed(error.to_string()));
             status.clone()
         });
-        report::status(&report::Gauges::new(self.settings.id.as_str()), &status);
+        report::status(
+            &report::PipelineGauges::new(self.settings.id.as_str()),
+            &status,
+        );
         result
     }
 
     /// Copies everything once, removes the sink's rows that the source does not have, and ends. Returns `None` if the
     /// pipeline was told to stop first.
-    pub async fn run_once(&self) -> Result<Option<Copied>> {
+    pub async fn run_once(&self) -> Result<Option<CopyOutcome>> {
         of_pipeline(self.settings.id.as_str().into(), self.retry_clone()).await
     }
 
-    async fn retry_clone(&self) -> Result<Option<Copied>> {
+    async fn retry_clone(&self) -> Result<Option<CopyOutcome>> {
         let mut failures = 0;
         loop {
             let result = match self
@@ -69,10 +72,10 @@ impl Pipeline {
             };
             let error = match result {
                 Ok(copied) => return Ok(Some(copied)),
-                Err(error) if error.fault() == Fault::Stopped && self.is_stopping() => {
+                Err(error) if error.fault() == ErrorKind::Stopped && self.is_stopping() => {
                     return Ok(None);
                 }
-                Err(error) if error.fault() == Fault::Stopped => return Err(unexpected_stop()),
+                Err(error) if error.fault() == ErrorKind::Stopped => return Err(unexpected_stop()),
                 Err(error) => error,
             };
             failures += 1;
@@ -83,11 +86,11 @@ impl Pipeline {
                 self.settings.timing.periods.retry,
             ) {
                 // `clone` does not follow the source, so it never resyncs.
-                Reaction::Stop | Reaction::Resync => return Err(error),
-                Reaction::Retry(_) | Reaction::Restart(_) if failures > COPY_TRIES => {
+                ErrorReaction::Stop | ErrorReaction::Resync => return Err(error),
+                ErrorReaction::Retry(_) | ErrorReaction::Restart(_) if failures > COPY_TRIES => {
                     return Err(error);
                 }
-                Reaction::Retry(pause) | Reaction::Restart(pause) => {
+                ErrorReaction::Retry(pause) | ErrorReaction::Restart(pause) => {
                     report::attempt_ended(self.settings.id.as_str(), &error, failures, pause);
                     if self.pause(pause).await.is_err() {
                         return Ok(None);
@@ -99,7 +102,7 @@ impl Pipeline {
 
     /// Reports for how long either side has not answered, and raises the lag, even if no session is running.
     async fn track_silence(&self) -> std::convert::Infallible {
-        let gauges = report::Gauges::new(self.settings.id.as_str());
+        let gauges = report::PipelineGauges::new(self.settings.id.as_str());
         loop {
             self.clock.sleep(self.settings.timing.periods.tick).await;
             let stall = self
@@ -117,7 +120,10 @@ impl Pipeline {
             let status = self.status.update(|status| {
                 status.set_silence(silence, feed);
                 status.lag = status.lag.map(|lag| lag.max(silence));
-                if matches!(status.phase, Phase::CatchingUp | Phase::Following) {
+                if matches!(
+                    status.phase,
+                    PipelinePhase::CatchingUp | PipelinePhase::Following
+                ) {
                     status.set_following(status.consistent);
                 }
                 status.clone()
@@ -171,10 +177,13 @@ impl Pipeline {
             let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else {
                 return Ok(());
             };
-            if self.is_stopping() && error.fault() != Fault::Bug {
+            if self.is_stopping() && error.fault() != ErrorKind::Bug {
                 // Report a clean stop if the pipeline would have retried after this error.
                 let would_retry = error.fault().is_recoverable()
-                    || matches!(error.fault(), Fault::StageLost | Fault::PositionLost);
+                    || matches!(
+                        error.fault(),
+                        ErrorKind::StageLost | ErrorKind::PositionLost
+                    );
                 return Err(if would_retry { Error::stopped() } else { error });
             }
             failures = if made_progress { 0 } else { failures + 1 };
@@ -188,16 +197,16 @@ impl Pipeline {
                 self.settings.timing.periods.retry,
             );
             let pause = match reaction {
-                Reaction::Stop => return Err(error),
+                ErrorReaction::Stop => return Err(error),
                 // Not a gap yet: another process may have continued the pipeline. The next session checks that after
                 // its claim. Pause first, because the source may lose each new position right away.
-                Reaction::Resync => retry::pause(failures, self.settings.timing.periods.retry),
-                Reaction::Retry(pause) | Reaction::Restart(pause) => pause,
+                ErrorReaction::Resync => retry::pause(failures, self.settings.timing.periods.retry),
+                ErrorReaction::Retry(pause) | ErrorReaction::Restart(pause) => pause,
             };
             report::attempt_ended(id, &error, failures, pause);
             self.status.update(|status| {
-                status.consistent &= reaction != Reaction::Resync;
-                status.reason = Some(Reason::Failed(error.to_string()));
+                status.consistent &= reaction != ErrorReaction::Resync;
+                status.reason = Some(StatusReason::Failed(error.to_string()));
             });
             self.pause(pause).await?;
         }
@@ -205,11 +214,11 @@ impl Pipeline {
 
     /// Waits until this process may claim the pipeline. Returns the pipeline's record.
     async fn wait_until_claimable(&self) -> Result<Option<PipelineRecord>> {
-        let mut passive = Passive::new(self.settings.timing.limits.takeover);
+        let mut passive = PassiveWatcher::new(self.settings.timing.limits.takeover);
         let mut reported = false;
         loop {
             let record = self.status.confirmed(
-                Access::Read,
+                RequestKind::Read,
                 self.clock.now(),
                 self.sink.inspect(&self.settings.id),
             );
@@ -247,8 +256,8 @@ impl Pipeline {
                 );
                 self.status.forget_lag();
                 self.status.update(|status| {
-                    status.phase = Phase::Passive;
-                    status.reason = Some(Reason::OwnedBy(owner));
+                    status.phase = PipelinePhase::Passive;
+                    status.reason = Some(StatusReason::OwnedBy(owner));
                 });
             }
             // Publish the copy's checkpoint, because an operator may ask a passive process for it.
@@ -269,7 +278,7 @@ impl Pipeline {
             () = self.clock.sleep(self.settings.timing.limits.answer) => Ok(()),
         };
         refused.or_else(|error| {
-            if error.fault() == Fault::Config {
+            if error.fault() == ErrorKind::Config {
                 Err(error)
             } else {
                 Ok(())
@@ -281,7 +290,7 @@ impl Pipeline {
     /// the race to claim the pipeline. A passive process then stays a passive process, and a takeover tries again.
     fn transient_if_race_lost(&self, error: Error) -> Error {
         let owned = self.status.get().epoch > 0;
-        if error.fault() != Fault::Fenced || owned {
+        if error.fault() != ErrorKind::Fenced || owned {
             return error;
         }
         Error::transient("cannot take over the pipeline: another process claimed it first")

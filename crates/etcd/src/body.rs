@@ -18,13 +18,13 @@
 //! revision as decimal text, as Teleport shows it. A comparison of two etcd clusters ignores revisions. Pure.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros};
+use driftless_core::model::{BackendItem, UnixMicros};
 
 const VERSION: u8 = 1;
 /// How many bytes of an encoded body come before the value.
 const HEAD: usize = 21;
 /// The encoded expiry time of a row that never expires.
-const NEVER: Micros = Micros::MAX;
+const NEVER: UnixMicros = UnixMicros::MAX;
 
 /// Two expiry times count as equal if they differ by at most this many nanoseconds. An expiry time read from etcd may
 /// be three seconds late. In a destination, keys share leases, so a key may expire another six seconds late.
@@ -32,9 +32,9 @@ pub(crate) const SLACK: i128 = 15_000_000_000;
 
 /// A row of etcd without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Body<'a> {
+pub struct EtcdRowBody<'a> {
     /// When the row expires; `None` if it never does.
-    pub expires: Option<Micros>,
+    pub expires: Option<UnixMicros>,
     /// The key's mod revision; 0 if unknown.
     pub revision: i64,
     /// The seconds that each keep-alive grants to the row's lease; 0 if unknown.
@@ -43,7 +43,7 @@ pub struct Body<'a> {
     pub value: &'a [u8],
 }
 
-impl<'a> Body<'a> {
+impl<'a> EtcdRowBody<'a> {
     /// Appends the encoded body to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         begin(self.expires, self.revision, self.granted, out);
@@ -62,7 +62,7 @@ impl<'a> Body<'a> {
         let (expires, rest) = rest.split_first_chunk().ok_or_else(broken)?;
         let (revision, rest) = rest.split_first_chunk().ok_or_else(broken)?;
         let (granted, value) = rest.split_first_chunk().ok_or_else(broken)?;
-        let expires = Micros::from_le_bytes(*expires);
+        let expires = UnixMicros::from_le_bytes(*expires);
         let expires = (expires != NEVER).then_some(expires);
         let (revision, granted) = (i64::from_le_bytes(*revision), u32::from_le_bytes(*granted));
         Ok(Self {
@@ -74,13 +74,13 @@ impl<'a> Body<'a> {
     }
 
     /// Returns whether the row has expired at `now`.
-    pub fn expired(&self, now: Micros) -> bool {
+    pub fn expired(&self, now: UnixMicros) -> bool {
         self.expires.is_some_and(|at| at <= now)
     }
 }
 
 /// Appends the encoded body without its value to `out`. The caller then appends the value.
-pub fn begin(expires: Option<Micros>, revision: i64, granted: u32, out: &mut Vec<u8>) {
+pub fn begin(expires: Option<UnixMicros>, revision: i64, granted: u32, out: &mut Vec<u8>) {
     out.reserve(HEAD);
     out.push(VERSION);
     out.extend_from_slice(&expires.unwrap_or(NEVER).to_le_bytes());
@@ -89,14 +89,14 @@ pub fn begin(expires: Option<Micros>, revision: i64, granted: u32, out: &mut Vec
 }
 
 /// Converts a body to the form that other backends understand.
-pub fn to_item(body: &[u8]) -> Result<Item> {
-    let body = Body::decode(body)?;
+pub fn to_item(body: &[u8]) -> Result<BackendItem> {
+    let body = EtcdRowBody::decode(body)?;
     let revision = if body.revision > 0 {
         body.revision.to_string().into_bytes()
     } else {
         Vec::new()
     };
-    Ok(Item {
+    Ok(BackendItem {
         value: body.value.to_vec(),
         expires: body.expires.map(|at| i128::from(at) * 1_000),
         revision,
@@ -105,16 +105,16 @@ pub fn to_item(body: &[u8]) -> Result<Item> {
 
 /// Appends the etcd body of an item from another backend to `out`. Rounds its expiry up to a microsecond and drops its
 /// revision.
-pub fn from_item(item: &Item, out: &mut Vec<u8>) {
+pub fn from_item(item: &BackendItem, out: &mut Vec<u8>) {
     let micros = |nanos: i128| {
         // If the time is too late to encode, store the latest time that can be encoded.
-        Micros::try_from((nanos + 999).div_euclid(1_000)).unwrap_or(if nanos < 0 {
+        UnixMicros::try_from((nanos + 999).div_euclid(1_000)).unwrap_or(if nanos < 0 {
             0
         } else {
             NEVER - 1
         })
     };
-    Body {
+    EtcdRowBody {
         expires: item.expires.map(micros),
         revision: 0,
         granted: 0,
@@ -126,8 +126,8 @@ pub fn from_item(item: &Item, out: &mut Vec<u8>) {
 /// Returns whether a source row and a destination row have the same value, and the same expiry time within etcd's
 /// precision.
 pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
-    let (source, sink) = (Body::decode(source)?, Body::decode(sink)?);
-    let nanos = |at: Option<Micros>| at.map(|at| i128::from(at) * 1_000);
+    let (source, sink) = (EtcdRowBody::decode(source)?, EtcdRowBody::decode(sink)?);
+    let nanos = |at: Option<UnixMicros>| at.map(|at| i128::from(at) * 1_000);
     Ok(source.value == sink.value
         && near(
             nanos(source.expires),
@@ -155,9 +155,9 @@ pub(crate) fn renewal_slack(granted: u32) -> i128 {
 
 /// Appends `body` to `out`, with `value` in place of its own value.
 pub(crate) fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    Body {
+    EtcdRowBody {
         value,
-        ..Body::decode(body)?
+        ..EtcdRowBody::decode(body)?
     }
     .encode(out);
     Ok(())
@@ -175,9 +175,9 @@ mod tests {
 
     use super::*;
 
-    fn encoded(expires: Option<Micros>, revision: i64, value: &[u8]) -> Vec<u8> {
+    fn encoded(expires: Option<UnixMicros>, revision: i64, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        Body {
+        EtcdRowBody {
             expires,
             revision,
             granted: 600,
@@ -202,13 +202,13 @@ mod tests {
             [1, 1, 0, 0, 0, 0, 0, 0, 0, 0]
         );
         assert!(
-            Body::decode(&[9; 20])
+            EtcdRowBody::decode(&[9; 20])
                 .unwrap_err()
                 .to_string()
                 .contains("format 9")
         );
         for cut in 0..HEAD {
-            assert!(Body::decode(&never[..cut]).is_err());
+            assert!(EtcdRowBody::decode(&never[..cut]).is_err());
         }
     }
 
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn expiries_are_compared_with_lease_tolerance() {
-        const E: Micros = 1_775_045_430_000_000;
+        const E: UnixMicros = 1_775_045_430_000_000;
         let at = |expires| encoded(expires, 1, b"v");
         // A renewal that driftless has not seen can extend a lease of ten minutes by two thirds of its time.
         for (other, equal) in [
@@ -240,9 +240,13 @@ mod tests {
         }
         assert!(same(&at(None), &at(None)).unwrap());
         let body = at(Some(E));
-        let body = Body::decode(&body).unwrap();
+        let body = EtcdRowBody::decode(&body).unwrap();
         assert!(!body.expired(E - 1) && body.expired(E));
-        assert!(!Body::decode(&at(None)).unwrap().expired(Micros::MAX));
+        assert!(
+            !EtcdRowBody::decode(&at(None))
+                .unwrap()
+                .expired(UnixMicros::MAX)
+        );
     }
 
     #[test]
@@ -250,14 +254,14 @@ mod tests {
         let carried = |expires| {
             let mut out = Vec::new();
             from_item(
-                &Item {
+                &BackendItem {
                     value: b"v".to_vec(),
                     expires: Some(expires),
                     revision: b"r".to_vec(),
                 },
                 &mut out,
             );
-            let body = Body::decode(&out).unwrap();
+            let body = EtcdRowBody::decode(&out).unwrap();
             assert_eq!(body.revision, 0);
             body.expires.unwrap()
         };
@@ -286,7 +290,7 @@ mod tests {
             value in proptest::collection::vec(any::<u8>(), 0..40))
         {
             let bytes = encoded(expires, revision, &value);
-            prop_assert_eq!(Body::decode(&bytes).unwrap(), Body { expires, revision, granted: 600, value: &value });
+            prop_assert_eq!(EtcdRowBody::decode(&bytes).unwrap(), EtcdRowBody { expires, revision, granted: 600, value: &value });
         }
 
         #[test]

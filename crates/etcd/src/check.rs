@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Layout, Level};
+use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 
-use crate::connect::{Cluster, Connection};
-use crate::fault::{Cause, cause};
-use crate::layout::Keys;
+use crate::connect::{EtcdCluster, MemberConnection};
+use crate::fault::{EtcdErrorCause, cause};
+use crate::layout::EtcdKeyCodec;
 use crate::ledger;
 use crate::limits::MeasuredLimits;
-use crate::options::{Options, Role};
+use crate::options::{EtcdOptions, EtcdRole};
 use crate::read::KeyReader;
 
 /// The assumed speed of a first copy over a slow network, in keys per second. A local copy is ten times as fast.
@@ -24,10 +24,10 @@ const SAMPLE_TIME: Duration = Duration::from_secs(1);
 const QUOTA: i64 = 2 << 30;
 
 /// Connects to each peer of a cluster, and returns the problems that it finds.
-pub async fn look(options: &Options) -> Vec<Finding> {
+pub async fn look(options: &EtcdOptions) -> Vec<CheckFinding> {
     let mut found = Vec::new();
     if options.insecure {
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             "`insecure` is set, so driftless does not verify servers: an attacker on the network can read and change \
              the data",
             "use `https://` and `tls_ca_file`, and remove `insecure`",
@@ -35,7 +35,7 @@ pub async fn look(options: &Options) -> Vec<Finding> {
     }
     let mut first = None;
     for peer in &options.peers {
-        let alone = Options {
+        let alone = EtcdOptions {
             peers: vec![peer.clone()],
             ..options.clone()
         };
@@ -48,7 +48,7 @@ pub async fn look(options: &Options) -> Vec<Finding> {
                         let what = format!(
                             "{peer} and the previous entry of `peers` belong to different clusters"
                         );
-                        found.push(Finding::error(
+                        found.push(CheckFinding::error(
                             what,
                             "in `peers`, name the members of one cluster only",
                         ));
@@ -56,30 +56,35 @@ pub async fn look(options: &Options) -> Vec<Finding> {
                     Some(_) => {}
                 }
             }
-            Err(error) => found.push(Finding::of_error(&error)),
+            Err(error) => found.push(CheckFinding::of_error(&error)),
         }
     }
     found
 }
 
-async fn connect(options: &Options) -> Result<(Cluster, Connection)> {
-    let cluster = Cluster::new(options)?;
+async fn connect(options: &EtcdOptions) -> Result<(EtcdCluster, MemberConnection)> {
+    let cluster = EtcdCluster::new(options)?;
     let live = cluster.live().await?;
     Ok((cluster, live))
 }
 
-fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Finding>) {
-    if role == Role::Source {
+fn check_member(
+    peer: &str,
+    live: &MemberConnection,
+    role: EtcdRole,
+    found: &mut Vec<CheckFinding>,
+) {
+    if role == EtcdRole::Source {
         for defect in live.version.defects() {
-            found.push(Finding::warning(
+            found.push(CheckFinding::warning(
                 format!("{peer} is version {}: {defect}", live.version),
                 "upgrade to the newest patch release; until then, `driftless verify` finds lost changes",
             ));
         }
     }
     let Some(health) = &live.health else {
-        found.push(Finding::new(
-            Level::Note,
+        found.push(CheckFinding::new(
+            FindingSeverity::Note,
             format!("{peer} shows its status only to the role `root`, so driftless cannot check its alarms and quota"),
             "upgrade to etcd 3.5.32 or 3.6.12, which show it to every user",
         ));
@@ -94,7 +99,7 @@ fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Findi
         ("CORRUPT", "reports that the data of a member is damaged"),
     ] {
         if health.problems.iter().any(|problem| problem.contains(word)) {
-            found.push(Finding::error(
+            found.push(CheckFinding::error(
                 format!("{peer} {what}"),
                 "see `etcdctl alarm list`",
             ));
@@ -102,11 +107,11 @@ fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Findi
     }
     // Members before 3.6 do not report their quota.
     let (quota, level, quota_name) = match health.quota {
-        0 => (QUOTA, Level::Note, "etcd's default quota"),
-        quota => (quota, Level::Warning, "its quota"),
+        0 => (QUOTA, FindingSeverity::Note, "etcd's default quota"),
+        quota => (quota, FindingSeverity::Warning, "its quota"),
     };
-    if role == Role::Sink && health.size > quota / 10 * 8 {
-        found.push(Finding::new(
+    if role == EtcdRole::Sink && health.size > quota / 10 * 8 {
+        found.push(CheckFinding::new(
             level,
             format!(
                 "the database of {peer} uses {} of the {} MiB of {quota_name}",
@@ -118,46 +123,46 @@ fn check_member(peer: &str, live: &Connection, role: Role, found: &mut Vec<Findi
     }
 }
 
-async fn check_keys(cluster: &Cluster, live: &Connection, found: &mut Vec<Finding>) {
+async fn check_keys(cluster: &EtcdCluster, live: &MemberConnection, found: &mut Vec<CheckFinding>) {
     let options = cluster.options();
     if options.user.is_some() && !live.logged_in {
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             "`username` is set, but the cluster requires no login: every client that reaches it can read and write",
             "run `etcdctl auth enable`",
         ));
     }
     let reader = KeyReader::new(cluster);
-    let or_error = |checked: Result<Option<Finding>>| {
-        checked.unwrap_or_else(|error| Some(Finding::of_error(&error)))
+    let or_error = |checked: Result<Option<CheckFinding>>| {
+        checked.unwrap_or_else(|error| Some(CheckFinding::of_error(&error)))
     };
     found.extend(or_error(check_key_count(&reader).await));
-    if options.role == Role::Sink {
+    if options.role == EtcdRole::Sink {
         found.extend(or_error(check_prefix(&reader).await));
         check_writing(cluster, reader.keys.stored(b"/"), found).await;
     }
 }
 
 /// Checks that the keys can be read. A source must also have keys, and enough history for a first copy.
-async fn check_key_count(reader: &KeyReader) -> Result<Option<Finding>> {
+async fn check_key_count(reader: &KeyReader) -> Result<Option<CheckFinding>> {
     let options = reader.cluster.options();
     let (count, _) = reader
         .count(reader.keys.first(b""), reader.keys.end(b""))
         .await?;
-    if options.role == Role::Source && count == 0 {
+    if options.role == EtcdRole::Source && count == 0 {
         reader.refuse_foreign_keys().await?;
-        return Ok(Some(Finding::error(
+        return Ok(Some(CheckFinding::error(
             format!("there is no key under {:?}", options.prefix),
             "set `prefix` to the prefix that your application writes to; for Teleport, that is `storage.prefix`",
         )));
     }
-    if options.role == Role::Sink || options.journaled {
+    if options.role == EtcdRole::Sink || options.journaled {
         return Ok(None);
     }
     let copy_time = MIN_COPY_SECONDS.max(count / KEYS_PER_SECOND);
     let Some(kept) = history(reader).await?.filter(|kept| *kept < copy_time) else {
         return Ok(None);
     };
-    Ok(Some(Finding::warning(
+    Ok(Some(CheckFinding::warning(
         format!(
             "copying {count} keys may take {copy_time} s, but the cluster keeps only the last {kept} s of its history; \
              with the journal off, driftless may miss changes, and must then compare both sides again"
@@ -168,12 +173,12 @@ async fn check_key_count(reader: &KeyReader) -> Result<Option<Finding>> {
 
 /// Warns if the prefix also matches keys that may belong to another program. For the prefix `/app`, such a key is
 /// `/app-billing/x`, but not `/app/x`.
-async fn check_prefix(reader: &KeyReader) -> Result<Option<Finding>> {
+async fn check_prefix(reader: &KeyReader) -> Result<Option<CheckFinding>> {
     let prefix = reader.cluster.options().prefix.as_str();
-    if reader.keys.layout() != Layout::Raw || prefix.is_empty() || prefix.ends_with('/') {
+    if reader.keys.layout() != DataLayout::Raw || prefix.is_empty() || prefix.ends_with('/') {
         return Ok(None);
     }
-    let below = Keys::new(Layout::Raw, format!("{prefix}/").as_bytes());
+    let below = EtcdKeyCodec::new(DataLayout::Raw, format!("{prefix}/").as_bytes());
     let (all, _) = reader
         .count(reader.keys.first(b""), reader.keys.end(b""))
         .await?;
@@ -187,7 +192,7 @@ async fn check_prefix(reader: &KeyReader) -> Result<Option<Finding>> {
          characters; in a destination, driftless deletes those that the source lacks"
     );
     Ok((count > 0).then(|| {
-        Finding::warning(
+        CheckFinding::warning(
             what,
             "end `prefix` with `/`, unless you want these keys in the replica",
         )
@@ -206,7 +211,7 @@ async fn history(reader: &KeyReader) -> Result<Option<u64>> {
         let next = i64::midpoint(compacted, readable);
         match reader.probe_revision(ATTEMPT, next).await? {
             Ok(()) => readable = next,
-            Err(error) if cause(&error) == Cause::Compacted => compacted = next,
+            Err(error) if cause(&error) == EtcdErrorCause::Compacted => compacted = next,
             Err(error) => return Err(reader.cluster.fault(ATTEMPT, &error)),
         }
     }
@@ -220,7 +225,7 @@ async fn history(reader: &KeyReader) -> Result<Option<u64>> {
 }
 
 /// Checks whether the user may write to a destination, and how much one transaction can hold.
-async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding>) {
+async fn check_writing(cluster: &EtcdCluster, data: Vec<u8>, found: &mut Vec<CheckFinding>) {
     for (what, key) in [
         ("the keys under `prefix`", data),
         ("driftless' own records", ledger::pipelines()),
@@ -232,7 +237,7 @@ async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding
             .and_then([TxnOp::put(key, "", None)]);
         if let Err(error) = cluster.write(&format!("write {what}"), txn).await {
             let advice = "give the user's role readwrite on `prefix` and `/driftless/`, and check the cluster's quota";
-            return found.push(Finding::error(error.to_string(), advice));
+            return found.push(CheckFinding::error(error.to_string(), advice));
         }
     }
     let measured = MeasuredLimits::default();
@@ -244,8 +249,8 @@ async fn check_writing(cluster: &Cluster, data: Vec<u8>, found: &mut Vec<Finding
                  transactions of the source, and logs and counts them",
                 bytes >> 10
             );
-            found.push(Finding::note(what));
+            found.push(CheckFinding::note(what));
         }
-        Err(error) => found.push(Finding::of_error(&error)),
+        Err(error) => found.push(CheckFinding::of_error(&error)),
     }
 }

@@ -4,38 +4,46 @@
 
 use std::borrow::Cow;
 
-use driftless_core::convert::{Bodies, Codec, Converter, Largest, LeftOut, Verdict};
+use driftless_core::convert::{
+    ConversionResult, ItemBodyEditor, ItemCodec, ItemSizeLimit, RowConverter, UnstorableReason,
+};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Layout, Micros, Row};
+use driftless_core::model::{BackendItem, DataLayout, RowChange, UnixMicros};
 
 use crate::body::{
-    Body, {self},
+    EtcdRowBody, {self},
 };
 use crate::limits::stored;
 
 /// Reads and writes Teleport's items as bodies of etcd rows. The field is the cluster's size limit for an item.
 #[derive(Default)]
-pub(crate) struct Etcd(pub(crate) Largest);
+pub(crate) struct EtcdItemCodec(pub(crate) ItemSizeLimit);
 
-impl Codec for Etcd {
-    fn item(&self, row: Row<'_>) -> Result<Item> {
+impl ItemCodec for EtcdItemCodec {
+    fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
         body::to_item(row.body)
     }
 
-    fn encode(&self, _: Row<'_>, item: &Item, _: Micros, out: &mut Vec<u8>) -> Result<()> {
+    fn encode(
+        &self,
+        _: RowChange<'_>,
+        item: &BackendItem,
+        _: UnixMicros,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         body::from_item(item, out);
         Ok(())
     }
 
-    fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
-        Body::decode(row.body).map(|body| body.expired(now))
+    fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
+        EtcdRowBody::decode(row.body).map(|body| body.expired(now))
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         body::same(source.body, sink.body)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(no_patches())
     }
 
@@ -47,22 +55,22 @@ impl Codec for Etcd {
         body::SLACK
     }
 
-    fn may_leave_out(&self, _: Row<'_>) -> bool {
+    fn may_leave_out(&self, _: RowChange<'_>) -> bool {
         true
     }
 
-    fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
+    fn left_out(&self, key: &[u8], item: &BackendItem) -> Result<Option<UnstorableReason>> {
         Ok(
-            match stored(Layout::Cluster, key, &item.value) > self.0.get() {
-                _ if item.value.is_empty() => Some(LeftOut::Empty),
-                true => Some(LeftOut::TooLarge),
+            match stored(DataLayout::Cluster, key, &item.value) > self.0.get() {
+                _ if item.value.is_empty() => Some(UnstorableReason::Empty),
+                true => Some(UnstorableReason::TooLarge),
                 false => None,
             },
         )
     }
 
-    fn expiry_lag(&self, row: Row<'_>) -> Result<i128> {
-        Body::decode(row.body).map(|body| body::renewal_slack(body.granted))
+    fn expiry_lag(&self, row: RowChange<'_>) -> Result<i128> {
+        EtcdRowBody::decode(row.body).map(|body| body::renewal_slack(body.granted))
     }
 
     fn holds_revision(&self, _: &[u8]) -> bool {
@@ -70,18 +78,18 @@ impl Codec for Etcd {
     }
 }
 
-impl Bodies for Etcd {
-    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
-        Body::decode(row.body).map(|body| Some(body.expires.is_some()))
+impl ItemBodyEditor for EtcdItemCodec {
+    fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
+        EtcdRowBody::decode(row.body).map(|body| Some(body.expires.is_some()))
     }
 
-    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
-        Body::decode(row.body).map(|body| Some(Cow::Borrowed(body.value)))
+    fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+        EtcdRowBody::decode(row.body).map(|body| Some(Cow::Borrowed(body.value)))
     }
 
     fn rewrite(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         _: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
@@ -94,31 +102,43 @@ impl Bodies for Etcd {
 }
 
 /// Copies raw etcd keys unchanged, with their expiry. The field is the cluster's size limit for an item.
-pub(crate) struct Raw(pub(crate) Largest);
+pub(crate) struct RawEtcdConverter(pub(crate) ItemSizeLimit);
 
-impl Converter for Raw {
-    fn translate(&self, row: Row<'_>, now: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        if Body::decode(row.body)?.expired(now) {
-            return Ok(Verdict::Delete);
+impl RowConverter for RawEtcdConverter {
+    fn translate(
+        &self,
+        row: RowChange<'_>,
+        now: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
+        if EtcdRowBody::decode(row.body)?.expired(now) {
+            return Ok(ConversionResult::Delete);
         }
-        Ok(self.left_out(row)?.map_or(Verdict::AsIs, Verdict::LeaveOut))
+        Ok(self
+            .left_out(row)?
+            .map_or(ConversionResult::AsIs, ConversionResult::LeaveOut))
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(no_patches())
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         body::same(source.body, sink.body)
     }
 
-    fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool> {
-        Ok(Body::decode(row.body)?.expired(now) || (!from_sink && self.left_out(row)?.is_some()))
+    fn expired(&self, row: RowChange<'_>, from_sink: bool, now: UnixMicros) -> Result<bool> {
+        Ok(EtcdRowBody::decode(row.body)?.expired(now)
+            || (!from_sink && self.left_out(row)?.is_some()))
     }
 
-    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
-        let size = stored(Layout::Raw, row.key, Body::decode(row.body)?.value);
-        Ok((size > self.0.get()).then_some(LeftOut::TooLarge))
+    fn left_out(&self, row: RowChange<'_>) -> Result<Option<UnstorableReason>> {
+        let size = stored(
+            DataLayout::Raw,
+            row.key,
+            EtcdRowBody::decode(row.body)?.value,
+        );
+        Ok((size > self.0.get()).then_some(UnstorableReason::TooLarge))
     }
 }
 

@@ -7,13 +7,13 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, root_cause};
+use driftless_core::error::{Error, ErrorKind, root_cause};
 use etcd_client::Error as ClientError;
 use tonic::{Code, Status};
 
 /// What an error of etcd means, for callers that treat some errors differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum EtcdErrorCause {
     /// The requested revision is compacted.
     Compacted,
     /// The requested revision has not happened yet.
@@ -51,50 +51,56 @@ pub(crate) enum Cause {
 }
 
 /// Finds out what an error of the client library means.
-pub(crate) fn cause(error: &ClientError) -> Cause {
+pub(crate) fn cause(error: &ClientError) -> EtcdErrorCause {
     match error {
         ClientError::GRpcStatus(status) => of_status(status),
-        ClientError::TransportError(error) if tls(error).is_some() => Cause::Certificate,
+        ClientError::TransportError(error) if tls(error).is_some() => EtcdErrorCause::Certificate,
         ClientError::TransportError(_) | ClientError::IoError(_) | ClientError::WatchError(_) => {
-            Cause::Unavailable
+            EtcdErrorCause::Unavailable
         }
         ClientError::LeaseKeepAliveError(_)
         | ClientError::EndpointError(_)
-        | ClientError::Internal(_) => Cause::Unavailable,
-        _ => Cause::Misused,
+        | ClientError::Internal(_) => EtcdErrorCause::Unavailable,
+        _ => EtcdErrorCause::Misused,
     }
 }
 
-fn of_status(status: &Status) -> Cause {
+fn of_status(status: &Status) -> EtcdErrorCause {
     let has = |text: &str| status.message().contains(text);
     if status.source().is_some_and(|source| tls(source).is_some()) {
-        return Cause::Certificate;
+        return EtcdErrorCause::Certificate;
     }
     match status.code() {
-        Code::OutOfRange if has("required revision has been compacted") => Cause::Compacted,
-        Code::OutOfRange if has("future revision") => Cause::Future,
-        Code::OutOfRange | Code::ResourceExhausted if has("decoded message length too large") => {
-            Cause::AnswerTooLarge
+        Code::OutOfRange if has("required revision has been compacted") => {
+            EtcdErrorCause::Compacted
         }
-        Code::InvalidArgument if has("too many operations") => Cause::TooManyOps,
-        Code::InvalidArgument if has("request is too large") => Cause::RequestTooLarge,
-        Code::ResourceExhausted if has("database space exceeded") => Cause::NoSpace,
-        Code::ResourceExhausted if has("too many requests") => Cause::Busy,
-        Code::ResourceExhausted | Code::OutOfRange if has("message") => Cause::RequestTooLarge,
-        Code::ResourceExhausted => Cause::Busy,
-        Code::FailedPrecondition if has("authentication is not enabled") => Cause::AuthOff,
-        Code::InvalidArgument if has("user name is empty") => Cause::NoUser,
-        Code::InvalidArgument if has("authentication failed") => Cause::BadPassword,
-        Code::InvalidArgument if has("revision of auth store is old") => Cause::TokenExpired,
-        Code::FailedPrecondition if has("user name not found") => Cause::BadPassword,
-        Code::Unauthenticated => Cause::TokenExpired,
-        Code::PermissionDenied => Cause::Denied,
-        Code::NotFound if has("lease not found") => Cause::NoLease,
-        Code::DataLoss => Cause::Damaged,
+        Code::OutOfRange if has("future revision") => EtcdErrorCause::Future,
+        Code::OutOfRange | Code::ResourceExhausted if has("decoded message length too large") => {
+            EtcdErrorCause::AnswerTooLarge
+        }
+        Code::InvalidArgument if has("too many operations") => EtcdErrorCause::TooManyOps,
+        Code::InvalidArgument if has("request is too large") => EtcdErrorCause::RequestTooLarge,
+        Code::ResourceExhausted if has("database space exceeded") => EtcdErrorCause::NoSpace,
+        Code::ResourceExhausted if has("too many requests") => EtcdErrorCause::Busy,
+        Code::ResourceExhausted | Code::OutOfRange if has("message") => {
+            EtcdErrorCause::RequestTooLarge
+        }
+        Code::ResourceExhausted => EtcdErrorCause::Busy,
+        Code::FailedPrecondition if has("authentication is not enabled") => EtcdErrorCause::AuthOff,
+        Code::InvalidArgument if has("user name is empty") => EtcdErrorCause::NoUser,
+        Code::InvalidArgument if has("authentication failed") => EtcdErrorCause::BadPassword,
+        Code::InvalidArgument if has("revision of auth store is old") => {
+            EtcdErrorCause::TokenExpired
+        }
+        Code::FailedPrecondition if has("user name not found") => EtcdErrorCause::BadPassword,
+        Code::Unauthenticated => EtcdErrorCause::TokenExpired,
+        Code::PermissionDenied => EtcdErrorCause::Denied,
+        Code::NotFound if has("lease not found") => EtcdErrorCause::NoLease,
+        Code::DataLoss => EtcdErrorCause::Damaged,
         // A proxy in front of the cluster has a limit of its own.
-        _ if has("HTTP status code 413") => Cause::RequestTooLarge,
-        Code::InvalidArgument | Code::Unimplemented => Cause::Misused,
-        _ => Cause::Unavailable,
+        _ if has("HTTP status code 413") => EtcdErrorCause::RequestTooLarge,
+        Code::InvalidArgument | Code::Unimplemented => EtcdErrorCause::Misused,
+        _ => EtcdErrorCause::Unavailable,
     }
 }
 
@@ -147,60 +153,63 @@ pub(crate) fn is_cut_off(error: &(dyn StdError + 'static)) -> bool {
 pub(crate) fn fault(attempt: &str, error: &ClientError) -> Error {
     let cause = cause(error);
     let (fault, what) = match cause {
-        Cause::Compacted => (
-            Fault::PositionLost,
+        EtcdErrorCause::Compacted => (
+            ErrorKind::PositionLost,
             "the cluster has already compacted the requested revision",
         ),
-        Cause::Future => (
-            Fault::PositionLost,
+        EtcdErrorCause::Future => (
+            ErrorKind::PositionLost,
             "the cluster has not reached the requested revision: it was restored from a backup",
         ),
-        Cause::TooManyOps => (
-            Fault::Rejected,
+        EtcdErrorCause::TooManyOps => (
+            ErrorKind::Rejected,
             "the transaction has too many operations (--max-txn-ops)",
         ),
-        Cause::RequestTooLarge => (
-            Fault::Rejected,
+        EtcdErrorCause::RequestTooLarge => (
+            ErrorKind::Rejected,
             "the request is larger than the cluster accepts (--max-request-bytes)",
         ),
-        Cause::AnswerTooLarge => (Fault::Rejected, "one value is larger than 32 MiB"),
-        Cause::NoSpace => (
-            Fault::Transient,
+        EtcdErrorCause::AnswerTooLarge => (ErrorKind::Rejected, "one value is larger than 32 MiB"),
+        EtcdErrorCause::NoSpace => (
+            ErrorKind::Transient,
             "the cluster's quota is used up, so it accepts no writes: compact and defragment it, or raise \
              --quota-backend-bytes; then run `etcdctl alarm disarm`",
         ),
-        Cause::Busy => (
-            Fault::Throttled(Duration::from_millis(200)),
+        EtcdErrorCause::Busy => (
+            ErrorKind::Throttled(Duration::from_millis(200)),
             "the cluster is overloaded",
         ),
-        Cause::AuthOff => (
-            Fault::Refused,
+        EtcdErrorCause::AuthOff => (
+            ErrorKind::Refused,
             "the cluster does not use logins; remove `username` and `password_file`",
         ),
-        Cause::NoUser => (
-            Fault::Refused,
+        EtcdErrorCause::NoUser => (
+            ErrorKind::Refused,
             "the cluster requires a login; set `username` and `password_file`",
         ),
-        Cause::BadPassword => (Fault::Refused, "the cluster refuses username or password"),
-        Cause::TokenExpired => (Fault::Transient, "the login has expired"),
-        Cause::Denied => (
-            Fault::Refused,
+        EtcdErrorCause::BadPassword => (
+            ErrorKind::Refused,
+            "the cluster refuses username or password",
+        ),
+        EtcdErrorCause::TokenExpired => (ErrorKind::Transient, "the login has expired"),
+        EtcdErrorCause::Denied => (
+            ErrorKind::Refused,
             "the user lacks permission; grant its role access to `prefix`, and at a destination also to `/driftless/`",
         ),
-        Cause::Certificate => (
-            Fault::Refused,
+        EtcdErrorCause::Certificate => (
+            ErrorKind::Refused,
             "a certificate is refused; check `tls_ca_file`, `tls_cert_file` and `tls_key_file`",
         ),
-        Cause::NoLease => (Fault::Transient, "the lease no longer exists"),
-        Cause::Damaged => (
-            Fault::Corrupt,
+        EtcdErrorCause::NoLease => (ErrorKind::Transient, "the lease no longer exists"),
+        EtcdErrorCause::Damaged => (
+            ErrorKind::Corrupt,
             "the cluster reports that its data is damaged",
         ),
-        Cause::Unavailable => (
-            Fault::Transient,
+        EtcdErrorCause::Unavailable => (
+            ErrorKind::Transient,
             "the cluster does not answer, or is not ready",
         ),
-        Cause::Misused => (Fault::Bug, "etcd does not accept such a request"),
+        EtcdErrorCause::Misused => (ErrorKind::Bug, "etcd does not accept such a request"),
     };
     let translated = Error::new(fault, format!("cannot {attempt}: {what}"));
     match safe_text(error) {
@@ -244,115 +253,115 @@ mod tests {
 
     #[test]
     fn each_server_error_has_its_cause_and_fault() {
-        use Cause::*;
+        use EtcdErrorCause::*;
         for (code, text, wanted, reaction) in [
             (
                 Code::OutOfRange,
                 "etcdserver: mvcc: required revision has been compacted",
                 Compacted,
-                Fault::PositionLost,
+                ErrorKind::PositionLost,
             ),
             (
                 Code::OutOfRange,
                 "etcdserver: mvcc: required revision is a future revision",
                 Future,
-                Fault::PositionLost,
+                ErrorKind::PositionLost,
             ),
             (
                 Code::InvalidArgument,
                 "etcdserver: too many operations in txn request",
                 TooManyOps,
-                Fault::Rejected,
+                ErrorKind::Rejected,
             ),
             (
                 Code::InvalidArgument,
                 "etcdserver: request is too large",
                 RequestTooLarge,
-                Fault::Rejected,
+                ErrorKind::Rejected,
             ),
             (
                 Code::ResourceExhausted,
                 "grpc: received message larger than max (3 vs. 2)",
                 RequestTooLarge,
-                Fault::Rejected,
+                ErrorKind::Rejected,
             ),
             (
                 Code::OutOfRange,
                 "Error, decoded message length too large: found 9 bytes, the limit is: 4 bytes",
                 AnswerTooLarge,
-                Fault::Rejected,
+                ErrorKind::Rejected,
             ),
             (
                 Code::ResourceExhausted,
                 "etcdserver: mvcc: database space exceeded",
                 NoSpace,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::InvalidArgument,
                 "etcdserver: user name is empty",
                 NoUser,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
             (
                 Code::InvalidArgument,
                 "etcdserver: authentication failed, invalid user ID or password",
                 BadPassword,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
             (
                 Code::FailedPrecondition,
                 "etcdserver: authentication is not enabled",
                 AuthOff,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
             (
                 Code::Unauthenticated,
                 "etcdserver: invalid auth token",
                 TokenExpired,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::InvalidArgument,
                 "etcdserver: revision of auth store is old",
                 TokenExpired,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::PermissionDenied,
                 "etcdserver: permission denied",
                 Denied,
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
             (
                 Code::NotFound,
                 "etcdserver: requested lease not found",
                 NoLease,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::Unavailable,
                 "etcdserver: no leader",
                 Unavailable,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::Unavailable,
                 "etcdserver: leader changed",
                 Unavailable,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::Unknown,
                 "etcdserver: something new",
                 Unavailable,
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 Code::DataLoss,
                 "etcdserver: corrupt cluster",
                 Damaged,
-                Fault::Corrupt,
+                ErrorKind::Corrupt,
             ),
         ] {
             let error = status(code, text);
@@ -362,7 +371,7 @@ mod tests {
         let busy = status(Code::ResourceExhausted, "etcdserver: too many requests");
         assert!(matches!(
             fault("do something", &busy).fault(),
-            Fault::Throttled(_)
+            ErrorKind::Throttled(_)
         ));
     }
 
@@ -393,16 +402,16 @@ mod tests {
         let wrapped = std::io::Error::new(std::io::ErrorKind::InvalidData, refused);
         let status = Status::from_error(Box::new(wrapped));
         let error = ClientError::GRpcStatus(status);
-        assert_eq!(cause(&error), Cause::Certificate);
+        assert_eq!(cause(&error), EtcdErrorCause::Certificate);
         let said = fault("connect", &error);
-        assert_eq!(said.fault(), Fault::Refused);
+        assert_eq!(said.fault(), ErrorKind::Refused);
         assert!(said.to_string().contains("UnknownIssuer"), "{said}");
         let late = std::io::Error::new(
             std::io::ErrorKind::InvalidData,
             "received fatal alert: CertificateRequired",
         );
         let late = ClientError::GRpcStatus(Status::from_error(Box::new(late)));
-        assert_eq!(cause(&late), Cause::Certificate);
+        assert_eq!(cause(&late), EtcdErrorCause::Certificate);
         assert!(
             fault("connect", &late)
                 .to_string()

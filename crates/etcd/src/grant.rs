@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use driftless_core::timing::wall_clock;
 use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
@@ -22,7 +22,7 @@ use futures_util::stream::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::connect::Cluster;
+use crate::connect::EtcdCluster;
 use crate::connect::lease::SECOND;
 
 /// LIMIT: the length of a bucket in seconds. A longer bucket needs fewer leases, but makes its keys expire later. With
@@ -46,10 +46,10 @@ const SLOW_GRANT: Duration = Duration::from_secs(2);
 const LONGEST: i64 = 9_000_000_000;
 
 /// A bucket of expiry times, named by its end in seconds since the Unix epoch.
-pub(crate) type Bucket = i64;
+pub(crate) type ExpiryBucket = i64;
 
 /// Returns the bucket of an expiry time: rounds the time up to a multiple of [`BUCKET`] seconds.
-pub(crate) fn bucket(expires: Micros) -> Bucket {
+pub(crate) fn bucket(expires: UnixMicros) -> ExpiryBucket {
     let whole = expires.div_euclid(BUCKET * SECOND);
     let whole = if expires.rem_euclid(BUCKET * SECOND) > 0 {
         whole + 1
@@ -60,31 +60,31 @@ pub(crate) fn bucket(expires: Micros) -> Bucket {
 }
 
 /// Returns the TTL to request at the time `now`, in seconds, so that the lease does not end before the bucket does.
-fn seconds(bucket: Bucket, now: Micros) -> i64 {
+fn seconds(bucket: ExpiryBucket, now: UnixMicros) -> i64 {
     let begun = now.div_euclid(SECOND);
     bucket.saturating_sub(begun).clamp(1, LONGEST)
 }
 
 /// The leases that this process has granted at a destination.
-pub(crate) struct Grants {
-    cluster: Cluster,
-    cache: Mutex<HashMap<Bucket, Granted>>,
+pub(crate) struct LeaseGrantCache {
+    cluster: EtcdCluster,
+    cache: Mutex<HashMap<ExpiryBucket, GrantedLease>>,
     /// Each lease with its intended end, and the last Raft term in which that end was confirmed.
-    tracked: Mutex<HashMap<i64, (Bucket, u64)>>,
+    tracked: Mutex<HashMap<i64, (ExpiryBucket, u64)>>,
     /// The highest Raft term seen in an etcd response. Each election begins a new term.
     term: AtomicU64,
 }
 
 #[derive(Clone, Copy)]
-struct Granted {
+struct GrantedLease {
     lease: i64,
     at: Instant,
     term: u64,
 }
 
-impl Grants {
+impl LeaseGrantCache {
     /// Creates an empty set. Grants nothing yet.
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &EtcdCluster) -> Self {
         Self {
             cluster: cluster.clone(),
             cache: Mutex::default(),
@@ -101,7 +101,7 @@ impl Grants {
 
     /// Returns the leases whose end was last confirmed before the Raft term `term`, each with its intended end. An
     /// election may have extended them since.
-    pub(crate) fn maybe_extended(&self, term: u64) -> Vec<(i64, Bucket)> {
+    pub(crate) fn maybe_extended(&self, term: u64) -> Vec<(i64, ExpiryBucket)> {
         let tracked = self.tracked.lock();
         tracked
             .iter()
@@ -122,7 +122,7 @@ impl Grants {
         self.tracked.lock().remove(&lease);
     }
 
-    fn track(&self, lease: i64, bucket: Bucket, term: u64, now: Micros) {
+    fn track(&self, lease: i64, bucket: ExpiryBucket, term: u64, now: UnixMicros) {
         let mut tracked = self.tracked.lock();
         if tracked.len() >= MAX_TRACKED {
             tracked.retain(|_, (bucket, _)| *bucket > now / SECOND);
@@ -133,7 +133,10 @@ impl Grants {
     }
 
     /// Returns a lease for each of these buckets, and grants those that are missing.
-    pub(crate) async fn leases(&self, buckets: &BTreeSet<Bucket>) -> Result<HashMap<Bucket, i64>> {
+    pub(crate) async fn leases(
+        &self,
+        buckets: &BTreeSet<ExpiryBucket>,
+    ) -> Result<HashMap<ExpiryBucket, i64>> {
         let mut leases = HashMap::with_capacity(buckets.len());
         if buckets.is_empty() {
             return Ok(leases);
@@ -144,7 +147,7 @@ impl Grants {
             let now = Instant::now();
             // ORDERING: Relaxed, see `observe_term`.
             let term = self.term.load(Ordering::Relaxed);
-            let usable = |granted: &&Granted| {
+            let usable = |granted: &&GrantedLease| {
                 now.duration_since(granted.at) < USED_FOR && granted.term >= term
             };
             for bucket in buckets {
@@ -164,7 +167,7 @@ impl Grants {
     }
 
     /// Repeats a slow grant, but only once: a cluster that is always slow must still get its keys.
-    async fn grant_on_time(&self, bucket: Bucket) -> Result<(Bucket, i64)> {
+    async fn grant_on_time(&self, bucket: ExpiryBucket) -> Result<(ExpiryBucket, i64)> {
         let begun = Instant::now();
         let granted = self.grant(bucket).await?;
         if begun.elapsed() < SLOW_GRANT {
@@ -175,7 +178,7 @@ impl Grants {
 
     /// Grants a lease for a bucket. If the response is lost, the retry grants a second lease, and the first expires
     /// unused.
-    async fn grant(&self, bucket: Bucket) -> Result<(Bucket, i64)> {
+    async fn grant(&self, bucket: ExpiryBucket) -> Result<(ExpiryBucket, i64)> {
         let (at, now) = (Instant::now(), wall_clock());
         let seconds = seconds(bucket, now);
         let answer = self
@@ -199,12 +202,12 @@ impl Grants {
         if cache.len() >= MAX_CACHED {
             cache.clear();
         }
-        cache.insert(bucket, Granted { lease, at, term });
+        cache.insert(bucket, GrantedLease { lease, at, term });
         Ok((bucket, lease))
     }
 
     /// Drops these leases from the cache, so that no new key uses them. Call this if etcd says that one is gone.
-    pub(crate) fn forget(&self, leases: &HashMap<Bucket, i64>) {
+    pub(crate) fn forget(&self, leases: &HashMap<ExpiryBucket, i64>) {
         self.cache
             .lock()
             .retain(|bucket, granted| leases.get(bucket) != Some(&granted.lease));
@@ -215,7 +218,7 @@ impl Grants {
 mod tests {
     use super::*;
 
-    const T: Micros = 1_775_044_800_000_000;
+    const T: UnixMicros = 1_775_044_800_000_000;
 
     #[test]
     fn bucket_ends_within_five_seconds_after_each_expiry() {
@@ -227,7 +230,7 @@ mod tests {
             (bucket(T), bucket(T + 1), bucket(T + 5 * SECOND)),
             (T / SECOND, T / SECOND + 5, T / SECOND + 5)
         );
-        assert!(bucket(Micros::MAX - 1) > T / SECOND);
+        assert!(bucket(UnixMicros::MAX - 1) > T / SECOND);
     }
 
     #[test]
@@ -243,6 +246,6 @@ mod tests {
             1,
             "an expired item must get the shortest lease"
         );
-        assert_eq!(seconds(bucket(Micros::MAX - 1), T), LONGEST);
+        assert_eq!(seconds(bucket(UnixMicros::MAX - 1), T), LONGEST);
     }
 }

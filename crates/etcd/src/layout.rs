@@ -13,7 +13,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_core::model::Layout;
+use driftless_core::model::DataLayout;
 
 /// The key prefix under which driftless keeps its own records in a destination.
 pub(crate) const OURS: &[u8] = b"/driftless/";
@@ -23,14 +23,14 @@ const NO_END: &[u8] = b"\0";
 
 /// Converts keys to stored keys and back, for one layout and one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Keys {
-    layout: Layout,
+pub(crate) struct EtcdKeyCodec {
+    layout: DataLayout,
     prefix: Vec<u8>,
 }
 
-impl Keys {
+impl EtcdKeyCodec {
     /// Creates the conversion for a layout under a prefix.
-    pub(crate) fn new(layout: Layout, prefix: &[u8]) -> Self {
+    pub(crate) fn new(layout: DataLayout, prefix: &[u8]) -> Self {
         Self {
             layout,
             prefix: prefix.to_vec(),
@@ -38,7 +38,7 @@ impl Keys {
     }
 
     /// Returns the layout.
-    pub(crate) fn layout(&self) -> Layout {
+    pub(crate) fn layout(&self) -> DataLayout {
         self.layout
     }
 
@@ -46,7 +46,7 @@ impl Keys {
     /// the layout's first key.
     pub(crate) fn first(&self, from: &[u8]) -> Vec<u8> {
         // `.` is the smaller of the two bytes with which Teleport's keys begin.
-        let from = if from.is_empty() && self.layout == Layout::Cluster {
+        let from = if from.is_empty() && self.layout == DataLayout::Cluster {
             b"."
         } else {
             from
@@ -65,8 +65,8 @@ impl Keys {
         match (to.is_empty(), self.layout) {
             (false, _) => [&self.prefix, to].concat(),
             // Teleport's keys begin with `.` or `/`. The next byte after these two is `0`.
-            (true, Layout::Cluster) => [&self.prefix[..], b"0"].concat(),
-            (true, Layout::Raw) => after_all(&self.prefix),
+            (true, DataLayout::Cluster) => [&self.prefix[..], b"0"].concat(),
+            (true, DataLayout::Raw) => after_all(&self.prefix),
         }
     }
 
@@ -87,19 +87,19 @@ impl Keys {
         }
         let key = stored.strip_prefix(&self.prefix[..])?;
         match self.layout {
-            Layout::Raw => Some(key),
-            Layout::Cluster => matches!(key.first(), Some(b'/' | b'.')).then_some(key),
+            DataLayout::Raw => Some(key),
+            DataLayout::Cluster => matches!(key.first(), Some(b'/' | b'.')).then_some(key),
         }
     }
 
     /// Appends the decoded form of a stored value to `out`. If it cannot be decoded, returns false and appends nothing.
     pub(crate) fn value(&self, stored: &[u8], out: &mut Vec<u8>) -> bool {
         match self.layout {
-            Layout::Raw => {
+            DataLayout::Raw => {
                 out.extend_from_slice(stored);
                 true
             }
-            Layout::Cluster => {
+            DataLayout::Cluster => {
                 let before = out.len();
                 let read = !stored.is_empty() && STANDARD.decode_vec(stored, out).is_ok();
                 if !read {
@@ -114,9 +114,9 @@ impl Keys {
     /// read it.
     pub(crate) fn stored_value(&self, value: &[u8]) -> Option<Vec<u8>> {
         match self.layout {
-            Layout::Raw => Some(value.to_vec()),
-            Layout::Cluster if value.is_empty() => None,
-            Layout::Cluster => Some(STANDARD.encode(value).into_bytes()),
+            DataLayout::Raw => Some(value.to_vec()),
+            DataLayout::Cluster if value.is_empty() => None,
+            DataLayout::Cluster => Some(STANDARD.encode(value).into_bytes()),
         }
     }
 }
@@ -136,8 +136,8 @@ pub(crate) fn overlap(one: &(Vec<u8>, Vec<u8>), other: &(Vec<u8>, Vec<u8>)) -> b
 }
 
 /// Returns the first stored key of a prefix, and the end (exclusive) of its keys.
-pub(crate) fn span(layout: Layout, prefix: &str) -> (Vec<u8>, Vec<u8>) {
-    let keys = Keys::new(layout, prefix.as_bytes());
+pub(crate) fn span(layout: DataLayout, prefix: &str) -> (Vec<u8>, Vec<u8>) {
+    let keys = EtcdKeyCodec::new(layout, prefix.as_bytes());
     (keys.first(b""), keys.end(b""))
 }
 
@@ -147,8 +147,8 @@ mod tests {
 
     use super::*;
 
-    fn teleport(prefix: &str) -> Keys {
-        Keys::new(Layout::Cluster, prefix.as_bytes())
+    fn teleport(prefix: &str) -> EtcdKeyCodec {
+        EtcdKeyCodec::new(DataLayout::Cluster, prefix.as_bytes())
     }
 
     fn text(value: &[u8]) -> String {
@@ -223,10 +223,10 @@ mod tests {
             teleport("/teleport").key(b"/teleport.flags/x"),
             Some(&b".flags/x"[..])
         );
-        let all = Keys::new(Layout::Raw, b"");
+        let all = EtcdKeyCodec::new(DataLayout::Raw, b"");
         assert_eq!(all.key(b"/driftless/s"), None);
         assert_eq!(all.key(b"/driftless"), Some(&b"/driftless"[..]));
-        let near = Keys::new(Layout::Raw, b"/drift");
+        let near = EtcdKeyCodec::new(DataLayout::Raw, b"/drift");
         assert_eq!(
             (near.key(b"/driftless/s"), near.key(b"/driftwood")),
             (None, Some(&b"wood"[..]))
@@ -239,11 +239,14 @@ mod tests {
             let mut out = b"before".to_vec();
             assert!(!teleport("/t/").value(broken, &mut out), "{broken:?}");
             assert_eq!(out, b"before");
-            assert!(Keys::new(Layout::Raw, b"/t/").value(broken, &mut out));
+            assert!(EtcdKeyCodec::new(DataLayout::Raw, b"/t/").value(broken, &mut out));
             assert_eq!(out, [b"before", broken].concat());
         }
         assert_eq!(teleport("/t/").stored_value(b""), None);
-        assert_eq!(Keys::new(Layout::Raw, b"").stored_value(b""), Some(vec![]));
+        assert_eq!(
+            EtcdKeyCodec::new(DataLayout::Raw, b"").stored_value(b""),
+            Some(vec![])
+        );
     }
 
     #[test]
@@ -256,7 +259,7 @@ mod tests {
         assert_eq!(text(&keys.first(b"/nodes/")), "/teleport//nodes/");
         assert_eq!(text(&keys.end(b"/nodes0")), "/teleport//nodes0");
         assert_eq!(keys.next(b"/apps/foo"), b"/teleport//apps/foo\0");
-        let raw = |prefix: &[u8]| Keys::new(Layout::Raw, prefix);
+        let raw = |prefix: &[u8]| EtcdKeyCodec::new(DataLayout::Raw, prefix);
         assert_eq!(
             (raw(b"").first(b""), raw(b"").end(b"")),
             (b"\0".to_vec(), b"\0".to_vec())
@@ -292,7 +295,7 @@ mod tests {
         fn raw_keys_and_values_survive_a_round_trip(prefix in proptest::collection::vec(any::<u8>(), 0..6),
             key in proptest::collection::vec(any::<u8>(), 0..20), value in proptest::collection::vec(any::<u8>(), 0..20))
         {
-            let keys = Keys::new(Layout::Raw, &prefix);
+            let keys = EtcdKeyCodec::new(DataLayout::Raw, &prefix);
             let stored = keys.stored(&key);
             prop_assume!(!stored.starts_with(OURS) && !stored.is_empty());
             prop_assert_eq!(keys.key(&stored), Some(&key[..]));

@@ -15,9 +15,9 @@ use futures_util::stream::{
     StreamExt as _, TryStreamExt as _, {self},
 };
 
-use crate::connect::Cluster;
+use crate::connect::EtcdCluster;
 use crate::connect::lease::left;
-use crate::grant::{Bucket, Grants};
+use crate::grant::{ExpiryBucket, LeaseGrantCache};
 
 /// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.
 const AT_ONCE: usize = 8;
@@ -62,8 +62,8 @@ impl Drop for RetryGuard<'_> {
 /// Corrects the expiry of all keys whose leases were extended by an election. `term`: the newest known Raft term.
 /// Writes only while the conditions in `fence` hold, that is, while this process owns the lane.
 pub(crate) async fn repair_all(
-    cluster: &Cluster,
-    grants: &Grants,
+    cluster: &EtcdCluster,
+    grants: &LeaseGrantCache,
     repaired: &RepairedTerm,
     fence: &[Compare],
     term: u64,
@@ -97,11 +97,11 @@ pub(crate) async fn repair_all(
 
 /// Repairs the keys of one lease, and returns how many keys it moved.
 async fn repair_lease(
-    cluster: &Cluster,
-    grants: &Grants,
+    cluster: &EtcdCluster,
+    grants: &LeaseGrantCache,
     fence: &[Compare],
     term: u64,
-    (lease, bucket): (i64, Bucket),
+    (lease, bucket): (i64, ExpiryBucket),
 ) -> Result<usize> {
     let asked = cluster.ask(
         "read when a lease from before an election ends",
@@ -148,7 +148,7 @@ async fn repair_lease(
 
 /// Moves `keys` from `lease` to the lease `new_lease`, if all of them are still under `lease`. Returns whether it did.
 async fn move_keys(
-    cluster: &Cluster,
+    cluster: &EtcdCluster,
     fence: &[Compare],
     keys: &[Vec<u8>],
     lease: i64,

@@ -37,7 +37,7 @@ pub(crate) const SLOTS: usize = 8;
 
 /// The record of a claimed lane.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct StoredLane {
+pub struct EtcdLaneRecord {
     pub epoch: u64,
     /// The revision that created the lane's keys. It changes if the pipeline is forgotten and created again.
     pub create_revision: i64,
@@ -51,14 +51,14 @@ pub struct StoredLane {
 
 /// The part of a pipeline's record that only the etcd backend needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct EtcdLedgerFields {
     /// The etcd revision at which the pipeline's record was last written. Each claim writes the record.
     pub revision: i64,
 }
 
 /// Builds the keys of a pipeline's records.
 #[derive(Clone, Debug)]
-pub(crate) struct Names {
+pub(crate) struct LedgerKeys {
     name: String,
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn scratch(name: &str) -> Vec<u8> {
     under(&format!("scratch/{name}"))
 }
 
-impl Names {
+impl LedgerKeys {
     /// Builds the keys of this pipeline.
     pub(crate) fn new(pipeline: &PipelineId) -> Self {
         // Ordinary pipeline names need no escaping.
@@ -120,7 +120,7 @@ impl Names {
         &self,
         manifest: &PbKeyValue,
         rows: &[PbKeyValue],
-    ) -> Result<StoredPipeline<Own>> {
+    ) -> Result<StoredPipeline<EtcdLedgerFields>> {
         let mut record = PipelineRecord::from_manifest(&manifest.value)?;
         for (number, lane) in (0..).zip(&mut record.lanes) {
             let names = self.lane(record.floor, number);
@@ -130,12 +130,12 @@ impl Names {
                 .filter(|row| row.key.starts_with(&root))
                 .peekable();
             if rows.peek().is_some() {
-                *lane = StoredLane::read(&names, rows)?.record();
+                *lane = EtcdLaneRecord::read(&names, rows)?.record();
             }
         }
         Ok(StoredPipeline {
             record,
-            own: Own {
+            own: EtcdLedgerFields {
                 revision: manifest.mod_revision,
             },
         })
@@ -165,7 +165,7 @@ impl LaneNames {
     }
 }
 
-impl StoredLane {
+impl EtcdLaneRecord {
     fn take(&mut self, what: &str, row: &PbKeyValue) -> Result<()> {
         match what {
             "epoch" => {
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn record_keys_and_values_are_stable() {
-        let names = Names::new(&PipelineId::new("a-b/c"));
+        let names = LedgerKeys::new(&PipelineId::new("a-b/c"));
         let text = |key: Vec<u8>| String::from_utf8(key).unwrap();
         assert_eq!(text(names.pipeline()), "/driftless/pipeline/a-b%2Fc");
 
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn only_lanes_since_the_last_reset_are_read() {
-        let names = Names::new(&PipelineId::new("s"));
+        let names = LedgerKeys::new(&PipelineId::new("s"));
         let partitions = (0..40).map(|n| PartitionId::new(format!("p/\u{e9}\"{n}")));
         let checkpoint: Checkpoint = partitions
             .map(|p| (p, Position::at([0, 255, b'"']).plus(3)))
@@ -313,13 +313,13 @@ mod tests {
         let base: Checkpoint = [(PartitionId::new("b"), Position::End)]
             .into_iter()
             .collect();
-        let scope = driftless_core::model::Scope {
+        let scope = driftless_core::model::PipelineScope {
             layout: "l".into(),
             extent: "e".into(),
             lanes: 2,
             history: None,
         };
-        let new = PipelineRecord::new(driftless_core::model::Owner("o".into()), scope);
+        let new = PipelineRecord::new(driftless_core::model::OwnerId("o".into()), scope);
         let manifest = PipelineRecord {
             floor: 3,
             start: base.clone(),
@@ -328,7 +328,7 @@ mod tests {
         .manifest();
         let read = |rows: Vec<_>| names.read(&row(names.pipeline(), manifest.as_bytes()), &rows);
         let known = read(rows.clone()).unwrap();
-        assert_eq!(known.own, Own { revision: 9 });
+        assert_eq!(known.own, EtcdLedgerFields { revision: 9 });
         let record = known.record;
         assert_eq!(
             record.lanes[0],

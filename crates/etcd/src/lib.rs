@@ -53,24 +53,24 @@ mod watch;
 
 use std::sync::Arc;
 
-pub use connect::{Cluster, RecentConnection};
-use driftless_core::endpoint::Registration;
-use driftless_core::model::Backend;
+pub use connect::{EtcdCluster, RecentConnection};
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::BackendName;
 pub use endpoint::settings::EtcdSettings;
-pub use options::{Options, Role};
+pub use options::{EtcdOptions, EtcdRole};
 pub use sink::EtcdSink;
 pub use source::EtcdSource;
 pub use store::EtcdStore;
 
 /// The name of this backend.
-pub const BACKEND: Backend = Backend("etcd");
+pub const BACKEND: BackendName = BackendName("etcd");
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
     read: endpoint::settings::read,
-    codec: |largest| Ok(Arc::new(convert::Etcd(largest.clone()))),
-    raw: Some(|largest| Arc::new(convert::Raw(largest.clone()))),
+    codec: |largest| Ok(Arc::new(convert::EtcdItemCodec(largest.clone()))),
+    raw: Some(|largest| Arc::new(convert::RawEtcdConverter(largest.clone()))),
     events: None,
 };

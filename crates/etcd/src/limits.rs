@@ -3,19 +3,19 @@
 //! To find the limit for operations, we send small transactions with different numbers of comparisons. The limit for
 //! bytes is the configured one, or else etcd's default. Both drop when the cluster refuses a commit.
 
-use driftless_core::convert::Largest;
+use driftless_core::convert::ItemSizeLimit;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
-use driftless_core::sink::Limits;
+use driftless_core::model::DataLayout;
+use driftless_core::sink::CommitLimits;
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 use parking_lot::Mutex;
 
-use crate::connect::Cluster;
-use crate::fault::{Cause, cause};
+use crate::connect::EtcdCluster;
+use crate::fault::{EtcdErrorCause, cause};
 use crate::ledger::{
     SLOTS, {self},
 };
-use crate::options::Options;
+use crate::options::EtcdOptions;
 
 /// The limits that etcd has by default.
 const ETCD_DEFAULT: TxnSize = TxnSize {
@@ -77,16 +77,16 @@ impl TxnSize {
 pub(crate) struct MeasuredLimits {
     max_txn: Mutex<Option<TxnSize>>,
     /// The size of the largest item that the cluster accepts, without the prefix.
-    pub largest: Largest,
+    pub largest: ItemSizeLimit,
 }
 
 impl MeasuredLimits {
     /// Starts with the limits that `options` imply. A raw item may have any size, until the cluster refuses one.
-    pub(crate) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &EtcdOptions) -> Self {
         let limits = Self::default();
         if let Some(bytes) = options
             .max_message
-            .or((options.layout == Layout::Cluster).then_some(ETCD_DEFAULT.bytes))
+            .or((options.layout == DataLayout::Cluster).then_some(ETCD_DEFAULT.bytes))
         {
             limits.largest.limit(
                 bytes
@@ -103,7 +103,7 @@ impl MeasuredLimits {
     }
 
     /// Measures the limits, unless they are known.
-    pub(crate) async fn learn(&self, cluster: &Cluster) -> Result<()> {
+    pub(crate) async fn learn(&self, cluster: &EtcdCluster) -> Result<()> {
         if self.max_txn.lock().is_some() {
             return Ok(());
         }
@@ -154,9 +154,9 @@ impl MeasuredLimits {
 }
 
 /// Returns the size of an item as it is stored, without the prefix, in bytes.
-pub(crate) fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
+pub(crate) fn stored(layout: DataLayout, key: &[u8], value: &[u8]) -> usize {
     // Base64 turns three bytes into four.
-    let value = if layout == Layout::Cluster {
+    let value = if layout == DataLayout::Cluster {
         value.len().div_ceil(3) * 4
     } else {
         value.len()
@@ -168,10 +168,10 @@ pub(crate) fn stored(layout: Layout, key: &[u8], value: &[u8]) -> usize {
 /// configured limit for a request.
 pub(crate) fn limits(
     max_txn: TxnSize,
-    layout: Layout,
+    layout: DataLayout,
     prefix: usize,
     most_bytes: Option<usize>,
-) -> Limits {
+) -> CommitLimits {
     let bytes = most_bytes.map_or(max_txn.bytes, |most| max_txn.bytes.min(most));
     let changes = max_txn
         .nested_ops()
@@ -180,12 +180,12 @@ pub(crate) fn limits(
         .max(1);
     let bytes = bytes.saturating_sub(RECORD + changes * (prefix + OP_OVERHEAD));
     // Base64 turns three bytes into four.
-    let bytes = if layout == Layout::Cluster {
+    let bytes = if layout == DataLayout::Cluster {
         bytes / 4 * 3
     } else {
         bytes
     };
-    Limits {
+    CommitLimits {
         changes,
         bytes: bytes.max(4 << 10),
         stage: false,
@@ -194,7 +194,7 @@ pub(crate) fn limits(
 }
 
 /// Measures how many operations a transaction can have, up to etcd's default. That is enough for [`MAX_TXN`].
-async fn ops(cluster: &Cluster) -> Result<usize> {
+async fn ops(cluster: &EtcdCluster) -> Result<usize> {
     // The highest count known to be accepted, and the lowest known to be refused.
     let (mut least, mut most) = (0, ETCD_DEFAULT.ops);
     if accepts_ops(cluster, most).await? {
@@ -211,7 +211,7 @@ async fn ops(cluster: &Cluster) -> Result<usize> {
     Ok(least)
 }
 
-async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
+async fn accepts_ops(cluster: &EtcdCluster, count: usize) -> Result<bool> {
     const ATTEMPT: &str = "find out how many operations a transaction may have";
     let compare = Compare::version(ledger::pipelines(), CompareOp::Equal, 0);
     match cluster
@@ -221,7 +221,12 @@ async fn accepts_ops(cluster: &Cluster, count: usize) -> Result<bool> {
         .await?
     {
         Ok(_) => Ok(true),
-        Err(error) if matches!(cause(&error), Cause::TooManyOps | Cause::RequestTooLarge) => {
+        Err(error)
+            if matches!(
+                cause(&error),
+                EtcdErrorCause::TooManyOps | EtcdErrorCause::RequestTooLarge
+            ) =>
+        {
             Ok(false)
         }
         Err(error) => Err(cluster.fault(ATTEMPT, &error)),
@@ -242,10 +247,10 @@ mod tests {
                 bytes: 300_000,
             },
         ] {
-            for (layout, prefix) in [(Layout::Raw, 1), (Layout::Cluster, 200)] {
+            for (layout, prefix) in [(DataLayout::Raw, 1), (DataLayout::Cluster, 200)] {
                 let limits = limits(max_txn, layout, prefix, None);
                 assert!(limits.changes + RECORD_OPS <= max_txn.nested_ops() && !limits.stage);
-                let values = if layout == Layout::Raw {
+                let values = if layout == DataLayout::Raw {
                     limits.bytes
                 } else {
                     limits.bytes.div_ceil(3) * 4
@@ -254,7 +259,7 @@ mod tests {
                 assert!(request <= max_txn.bytes + 4, "{max_txn:?}: {request}");
             }
         }
-        let less = limits(ETCD_DEFAULT, Layout::Raw, 1, Some(500_000));
+        let less = limits(ETCD_DEFAULT, DataLayout::Raw, 1, Some(500_000));
         assert!(less.bytes < 500_000 && less.changes == 2_039);
     }
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use driftless_core::model::Layout;
-use driftless_core::timing::Timing;
+use driftless_core::model::DataLayout;
+use driftless_core::timing::TimingSettings;
 
 /// LIMIT: the most watches that read ahead at once. Each may buffer a full HTTP/2 flow-control window of events.
 pub(crate) const AHEAD: usize = 3;
@@ -13,7 +13,7 @@ pub(crate) const WATCHES: u32 = AHEAD as u32 + 2;
 
 /// Which side of a pipeline the cluster is on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum EtcdRole {
     /// driftless only reads the cluster.
     Source,
     /// driftless writes to the cluster.
@@ -22,17 +22,17 @@ pub enum Role {
 
 /// The options of one side of a pipeline: one prefix of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct EtcdOptions {
     /// The pipeline's name.
     pub pipeline: String,
     /// Which side the cluster is on.
-    pub role: Role,
+    pub role: EtcdRole,
     /// The addresses of the configured members, each with scheme, host and port.
     pub peers: Vec<String>,
     /// The prefix of every key; it begins with a slash in Teleport's layout.
     pub prefix: String,
     /// Whether keys and values are stored in Teleport's format or raw.
-    pub layout: Layout,
+    pub layout: DataLayout,
     /// Client certificate and key, as PEM files.
     pub identity: Option<(PathBuf, PathBuf)>,
     /// Trusted certificate authorities, as a PEM file; `None`: those of the operating system.
@@ -50,10 +50,10 @@ pub struct Options {
     /// Whether a journal keeps the changes that happen during the first copy.
     pub journaled: bool,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
-impl Options {
+impl EtcdOptions {
     /// Whether both lead to the same peers, with the same credentials and the same trust.
     pub(crate) fn connects_like(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other].map(|one| {
@@ -69,24 +69,24 @@ impl Options {
     }
 
     /// Returns the default options for a prefix of the cluster with these peers.
-    pub fn new(pipeline: &str, role: Role, peers: &[String], prefix: &str) -> Self {
+    pub fn new(pipeline: &str, role: EtcdRole, peers: &[String], prefix: &str) -> Self {
         Self {
             pipeline: pipeline.to_owned(),
             role,
             peers: peers.to_vec(),
             prefix: prefix.to_owned(),
-            layout: Layout::Cluster,
+            layout: DataLayout::Cluster,
             identity: None,
             authorities: None,
             insecure: false,
             user: None,
-            dial_timeout: Timing::default().limits.connect,
+            dial_timeout: TimingSettings::default().limits.connect,
             max_message: None,
             // LIMIT: one request costs the cluster's leader about ten microseconds. So this is half a percent of one of
             // its cores, and covers 5 000 leases in ten seconds.
             lease_budget: 500,
             journaled: true,
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         }
     }
 }

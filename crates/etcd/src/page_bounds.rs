@@ -11,16 +11,16 @@ use crate::layout::after_all;
 /// LIMIT: how many keys the server should count for one request. Counting them takes a few milliseconds, about as long
 /// as reading a full page.
 const MAX_COUNTED: i64 = 10_000;
-/// LIMIT: the most scans that [`Branches`] remembers. A forgotten scan requests its whole remaining range next.
+/// LIMIT: the most scans that [`ScanBranchTracker`] remembers. A forgotten scan requests its whole remaining range next.
 const MAX_SCANS: usize = 64;
 
-/// Remembers which [`Branch`] each running scan reads next. A scan is identified by the first key of its next page.
+/// Remembers which [`KeyBranch`] each running scan reads next. A scan is identified by the first key of its next page.
 #[derive(Debug, Default)]
-pub(crate) struct Branches(VecDeque<(Vec<u8>, Branch)>);
+pub(crate) struct ScanBranchTracker(VecDeque<(Vec<u8>, KeyBranch)>);
 
 /// A branch: keys that begin with the same bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Branch {
+pub(crate) struct KeyBranch {
     /// How many leading bytes all keys of the branch share.
     shared: usize,
     /// How many bytes to subtract from `shared` at the end of this branch, to get the larger branch around it.
@@ -28,7 +28,7 @@ pub(crate) struct Branch {
 }
 
 /// A requested page, and the server's answer.
-pub(crate) struct Answer<'a> {
+pub(crate) struct RangePageResponse<'a> {
     /// The end of the requested range, exclusive.
     pub(crate) until: Vec<u8>,
     /// The first and the last key of the page, if it has any.
@@ -39,21 +39,21 @@ pub(crate) struct Answer<'a> {
     pub(crate) count: i64,
 }
 
-impl Branches {
+impl ScanBranchTracker {
     /// Removes and returns the branch of the page that begins at `from`. If none is stored, returns the root branch.
-    pub(crate) fn take(&mut self, from: &[u8]) -> Branch {
+    pub(crate) fn take(&mut self, from: &[u8]) -> KeyBranch {
         let found = self.0.iter().position(|(begins, _)| begins == from);
         found
             .and_then(|at| self.0.remove(at))
-            .map_or(Branch { shared: 0, up: 1 }, |(_, branch)| branch)
+            .map_or(KeyBranch { shared: 0, up: 1 }, |(_, branch)| branch)
     }
 
     /// Returns the key at which the scan's next page begins, and remembers the branch of that page. Returns `None` if
     /// the scan has reached `end`.
     pub(crate) fn next(
         &mut self,
-        branch: Branch,
-        answer: Answer<'_>,
+        branch: KeyBranch,
+        answer: RangePageResponse<'_>,
         end: &[u8],
     ) -> Option<Vec<u8>> {
         let (from, branch) = match answer.keys {
@@ -62,14 +62,14 @@ impl Branches {
                 if answer.count > MAX_COUNTED && first != last {
                     shared = shared.max(first.iter().zip(last).take_while(|(a, b)| a == b).count());
                 }
-                ([last, b"\0"].concat(), Branch { shared, up: 1 })
+                ([last, b"\0"].concat(), KeyBranch { shared, up: 1 })
             }
             _ if answer.until == end => return None,
             keys => {
                 let shared = branch.shared.saturating_sub(branch.up);
                 (
                     answer.until,
-                    Branch {
+                    KeyBranch {
                         shared,
                         up: if keys.is_some() { 1 } else { 2 * branch.up },
                     },
@@ -84,7 +84,7 @@ impl Branches {
     }
 }
 
-impl Branch {
+impl KeyBranch {
     /// Returns the end (exclusive) of the range to request for a page that begins at the key `from`. That is the end of
     /// this branch, or `end` if that comes first. `end`: the end of the whole scan; a single zero byte means unbounded.
     pub(crate) fn until(self, from: &[u8], end: &[u8]) -> Vec<u8> {
@@ -112,7 +112,7 @@ mod tests {
             };
             (Bound::Included(from.to_vec()), end)
         };
-        let (mut branches, mut found) = (Branches::default(), Vec::new());
+        let (mut branches, mut found) = (ScanBranchTracker::default(), Vec::new());
         let (mut next, mut asked, mut counted) = (Some(from.to_vec()), 0, 0);
         while let Some(from) = next {
             let branch = branches.take(&from);
@@ -129,7 +129,7 @@ mod tests {
                 .first()
                 .zip(page.last())
                 .map(|(first, last)| (first.as_slice(), last.as_slice()));
-            let answer = Answer {
+            let answer = RangePageResponse {
                 until,
                 keys,
                 more: all.len() > page.len(),

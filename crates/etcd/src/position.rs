@@ -6,7 +6,7 @@
 //! numbers have a fixed width, so that byte order is the order of events. Pure.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position};
+use driftless_core::model::{Checkpoint, PartitionId, Position, UnixMicros};
 
 /// Returns the partition of the cluster with this identity.
 pub(crate) fn partition(cluster: u64) -> PartitionId {
@@ -29,12 +29,12 @@ pub(crate) fn position(revision: i64) -> Position {
 
 /// Returns the position of a lease renewal that was read at the time `at`. It sorts between `revision` and the next
 /// revision.
-pub(crate) fn between(revision: i64, at: Micros) -> Position {
+pub(crate) fn between(revision: i64, at: UnixMicros) -> Position {
     Position::at(format!("{revision:019}+{at:019}"))
 }
 
 /// If `position` belongs to a lease renewal (see [`between`]), returns its time part. Otherwise returns 0.
-pub(crate) fn time(position: &Position) -> Micros {
+pub(crate) fn time(position: &Position) -> UnixMicros {
     let text = position
         .boundary()
         .and_then(|text| std::str::from_utf8(text).ok());

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Layout, Op};
+use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout};
 use driftless_core::telemetry;
 use etcd_client::proto::{PbKeyValue, PbRangeResponse, PbTxnOpResponse};
 use etcd_client::{Error as ClientError, GetOptions, GetResponse, Txn, TxnOp, TxnResponse};
@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 
 use crate::body;
 use crate::connect::lease::{
-    LeaseEnd, Leases, {self},
+    LeaseEnd, LeaseExpiryReader, {self},
 };
-use crate::connect::{Cluster, MAX_ANSWER, Reply};
-use crate::fault::{Cause, cause};
-use crate::layout::Keys;
-use crate::page_bounds::{Answer, Branches};
+use crate::connect::{EtcdCluster, EtcdResult, MAX_ANSWER};
+use crate::fault::{EtcdErrorCause, cause};
+use crate::layout::EtcdKeyCodec;
+use crate::page_bounds::{RangePageResponse, ScanBranchTracker};
 
 /// LIMIT: keys of one page. The server builds the whole answer in memory before the client can refuse it as too large.
 /// In the worst case, each value has 1.5 MiB, etcd's default limit. Then one page takes 750 MiB of the server's memory.
@@ -36,18 +36,18 @@ const MAX_OPS: usize = 128;
 /// Reads rows of one prefix.
 #[derive(Clone)]
 pub(crate) struct KeyReader {
-    pub(crate) cluster: Cluster,
-    pub(crate) keys: Arc<Keys>,
-    pub(crate) leases: Leases,
+    pub(crate) cluster: EtcdCluster,
+    pub(crate) keys: Arc<EtcdKeyCodec>,
+    pub(crate) leases: LeaseExpiryReader,
     /// The revision to read at; `None`: the newest.
     at: Option<i64>,
-    guess: Arc<Mutex<Estimates>>,
-    branches: Arc<Mutex<Branches>>,
+    guess: Arc<Mutex<PageSizeEstimates>>,
+    branches: Arc<Mutex<ScanBranchTracker>>,
 }
 
 /// Estimates for the size of the next request.
 #[derive(Clone, Copy, Debug)]
-struct Estimates {
+struct PageSizeEstimates {
     /// The expected size of a row in bytes.
     row: usize,
     /// How many operations the server accepts in one transaction.
@@ -56,7 +56,7 @@ struct Estimates {
     reported: bool,
 }
 
-impl Cluster {
+impl EtcdCluster {
     /// Asks the cluster for its id. The id may have changed since driftless connected, because another cluster may have
     /// taken over the address.
     pub(crate) async fn current_id(&self) -> Result<u64> {
@@ -68,15 +68,15 @@ impl Cluster {
 }
 
 impl KeyReader {
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &EtcdCluster) -> Self {
         let options = cluster.options();
         Self {
             cluster: cluster.clone(),
-            keys: Arc::new(Keys::new(options.layout, options.prefix.as_bytes())),
-            leases: Leases::new(cluster),
+            keys: Arc::new(EtcdKeyCodec::new(options.layout, options.prefix.as_bytes())),
+            leases: LeaseExpiryReader::new(cluster),
             at: None,
             // LIMIT: the first guess is high, so the first page is small. Its rows then correct the guess.
-            guess: Arc::new(Mutex::new(Estimates {
+            guess: Arc::new(Mutex::new(PageSizeEstimates {
                 row: 8 << 10,
                 ops: MAX_OPS,
                 reported: false,
@@ -93,13 +93,13 @@ impl KeyReader {
         }
     }
 
-    fn guess<T>(&self, f: impl FnOnce(&mut Estimates) -> T) -> T {
+    fn guess<T>(&self, f: impl FnOnce(&mut PageSizeEstimates) -> T) -> T {
         f(&mut self.guess.lock())
     }
 
     /// Fails if the layout is Teleport's, and there are keys under the prefix, but none that Teleport could read.
     pub(crate) async fn refuse_foreign_keys(&self) -> Result<()> {
-        if self.keys.layout() != Layout::Cluster {
+        if self.keys.layout() != DataLayout::Cluster {
             return Ok(());
         }
 
@@ -117,7 +117,7 @@ impl KeyReader {
         }
 
         let prefix = &self.cluster.options().prefix;
-        let all = Keys::new(Layout::Raw, prefix.as_bytes());
+        let all = EtcdKeyCodec::new(DataLayout::Raw, prefix.as_bytes());
         match self.count(all.first(b""), all.end(b"")).await {
             Ok((count @ 1.., _)) => Err(Error::refused(format!(
                 "found {count} {} under {prefix:?}, none of them Teleport's; set `layout: raw` in `src` and `dst`",
@@ -142,7 +142,11 @@ impl KeyReader {
     }
 
     /// Tries to read at `revision`. If the revision is compacted or in the future, the inner result has etcd's error.
-    pub(crate) async fn probe_revision(&self, attempt: &str, revision: i64) -> Result<Reply<()>> {
+    pub(crate) async fn probe_revision(
+        &self,
+        attempt: &str,
+        revision: i64,
+    ) -> Result<EtcdResult<()>> {
         let options = GetOptions::new().with_count_only().with_revision(revision);
         Ok(self
             .get_once(attempt, &self.keys.first(b""), &options)
@@ -179,7 +183,7 @@ impl KeyReader {
     ) -> Result<(Vec<PbKeyValue>, Option<Vec<u8>>)> {
         const ATTEMPT: &str = "scan keys";
         let branch = self.branches.lock().take(from);
-        let most = if self.keys.layout() == Layout::Cluster {
+        let most = if self.keys.layout() == DataLayout::Cluster {
             MAX_ITEMS
         } else {
             MAX_KEYS
@@ -201,7 +205,7 @@ impl KeyReader {
                         .map(|(first, last)| (&first.key[..], &last.key[..]));
                     let next = self.branches.lock().next(
                         branch,
-                        Answer {
+                        RangePageResponse {
                             until,
                             keys,
                             more,
@@ -211,7 +215,7 @@ impl KeyReader {
                     );
                     return Ok((rows, next));
                 }
-                Err(error) if cause(&error) == Cause::AnswerTooLarge && limit > 1 => {
+                Err(error) if cause(&error) == EtcdErrorCause::AnswerTooLarge && limit > 1 => {
                     self.guess(|guess| guess.row = (MAX_ANSWER / limit).max(guess.row) * 2);
                 }
                 Err(error) => return Err(self.failed(ATTEMPT, &error)),
@@ -243,10 +247,10 @@ impl KeyReader {
                     left = later;
                 }
                 Err(error) if count > 1 => match cause(&error) {
-                    Cause::TooManyOps | Cause::RequestTooLarge => {
+                    EtcdErrorCause::TooManyOps | EtcdErrorCause::RequestTooLarge => {
                         self.guess(|guess| guess.ops = count / 2)
                     }
-                    Cause::AnswerTooLarge => {
+                    EtcdErrorCause::AnswerTooLarge => {
                         self.guess(|guess| guess.row = (MAX_ANSWER / count).max(guess.row) * 2)
                     }
                     _ => return Err(self.failed(ATTEMPT, &error)),
@@ -262,7 +266,7 @@ impl KeyReader {
     pub(crate) async fn push(
         &self,
         mut rows: Vec<PbKeyValue>,
-        batch: &mut Batch,
+        batch: &mut ChangeBatch,
         table: u16,
     ) -> Result<()> {
         // Rows of another layout are dropped first, because they need no expiry.
@@ -301,7 +305,7 @@ impl KeyReader {
             };
             bytes.clear();
             if self.body(row, &ends, &mut bytes)? {
-                batch.push(Op::Put, false, table, key, &bytes, 0);
+                batch.push(ChangeOp::Put, false, table, key, &bytes, 0);
             } else {
                 unreadable += 1;
             }
@@ -356,7 +360,7 @@ impl KeyReader {
         attempt: &str,
         from: &[u8],
         options: &GetOptions,
-    ) -> Result<Reply<GetResponse>> {
+    ) -> Result<EtcdResult<GetResponse>> {
         self.cluster
             .try_ask(attempt, |live| live.get(from.to_vec(), options.clone()))
             .await
@@ -367,7 +371,7 @@ impl KeyReader {
     /// later changes.
     fn failed(&self, attempt: &str, error: &ClientError) -> Error {
         match (cause(error), self.at) {
-            (Cause::Compacted, Some(revision)) => Error::transient(format!(
+            (EtcdErrorCause::Compacted, Some(revision)) => Error::transient(format!(
                 "cannot {attempt}: the cluster compacted revision {revision} during the read; retrying with a newer one"
             )),
             _ => self.cluster.fault(attempt, error),

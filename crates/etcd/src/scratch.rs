@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::{ScratchSpace, ScratchStore};
 use driftless_core::model::PipelineId;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use etcd_client::{DeleteOptions, GetOptions, Txn, TxnOp};
 use serde_json::Value;
 
 use crate::connect::RecentConnection;
 use crate::endpoint::settings::EtcdSettings;
-use crate::{Cluster, ledger};
+use crate::{EtcdCluster, ledger};
 
 /// The keys of `storage:` with which an auth server logs in.
 const LOGIN: [&str; 6] = [
@@ -22,13 +22,13 @@ const LOGIN: [&str; 6] = [
     "username",
 ];
 
-impl ScratchSpace for Cluster {
+impl ScratchSpace for EtcdCluster {
     fn create<'a>(
         &'a self,
         name: &'a str,
         mark: &'a str,
         standby: &'a Value,
-    ) -> Fut<'a, ScratchStore> {
+    ) -> BoxedFuture<'a, ScratchStore> {
         Box::pin(async move {
             let marking = Txn::new().and_then([TxnOp::put(ledger::scratch(name), mark, None)]);
             self.write("mark a scratch prefix", marking).await?;
@@ -60,7 +60,7 @@ impl ScratchSpace for Cluster {
         })
     }
 
-    fn marked(&self) -> Fut<'_, Vec<(String, String)>> {
+    fn marked(&self) -> BoxedFuture<'_, Vec<(String, String)>> {
         Box::pin(async {
             let root = ledger::scratch("");
             let answer = self
@@ -78,9 +78,9 @@ impl ScratchSpace for Cluster {
         })
     }
 
-    fn remove<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
+    fn remove<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ()> {
         let prefix = format!("/{name}");
-        let records = ledger::Names::new(&PipelineId::new(name));
+        let records = ledger::LedgerKeys::new(&PipelineId::new(name));
         let all_below = || Some(DeleteOptions::new().with_prefix());
         let removal = Txn::new().and_then([
             TxnOp::delete(records.pipeline(), None),

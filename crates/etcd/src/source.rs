@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use driftless_core::model::Checkpoint;
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Spectator, Tail, TailSpectator};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
 
-use crate::connect::Cluster;
+use crate::connect::EtcdCluster;
 use crate::position;
 use crate::read::KeyReader;
 use crate::watch::{
@@ -21,7 +21,7 @@ pub struct EtcdSource {
 
 impl EtcdSource {
     /// Creates the source for the prefix of this cluster. Connects to nothing yet.
-    pub fn new(cluster: &Cluster) -> Self {
+    pub fn new(cluster: &EtcdCluster) -> Self {
         Self {
             reader: KeyReader::new(cluster),
             shared: Arc::default(),
@@ -32,7 +32,7 @@ impl EtcdSource {
 impl Source for EtcdSource {
     /// Returns the source's newest position. A lease renewal counts as a change, but only the tail's polling finds it.
     /// So this function first waits until the tail has polled its pending leases.
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
             self.shared.raise_target(revision);
@@ -47,11 +47,11 @@ impl Source for EtcdSource {
         })
     }
 
-    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+    fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         Box::pin(TailSpectator::open(self))
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let (cluster, revision) = self.reader.newest().await?;
             Ok(
@@ -62,10 +62,14 @@ impl Source for EtcdSource {
         })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             let tail = watch::tail::open(&self.reader, &self.shared, from, pool).await?;
-            Ok(Box::new(tail) as Box<dyn Tail>)
+            Ok(Box::new(tail) as Box<dyn ChangeStream>)
         })
     }
 

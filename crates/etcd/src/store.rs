@@ -9,13 +9,13 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Layout, Position, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store, between, bounds};
+use driftless_core::model::{ChangeBatch, DataLayout, Position, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange, between, bounds};
 
-use crate::connect::Cluster;
+use crate::connect::EtcdCluster;
 use crate::cut::cuts;
-use crate::options::Role;
+use crate::options::EtcdRole;
 use crate::read::KeyReader;
 
 /// LIMIT: the most ranges of a scan, even if the caller asks for more.
@@ -26,19 +26,19 @@ const SMALLEST_RANGE: u64 = 2_000;
 /// Reads the rows under one prefix of a cluster.
 pub struct EtcdStore {
     reader: KeyReader,
-    table: Arc<Table>,
+    table: Arc<SourceTable>,
 }
 
 impl EtcdStore {
     /// Creates the store for the prefix of this cluster. Connects to nothing yet.
-    pub fn new(cluster: &Cluster) -> Self {
+    pub fn new(cluster: &EtcdCluster) -> Self {
         Self {
             reader: KeyReader::new(cluster),
             table: Arc::default(),
         }
     }
 
-    async fn cut(&self, count: usize) -> Result<Vec<Range>> {
+    async fn cut(&self, count: usize) -> Result<Vec<ScanRange>> {
         let keys = &self.reader.keys;
         let whole = (keys.first(b""), keys.end(b""));
         let ask = |from, end| self.reader.count(from, end);
@@ -58,8 +58,8 @@ impl EtcdStore {
             .collect())
     }
 
-    fn named(&self, name: String) -> Range {
-        Range {
+    fn named(&self, name: String) -> ScanRange {
+        ScanRange {
             name,
             table: Arc::clone(&self.table),
         }
@@ -67,11 +67,11 @@ impl EtcdStore {
 
     async fn fill(
         &self,
-        range: &Range,
+        range: &ScanRange,
         after: &Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Result<Batch> {
+    ) -> Result<ChangeBatch> {
         let keys = &self.reader.keys;
         let (from, to) = bounds_of(&range.name)?;
         let after = after
@@ -106,11 +106,11 @@ impl EtcdStore {
     }
 }
 
-impl Store for EtcdStore {
-    fn begin(&self) -> Fut<'_, ()> {
+impl RowStore for EtcdStore {
+    fn begin(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let options = self.reader.cluster.options();
-            if options.role == Role::Sink {
+            if options.role == EtcdRole::Sink {
                 return Ok(());
             }
             let (from, end) = (self.reader.keys.first(b""), self.reader.keys.end(b""));
@@ -120,7 +120,7 @@ impl Store for EtcdStore {
             )?;
             match counted {
                 // Only a warning: another program owns these keys, and may write the first one later.
-                (0, _) if options.layout == Layout::Raw => {
+                (0, _) if options.layout == DataLayout::Raw => {
                     let (stream, prefix) = (&options.pipeline, &options.prefix);
                     tracing::warn!(
                         pipeline = %stream, ?prefix,
@@ -137,18 +137,18 @@ impl Store for EtcdStore {
         })
     }
 
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async {
             self.reader.newest().await?;
             Ok(vec![Arc::clone(&self.table)])
         })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(self.cut(count))
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
             bounds_of(name)?;
             Ok(self.named(name.to_owned()))
@@ -157,20 +157,20 @@ impl Store for EtcdStore {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
     fn get<'a>(
         &'a self,
-        _: &'a Arc<Table>,
+        _: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let stored: Vec<Vec<u8>> = keys
                 .iter()
@@ -183,14 +183,14 @@ impl Store for EtcdStore {
         })
     }
 
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+    fn frozen(&self) -> BoxedFuture<'_, Option<Box<dyn RowStore>>> {
         Box::pin(async {
             let (_, revision) = self.reader.newest().await?;
             let reader = self.reader.at(Some(revision));
             Ok(Some(Box::new(Self {
                 reader,
                 table: Arc::clone(&self.table),
-            }) as Box<dyn Store>))
+            }) as Box<dyn RowStore>))
         })
     }
 }

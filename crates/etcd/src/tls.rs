@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::tls::{Check, Verifier, certificates};
+use driftless_core::tls::{CertificateVerifier, TlsVerifyMode, certificates};
 use rustls::crypto::aws_lc_rs;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
-use crate::options::{Options, WATCHES};
+use crate::options::{EtcdOptions, WATCHES};
 
 /// LIMIT: the time between two keep-alives. etcd refuses them if they come more often than every five seconds.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ const STREAM_WINDOW: u32 = 2 << 20;
 const MAX_FILE: u64 = 4 << 20;
 
 /// Returns the endpoint of each peer, in the order of the configuration.
-pub(crate) fn endpoints(options: &Options) -> Result<Vec<Endpoint>> {
+pub(crate) fn endpoints(options: &EtcdOptions) -> Result<Vec<Endpoint>> {
     let tls = options.peers.iter().any(|peer| peer.starts_with("https:"));
     let tls = tls
         .then(|| Ok::<_, Error>((settings(options)?, Arc::new(verifier(options)?))))
@@ -37,8 +37,8 @@ pub(crate) fn endpoints(options: &Options) -> Result<Vec<Endpoint>> {
 
 fn endpoint(
     peer: &str,
-    options: &Options,
-    tls: Option<&(ClientTlsConfig, Arc<Verifier>)>,
+    options: &EtcdOptions,
+    tls: Option<&(ClientTlsConfig, Arc<CertificateVerifier>)>,
 ) -> Result<Endpoint> {
     let wrong = |what: &str| Error::config(format!("cannot connect to {peer}: {what}"));
     let endpoint = Endpoint::from_shared(peer.to_owned())
@@ -60,7 +60,7 @@ fn endpoint(
         .map_err(|_| wrong(refused))
 }
 
-fn settings(options: &Options) -> Result<ClientTlsConfig> {
+fn settings(options: &EtcdOptions) -> Result<ClientTlsConfig> {
     let tls = ClientTlsConfig::new().timeout(options.dial_timeout);
     let Some((certificate, key)) = &options.identity else {
         return Ok(tls);
@@ -72,16 +72,26 @@ fn settings(options: &Options) -> Result<ClientTlsConfig> {
     Ok(tls.identity(Identity::from_pem(certificate, key)))
 }
 
-fn verifier(options: &Options) -> Result<Verifier> {
+fn verifier(options: &EtcdOptions) -> Result<CertificateVerifier> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     match &options.authorities {
-        _ if options.insecure => Ok(Verifier::unchecked(&provider)),
+        _ if options.insecure => Ok(CertificateVerifier::unchecked(&provider)),
         Some(path) => {
             let file = format!("tls_ca_file {}", path.display());
             let roots = certificates(&file, &read("tls_ca_file", path)?)?;
-            Verifier::with_roots(Check::ChainAndName, &file, roots, Vec::new(), &provider)
+            CertificateVerifier::with_roots(
+                TlsVerifyMode::ChainAndName,
+                &file,
+                roots,
+                Vec::new(),
+                &provider,
+            )
         }
-        None => Verifier::with_system_roots(Check::ChainAndName, "tls_ca_file", &provider),
+        None => CertificateVerifier::with_system_roots(
+            TlsVerifyMode::ChainAndName,
+            "tls_ca_file",
+            &provider,
+        ),
     }
 }
 

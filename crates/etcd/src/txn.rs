@@ -7,35 +7,39 @@
 use std::collections::{BTreeSet, HashMap};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Changes, Layout, Micros, Op, Row};
+use driftless_core::model::{ChangeOp, ChangeSelection, DataLayout, RowChange, UnixMicros};
 use etcd_client::{DeleteOptions, PutOptions, TxnOp};
 
-use crate::body::Body;
-use crate::grant::{Bucket, bucket};
-use crate::layout::{Keys, OURS};
+use crate::body::EtcdRowBody;
+use crate::grant::{ExpiryBucket, bucket};
+use crate::layout::{EtcdKeyCodec, OURS};
 
 /// What a commit does with one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyWrite<'a> {
     Delete,
-    Put(&'a [u8], Option<Bucket>),
+    Put(&'a [u8], Option<ExpiryBucket>),
 }
 
 /// The changes of a commit, folded so that there is at most one per key.
-pub(crate) struct Folded<'a> {
-    keys: &'a Keys,
+pub(crate) struct CoalescedKeyChanges<'a> {
+    keys: &'a EtcdKeyCodec,
     /// Stored keys, each with what happens to it.
     rows: Vec<(Vec<u8>, KeyWrite<'a>)>,
     /// Whether the commit clears the destination: it deletes all keys of the layout, except those that it writes.
     pub clears: bool,
     /// The buckets of expiry times for which the rows need a lease.
-    pub buckets: BTreeSet<Bucket>,
+    pub buckets: BTreeSet<ExpiryBucket>,
 }
 
-impl<'a> Folded<'a> {
+impl<'a> CoalescedKeyChanges<'a> {
     /// Folds the changes of a commit to at most one per key. `now`: the time of the write, which decides what has
     /// expired.
-    pub(crate) fn of(changes: &'a Changes, keys: &'a Keys, now: Micros) -> Result<Self> {
+    pub(crate) fn of(
+        changes: &'a ChangeSelection,
+        keys: &'a EtcdKeyCodec,
+        now: UnixMicros,
+    ) -> Result<Self> {
         let mut folded = Self {
             keys,
             rows: Vec::new(),
@@ -44,8 +48,8 @@ impl<'a> Folded<'a> {
         };
         let mut index: HashMap<&[u8], usize> = HashMap::with_capacity(changes.len());
         for row in changes.iter() {
-            if row.op == Op::Clear {
-                if keys.layout() == Layout::Raw {
+            if row.op == ChangeOp::Clear {
+                if keys.layout() == DataLayout::Raw {
                     return Err(Error::bug(
                         "cannot write changes: a raw etcd source must not clear the destination",
                     ));
@@ -97,7 +101,7 @@ impl<'a> Folded<'a> {
     /// already deleted all keys.
     pub(crate) fn operations(
         mut self,
-        leases: &HashMap<Bucket, i64>,
+        leases: &HashMap<ExpiryBucket, i64>,
         cleared: bool,
         out: &mut Vec<TxnOp>,
     ) -> Result<()> {
@@ -108,13 +112,14 @@ impl<'a> Folded<'a> {
             }
         }
         for (key, what) in self.rows {
-            let options = |bucket: Option<Bucket>| match bucket.map(|bucket| leases.get(&bucket)) {
-                None => Ok(PutOptions::new()),
-                Some(Some(lease)) => Ok(PutOptions::new().with_lease(*lease)),
-                Some(None) => Err(Error::bug(
-                    "cannot write changes: no lease was granted for a key that expires",
-                )),
-            };
+            let options =
+                |bucket: Option<ExpiryBucket>| match bucket.map(|bucket| leases.get(&bucket)) {
+                    None => Ok(PutOptions::new()),
+                    Some(Some(lease)) => Ok(PutOptions::new().with_lease(*lease)),
+                    Some(None) => Err(Error::bug(
+                        "cannot write changes: no lease was granted for a key that expires",
+                    )),
+                };
             out.push(match what {
                 KeyWrite::Delete => TxnOp::delete(key, None),
                 KeyWrite::Put(value, bucket) => {
@@ -151,18 +156,18 @@ impl<'a> Folded<'a> {
     }
 }
 
-fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<KeyWrite<'a>> {
+fn what<'a>(row: RowChange<'a>, layout: DataLayout, now: UnixMicros) -> Result<KeyWrite<'a>> {
     Ok(match row.op {
-        Op::Delete | Op::Clear => KeyWrite::Delete,
+        ChangeOp::Delete | ChangeOp::Clear => KeyWrite::Delete,
         // An etcd source sends whole rows, and driftless completes the rows of other backends before this.
-        Op::Patch => {
+        ChangeOp::Patch => {
             return Err(Error::bug(
                 "cannot write changes: etcd accepts only whole rows, not patches",
             ));
         }
-        Op::Put => {
-            let body = Body::decode(row.body)?;
-            let unstorable = layout == Layout::Cluster && body.value.is_empty();
+        ChangeOp::Put => {
+            let body = EtcdRowBody::decode(row.body)?;
+            let unstorable = layout == DataLayout::Cluster && body.value.is_empty();
             let delete = unstorable || body.expired(now);
             if delete {
                 KeyWrite::Delete
@@ -173,7 +178,7 @@ fn what<'a>(row: Row<'a>, layout: Layout, now: Micros) -> Result<KeyWrite<'a>> {
     })
 }
 
-fn stored(key: &[u8], keys: &Keys) -> Result<Vec<u8>> {
+fn stored(key: &[u8], keys: &EtcdKeyCodec) -> Result<Vec<u8>> {
     let stored = keys.stored(key);
     if stored.starts_with(OURS) {
         return Err(Error::rejected(
@@ -194,15 +199,15 @@ fn stored(key: &[u8], keys: &Keys) -> Result<Vec<u8>> {
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::Batch;
+    use driftless_core::model::ChangeBatch;
 
     use super::*;
 
-    const NOW: Micros = 1_775_044_800_000_000;
+    const NOW: UnixMicros = 1_775_044_800_000_000;
 
-    fn put(expires: Option<Micros>, value: &[u8]) -> Vec<u8> {
+    fn put(expires: Option<UnixMicros>, value: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        Body {
+        EtcdRowBody {
             expires,
             revision: 0,
             granted: 0,
@@ -212,22 +217,22 @@ mod tests {
         out
     }
 
-    fn changes(rows: &[(Op, &str, Vec<u8>)]) -> Changes {
-        let mut batch = Batch::unpooled();
+    fn changes(rows: &[(ChangeOp, &str, Vec<u8>)]) -> ChangeSelection {
+        let mut batch = ChangeBatch::unpooled();
         let table = batch.table(&Arc::default());
         for (op, key, body) in rows {
             batch.push(*op, false, table, key.as_bytes(), body, 0);
         }
-        Changes::of(&Arc::new(batch))
+        ChangeSelection::of(&Arc::new(batch))
     }
 
-    fn teleport() -> Keys {
-        Keys::new(Layout::Cluster, b"/t/")
+    fn teleport() -> EtcdKeyCodec {
+        EtcdKeyCodec::new(DataLayout::Cluster, b"/t/")
     }
 
-    fn rows(rows: &[(Op, &str, Vec<u8>)]) -> Vec<String> {
+    fn rows(rows: &[(ChangeOp, &str, Vec<u8>)]) -> Vec<String> {
         let (changes, keys) = (changes(rows), teleport());
-        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         folded
             .rows
             .iter()
@@ -239,12 +244,12 @@ mod tests {
     fn last_change_of_each_key_wins() {
         let later = Some(NOW + 7_000_000);
         let all = [
-            (Op::Put, "/a", put(None, b"1")),
-            (Op::Put, "/b", put(None, b"1")),
-            (Op::Delete, "/a", vec![]),
-            (Op::Put, "/b", put(later, b"2")),
-            (Op::Delete, "/c", vec![]),
-            (Op::Put, "/c", put(None, b"3")),
+            (ChangeOp::Put, "/a", put(None, b"1")),
+            (ChangeOp::Put, "/b", put(None, b"1")),
+            (ChangeOp::Delete, "/a", vec![]),
+            (ChangeOp::Put, "/b", put(later, b"2")),
+            (ChangeOp::Delete, "/c", vec![]),
+            (ChangeOp::Put, "/c", put(None, b"3")),
         ];
         let end = bucket(NOW + 7_000_000);
         assert_eq!(
@@ -260,36 +265,36 @@ mod tests {
     #[test]
     fn expired_and_empty_values_are_deleted() {
         let all = [
-            (Op::Put, "/past", put(Some(NOW), b"1")),
-            (Op::Put, "/empty", put(None, b"")),
-            (Op::Put, "/lives", put(Some(NOW + 1), b"1")),
+            (ChangeOp::Put, "/past", put(Some(NOW), b"1")),
+            (ChangeOp::Put, "/empty", put(None, b"")),
+            (ChangeOp::Put, "/lives", put(Some(NOW + 1), b"1")),
         ];
         let end = bucket(NOW + 1);
         let live = format!("/t//lives Put([49], Some({end}))");
         assert_eq!(rows(&all), ["/t//past Delete", "/t//empty Delete", &live]);
         let (changes, keys) = (changes(&all), teleport());
-        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         assert_eq!(folded.buckets.len(), 1);
         let mut out = Vec::new();
         assert!(
             folded.operations(&HashMap::new(), false, &mut out).is_err(),
             "a key that expires must have a lease"
         );
-        let holes = self::changes(&[(Op::Patch, "/a", vec![])]);
-        assert!(Folded::of(&holes, &keys, NOW).is_err());
+        let holes = self::changes(&[(ChangeOp::Patch, "/a", vec![])]);
+        assert!(CoalescedKeyChanges::of(&holes, &keys, NOW).is_err());
     }
 
     #[test]
     fn clear_keeps_only_later_puts() {
         let all = [
-            (Op::Put, "/old", put(None, b"1")),
-            (Op::Clear, "", vec![]),
-            (Op::Put, "/b", put(None, b"2")),
-            (Op::Put, "/a", put(None, b"1")),
-            (Op::Delete, "/c", vec![]),
+            (ChangeOp::Put, "/old", put(None, b"1")),
+            (ChangeOp::Clear, "", vec![]),
+            (ChangeOp::Put, "/b", put(None, b"2")),
+            (ChangeOp::Put, "/a", put(None, b"1")),
+            (ChangeOp::Delete, "/c", vec![]),
         ];
         let (changes, keys) = (changes(&all), teleport());
-        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         assert_eq!(folded.len(), 5);
         let mut out = Vec::new();
         folded.operations(&HashMap::new(), false, &mut out).unwrap();
@@ -299,22 +304,28 @@ mod tests {
         for from in [&b"/t/."[..], b"/t//a\0", b"/t//b\0"] {
             assert!(text.contains(&bytes(from)), "{from:?} of {text}");
         }
-        let folded = Folded::of(&changes, &keys, NOW).unwrap();
+        let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         let mut out = Vec::new();
         folded.operations(&HashMap::new(), true, &mut out).unwrap();
         assert_eq!(out.len(), 2);
-        let raw = Keys::new(Layout::Raw, b"");
-        assert!(Folded::of(&changes, &raw, NOW).is_err());
+        let raw = EtcdKeyCodec::new(DataLayout::Raw, b"");
+        assert!(CoalescedKeyChanges::of(&changes, &raw, NOW).is_err());
     }
 
     #[test]
     fn own_records_are_never_overwritten() {
-        let near = Keys::new(Layout::Raw, b"/drift");
+        let near = EtcdKeyCodec::new(DataLayout::Raw, b"/drift");
         for (key, refused) in [("less/lane/s/0/0/epoch", true), ("wood", false)] {
-            let changes = changes(&[(Op::Put, key, put(None, b"1"))]);
-            assert_eq!(Folded::of(&changes, &near, NOW).is_err(), refused);
+            let changes = changes(&[(ChangeOp::Put, key, put(None, b"1"))]);
+            assert_eq!(
+                CoalescedKeyChanges::of(&changes, &near, NOW).is_err(),
+                refused
+            );
         }
-        let changes = changes(&[(Op::Put, "", put(None, b"1"))]);
-        assert!(Folded::of(&changes, &Keys::new(Layout::Raw, b""), NOW).is_err());
+        let changes = changes(&[(ChangeOp::Put, "", put(None, b"1"))]);
+        assert!(
+            CoalescedKeyChanges::of(&changes, &EtcdKeyCodec::new(DataLayout::Raw, b""), NOW)
+                .is_err()
+        );
     }
 }

@@ -7,20 +7,20 @@ use std::fmt;
 
 /// A version of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Version {
+pub struct EtcdVersion {
     major: u16,
     minor: u16,
     patch: u16,
 }
 
 /// The oldest supported version: it splits large watch answers into fragments, and lets every user ask about leases.
-pub(crate) const OLDEST: Version = Version::new(3, 4, 0);
+pub(crate) const OLDEST: EtcdVersion = EtcdVersion::new(3, 4, 0);
 
 /// The oldest version in which only the role `root` may read a member's status. The restriction exists in 3.5.28 to
 /// 3.5.31, and in 3.6.0 to 3.6.11 (etcd#21663).
-pub(crate) const STATUS_ROOT_ONLY: Version = Version::new(3, 5, 28);
+pub(crate) const STATUS_ROOT_ONLY: EtcdVersion = EtcdVersion::new(3, 5, 28);
 
-impl Version {
+impl EtcdVersion {
     /// Creates the version `major.minor.patch`.
     pub const fn new(major: u16, minor: u16, patch: u16) -> Self {
         Self {
@@ -78,7 +78,7 @@ impl Version {
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for EtcdVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
     }
@@ -118,19 +118,19 @@ const DEFECTS: &[(&[(u16, u16)], &str)] = &[
 mod tests {
     use super::*;
 
-    fn of(text: &str) -> Version {
-        Version::parse(text).unwrap()
+    fn of(text: &str) -> EtcdVersion {
+        EtcdVersion::parse(text).unwrap()
     }
 
     #[test]
     fn versions_are_read_and_ordered() {
-        assert_eq!(of("3.6.16"), Version::new(3, 6, 16));
-        assert_eq!(of("3.6.0-rc.1"), Version::new(3, 6, 0));
-        assert_eq!(of("3.7"), Version::new(3, 7, 0));
+        assert_eq!(of("3.6.16"), EtcdVersion::new(3, 6, 16));
+        assert_eq!(of("3.6.0-rc.1"), EtcdVersion::new(3, 6, 0));
+        assert_eq!(of("3.7"), EtcdVersion::new(3, 7, 0));
         assert_eq!(of("3.4.23").to_string(), "3.4.23");
         assert!(of("3.10.0") > of("3.9.9") && of("3.3.27") < OLDEST);
         for broken in ["", "three", "3", "3.", "3.x.1", "3.4.5.6", "99999.1.1"] {
-            assert_eq!(Version::parse(broken), None, "{broken}");
+            assert_eq!(EtcdVersion::parse(broken), None, "{broken}");
         }
     }
 

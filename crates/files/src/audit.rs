@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Converter, Events, LeftOut, Verdict};
+use driftless_core::convert::{AuditEventCodec, ConversionResult, RowConverter, UnstorableReason};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Event, Micros, Row, Table};
+use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::Offset;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-/// Begins a line that has an [`Origin`].
+/// Begins a line that has an [`EventOrigin`].
 const ORIGIN: &str = r#"{"driftless":"#;
 /// The UUID namespace for the hashes of lines.
 const LINES: Uuid = Uuid::from_u128(0x7be1_03c4_9a52_4f6d_8c17_d2e0_5b39_a4f8);
@@ -25,27 +25,27 @@ const LONGEST: usize = (64 << 10) - 1;
 
 /// What another backend has stored beside an event's fields.
 #[derive(Serialize, Deserialize)]
-struct Origin {
+struct EventOrigin {
     id: String,
     /// Set only if they do not follow from the fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    columns: Option<Columns>,
+    columns: Option<EventColumns>,
 }
 
 /// An event's time, type and session.
-type Columns = (Micros, String, Option<String>);
+type EventColumns = (UnixMicros, String, Option<String>);
 
-fn columns(fields: &Map<String, Value>) -> Option<Columns> {
+fn columns(fields: &Map<String, Value>) -> Option<EventColumns> {
     let time: Timestamp = fields.get("time")?.as_str()?.parse().ok()?;
     Some((
         time.as_microsecond(),
         fields.get("event")?.as_str()?.to_owned(),
-        Event::sid(fields).map(str::to_owned),
+        AuditEvent::sid(fields).map(str::to_owned),
     ))
 }
 
 /// Returns the origin of a line, and the text of its other fields.
-fn origin(line: &[u8]) -> Option<(Origin, &[u8])> {
+fn origin(line: &[u8]) -> Option<(EventOrigin, &[u8])> {
     let rest = line.strip_prefix(ORIGIN.as_bytes())?;
     let mut values = serde_json::Deserializer::from_slice(rest).into_iter();
     Some((
@@ -62,7 +62,7 @@ pub(crate) fn id(line: &[u8]) -> Uuid {
 }
 
 /// Returns the day in UTC, which names a file.
-pub(crate) fn day(time: Micros) -> Option<Date> {
+pub(crate) fn day(time: UnixMicros) -> Option<Date> {
     Some(
         Offset::UTC
             .to_datetime(Timestamp::from_microsecond(time).ok()?)
@@ -72,7 +72,7 @@ pub(crate) fn day(time: Micros) -> Option<Date> {
 }
 
 /// Returns the event in a line, if it holds one.
-pub(crate) fn event(line: &[u8]) -> Option<Event> {
+pub(crate) fn event(line: &[u8]) -> Option<AuditEvent> {
     let (stored, text) = origin(line).map_or_else(
         || (None, line.to_vec()),
         |(origin, rest)| (origin.columns, [b"{", rest].concat()),
@@ -82,7 +82,7 @@ pub(crate) fn event(line: &[u8]) -> Option<Event> {
         .or_else(|| columns(&fields))
         .filter(|(time, ..)| day(*time).is_some())?;
     let text = String::from_utf8(text).ok();
-    Some(Event {
+    Some(AuditEvent {
         time,
         id: id(line),
         kind,
@@ -103,32 +103,32 @@ pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
 }
 
 #[derive(Default)]
-pub(crate) struct EventLines(Arc<Table>);
+pub(crate) struct EventLines(Arc<SourceTable>);
 
-impl Events for EventLines {
-    fn table(&self) -> &Arc<Table> {
+impl AuditEventCodec for EventLines {
+    fn table(&self) -> &Arc<SourceTable> {
         &self.0
     }
 
     /// A log has no shape.
-    fn refuse_other(&self, _: &Table) -> Result<()> {
+    fn refuse_other(&self, _: &SourceTable) -> Result<()> {
         Ok(())
     }
 
-    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
+    fn has_kind(&self, row: RowChange<'_>, kinds: &[&str]) -> bool {
         str::from_utf8(row.body).is_ok_and(|line| kinds.iter().any(|kind| line.contains(kind)))
             && event(row.body).is_some_and(|event| kinds.contains(&&*event.kind))
     }
 
-    fn decode(&self, row: Row<'_>) -> Option<Event> {
+    fn decode(&self, row: RowChange<'_>) -> Option<AuditEvent> {
         event(row.body)
     }
 
-    fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
+    fn encode(&self, event: &AuditEvent) -> Result<(Vec<u8>, Vec<u8>), UnstorableReason> {
         // Teleport searches files by these fields alone.
         let implied = day(event.time)
             .and(columns(&event.fields))
-            .ok_or(LeftOut::Malformed)?;
+            .ok_or(UnstorableReason::Malformed)?;
         let text = event
             .text
             .as_deref()
@@ -141,14 +141,14 @@ impl Events for EventLines {
         let columns = Some((event.time, event.kind.clone(), event.session.clone()))
             .filter(|own| *own != implied);
         if columns.is_some() || Uuid::new_v5(&LINES, line.as_bytes()) != event.id {
-            let origin = serde_json::json!(Origin {
+            let origin = serde_json::json!(EventOrigin {
                 id: event.id.to_string(),
                 columns
             });
             line.replace_range(..1, &format!("{ORIGIN}{origin},"));
         }
         if line.len() > LONGEST {
-            Err(LeftOut::TooLarge)
+            Err(UnstorableReason::TooLarge)
         } else {
             Ok((event.id.into(), line.into()))
         }
@@ -156,30 +156,39 @@ impl Events for EventLines {
 }
 
 /// Copies lines between two folders unchanged.
-impl Converter for EventLines {
-    fn translate(&self, row: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        Ok(self.left_out(row)?.map_or(Verdict::AsIs, Verdict::LeaveOut))
+impl RowConverter for EventLines {
+    fn translate(
+        &self,
+        row: RowChange<'_>,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
+        Ok(self
+            .left_out(row)?
+            .map_or(ConversionResult::AsIs, ConversionResult::LeaveOut))
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(Error::bug(
             "cannot complete a partial row: a log has only whole lines",
         ))
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         Ok(is_same(source.body, sink.body))
     }
 
-    fn expired(&self, row: Row<'_>, from_sink: bool, _: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, from_sink: bool, _: UnixMicros) -> Result<bool> {
         Ok(!from_sink && self.left_out(row)?.is_some())
     }
 
-    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
+    fn left_out(&self, row: RowChange<'_>) -> Result<Option<UnstorableReason>> {
         if row.body.len() > LONGEST {
-            return Ok(Some(LeftOut::TooLarge));
+            return Ok(Some(UnstorableReason::TooLarge));
         }
-        Ok(event(row.body).is_none().then_some(LeftOut::Malformed))
+        Ok(event(row.body)
+            .is_none()
+            .then_some(UnstorableReason::Malformed))
     }
 }
 
@@ -197,19 +206,19 @@ mod tests {
             LINE.as_bytes()
         );
         for other in [
-            Event {
+            AuditEvent {
                 text: None,
                 ..own.clone()
             },
-            Event {
+            AuditEvent {
                 text: Some(format!(" {}", LINE.replace(',', ",\n"))),
                 ..own.clone()
             },
-            Event {
+            AuditEvent {
                 id: Uuid::max(),
                 ..own.clone()
             },
-            Event {
+            AuditEvent {
                 time: 7,
                 session: None,
                 ..own

@@ -6,9 +6,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use driftless_core::entry::Entry;
+use driftless_core::entry::FolderEntry;
 use driftless_core::error::{Error, Result};
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use driftless_core::timing::wall_clock;
 use jiff::civil::{Date, DateTime};
 use rustix::fs::OFlags;
@@ -42,7 +42,7 @@ pub(crate) struct LogFile {
 }
 
 #[derive(Default)]
-pub(crate) struct Listing {
+pub(crate) struct LogFileListing {
     /// Sorted by series and day.
     pub(crate) files: Vec<LogFile>,
     /// Compressed and renamed log files, and links.
@@ -52,7 +52,7 @@ pub(crate) struct Listing {
 /// Runs `work` on a thread that may block.
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Fut<'static, T> {
+) -> BoxedFuture<'static, T> {
     let panicked = |_| Error::bug("cannot use the log files: the task has panicked");
     Box::pin(async move { tokio::task::spawn_blocking(work).await.map_err(panicked)? })
 }
@@ -77,9 +77,9 @@ pub(crate) fn failed(verb: &'static str, path: impl AsRef<Path>) -> impl Fn(io::
     }
 }
 
-pub(crate) fn list(root: &Path) -> Result<Listing> {
+pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
     let (mut found, mut folders, today) = (
-        Listing::default(),
+        LogFileListing::default(),
         vec![String::new()],
         audit::day(wall_clock() + SKEW),
     );
@@ -151,7 +151,7 @@ impl LogFile {
         root: &Path,
         read: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<T> {
-        let file = Entry::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
+        let file = FolderEntry::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
         let read_one_version = |file| {
             let (before, result) = (fingerprint(&file, self.size)?, read(&file)?);
             let rewritten = || io::Error::new(ErrorKind::Interrupted, "it was rewritten meanwhile");
@@ -167,27 +167,31 @@ impl LogFile {
 
     /// Returns the lines of the opened `file` after `offset`, up to the listed size. A last line without its end
     /// counts only if nobody will write there again.
-    pub(crate) fn lines<'f>(&self, mut file: &'f File, offset: u64) -> io::Result<Lines<'f>> {
+    pub(crate) fn lines<'f>(
+        &self,
+        mut file: &'f File,
+        offset: u64,
+    ) -> io::Result<LogLineReader<'f>> {
         file.seek(SeekFrom::Start(offset))?;
         let end = if self.is_closed && !self.name.ends_with(OWN) {
             self.size
         } else {
             end_of_lines(file, self.size)?
         };
-        Ok(Lines {
+        Ok(LogLineReader {
             reader: BufReader::new(file.take(end.saturating_sub(offset))),
             offset,
         })
     }
 }
 
-pub(crate) struct Lines<'f> {
+pub(crate) struct LogLineReader<'f> {
     reader: BufReader<io::Take<&'f File>>,
     /// The offset after the last line that was read.
     pub(crate) offset: u64,
 }
 
-impl Lines<'_> {
+impl LogLineReader<'_> {
     /// Returns the next line that is not empty.
     pub(crate) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         loop {

@@ -13,20 +13,20 @@ use tempfile::NamedTempFile;
 use crate::audit;
 use crate::folder::{LogFile, failed, fingerprint};
 
-pub(crate) struct Index {
+pub(crate) struct LogLineIndex {
     root: PathBuf,
     state_dir: PathBuf,
-    built: Option<Built>,
+    built: Option<BuiltLineIndex>,
 }
 
-struct Built {
+struct BuiltLineIndex {
     database: Connection,
-    files: HashMap<String, Indexed>,
+    files: HashMap<String, IndexedOffset>,
 }
 
 /// How far the index has a file.
 #[derive(Clone, Copy)]
-struct Indexed {
+struct IndexedOffset {
     number: u32,
     offset: u64,
     fingerprint: u64,
@@ -38,7 +38,7 @@ fn unusable(error: rusqlite::Error) -> Error {
     ))
 }
 
-impl Index {
+impl LogLineIndex {
     pub(crate) fn new(root: &Path, state_dir: &Path) -> Self {
         Self {
             root: root.to_owned(),
@@ -56,7 +56,7 @@ impl Index {
     ) -> Result<Vec<Option<Vec<u8>>>> {
         let mut built = match self.built.take() {
             Some(built) if built.fits(&self.root, files, since)? => built,
-            _ => Built::new(&self.state_dir)?,
+            _ => BuiltLineIndex::new(&self.state_dir)?,
         };
         files
             .iter()
@@ -89,7 +89,7 @@ impl Index {
     }
 }
 
-impl Built {
+impl BuiltLineIndex {
     fn new(state_dir: &Path) -> Result<Self> {
         // The file loses its name on return, so that a crash leaves nothing behind.
         let file = NamedTempFile::new_in(state_dir).or_else(|_| NamedTempFile::new());
@@ -145,7 +145,7 @@ impl Built {
                 }
                 offset = lines.offset;
             }
-            io::Result::Ok(Ok(Indexed {
+            io::Result::Ok(Ok(IndexedOffset {
                 number,
                 offset,
                 fingerprint: fingerprint(opened, offset)?,

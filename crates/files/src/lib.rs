@@ -24,14 +24,14 @@ mod store;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Registration;
+use driftless_core::endpoint::BackendRegistration;
 use driftless_core::error::Error;
-use driftless_core::model::Backend;
-pub use settings::Options;
+use driftless_core::model::BackendName;
+pub use settings::LogFolderOptions;
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
-    backend: Backend("files"),
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
+    backend: BackendName("files"),
     aliases: &["file"],
     read: settings::read,
     codec: |_| {

@@ -4,35 +4,41 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    Inspect, PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint,
-    SourceTraits, settings_of,
+    BackendInspector, BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide,
+    SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Finding, Layout, Retention, Unseen};
-use driftless_core::source::Fut;
-use driftless_core::timing::Timing;
-use driftless_core::yaml::Section;
+use driftless_core::model::{
+    CheckFinding, DataLayout, DatasetKind, EventRetention, UncomparedData,
+};
+use driftless_core::source::BoxedFuture;
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::ConfigSection;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::folder::{self, Listing, blocking, end_of_lines};
+use crate::folder::{self, LogFileListing, blocking, end_of_lines};
 use crate::sink::LogSink;
 use crate::source::LogSource;
 use crate::store::LogStore;
 
 /// A folder with audit log files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct LogFolderOptions {
     /// The folder's absolute path.
     pub path: PathBuf,
     /// Whether this is `log` in a `data_dir`, where Teleport searches only the subfolders. In a folder that
     /// `audit_events_uri` names, it searches none.
     pub is_in_data_dir: bool,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
-pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
-    if dataset != Dataset::Audit {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    _: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
+    if dataset != DatasetKind::Audit {
         return Err(keys.wrong("layout", "must be `audit` for log files"));
     }
     let (key, path) = match (keys.text("data_dir")?, keys.text("path")?) {
@@ -51,7 +57,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     if path.is_relative() {
         return Err(keys.wrong(key, "must be an absolute path"));
     }
-    let options = Options {
+    let options = LogFolderOptions {
         path,
         is_in_data_dir: key == "data_dir",
         timing: keys.context.timing,
@@ -59,19 +65,19 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
     keys.finish().map(|()| Arc::new(options) as _)
 }
 
-impl Options {
+impl LogFolderOptions {
     fn place(&self) -> String {
         format!("files {}", self.path.display())
     }
 }
 
-impl Settings for Options {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for LogFolderOptions {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
-        Layout::Raw
+    fn layout(&self) -> DataLayout {
+        DataLayout::Raw
     }
 
     fn is_audit(&self) -> bool {
@@ -79,8 +85,8 @@ impl Settings for Options {
     }
 
     /// Teleport never removes a log file.
-    fn audit_retention(&self) -> Option<Retention> {
-        Some(Retention::Forever)
+    fn audit_retention(&self) -> Option<EventRetention> {
+        Some(EventRetention::Forever)
     }
 
     fn expires_events(&self) -> bool {
@@ -104,12 +110,12 @@ impl Settings for Options {
             .map(PathBuf::from)
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         settings_of(other) == Some(self)
     }
 
     /// A log includes its subfolders.
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         let [one, other] = [self, settings_of(other)?].map(|side| {
             side.path
                 .canonicalize()
@@ -127,7 +133,7 @@ impl Settings for Options {
         }
     }
 
-    fn written_part(&self, _: &dyn Settings) -> String {
+    fn written_part(&self, _: &dyn EndpointSettings) -> String {
         if self.is_in_data_dir {
             ", in a data_dir".into()
         } else {
@@ -136,19 +142,19 @@ impl Settings for Options {
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        let store = LogStore::new(&self.path, Side::Source, &pipeline.state_dir);
+        let store = LogStore::new(&self.path, PipelineSide::Source, &pipeline.state_dir);
         let source = LogSource {
             store: store.clone(),
             pause: self.timing.periods.tick / 4,
         };
         Ok(SourceEndpoint {
-            inspector: Arc::new(Inspector(self.path.clone())),
+            inspector: Arc::new(LogFolderInspector(self.path.clone())),
             ..SourceEndpoint::new(self.place(), Arc::new(source), Arc::new(store))
         })
     }
 
     fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        let store = LogStore::new(&self.path, Side::Sink, &pipeline.state_dir);
+        let store = LogStore::new(&self.path, PipelineSide::Sink, &pipeline.state_dir);
         let sink = LogSink {
             store: store.clone(),
             subfolder: if self.is_in_data_dir {
@@ -167,16 +173,16 @@ impl Settings for Options {
 }
 
 /// Answers questions about the folder of a source.
-struct Inspector(PathBuf);
+struct LogFolderInspector(PathBuf);
 
-impl Inspect for Inspector {
+impl BackendInspector for LogFolderInspector {
     /// A log has none: each machine may mount it elsewhere.
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         let root = self.0.clone();
         blocking(move || folder::list(&root).map(|_| None))
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         let root = self.0.clone();
         blocking(move || {
             let files = folder::list(&root)?.files;
@@ -186,27 +192,27 @@ impl Inspect for Inspector {
             let mebibytes =
                 files.iter().map(|file| file.size).sum::<u64>() as f64 / f64::from(1 << 20);
             Ok(vec![match files.len() {
-                0 => Finding::warning(
+                0 => CheckFinding::warning(
                     format!("{} has no log files", root.display()),
                     "check the path, and its mount",
                 ),
-                count => Finding::note(format!(
+                count => CheckFinding::note(format!(
                     "the log has {count} files, with {mebibytes:.1} MiB"
                 )),
             }])
         })
     }
 
-    fn unseen(&self, _: bool) -> Fut<'_, Vec<Unseen>> {
+    fn unseen(&self, _: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
         let root = self.0.clone();
         blocking(move || {
-            let Listing { files, skipped } = folder::list(&root)?;
+            let LogFileListing { files, skipped } = folder::list(&root)?;
             let mut all = Vec::from_iter(skipped.iter().min().map(|first| {
                 let what = format!(
                     "{} compressed, renamed or linked files are not copied, such as {first:?}",
                     skipped.len()
                 );
-                Unseen::new(
+                UncomparedData::new(
                     what,
                     "make each a plain file with a name such as 2026-04-01.00:00:00.log",
                 )
@@ -217,7 +223,7 @@ impl Inspect for Inspector {
                         "the last line of {:?} has no end yet, and is not copied",
                         file.name
                     );
-                    all.push(Unseen::new(
+                    all.push(UncomparedData::new(
                         what,
                         "if its server has stopped, append a line break",
                     ));

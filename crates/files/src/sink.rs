@@ -6,20 +6,21 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, TryLockError};
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use driftless_core::control::ControlStore;
-use driftless_core::entry::Entry;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::entry::FolderEntry;
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::ledger::{CommitState, Takeover, refuse_if_claimed, refuse_neighbours};
+use driftless_core::ledger::{CommitState, LaneTakeover, refuse_if_claimed, refuse_neighbours};
 use driftless_core::model::{
-    Changes, Claim, Commit, Finding, LaneRecord, Op, PipelineId, PipelineRecord, Table, document,
+    ChangeOp, ChangeSelection, CheckFinding, LaneClaim, LaneCommit, LaneRecord, PipelineId,
+    PipelineRecord, SourceTable, document,
 };
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::Fut;
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::BoxedFuture;
 use rustix::fs::{Access, OFlags};
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +33,7 @@ const RECORDS: &str = ".driftless.json";
 const NEXT_RECORDS: &str = ".driftless.new";
 const LOCK: &str = ".driftless.lock";
 /// LIMIT: a commit syncs one file for each day of its events, so it should be large.
-const LIMITS: Limits = Limits {
+const LIMITS: CommitLimits = CommitLimits {
     changes: 10_000,
     bytes: 4 << 20,
     stage: false,
@@ -40,12 +41,12 @@ const LIMITS: Limits = Limits {
 };
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Records {
+struct LogFolderRecords {
     control: Option<String>,
     pipelines: BTreeMap<String, (PipelineRecord, Vec<LaneRecord>)>,
 }
 
-impl Records {
+impl LogFolderRecords {
     fn pipeline(&self, name: &PipelineId) -> Option<PipelineRecord> {
         self.pipelines
             .get(name.as_str())
@@ -53,21 +54,21 @@ impl Records {
             .map(|(manifest, lanes)| PipelineRecord { lanes, ..manifest })
     }
 
-    fn takeover(&self, claim: &Claim) -> Result<Takeover> {
+    fn takeover(&self, claim: &LaneClaim) -> Result<LaneTakeover> {
         let known = self.pipeline(&claim.pipeline);
         refuse_neighbours(
             claim,
             "the log",
             self.pipelines.keys().filter(|_| known.is_none()),
         )?;
-        Takeover::of(claim, "", known.as_ref(), false)
+        LaneTakeover::of(claim, "", known.as_ref(), false)
     }
 
     /// Returns a lane, if it still has this epoch.
     fn lane(&mut self, pipeline: &PipelineId, lane: u16, epoch: u64) -> Result<&mut LaneRecord> {
         let lost = || {
             Error::new(
-                Fault::StageLost,
+                ErrorKind::StageLost,
                 "cannot write to the log: it has lost the record of the pipeline",
             )
         };
@@ -96,13 +97,13 @@ pub(crate) struct LogSink {
 
 impl LogSink {
     /// Opens or creates a file.
-    fn open(&self, name: &str) -> io::Result<(Entry, File)> {
+    fn open(&self, name: &str) -> io::Result<(FolderEntry, File)> {
         let (entry, flags) = (
-            Entry::make(&self.store.root, name)?,
+            FolderEntry::make(&self.store.root, name)?,
             OFlags::RDWR | OFlags::APPEND,
         );
         let file = entry.create(flags).or_else(|error| {
-            if error.kind() == ErrorKind::AlreadyExists {
+            if error.kind() == io::ErrorKind::AlreadyExists {
                 entry.open(flags)
             } else {
                 Err(error)
@@ -111,15 +112,17 @@ impl LogSink {
         Ok((entry, file))
     }
 
-    fn records(&self) -> Result<Records> {
+    fn records(&self) -> Result<LogFolderRecords> {
         let (mut bytes, path) = (Vec::new(), self.store.root.join(RECORDS));
-        match Entry::find(&self.store.root, RECORDS)
+        match FolderEntry::find(&self.store.root, RECORDS)
             .and_then(|entry| entry.open(OFlags::RDONLY)?.read_to_end(&mut bytes))
         {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Records::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(LogFolderRecords::default());
+            }
             read => read.map_err(failed("read", &path))?,
         };
-        let is_whole = |all: &Records| {
+        let is_whole = |all: &LogFolderRecords| {
             all.pipelines
                 .values()
                 .all(|(one, lanes)| lanes.len() == usize::from(one.scope.lanes))
@@ -129,7 +132,7 @@ impl LogSink {
         records.map_err(|error| error.during(format!("read {}", path.display())))
     }
 
-    fn read(&self) -> Fut<'static, Records> {
+    fn read(&self) -> BoxedFuture<'static, LogFolderRecords> {
         let sink = self.clone();
         blocking(move || sink.records())
     }
@@ -137,7 +140,7 @@ impl LogSink {
     fn lock(&self) -> io::Result<File> {
         if self.was_locked.get().is_some() && !self.store.root.join(LOCK).try_exists()? {
             let gone = "the folder was unmounted or replaced during the run; mount it again, or restart driftless";
-            return Err(io::Error::new(ErrorKind::StaleNetworkFileHandle, gone));
+            return Err(io::Error::new(io::ErrorKind::StaleNetworkFileHandle, gone));
         }
         let (lock, begun) = (self.open(LOCK)?.1, Instant::now());
         self.was_locked.get_or_init(|| ());
@@ -148,7 +151,7 @@ impl LogSink {
                 }
                 Err(TryLockError::WouldBlock) => {
                     return Err(io::Error::new(
-                        ErrorKind::TimedOut,
+                        io::ErrorKind::TimedOut,
                         "another process keeps the log locked; stop it",
                     ));
                 }
@@ -160,8 +163,8 @@ impl LogSink {
     /// Lets `edit` change the records under the lock. Creates the folder if it is missing.
     fn edit<T: Send + 'static>(
         &self,
-        edit: impl FnOnce(&mut Records) -> Result<T> + Send + 'static,
-    ) -> Fut<'static, T> {
+        edit: impl FnOnce(&mut LogFolderRecords) -> Result<T> + Send + 'static,
+    ) -> BoxedFuture<'static, T> {
         let sink = self.clone();
         blocking(move || {
             let (root, failed) = (&sink.store.root, failed("write to", &sink.store.root));
@@ -169,12 +172,12 @@ impl LogSink {
             let mut records = before.clone();
             let result = edit(&mut records)?;
             let write = || {
-                let next = Entry::find(root, NEXT_RECORDS)?;
+                let next = FolderEntry::find(root, NEXT_RECORDS)?;
                 drop(next.remove());
                 let mut file = next.create(OFlags::WRONLY)?;
                 file.write_all(document::encode(&records).as_bytes())
                     .and_then(|()| file.sync_data())?;
-                next.replace(&Entry::find(root, RECORDS)?)
+                next.replace(&FolderEntry::find(root, RECORDS)?)
             };
             if records == before {
                 Ok(result)
@@ -185,11 +188,11 @@ impl LogSink {
     }
 
     /// Appends each event that the log lacks to the file of its day. A log only grows, so deletes have no effect.
-    fn append(&self, changes: &Changes) -> Result<()> {
+    fn append(&self, changes: &ChangeSelection) -> Result<()> {
         let (mut ids, mut events, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
         for row in changes
             .iter()
-            .filter(|row| row.op == Op::Put && seen.insert(row.key))
+            .filter(|row| row.op == ChangeOp::Put && seen.insert(row.key))
         {
             let day = audit::event(row.body).and_then(|event| audit::day(event.time));
             events.push((
@@ -238,18 +241,21 @@ impl LogSink {
 }
 
 impl Sink for LogSink {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         LIMITS
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         Box::pin(async { Ok(self.read().await?.pipeline(pipeline)) })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         let (sink, claim) = (self.clone(), claim.clone());
         self.edit(move |records| {
-            let Takeover { record, lane, .. } = records.takeover(&claim)?;
+            let LaneTakeover { record, lane, .. } = records.takeover(&claim)?;
             records
                 .pipelines
                 .insert(claim.pipeline.to_string(), (record.clone(), record.lanes));
@@ -259,11 +265,16 @@ impl Sink for LogSink {
                 lane: claim.lane,
                 epoch: lane.epoch,
             };
-            Ok((lane, Box::new(writer) as Box<dyn Writer>))
+            Ok((lane, Box::new(writer) as Box<dyn SinkWriter>))
         })
     }
 
-    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        lane: u16,
+        epoch: u64,
+    ) -> BoxedFuture<'a, ()> {
         let (impatient, pipeline) = (
             Self {
                 patience: Duration::ZERO,
@@ -280,17 +291,21 @@ impl Sink for LogSink {
 
     fn preflight<'a>(
         &'a self,
-        claim: &'a Claim,
-        _: &'a [Arc<Table>],
+        claim: &'a LaneClaim,
+        _: &'a [Arc<SourceTable>],
         _: bool,
-    ) -> Fut<'a, Vec<Finding>> {
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
             self.check_writable().await?;
             self.read().await?.takeover(claim).map(|_| Vec::new())
         })
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         let (pipeline, seen) = (pipeline.clone(), seen.clone());
         self.edit(move |records| {
             records
@@ -310,8 +325,8 @@ struct LogWriter {
     epoch: u64,
 }
 
-impl Writer for LogWriter {
-    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl SinkWriter for LogWriter {
+    fn stage<'a>(&'a mut self, _: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             Err(Error::bug(
                 "cannot stage changes: a log has no transactions",
@@ -319,7 +334,7 @@ impl Writer for LogWriter {
         })
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         let (sink, pipeline, lane, epoch) = (
             self.sink.clone(),
             self.pipeline.clone(),
@@ -339,11 +354,11 @@ impl Writer for LogWriter {
 }
 
 impl ControlStore for LogSink {
-    fn load(&self) -> Fut<'_, Option<String>> {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(self.read().await?.control) })
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         let (seen, new) = (seen.map(str::to_owned), new.to_owned());
         self.edit(move |records| {
             Ok((records.control == seen)
@@ -352,7 +367,7 @@ impl ControlStore for LogSink {
         })
     }
 
-    fn check_writable(&self) -> Fut<'_, ()> {
+    fn check_writable(&self) -> BoxedFuture<'_, ()> {
         let root = self.store.root.clone();
         blocking(move || {
             let nearest = root

@@ -10,9 +10,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use driftless_core::tail::TaskTail;
 use driftless_core::timing::wall_clock;
 use jiff::civil::Date;
@@ -24,7 +26,7 @@ use crate::store::LogStore;
 
 /// A point between two lines of a series.
 #[derive(Clone, Copy)]
-struct Bookmark {
+struct LogFilePosition {
     day: Date,
     offset: u64,
     /// When an earlier file of the series was last written. Unlike `earlier`, no removal can make up for its growth.
@@ -34,7 +36,7 @@ struct Bookmark {
     fingerprint: u64,
 }
 
-impl Bookmark {
+impl LogFilePosition {
     fn new(series: &[LogFile], day: Date, file: &File, offset: u64) -> io::Result<Self> {
         let closed = || series.iter().take_while(|file| file.day < day);
         let modified = closed().map(|file| file.modified).max().unwrap_or_default();
@@ -93,13 +95,13 @@ fn each_series(files: &[LogFile]) -> impl Iterator<Item = (PartitionId, &[LogFil
 }
 
 impl Source for LogSource {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         let root = self.store.root.clone();
         blocking(move || {
             let end = |(partition, series): (_, &[LogFile])| {
                 let last = &series[series.len() - 1];
                 let end = last.read(&root, |file| {
-                    Bookmark::new(series, last.day, file, end_of_lines(file, last.size)?)
+                    LogFilePosition::new(series, last.day, file, end_of_lines(file, last.size)?)
                 })?;
                 Ok((partition, end.position()))
             };
@@ -114,22 +116,26 @@ impl Source for LogSource {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.head()
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         let read: HashMap<_, _> = from
             .tail()
             .iter()
-            .filter_map(|(partition, at)| Some((partition.clone(), Bookmark::of(at)?)))
+            .filter_map(|(partition, at)| Some((partition.clone(), LogFilePosition::of(at)?)))
             .collect();
         let sent = read
             .iter()
             .map(|(partition, at)| (partition.clone(), at.position()))
             .collect();
         let (mut follower, pool) = (
-            Follower {
+            LogFileFollower {
                 source: self.clone(),
                 read,
                 sent,
@@ -143,20 +149,20 @@ impl Source for LogSource {
                     drop(out.send(Err(error)).await);
                 }
             };
-            Ok(Box::new(TaskTail::start(follow, || {})) as Box<dyn Tail>)
+            Ok(Box::new(TaskTail::start(follow, || {})) as Box<dyn ChangeStream>)
         })
     }
 }
 
-struct Follower {
+struct LogFileFollower {
     source: LogSource,
     /// How far each series was read. Unlike `sent`, this takes removed files into account.
-    read: HashMap<PartitionId, Bookmark>,
+    read: HashMap<PartitionId, LogFilePosition>,
     sent: Checkpoint,
 }
 
-impl Follower {
-    async fn follow(mut self, pool: &Pool, out: &Sender<Result<Batch>>) -> Result<()> {
+impl LogFileFollower {
+    async fn follow(mut self, pool: &BatchPool, out: &Sender<Result<ChangeBatch>>) -> Result<()> {
         loop {
             let (fill_bytes, mut is_quiet) = (pool.batch_bytes(), true);
             let mut files;
@@ -169,7 +175,7 @@ impl Follower {
                 batch.begin(
                     &partition,
                     self.sent.get(&partition).clone(),
-                    Steps::Ordinal,
+                    PositionStepping::Ordinal,
                 );
                 (batch, self) =
                     blocking(move || Ok((self.fill(&series, batch, fill_bytes)?, self))).await?;
@@ -216,7 +222,9 @@ impl Follower {
                 .find(|file| file.day == day && file.size >= known.offset);
             let file = file
                 .ok_or_else(|| Self::lost(root, &format!("a file of {day} was cut or removed")))?;
-            *known = match file.read(root, |file| Bookmark::new(series, day, file, known.offset))? {
+            *known = match file.read(root, |file| {
+                LogFilePosition::new(series, day, file, known.offset)
+            })? {
                 now if now.fingerprint != known.fingerprint => {
                     return Err(Self::lost(root, &format!("{} was rewritten", file.name)));
                 }
@@ -232,7 +240,12 @@ impl Follower {
         Ok(files)
     }
 
-    fn fill(&mut self, series: &[LogFile], mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
+    fn fill(
+        &mut self,
+        series: &[LogFile],
+        mut batch: ChangeBatch,
+        fill_bytes: usize,
+    ) -> Result<ChangeBatch> {
         let (store, known) = (&self.source.store, self.read.get(&batch.partition).copied());
         let (table, now) = (batch.table(&store.table), wall_clock());
         for file in series
@@ -251,9 +264,16 @@ impl Follower {
                 loop {
                     let line = lines.next()?;
                     line.iter().for_each(|line| {
-                        batch.push(Op::Put, false, table, audit::id(line).as_bytes(), line, now)
+                        batch.push(
+                            ChangeOp::Put,
+                            false,
+                            table,
+                            audit::id(line).as_bytes(),
+                            line,
+                            now,
+                        )
                     });
-                    let reached = Bookmark::new(series, file.day, opened, lines.offset)?;
+                    let reached = LogFilePosition::new(series, file.day, opened, lines.offset)?;
                     if reached.position() > *batch.upto() {
                         batch.resume_at(reached.position());
                     }
@@ -275,8 +295,8 @@ impl Follower {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::endpoint::Side;
-    use driftless_core::error::Fault;
+    use driftless_core::endpoint::PipelineSide;
+    use driftless_core::error::ErrorKind;
 
     use super::*;
 
@@ -285,21 +305,21 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (root, path) = (folder.path(), folder.path().join("2026-04-01.00:00:00.log"));
         let source = LogSource {
-            store: LogStore::new(root, Side::Source, root),
+            store: LogStore::new(root, PipelineSide::Source, root),
             pause: Duration::ZERO,
         };
-        let mut follower = Follower {
+        let mut follower = LogFileFollower {
             source,
             read: HashMap::new(),
             sent: Checkpoint::default(),
         };
         let mut fill_after = |text: &str| {
-            let (files, mut batch) = (follower.list()?, Batch::unpooled());
+            let (files, mut batch) = (follower.list()?, ChangeBatch::unpooled());
             std::fs::write(&path, text).unwrap();
             batch.begin(
                 &partition(&files[0].series),
                 Position::Start,
-                Steps::Ordinal,
+                PositionStepping::Ordinal,
             );
             follower
                 .fill(&files, batch, usize::MAX)
@@ -309,11 +329,11 @@ mod tests {
         assert_eq!(fill_after("one\n").unwrap(), 1);
         assert_eq!(
             fill_after("two\n").unwrap_err().fault(),
-            Fault::PositionLost
+            ErrorKind::PositionLost
         );
 
         let rewritten =
             folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
-        assert_eq!(rewritten.unwrap_err().fault(), Fault::Transient);
+        assert_eq!(rewritten.unwrap_err().fault(), ErrorKind::Transient);
     }
 }

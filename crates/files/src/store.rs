@@ -3,45 +3,49 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Op, Position, Steps, Table, document};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Position, PositionStepping, SourceTable, document,
+};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 use jiff::civil::Date;
 use parking_lot::Mutex;
 
 use crate::audit;
 use crate::folder::{self, LogFile, blocking, failed};
-use crate::index::Index;
+use crate::index::LogLineIndex;
 
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub(crate) root: PathBuf,
-    pub(crate) table: Arc<Table>,
-    side: Side,
-    index: Arc<Mutex<Index>>,
+    pub(crate) table: Arc<SourceTable>,
+    side: PipelineSide,
+    index: Arc<Mutex<LogLineIndex>>,
 }
 
 impl LogStore {
-    pub(crate) fn new(root: &Path, side: Side, state_dir: &Path) -> Self {
+    pub(crate) fn new(root: &Path, side: PipelineSide, state_dir: &Path) -> Self {
         Self {
             root: root.to_owned(),
             table: Arc::default(),
             side,
-            index: Arc::new(Index::new(root, state_dir).into()),
+            index: Arc::new(LogLineIndex::new(root, state_dir).into()),
         }
     }
 
     /// Lists the files; `None` for a destination that does not exist yet.
     fn files(&self) -> Result<Option<Vec<LogFile>>> {
-        if self.side == Side::Sink && !self.root.try_exists().map_err(failed("open", &self.root))? {
+        if self.side == PipelineSide::Sink
+            && !self.root.try_exists().map_err(failed("open", &self.root))?
+        {
             return Ok(None);
         }
         Ok(Some(folder::list(&self.root)?.files))
     }
 
-    /// See [`Index::find`].
+    /// See [`LogLineIndex::find`].
     pub(crate) fn find(&self, since: Date, ids: &[&[u8]]) -> Result<Vec<Option<Vec<u8>>>> {
         self.index
             .lock()
@@ -49,13 +53,18 @@ impl LogStore {
     }
 
     /// Reads a page. A row's cursor is the name of its file, and the offset after its line.
-    fn page(&self, after: &Position, mut batch: Batch, fill_bytes: usize) -> Result<Batch> {
+    fn page(
+        &self,
+        after: &Position,
+        mut batch: ChangeBatch,
+        fill_bytes: usize,
+    ) -> Result<ChangeBatch> {
         let cursor = String::from_utf8_lossy(after.boundary().unwrap_or_default());
         let (name, offset) = cursor.rsplit_once('+').unwrap_or(("", "0"));
         let offset = offset.parse().map_err(|_| document::damaged())?;
         let (mut files, table) = (self.files()?.unwrap_or_default(), batch.table(&self.table));
         files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        batch.steps = Steps::Cursor;
+        batch.steps = PositionStepping::Cursor;
         for file in files.iter().filter(|file| *file.name >= *name) {
             let last = file.read(&self.root, |opened| {
                 let mut lines = file.lines(opened, if file.name == name { offset } else { 0 })?;
@@ -83,19 +92,19 @@ impl LogStore {
     }
 }
 
-impl Store for LogStore {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for LogStore {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         let store = self.clone();
         blocking(move || Ok(Vec::from_iter(store.files()?.map(|_| store.table))))
     }
 
-    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async {
             Ok(self
                 .tables()
                 .await?
                 .into_iter()
-                .map(|table| Range {
+                .map(|table| ScanRange {
                     name: "lines".into(),
                     table,
                 })
@@ -103,9 +112,9 @@ impl Store for LogStore {
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async {
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::clone(&self.table),
             })
@@ -114,21 +123,21 @@ impl Store for LogStore {
 
     fn scan<'a>(
         &'a self,
-        _: &'a Range,
+        _: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (store, after) = (self.clone(), after.clone());
         blocking(move || store.page(&after, batch, fill_bytes))
     }
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (store, table, keys) = (
             self.clone(),
             batch.table(table),
@@ -141,7 +150,7 @@ impl Store for LogStore {
             ids.dedup();
             for (id, line) in ids.iter().zip(store.find(Date::MIN, &ids)?) {
                 line.iter()
-                    .for_each(|line| batch.push(Op::Put, false, table, id, line, 0));
+                    .for_each(|line| batch.push(ChangeOp::Put, false, table, id, line, 0));
             }
             Ok(batch)
         })

@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Converter, Events, LeftOut, Verdict};
+use driftless_core::convert::{AuditEventCodec, ConversionResult, RowConverter, UnstorableReason};
 use driftless_core::error::Result;
-use driftless_core::model::{Event, Micros, Row, Table};
+use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use uuid::Uuid;
 
 use crate::api::value::ValueType::{IntegerValue, StringValue};
-use crate::body::{CREATED, Fields, KIND, LARGEST, SECOND};
+use crate::body::{CREATED, DocumentFields, KIND, LARGEST, SECOND};
 use crate::convert::no_patches;
 
 /// For an event outside a session, Teleport stores a random UUID here, and driftless the event's id.
@@ -21,25 +21,25 @@ const FIELDS: &str = "fields";
 const ORIGIN: &str = "driftlessOrigin";
 
 #[derive(Default)]
-pub(crate) struct EventDocuments(Arc<Table>);
+pub(crate) struct EventDocuments(Arc<SourceTable>);
 
-impl Events for EventDocuments {
-    fn table(&self) -> &Arc<Table> {
+impl AuditEventCodec for EventDocuments {
+    fn table(&self) -> &Arc<SourceTable> {
         &self.0
     }
 
     /// A collection has no shape.
-    fn refuse_other(&self, _: &Table) -> Result<()> {
+    fn refuse_other(&self, _: &SourceTable) -> Result<()> {
         Ok(())
     }
 
-    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
-        Fields::decode(row.body)
+    fn has_kind(&self, row: RowChange<'_>, kinds: &[&str]) -> bool {
+        DocumentFields::decode(row.body)
             .is_ok_and(|stored| stored.text(KIND).is_some_and(|kind| kinds.contains(&kind)))
     }
 
-    fn decode(&self, row: Row<'_>) -> Option<Event> {
-        let stored = Fields::decode(row.body).ok()?;
+    fn decode(&self, row: RowChange<'_>) -> Option<AuditEvent> {
+        let stored = DocumentFields::decode(row.body).ok()?;
         let (text, created) = (
             stored.text(FIELDS)?,
             stored.integer(CREATED)?.checked_mul(SECOND)?,
@@ -52,12 +52,15 @@ impl Events for EventDocuments {
                     .text(SESSION)
                     .filter(|session| session.as_bytes() != row.key),
             ),
-            None => (Event::time_within(&fields, created), Event::sid(&fields)),
+            None => (
+                AuditEvent::time_within(&fields, created),
+                AuditEvent::sid(&fields),
+            ),
         };
         let id = Uuid::try_parse_ascii(row.key)
             .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, row.key));
         let (kind, session) = (stored.text(KIND)?.to_owned(), session.map(str::to_owned));
-        Some(Event {
+        Some(AuditEvent {
             time,
             id,
             kind,
@@ -69,22 +72,22 @@ impl Events for EventDocuments {
         })
     }
 
-    fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
+    fn encode(&self, event: &AuditEvent) -> Result<(Vec<u8>, Vec<u8>), UnstorableReason> {
         let (id, created) = (event.id.to_string(), event.time.div_euclid(SECOND));
         let text = event
             .text
             .clone()
             .map_or_else(|| serde_json::to_string(&event.fields), Ok);
         let implied = (
-            Event::time_within(&event.fields, created * SECOND),
-            Event::sid(&event.fields),
+            AuditEvent::time_within(&event.fields, created * SECOND),
+            AuditEvent::sid(&event.fields),
         );
         let index = event
             .fields
             .get("ei")
             .and_then(serde_json::Value::as_i64)
             .filter(|index| *index != 0);
-        let body = Fields::default()
+        let body = DocumentFields::default()
             .with(
                 SESSION,
                 StringValue(event.session.as_ref().unwrap_or(&id).clone()),
@@ -93,7 +96,10 @@ impl Events for EventDocuments {
             .with(KIND, StringValue(event.kind.clone()))
             .with("eventNamespace", StringValue("default".into()))
             .with(CREATED, IntegerValue(created))
-            .with(FIELDS, StringValue(text.map_err(|_| LeftOut::Malformed)?))
+            .with(
+                FIELDS,
+                StringValue(text.map_err(|_| UnstorableReason::Malformed)?),
+            )
             .with(
                 ORIGIN,
                 (implied != (event.time, event.session.as_deref()))
@@ -101,7 +107,7 @@ impl Events for EventDocuments {
             )
             .encode();
         if body.len() > LARGEST {
-            Err(LeftOut::TooLarge)
+            Err(UnstorableReason::TooLarge)
         } else {
             Ok((id.into_bytes(), body))
         }
@@ -109,21 +115,26 @@ impl Events for EventDocuments {
 }
 
 /// Copies events between two collections unchanged.
-impl Converter for EventDocuments {
-    fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        Ok(Verdict::AsIs)
+impl RowConverter for EventDocuments {
+    fn translate(
+        &self,
+        _: RowChange<'_>,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
+        Ok(ConversionResult::AsIs)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(no_patches())
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         Ok(source.body == sink.body)
     }
 
     /// A document holds no expiry: auth servers delete old events.
-    fn expired(&self, _: Row<'_>, _: bool, _: Micros) -> Result<bool> {
+    fn expired(&self, _: RowChange<'_>, _: bool, _: UnixMicros) -> Result<bool> {
         Ok(false)
     }
 }

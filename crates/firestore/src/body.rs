@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use prost::Message as _;
 use prost_types::Timestamp;
 
@@ -16,7 +16,7 @@ use crate::api::value::ValueType::{
 };
 use crate::api::{Document, MapValue, Value};
 
-pub(crate) const SECOND: Micros = 1_000_000;
+pub(crate) const SECOND: UnixMicros = 1_000_000;
 pub(crate) const KEY: &str = "key";
 pub(crate) const VALUE: &str = "value";
 pub(crate) const EXPIRES: &str = "expires";
@@ -32,9 +32,9 @@ pub(crate) const LARGEST: usize = (1 << 20) - (4 << 10);
 
 /// The fields of a document. They have no `Debug`, because they hold private keys.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct Fields(pub(crate) BTreeMap<String, Value>);
+pub(crate) struct DocumentFields(pub(crate) BTreeMap<String, Value>);
 
-impl Fields {
+impl DocumentFields {
     pub(crate) fn decode(body: &[u8]) -> Result<Self> {
         let map = MapValue::decode(body)
             .map_err(|_| Error::corrupt("cannot read a row of Firestore: it is damaged"))?;
@@ -91,12 +91,12 @@ impl Fields {
 
 /// The documents of a collection that belong to a side. One collection may hold both (teleport#4142).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Contents {
+pub(crate) enum CollectionContents {
     State,
     Events,
 }
 
-impl Contents {
+impl CollectionContents {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::State => "state",
@@ -114,7 +114,7 @@ impl Contents {
         }
     }
 
-    /// The inverse of [`Contents::id`].
+    /// The inverse of [`CollectionContents::id`].
     pub(crate) fn key(self, id: &str) -> Option<Vec<u8>> {
         match self {
             Self::State => BASE64_URL_SAFE.decode(id).ok(),
@@ -124,7 +124,10 @@ impl Contents {
 
     /// Returns the key and the body of a document; `None` if it is something else.
     pub(crate) fn row(self, document: Document) -> Option<(Vec<u8>, Vec<u8>)> {
-        let (key, mut fields) = (self.key(id_of(&document.name))?, Fields(document.fields));
+        let (key, mut fields) = (
+            self.key(id_of(&document.name))?,
+            DocumentFields(document.fields),
+        );
         if self == Self::Events {
             return fields.text(KIND).is_some().then(|| (key, fields.encode()));
         }
@@ -146,8 +149,8 @@ impl Contents {
     }
 
     /// Returns the fields of the document that stores a row.
-    pub(crate) fn fields(self, key: &[u8], body: &[u8]) -> Result<Fields> {
-        let fields = Fields::decode(body)?;
+    pub(crate) fn fields(self, key: &[u8], body: &[u8]) -> Result<DocumentFields> {
+        let fields = DocumentFields::decode(body)?;
         Ok(if self == Self::State {
             fields.with(KEY, BytesValue(key.to_vec()))
         } else {
@@ -170,13 +173,13 @@ pub(crate) fn id_of(name: &str) -> &str {
 }
 
 /// Converts a time. Those of Firestore are whole microseconds.
-pub(crate) fn micros(time: Timestamp) -> Micros {
+pub(crate) fn micros(time: Timestamp) -> UnixMicros {
     time.seconds
         .saturating_mul(SECOND)
         .saturating_add(i64::from(time.nanos / 1_000))
 }
 
-pub(crate) fn timestamp(at: Micros) -> Timestamp {
+pub(crate) fn timestamp(at: UnixMicros) -> Timestamp {
     Timestamp {
         seconds: at.div_euclid(SECOND),
         nanos: at.rem_euclid(SECOND) as i32 * 1_000,

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result, root_cause};
-use driftless_core::model::Micros;
+use driftless_core::error::{Error, ErrorKind, Result, root_cause};
+use driftless_core::model::UnixMicros;
 use futures_util::Stream;
 use google_cloud_auth::credentials::{self, AccessTokenCredentials};
 use prost_types::Timestamp;
@@ -19,9 +19,9 @@ use crate::api::firestore_client::FirestoreClient;
 use crate::api::precondition::ConditionType;
 use crate::api::structured_aggregation_query::{Aggregation, aggregation};
 use crate::api::{self, Document, Write};
-use crate::body::{Fields, micros, timestamp};
-use crate::query::Query;
-use crate::settings::{Options, RECORDS};
+use crate::body::{DocumentFields, micros, timestamp};
+use crate::query::FirestoreQuery;
+use crate::settings::{FirestoreOptions, RECORDS};
 
 const SERVICE: &str = "https://firestore.googleapis.com";
 /// LIMIT: bytes in flight on one connection. It exceeds what all its calls may hold, 2 MiB each, so that a query which
@@ -31,20 +31,20 @@ const READ: &str = "read documents";
 
 /// A collection. Clones share one connection, which is opened at the first call.
 #[derive(Clone)]
-pub(crate) struct Client(Arc<(Options, OnceCell<Connection>)>);
+pub(crate) struct CollectionClient(Arc<(FirestoreOptions, OnceCell<FirestoreConnection>)>);
 
-struct Connection {
+struct FirestoreConnection {
     channel: Channel,
     /// An emulator needs none.
     credentials: Option<AccessTokenCredentials>,
 }
 
-impl Client {
-    pub(crate) fn new(options: &Options) -> Self {
+impl CollectionClient {
+    pub(crate) fn new(options: &FirestoreOptions) -> Self {
         Self(Arc::new((options.clone(), OnceCell::new())))
     }
 
-    pub(crate) fn options(&self) -> &Options {
+    pub(crate) fn options(&self) -> &FirestoreOptions {
         &self.0.0
     }
 
@@ -82,7 +82,7 @@ impl Client {
     }
 
     /// Returns a time of the service that is later than every commit so far. Costs one read.
-    pub(crate) async fn now(&self) -> Result<Micros> {
+    pub(crate) async fn now(&self) -> Result<UnixMicros> {
         self.get(vec![self.absent()], None)
             .await?
             .1
@@ -93,8 +93,8 @@ impl Client {
     pub(crate) async fn get(
         &self,
         documents: Vec<String>,
-        at: Option<Micros>,
-    ) -> Result<(Vec<Document>, Option<Micros>)> {
+        at: Option<UnixMicros>,
+    ) -> Result<(Vec<Document>, Option<UnixMicros>)> {
         let (mut found, mut read_time, count) = (Vec::new(), None, documents.len());
         if count == 0 {
             return Ok((found, read_time));
@@ -134,7 +134,11 @@ impl Client {
         Ok(self.get(vec![name], None).await?.0.pop())
     }
 
-    pub(crate) async fn query(&self, query: Query, at: Option<Micros>) -> Result<Documents> {
+    pub(crate) async fn query(
+        &self,
+        query: FirestoreQuery,
+        at: Option<UnixMicros>,
+    ) -> Result<DocumentStream> {
         let request = api::RunQueryRequest {
             parent: self.root(),
             query_type: Some(api::run_query_request::QueryType::StructuredQuery(query.0)),
@@ -148,7 +152,7 @@ impl Client {
                 api.run_query(request).await
             })
             .await?;
-        Ok(Documents {
+        Ok(DocumentStream {
             client: self.clone(),
             answers,
             read_time: None,
@@ -156,7 +160,7 @@ impl Client {
     }
 
     /// Counts documents. Costs one read for each thousand.
-    pub(crate) async fn count(&self, query: Query, at: Option<Micros>) -> Result<i64> {
+    pub(crate) async fn count(&self, query: FirestoreQuery, at: Option<UnixMicros>) -> Result<i64> {
         use api::run_aggregation_query_request::{ConsistencySelector, QueryType};
         let operator = Some(aggregation::Operator::Count(aggregation::Count::default()));
         let request = api::RunAggregationQueryRequest {
@@ -183,7 +187,7 @@ impl Client {
         while let Some(answer) = self.answer(READ, answers.message()).await? {
             if let Some(count) = answer
                 .result
-                .and_then(|result| Fields(result.aggregate_fields).integer("count"))
+                .and_then(|result| DocumentFields(result.aggregate_fields).integer("count"))
             {
                 return Ok(count);
             }
@@ -239,7 +243,7 @@ impl Client {
         let connection = self
             .0
             .1
-            .get_or_try_init(|| async { Connection::new(self.options()) })
+            .get_or_try_init(|| async { FirestoreConnection::new(self.options()) })
             .await
             .map_err(failed)?;
         let token = connection
@@ -283,14 +287,14 @@ impl Client {
     }
 
     pub(crate) fn fault(&self, attempt: &str, status: &Status) -> Error {
-        let Options {
+        let FirestoreOptions {
             project, database, ..
         } = self.options();
         let error = match (std::error::Error::source(status), status.code()) {
             (Some(transport), _) => Error::transient(root_cause(transport)),
             (_, Code::DeadlineExceeded) => Error::transient("it does not answer"),
             (_, Code::ResourceExhausted) => Error::new(
-                Fault::Throttled(Duration::from_secs(1)),
+                ErrorKind::Throttled(Duration::from_secs(1)),
                 "a quota is used up",
             ),
             (_, Code::Unauthenticated) => {
@@ -323,8 +327,8 @@ impl Client {
     }
 }
 
-impl Connection {
-    fn new(options: &Options) -> Result<Self> {
+impl FirestoreConnection {
+    fn new(options: &FirestoreOptions) -> Result<Self> {
         let (endpoint, credentials) = match &options.endpoint {
             Some(emulator) => (Endpoint::from_shared(format!("http://{emulator}")), None),
             None => (
@@ -397,14 +401,14 @@ fn find_credentials(file: Option<&Path>) -> Result<AccessTokenCredentials> {
 }
 
 /// The answer to a query, as it arrives.
-pub(crate) struct Documents {
-    client: Client,
+pub(crate) struct DocumentStream {
+    client: CollectionClient,
     answers: Streaming<api::RunQueryResponse>,
     /// When the last document was read.
-    pub(crate) read_time: Option<Micros>,
+    pub(crate) read_time: Option<UnixMicros>,
 }
 
-impl Documents {
+impl DocumentStream {
     pub(crate) async fn next(&mut self) -> Result<Option<Document>> {
         while let Some(answer) = self.client.answer(READ, self.answers.message()).await? {
             self.read_time = answer.read_time.map(micros);
@@ -417,7 +421,7 @@ impl Documents {
 }
 
 /// Creates or replaces a document.
-pub(crate) fn put(name: String, fields: Fields) -> Write {
+pub(crate) fn put(name: String, fields: DocumentFields) -> Write {
     let document = Document {
         name,
         fields: fields.0,
@@ -430,7 +434,7 @@ pub(crate) fn put(name: String, fields: Fields) -> Write {
 }
 
 /// Sets these fields of a document, and keeps its others.
-pub(crate) fn patch(name: String, fields: Fields) -> Write {
+pub(crate) fn patch(name: String, fields: DocumentFields) -> Write {
     let update_mask = Some(api::DocumentMask {
         field_paths: fields.0.keys().cloned().collect(),
     });

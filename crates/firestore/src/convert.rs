@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use driftless_core::convert::{Bodies, Codec, LeftOut};
+use driftless_core::convert::{ItemBodyEditor, ItemCodec, UnstorableReason};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros, Row};
+use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
 use crate::api::value::ValueType::{BytesValue, IntegerValue, StringValue};
 use crate::body::{
-    Contents, EXPIRES, Fields, LARGEST, LONGEST_KEY, REVISION, REVISION_PREFIX, SECOND, VALUE,
-    prefixed,
+    CollectionContents, DocumentFields, EXPIRES, LARGEST, LONGEST_KEY, REVISION, REVISION_PREFIX,
+    SECOND, VALUE, prefixed,
 };
 
 /// Nanoseconds in the unit of `expires`.
@@ -17,10 +17,10 @@ const UNIT: i128 = 1_000_000_000;
 
 pub(crate) struct ItemDocuments;
 
-impl Codec for ItemDocuments {
-    fn item(&self, row: Row<'_>) -> Result<Item> {
-        let mut fields = Fields::decode(row.body)?;
-        Ok(Item {
+impl ItemCodec for ItemDocuments {
+    fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
+        let mut fields = DocumentFields::decode(row.body)?;
+        Ok(BackendItem {
             value: fields
                 .take_bytes(VALUE)
                 .ok_or_else(|| Error::corrupt("cannot read an item: its value has no bytes"))?,
@@ -31,13 +31,19 @@ impl Codec for ItemDocuments {
         })
     }
 
-    fn encode(&self, row: Row<'_>, item: &Item, now: Micros, out: &mut Vec<u8>) -> Result<()> {
+    fn encode(
+        &self,
+        row: RowChange<'_>,
+        item: &BackendItem,
+        now: UnixMicros,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         let expires = item
             .expires
             .map(|at| i64::try_from((at + UNIT - 1).div_euclid(UNIT)).unwrap_or(i64::MAX));
         let revision =
             Some(String::from_utf8_lossy(&item.revision)).filter(|revision| !revision.is_empty());
-        let fields = Fields::default()
+        let fields = DocumentFields::default()
             .with(VALUE, BytesValue(item.value.clone()))
             .with(EXPIRES, expires.map(IntegerValue))
             .with(
@@ -52,15 +58,15 @@ impl Codec for ItemDocuments {
         Ok(())
     }
 
-    fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
         Ok(self.item(row)?.expired(now))
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         Ok(self.item(source)? == self.item(sink)?)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(no_patches())
     }
 
@@ -68,14 +74,14 @@ impl Codec for ItemDocuments {
         UNIT
     }
 
-    fn may_leave_out(&self, row: Row<'_>) -> bool {
+    fn may_leave_out(&self, row: RowChange<'_>) -> bool {
         row.body.len() > LARGEST || !(1..=LONGEST_KEY).contains(&row.key.len())
     }
 
-    fn left_out(&self, key: &[u8], item: &Item) -> Result<Option<LeftOut>> {
-        let is_too_large =
-            item.value.len() + item.revision.len() > LARGEST || Contents::State.id(key).is_none();
-        Ok(is_too_large.then_some(LeftOut::TooLarge))
+    fn left_out(&self, key: &[u8], item: &BackendItem) -> Result<Option<UnstorableReason>> {
+        let is_too_large = item.value.len() + item.revision.len() > LARGEST
+            || CollectionContents::State.id(key).is_none();
+        Ok(is_too_large.then_some(UnstorableReason::TooLarge))
     }
 
     fn holds_revision(&self, revision: &[u8]) -> bool {
@@ -83,26 +89,26 @@ impl Codec for ItemDocuments {
     }
 }
 
-impl Bodies for ItemDocuments {
-    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
+impl ItemBodyEditor for ItemDocuments {
+    fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
         Ok(Some(self.item(row)?.expires.is_some()))
     }
 
-    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+    fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
         Ok(Some(self.item(row)?.value.into()))
     }
 
     /// The body does not contain the key, so a new key does not change it.
     fn rewrite(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         _: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
     ) -> Result<bool> {
         let Some(value) = value else { return Ok(false) };
         out.extend(
-            Fields::decode(row.body)?
+            DocumentFields::decode(row.body)?
                 .with(VALUE, BytesValue(value.to_vec()))
                 .encode(),
         );

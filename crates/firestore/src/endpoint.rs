@@ -4,22 +4,24 @@ use std::sync::Arc;
 
 use driftless_core::conditional::ConditionalSink;
 use driftless_core::control::ControlStore as _;
-use driftless_core::convert::Largest;
+use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
-    Capacity, Facts, Inspect, PipelineOptions, Registration, Settings, SinkEndpoint,
-    SourceEndpoint, SourceTraits, settings_of,
+    BackendInspector, BackendRegistration, EndpointSettings, ItemCapacity, PipelineOptions,
+    SideSummary, SinkEndpoint, SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Layout, Retention, Table, Unseen};
-use driftless_core::source::Fut;
+use driftless_core::model::{
+    CheckFinding, DataLayout, EventRetention, SourceTable, UncomparedData,
+};
+use driftless_core::source::BoxedFuture;
 use driftless_core::timing::wall_clock;
 use serde_json::Value;
 
-use crate::body::{Contents, SECOND};
-use crate::client::Client;
-use crate::query::Query;
-use crate::settings::{DEFAULT_DATABASE, Options};
-use crate::sink::Collection;
+use crate::body::{CollectionContents, SECOND};
+use crate::client::CollectionClient;
+use crate::query::FirestoreQuery;
+use crate::settings::{DEFAULT_DATABASE, FirestoreOptions};
+use crate::sink::FirestoreCheckpointStore;
 use crate::source::FirestoreSource;
 use crate::store::FirestoreStore;
 
@@ -38,16 +40,16 @@ const EVENT_INDEXES: &[&str] = &[
     "eventNamespace eventType sessionID createdAt __name__",
 ];
 
-impl Settings for Options {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for FirestoreOptions {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         if self.is_audit {
-            Layout::Raw
+            DataLayout::Raw
         } else {
-            Layout::Cluster
+            DataLayout::Cluster
         }
     }
 
@@ -55,7 +57,7 @@ impl Settings for Options {
         self.is_audit
     }
 
-    fn audit_retention(&self) -> Option<Retention> {
+    fn audit_retention(&self) -> Option<EventRetention> {
         self.retention
     }
 
@@ -76,12 +78,12 @@ impl Settings for Options {
             .then(|| format!("firestore://{}?{}", self.collection, query.finish()))
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         settings_of(other) == Some(self)
     }
 
     /// State and events may share a collection.
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         (self.identity() == settings_of::<Self>(other)?.identity()).then_some("collection")
     }
 
@@ -118,13 +120,13 @@ impl Settings for Options {
     }
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-        let client = Client::new(self);
+        let client = CollectionClient::new(self);
         let (source, store) = (
             FirestoreSource::new(&client, pipeline.memory),
             FirestoreStore::new(&client),
         );
         Ok(SourceEndpoint {
-            inspector: Arc::new(Inspector {
+            inspector: Arc::new(FirestoreInspector {
                 client,
                 is_sink: false,
             }),
@@ -133,21 +135,21 @@ impl Settings for Options {
     }
 
     fn open_sink(&self, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-        let client = Client::new(self);
-        let sink = ConditionalSink::<Collection>::new(Collection {
+        let client = CollectionClient::new(self);
+        let sink = ConditionalSink::<FirestoreCheckpointStore>::new(FirestoreCheckpointStore {
             client: client.clone(),
             pipeline: pipeline.name.to_owned(),
         });
         Ok(SinkEndpoint {
             control: Some(Arc::new(client.clone())),
             part: self.collection.clone(),
-            capacity: Some(Capacity {
+            capacity: Some(ItemCapacity {
                 limit: "Firestore accepts documents of at most 1 MiB, with keys of at most 1125 bytes",
-                largest: Largest::default(),
+                largest: ItemSizeLimit::default(),
                 write_units: None,
                 unit_price: None,
             }),
-            inspector: Arc::new(Inspector {
+            inspector: Arc::new(FirestoreInspector {
                 client: client.clone(),
                 is_sink: true,
             }),
@@ -160,7 +162,7 @@ impl Settings for Options {
     }
 }
 
-impl Options {
+impl FirestoreOptions {
     fn named_database(&self) -> Option<&str> {
         Some(self.database.as_str()).filter(|database| *database != DEFAULT_DATABASE)
     }
@@ -186,29 +188,32 @@ impl Options {
     }
 }
 
-struct Inspector {
-    client: Client,
+struct FirestoreInspector {
+    client: CollectionClient,
     is_sink: bool,
 }
 
-impl Inspector {
-    async fn source_findings(&self) -> Result<Vec<Finding>> {
+impl FirestoreInspector {
+    async fn source_findings(&self) -> Result<Vec<CheckFinding>> {
         let options = self.client.options();
-        let count = self.client.count(Query::rows(options), None).await?;
+        let count = self
+            .client
+            .count(FirestoreQuery::rows(options), None)
+            .await?;
         let (when, count) = if options.is_audit {
             ("a snapshot", count)
         } else {
             ("each start", 3 * count)
         };
         let idle = READ * MONTH * 2.0 / options.timing.periods.tick.as_secs_f64();
-        Ok(vec![Finding::note(format!(
+        Ok(vec![CheckFinding::note(format!(
             "{when} reads about {count} documents, at ${:.2} a million; then each change is one read, and measuring the lag \
              costs about ${idle:.0} a month",
             READ * 1e6
         ))])
     }
 
-    async fn sink_findings(&self) -> Result<Vec<Finding>> {
+    async fn sink_findings(&self) -> Result<Vec<CheckFinding>> {
         self.client.check_writable().await?;
         let options = self.client.options();
         let indexes = if options.is_audit {
@@ -221,7 +226,7 @@ impl Inspector {
         let roles = "driftless needs roles/datastore.user; auth servers also need roles/datastore.indexAdmin";
         let commands = indexes
             .iter()
-            .map(|fields| Finding::note(options.index_command(fields)));
+            .map(|fields| CheckFinding::note(options.index_command(fields)));
         let cost = format!(
             "the replica costs about ${:.0} a month, and ${:.0} to ${:.0} more for each change a second",
             WRITE * MONTH / options.timing.periods.idle_commit.as_secs_f64(),
@@ -229,9 +234,9 @@ impl Inspector {
             WRITE * MONTH * 2.0
         );
         Ok([
-            Finding::info(cost),
-            Finding::info(why),
-            Finding::note(roles),
+            CheckFinding::info(cost),
+            CheckFinding::info(why),
+            CheckFinding::note(roles),
         ]
         .into_iter()
         .chain(commands)
@@ -239,49 +244,53 @@ impl Inspector {
     }
 }
 
-impl Inspect for Inspector {
-    fn identity(&self) -> Fut<'_, Option<String>> {
+impl BackendInspector for FirestoreInspector {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(Some(self.client.options().identity())) })
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
             let found = if self.is_sink {
                 self.sink_findings().await
             } else {
                 self.source_findings().await
             };
-            Ok(found.unwrap_or_else(|error| vec![Finding::of_error(&error)]))
+            Ok(found.unwrap_or_else(|error| vec![CheckFinding::of_error(&error)]))
         })
     }
 
-    fn unseen(&self, count: bool) -> Fut<'_, Vec<Unseen>> {
+    fn unseen(&self, count: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
         Box::pin(async move {
             let options = self.client.options();
             if !count || self.is_sink || options.is_audit {
                 return Ok(Vec::new());
             }
-            let (mut documents, mut rows) =
-                (self.client.query(Query::rows(options), None).await?, 0);
+            let (mut documents, mut rows) = (
+                self.client
+                    .query(FirestoreQuery::rows(options), None)
+                    .await?,
+                0,
+            );
             while let Some(document) = documents.next().await? {
-                rows += u64::from(Contents::State.row(document).is_none());
+                rows += u64::from(CollectionContents::State.row(document).is_none());
             }
             let what = format!(
                 "{rows} documents are not copied, because their fields do not fit their ids or Teleport's format"
             );
-            let unseen = Unseen {
+            let unseen = UncomparedData {
                 rows,
-                ..Unseen::new(what, "find out which program has written them")
+                ..UncomparedData::new(what, "find out which program has written them")
             };
             Ok(Vec::from_iter((rows > 0).then_some(unseen)))
         })
     }
 
-    fn facts<'a>(&'a self, _: &'a [Arc<Table>]) -> Fut<'a, Facts> {
+    fn facts<'a>(&'a self, _: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
         Box::pin(async {
-            Ok(Facts {
+            Ok(SideSummary {
                 clock_ahead: Some((self.client.now().await? - wall_clock()) / SECOND),
-                ..Facts::default()
+                ..SideSummary::default()
             })
         })
     }

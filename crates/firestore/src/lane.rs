@@ -1,17 +1,19 @@
 //! Sends the commits of one lane. Each is one `Commit`: the data, and the lane's document if nobody else has written it.
 
-use driftless_core::conditional::{Answer, LaneCommits};
+use driftless_core::conditional::{CommitResponse, LaneCommits};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Commit, LaneRecord, Op, Row, document, shown};
+use driftless_core::model::{
+    ChangeOp, Checkpoint, LaneCommit, LaneRecord, RowChange, document, shown,
+};
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 
 use crate::api::Write;
 use crate::api::value::ValueType::{self, IntegerValue, StringValue};
-use crate::body::Fields;
-use crate::client::{Client, delete, if_unchanged, patch, put};
+use crate::body::DocumentFields;
+use crate::client::{CollectionClient, delete, if_unchanged, patch, put};
 use crate::convert::no_patches;
-use crate::query::Query;
+use crate::query::FirestoreQuery;
 
 pub(crate) const CLAIM: &str = "claim";
 pub(crate) const EPOCH: &str = "epoch";
@@ -25,14 +27,14 @@ pub(crate) fn counter(number: u64) -> ValueType {
 }
 
 /// Returns the fields that each commit writes.
-pub(crate) fn progress(number: u64, checkpoint: &Checkpoint) -> Fields {
+pub(crate) fn progress(number: u64, checkpoint: &Checkpoint) -> DocumentFields {
     let checkpoint = serde_json::to_string(checkpoint).expect("a checkpoint is a map of texts");
-    Fields::default()
+    DocumentFields::default()
         .with(NUMBER, counter(number))
         .with(CHECKPOINT, StringValue(checkpoint))
 }
 
-pub(crate) fn decode(fields: &Fields) -> Result<LaneRecord> {
+pub(crate) fn decode(fields: &DocumentFields) -> Result<LaneRecord> {
     let counter = |name| {
         fields
             .integer(name)
@@ -52,7 +54,7 @@ pub(crate) fn decode(fields: &Fields) -> Result<LaneRecord> {
 }
 
 pub(crate) struct FirestoreLane {
-    client: Client,
+    client: CollectionClient,
     /// The name of the lane's document.
     name: String,
     /// The id of this writer's claim.
@@ -62,7 +64,7 @@ pub(crate) struct FirestoreLane {
 }
 
 impl FirestoreLane {
-    pub(crate) fn new(client: &Client, name: String, claim: String) -> Self {
+    pub(crate) fn new(client: &CollectionClient, name: String, claim: String) -> Self {
         Self {
             client: client.clone(),
             name,
@@ -72,13 +74,13 @@ impl FirestoreLane {
     }
 
     /// Reads the lane's record. The inner error says why it is no longer this writer's.
-    pub(crate) async fn read(&self) -> Result<Result<LaneRecord, Answer>> {
+    pub(crate) async fn read(&self) -> Result<Result<LaneRecord, CommitResponse>> {
         let Some(document) = self.client.get_one(self.name.clone()).await? else {
-            return Ok(Err(Answer::Gone));
+            return Ok(Err(CommitResponse::Gone));
         };
-        let fields = Fields(document.fields);
+        let fields = DocumentFields(document.fields);
         if fields.text(CLAIM) != Some(&self.claim) {
-            return Ok(Err(Answer::Superseded));
+            return Ok(Err(CommitResponse::Superseded));
         }
         let record = decode(&fields)?;
         *self.known.lock() = document.update_time.map(|updated| (record.number, updated));
@@ -91,7 +93,7 @@ impl FirestoreLane {
         number: u64,
         mut writes: Vec<Write>,
         checkpoint: Option<&Checkpoint>,
-    ) -> Result<Answer> {
+    ) -> Result<CommitResponse> {
         let known = self.known.lock().filter(|(known, _)| known + 1 == number);
         if let Some((before, updated)) = known {
             let fields = checkpoint
@@ -105,11 +107,11 @@ impl FirestoreLane {
                 let updated = results.pop().and_then(|result| result.update_time);
                 *self.known.lock() =
                     updated.map(|updated| (checkpoint.map_or(before, |_| number), updated));
-                return Ok(Answer::Applied);
+                return Ok(CommitResponse::Applied);
             }
         }
         match self.read_state().await? {
-            Answer::At(last) if last + 1 == number => Err(Error::transient(
+            CommitResponse::At(last) if last + 1 == number => Err(Error::transient(
                 "the lane's record had another update time",
             )),
             answer => Ok(answer),
@@ -117,11 +119,14 @@ impl FirestoreLane {
     }
 
     /// Deletes all rows before the commit `number`, in as many commits as that takes.
-    async fn clear(&self, number: u64) -> Result<Answer> {
+    async fn clear(&self, number: u64) -> Result<CommitResponse> {
         loop {
             let mut documents = self
                 .client
-                .query(Query::rows(self.client.options()).page(&[], CLEARED), None)
+                .query(
+                    FirestoreQuery::rows(self.client.options()).page(&[], CLEARED),
+                    None,
+                )
                 .await?;
             let mut writes = Vec::new();
             while let Some(document) = documents.next().await? {
@@ -129,24 +134,24 @@ impl FirestoreLane {
             }
             let is_last = writes.is_empty();
             let answer = self.write(number, writes, None).await?;
-            if is_last || answer != Answer::Applied {
+            if is_last || answer != CommitResponse::Applied {
                 return Ok(answer);
             }
         }
     }
 
     /// Returns the write for a change, if it needs one.
-    fn change(&self, row: Row<'_>) -> Result<Option<Write>> {
+    fn change(&self, row: RowChange<'_>) -> Result<Option<Write>> {
         let contents = self.client.options().contents();
         match (row.op, contents.id(row.key).map(|id| self.client.name(&id))) {
-            (Op::Put, Some(name)) => Ok(Some(put(name, contents.fields(row.key, row.body)?))),
-            (Op::Put, None) => Err(Error::rejected(format!(
+            (ChangeOp::Put, Some(name)) => Ok(Some(put(name, contents.fields(row.key, row.body)?))),
+            (ChangeOp::Put, None) => Err(Error::rejected(format!(
                 "cannot write {}: its key is too long for Firestore",
                 shown("", row.key)
             ))),
-            (Op::Patch, _) => Err(no_patches()),
-            (Op::Delete, name) => Ok(name.map(delete)),
-            (Op::Clear, _) => Ok(None),
+            (ChangeOp::Patch, _) => Err(no_patches()),
+            (ChangeOp::Delete, name) => Ok(name.map(delete)),
+            (ChangeOp::Clear, _) => Ok(None),
         }
     }
 }
@@ -154,13 +159,13 @@ impl FirestoreLane {
 impl LaneCommits for FirestoreLane {
     type Positions = Checkpoint;
 
-    fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
+    fn positions_after(&self, before: &Checkpoint, commit: &LaneCommit) -> Checkpoint {
         commit.checkpoint_after(before)
     }
 
-    async fn send(&self, commit: &Commit, checkpoint: &Checkpoint) -> Result<Answer> {
-        let cleared =
-            (0..commit.changes.len()).rfind(|index| commit.changes.row(*index).op == Op::Clear);
+    async fn send(&self, commit: &LaneCommit, checkpoint: &Checkpoint) -> Result<CommitResponse> {
+        let cleared = (0..commit.changes.len())
+            .rfind(|index| commit.changes.row(*index).op == ChangeOp::Clear);
         let writes = commit
             .changes
             .iter()
@@ -170,17 +175,17 @@ impl LaneCommits for FirestoreLane {
         match if cleared.is_some() {
             self.clear(commit.number).await?
         } else {
-            Answer::Applied
+            CommitResponse::Applied
         } {
-            Answer::Applied => self.write(commit.number, writes, Some(checkpoint)).await,
+            CommitResponse::Applied => self.write(commit.number, writes, Some(checkpoint)).await,
             refused => Ok(refused),
         }
     }
 
-    async fn read_state(&self) -> Result<Answer> {
+    async fn read_state(&self) -> Result<CommitResponse> {
         Ok(self
             .read()
             .await?
-            .map_or_else(|lost| lost, |record| Answer::At(record.number)))
+            .map_or_else(|lost| lost, |record| CommitResponse::At(record.number)))
     }
 }

@@ -34,14 +34,14 @@ mod store;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Registration;
-use driftless_core::model::Backend;
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::BackendName;
 use googleapis_tonic_google_firestore_v1::google::firestore::v1 as api;
-pub use settings::Options;
+pub use settings::FirestoreOptions;
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
-    backend: Backend("firestore"),
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
+    backend: BackendName("firestore"),
     aliases: &[],
     read: settings::read,
     codec: |_| Ok(Arc::new(convert::ItemDocuments)),

@@ -7,16 +7,16 @@
 //! - A scan may copy a document that lives only between two consistent points. The listener then deletes it.
 //!
 //! One lost message would make such an inference delete a living document. Google's emulator does end a round early if
-//! a write meets a new stream. So the caller first checks the *doubts* of a [`Point`].
+//! a write meets a new stream. So the caller first checks the *doubts* of a [`ConsistentPoint`].
 
 use std::collections::{BTreeMap, HashMap};
 
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 
 use crate::api::listen_response::ResponseType;
 use crate::api::target_change::TargetChangeType;
 use crate::api::{Document, TargetChange};
-use crate::body::{Contents, id_of, micros};
+use crate::body::{CollectionContents, id_of, micros};
 
 /// The id of the target that selects the documents. All others only ask for a consistent point.
 pub(crate) const TARGET: i32 = 1;
@@ -25,13 +25,16 @@ pub(crate) const ENTRY_BYTES: usize = 200;
 
 /// What has happened to a document.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Change {
-    Put { updated: Micros, body: Body },
+pub(crate) enum DocumentUpdate {
+    Put {
+        updated: UnixMicros,
+        body: DocumentBody,
+    },
     Delete,
 }
 
-impl Change {
-    pub(crate) fn updated(&self) -> Option<Micros> {
+impl DocumentUpdate {
+    pub(crate) fn updated(&self) -> Option<UnixMicros> {
         if let Self::Put { updated, .. } = self {
             Some(*updated)
         } else {
@@ -41,7 +44,7 @@ impl Change {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Body {
+pub(crate) enum DocumentBody {
     Held(Vec<u8>),
     /// There was no room for it. Read the document at the time of its step.
     Dropped,
@@ -50,55 +53,55 @@ pub(crate) enum Body {
 }
 
 /// The changes up to a consistent point, by the ids of their documents.
-pub(crate) struct Step {
-    pub(crate) time: Micros,
-    pub(crate) changes: Vec<(String, Change)>,
+pub(crate) struct ConsistentChanges {
+    pub(crate) time: UnixMicros,
+    pub(crate) changes: Vec<(String, DocumentUpdate)>,
     pub(crate) bytes: usize,
 }
 
 /// A consistent point that the stream has announced.
-pub(crate) struct Point {
-    pub(crate) time: Micros,
+pub(crate) struct ConsistentPoint {
+    pub(crate) time: UnixMicros,
     token: Vec<u8>,
     /// What a read at `time` must find, by id: no row if a delete was only inferred, or the update time of a version
     /// that is older than the one in the index.
-    pub(crate) doubts: BTreeMap<String, Option<Micros>>,
+    pub(crate) doubts: BTreeMap<String, Option<UnixMicros>>,
 }
 
 /// What the caller must do after a message.
-pub(crate) enum Outcome {
+pub(crate) enum ListenerAction {
     Wait,
-    /// Read the doubted documents. If they agree, call [`Listener::step`]. Otherwise, call [`Listener::forget_token`]
+    /// Read the doubted documents. If they agree, call [`ListenStateMachine::step`]. Otherwise, call [`ListenStateMachine::forget_token`]
     /// and open a new stream.
-    Confirm(Point),
+    Confirm(ConsistentPoint),
     /// Open a new stream.
     StartOver,
     /// The service has removed the target, with this gRPC code.
     Removed(i32),
 }
 
-pub(crate) struct Listener {
-    contents: Contents,
+pub(crate) struct ListenStateMachine {
+    contents: CollectionContents,
     /// Bytes of bodies that a step may hold.
     room: usize,
     /// For each id, the update time, and the last round in which the service has sent it.
-    index: HashMap<String, (Micros, u64)>,
+    index: HashMap<String, (UnixMicros, u64)>,
     /// Counts the times that the service has begun to send everything.
     round: u64,
     /// Whether that has happened since the last consistent point.
     is_reset: bool,
     is_current: bool,
-    pending: BTreeMap<String, Change>,
+    pending: BTreeMap<String, DocumentUpdate>,
     held: usize,
     /// Documents that a scan has read in a version which the index lacks, with the time of the last such read.
-    reads: HashMap<String, Micros>,
+    reads: HashMap<String, UnixMicros>,
     /// The last consistent point, and the token that resumes there.
-    reached: Option<Micros>,
+    reached: Option<UnixMicros>,
     token: Option<Vec<u8>>,
 }
 
-impl Listener {
-    pub(crate) fn new(contents: Contents, room: usize) -> Self {
+impl ListenStateMachine {
+    pub(crate) fn new(contents: CollectionContents, room: usize) -> Self {
         let (index, pending, reads, reached, token) = Default::default();
         Self {
             contents,
@@ -135,7 +138,7 @@ impl Listener {
     }
 
     /// Notes that a snapshot or a repair has read `document` at this time.
-    pub(crate) fn note_read(&mut self, document: &Document, at: Micros) {
+    pub(crate) fn note_read(&mut self, document: &Document, at: UnixMicros) {
         let id = id_of(&document.name);
         if self.index.get(id).map(|(updated, _)| *updated) != document.update_time.map(micros) {
             self.reads
@@ -145,36 +148,37 @@ impl Listener {
         }
     }
 
-    pub(crate) fn take(&mut self, message: ResponseType) -> Outcome {
+    pub(crate) fn take(&mut self, message: ResponseType) -> ListenerAction {
         let (name, removed_from) = match message {
             ResponseType::TargetChange(change) => return self.target_changed(change),
             ResponseType::Filter(filter)
                 if filter.target_id == TARGET && filter.count.try_into() != Ok(self.count()) =>
             {
                 self.forget_token();
-                return Outcome::StartOver;
+                return ListenerAction::StartOver;
             }
-            ResponseType::Filter(_) => return Outcome::Wait,
+            ResponseType::Filter(_) => return ListenerAction::Wait,
             ResponseType::DocumentChange(change) => match change.document {
                 Some(document) if change.target_ids.contains(&TARGET) => return self.put(document),
                 Some(document) => (document.name, change.removed_target_ids),
-                None => return Outcome::StartOver,
+                None => return ListenerAction::StartOver,
             },
             ResponseType::DocumentDelete(change) => (change.document, change.removed_target_ids),
             ResponseType::DocumentRemove(change) => (change.document, change.removed_target_ids),
         };
         if removed_from.contains(&TARGET) {
-            self.pending.insert(id_of(&name).to_owned(), Change::Delete);
+            self.pending
+                .insert(id_of(&name).to_owned(), DocumentUpdate::Delete);
         }
-        Outcome::Wait
+        ListenerAction::Wait
     }
 
-    fn put(&mut self, document: Document) -> Outcome {
+    fn put(&mut self, document: Document) -> ListenerAction {
         let (id, Some(updated)) = (
             id_of(&document.name).to_owned(),
             document.update_time.map(micros),
         ) else {
-            return Outcome::StartOver;
+            return ListenerAction::StartOver;
         };
         if let Some((_, round)) = self
             .index
@@ -183,18 +187,19 @@ impl Listener {
         {
             *round = self.round;
             self.pending.remove(&id);
-            return Outcome::Wait;
+            return ListenerAction::Wait;
         }
         let body = match self.contents.row(document) {
-            None => Body::Foreign,
-            Some((_, body)) if self.held + body.len() > self.room => Body::Dropped,
+            None => DocumentBody::Foreign,
+            Some((_, body)) if self.held + body.len() > self.room => DocumentBody::Dropped,
             Some((_, body)) => {
                 self.held += body.len();
-                Body::Held(body)
+                DocumentBody::Held(body)
             }
         };
-        self.pending.insert(id, Change::Put { updated, body });
-        Outcome::Wait
+        self.pending
+            .insert(id, DocumentUpdate::Put { updated, body });
+        ListenerAction::Wait
     }
 
     /// Returns how many documents the stream has announced.
@@ -207,19 +212,19 @@ impl Listener {
             + self
                 .pending
                 .values()
-                .filter(|change| **change != Change::Delete)
+                .filter(|change| **change != DocumentUpdate::Delete)
                 .count()
     }
 
-    fn target_changed(&mut self, change: TargetChange) -> Outcome {
+    fn target_changed(&mut self, change: TargetChange) -> ListenerAction {
         let is_global = change.target_ids.is_empty();
         if !is_global && !change.target_ids.contains(&TARGET) {
-            return Outcome::Wait;
+            return ListenerAction::Wait;
         }
         match (change.target_change_type(), change.read_time.map(micros)) {
             (TargetChangeType::Remove, _) => {
                 self.forget_token();
-                return Outcome::Removed(change.cause.unwrap_or_default().code);
+                return ListenerAction::Removed(change.cause.unwrap_or_default().code);
             }
             (TargetChangeType::Reset, _) => {
                 self.forget_token();
@@ -230,7 +235,7 @@ impl Listener {
             (TargetChangeType::NoChange, Some(time))
                 if is_global && self.is_current && self.reached < Some(time) =>
             {
-                return Outcome::Confirm(Point {
+                return ListenerAction::Confirm(ConsistentPoint {
                     time,
                     token: change.resume_token,
                     doubts: self.doubts(time),
@@ -238,11 +243,11 @@ impl Listener {
             }
             _ => {}
         }
-        Outcome::Wait
+        ListenerAction::Wait
     }
 
-    fn doubts(&self, time: Micros) -> BTreeMap<String, Option<Micros>> {
-        let updated = |id: &String| self.pending.get(id).and_then(Change::updated);
+    fn doubts(&self, time: UnixMicros) -> BTreeMap<String, Option<UnixMicros>> {
+        let updated = |id: &String| self.pending.get(id).and_then(DocumentUpdate::updated);
         let older = self.pending.keys().filter(|id| {
             updated(id)
                 .zip(self.index.get(*id))
@@ -263,12 +268,12 @@ impl Listener {
     /// Moves to a point that was confirmed. No message may be taken between the point and this call.
     pub(crate) fn step(
         &mut self,
-        Point {
+        ConsistentPoint {
             time,
             token,
             doubts,
-        }: Point,
-    ) -> Step {
+        }: ConsistentPoint,
+    ) -> ConsistentChanges {
         (self.reached, self.token, self.is_reset) = (
             Some(time),
             Some(token).filter(|token| !token.is_empty()),
@@ -276,22 +281,22 @@ impl Listener {
         );
         let mut changes = std::mem::take(&mut self.pending);
         changes.retain(|id, change| match change {
-            Change::Put { updated, .. } => {
+            DocumentUpdate::Put { updated, .. } => {
                 self.index.insert(id.clone(), (*updated, self.round));
                 true
             }
-            Change::Delete => self.index.remove(id).is_some(),
+            DocumentUpdate::Delete => self.index.remove(id).is_some(),
         });
         for (id, _) in doubts.into_iter().filter(|(_, updated)| updated.is_none()) {
             self.index.remove(&id);
-            changes.insert(id, Change::Delete);
+            changes.insert(id, DocumentUpdate::Delete);
         }
         // A read that was noted since the point is judged at the next one.
         self.reads.retain(|id, at| {
             *at > time || !(self.index.contains_key(id) || changes.contains_key(id))
         });
         let bytes = std::mem::take(&mut self.held) + changes.len() * ENTRY_BYTES;
-        Step {
+        ConsistentChanges {
             time,
             changes: changes.into_iter().collect(),
             bytes,

@@ -10,8 +10,10 @@ use crate::api::value::ValueType::{IntegerValue, StringValue};
 use crate::api::{
     Document, DocumentChange, DocumentDelete, DocumentRemove, ExistenceFilter, TargetChange,
 };
-use crate::body::{Contents, Fields, KIND, id_of, timestamp};
-use crate::listener::{Body, Change, Listener, Outcome, Point, TARGET};
+use crate::body::{CollectionContents, DocumentFields, KIND, id_of, timestamp};
+use crate::listener::{
+    ConsistentPoint, DocumentBody, DocumentUpdate, ListenStateMachine, ListenerAction, TARGET,
+};
 
 /// The update time of each document.
 type Versions = BTreeMap<String, i64>;
@@ -22,7 +24,7 @@ struct Script {
     history: Vec<Versions>,
     /// The time up to which the stream has sent changes; `None` without a stream.
     sent: Option<usize>,
-    listener: Listener,
+    listener: ListenStateMachine,
     replica: Versions,
     reached: usize,
     /// The time of the last scan. Until the stream has passed it, the replica may have more than the collection had.
@@ -30,7 +32,7 @@ struct Script {
 }
 
 fn document(id: &str, updated: i64) -> Document {
-    let fields = Fields::default()
+    let fields = DocumentFields::default()
         .with(KIND, StringValue("any".into()))
         .with("version", IntegerValue(updated))
         .0;
@@ -140,20 +142,20 @@ impl Script {
         let may_omit = self.sent.is_none() && !resets;
         for (number, message) in self.messages(resets, behind).into_iter().enumerate() {
             match (number < most).then(|| self.listener.take(message)) {
-                Some(Outcome::Wait) => {}
-                Some(Outcome::Confirm(point)) => {
+                Some(ListenerAction::Wait) => {}
+                Some(ListenerAction::Confirm(point)) => {
                     assert!(self.agrees(&point), "a true stream was refuted");
                     let step = self.listener.step(point);
                     self.apply(step.time as usize, step.changes);
                 }
-                Some(Outcome::StartOver) if !may_omit => panic!("the count was right"),
-                Some(Outcome::Removed(_)) => panic!("another target was removed"),
-                Some(Outcome::StartOver) | None => return self.sent = None,
+                Some(ListenerAction::StartOver) if !may_omit => panic!("the count was right"),
+                Some(ListenerAction::Removed(_)) => panic!("another target was removed"),
+                Some(ListenerAction::StartOver) | None => return self.sent = None,
             }
         }
     }
 
-    fn agrees(&self, point: &Point) -> bool {
+    fn agrees(&self, point: &ConsistentPoint) -> bool {
         point
             .doubts
             .iter()
@@ -182,7 +184,7 @@ impl Script {
                 }
                 _ => {}
             }
-            if let Outcome::Confirm(point) = self.listener.take(message) {
+            if let ListenerAction::Confirm(point) = self.listener.take(message) {
                 assert!(!self.agrees(&point), "a false round was believed");
             }
         }
@@ -190,9 +192,9 @@ impl Script {
         self.sent = None;
     }
 
-    fn apply(&mut self, time: usize, changes: Vec<(String, Change)>) {
+    fn apply(&mut self, time: usize, changes: Vec<(String, DocumentUpdate)>) {
         for (id, change) in changes {
-            let Change::Put { updated, body } = change else {
+            let DocumentUpdate::Put { updated, body } = change else {
                 assert!(
                     !self.history[time].contains_key(&id),
                     "a living document was deleted"
@@ -201,7 +203,10 @@ impl Script {
                 continue;
             };
             let version = match body {
-                Body::Held(body) => Fields::decode(&body).unwrap().integer("version").unwrap(),
+                DocumentBody::Held(body) => DocumentFields::decode(&body)
+                    .unwrap()
+                    .integer("version")
+                    .unwrap(),
                 _ => self.history[time][&id],
             };
             assert!(
@@ -233,7 +238,7 @@ proptest! {
         room in 0_usize..150,
         acts in prop::collection::vec((0_u8..13, 0_u8..5, 0_usize..4, 0_usize..24), 0..200),
     ) {
-        let (listener, replica) = (Listener::new(Contents::Events, room), Versions::new());
+        let (listener, replica) = (ListenStateMachine::new(CollectionContents::Events, room), Versions::new());
         let mut script = Script { history: vec![Versions::new()], sent: None, listener, replica, reached: 0, scanned: 0 };
         for (act, id, behind, most) in acts {
             match act {

@@ -9,15 +9,15 @@ use crate::api::structured_query::{
 use crate::api::value::ValueType::{self, IntegerValue, StringValue};
 use crate::api::{Cursor, StructuredQuery, Value};
 use crate::body::{CREATED, KEY};
-use crate::settings::Options;
+use crate::settings::FirestoreOptions;
 
 /// The field that stands for a document's name.
 pub(crate) const NAME: &str = "__name__";
 
 #[derive(Clone)]
-pub(crate) struct Query(pub(crate) StructuredQuery);
+pub(crate) struct FirestoreQuery(pub(crate) StructuredQuery);
 
-impl Query {
+impl FirestoreQuery {
     /// Selects all documents of a collection.
     pub(crate) fn of(collection: &str) -> Self {
         let from = vec![CollectionSelector {
@@ -31,7 +31,7 @@ impl Query {
     }
 
     /// Selects the documents of a side. Teleport's listener has the same filter, which takes keys of any type.
-    pub(crate) fn rows(options: &Options) -> Self {
+    pub(crate) fn rows(options: &FirestoreOptions) -> Self {
         let state = || {
             Self::of(&options.collection).filter(
                 KEY,
@@ -47,7 +47,7 @@ impl Query {
     }
 
     /// Selects the events of this Unix `second` and later.
-    pub(crate) fn events_since(options: &Options, second: i64) -> Self {
+    pub(crate) fn events_since(options: &FirestoreOptions, second: i64) -> Self {
         Self::of(&options.collection).filter(
             CREATED,
             Operator::GreaterThanOrEqual,

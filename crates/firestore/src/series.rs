@@ -8,8 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use driftless_core::backoff::{jitter, pause};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Micros;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::UnixMicros;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -23,16 +23,19 @@ use crate::api::target::{DocumentsTarget, QueryTarget, ResumeType, TargetType, q
 use crate::api::value::ValueType::IntegerValue;
 use crate::api::{Document, ListenRequest, Target};
 use crate::body::{CREATED, SECOND, id_of, micros};
-use crate::client::Client;
-use crate::listener::{Body, Change, ENTRY_BYTES, Listener, Outcome, Point, Step, TARGET};
-use crate::query::Query;
-use crate::settings::Options;
+use crate::client::CollectionClient;
+use crate::listener::{
+    ConsistentChanges, ConsistentPoint, DocumentBody, DocumentUpdate, ENTRY_BYTES,
+    ListenStateMachine, ListenerAction, TARGET,
+};
+use crate::query::FirestoreQuery;
+use crate::settings::FirestoreOptions;
 
 /// LIMIT: how far back driftless reads a document. Firestore allows an hour.
-pub(crate) const PAST: Micros = 50 * 60 * SECOND;
+pub(crate) const PAST: UnixMicros = 50 * 60 * SECOND;
 /// The least length of the window, and how often it moves.
-const WINDOW: Micros = 3600 * SECOND;
-const MOVE_EVERY: Micros = WINDOW / 3;
+const WINDOW: UnixMicros = 3600 * SECOND;
+const MOVE_EVERY: UnixMicros = WINDOW / 3;
 /// LIMIT: days before the window in which late events are found. Teleport completes abandoned sessions after one.
 const LATE_DAYS: i64 = 7;
 const DAY: i64 = 86_400;
@@ -43,10 +46,11 @@ const DOUBTS_AT_ONCE: usize = 500;
 const ATTEMPT: &str = "listen to documents";
 
 /// The listeners of state in this process. Pipelines that share a reader open a store each.
-static LISTENERS: Mutex<Vec<(Options, Weak<Mutex<Listener>>)>> = Mutex::new(Vec::new());
+static LISTENERS: Mutex<Vec<(FirestoreOptions, Weak<Mutex<ListenStateMachine>>)>> =
+    Mutex::new(Vec::new());
 
-/// See [`Listener::note_read`].
-pub(crate) fn note_read(options: &Options, document: &Document, at: Micros) {
+/// See [`ListenStateMachine::note_read`].
+pub(crate) fn note_read(options: &FirestoreOptions, document: &Document, at: UnixMicros) {
     for listener in LISTENERS
         .lock()
         .iter()
@@ -61,17 +65,17 @@ pub(crate) fn note_read(options: &Options, document: &Document, at: Micros) {
 #[derive(Default)]
 pub(crate) struct StepLog {
     /// Each step that has changes, after the time of the consistent point before it.
-    pub(crate) steps: VecDeque<Arc<(Micros, Step)>>,
+    pub(crate) steps: VecDeque<Arc<(UnixMicros, ConsistentChanges)>>,
     bytes: usize,
     /// All changes between these two times are here. `None` until the first consistent point of state.
-    pub(crate) span: Option<(Micros, Micros)>,
+    pub(crate) span: Option<(UnixMicros, UnixMicros)>,
     /// Why the last stream has reached no consistent point.
-    pub(crate) failure: Option<(Fault, String)>,
+    pub(crate) failure: Option<(ErrorKind, String)>,
 }
 
 impl StepLog {
     /// Drops the oldest steps for as long as `is_needless` says so.
-    pub(crate) fn trim(&mut self, is_needless: impl Fn(&Self, &Step) -> bool) {
+    pub(crate) fn trim(&mut self, is_needless: impl Fn(&Self, &ConsistentChanges) -> bool) {
         while let Some(oldest) = self
             .steps
             .front()
@@ -88,17 +92,21 @@ impl StepLog {
 }
 
 /// A running listener. It ends when this is dropped.
-pub(crate) struct Series {
+pub(crate) struct RunningListener {
     pub(crate) log: watch::Sender<StepLog>,
     /// The time that the listener must reach soon.
-    wanted: watch::Sender<Micros>,
+    wanted: watch::Sender<UnixMicros>,
     _task: JoinSet<()>,
 }
 
-impl Series {
+impl RunningListener {
     /// Starts to listen. Audit events are followed `after` a time, and state from its first consistent point on.
-    pub(crate) fn start(client: &Client, memory: usize, after: Option<Micros>) -> Self {
-        let listener = Arc::new(Mutex::new(Listener::new(
+    pub(crate) fn start(
+        client: &CollectionClient,
+        memory: usize,
+        after: Option<UnixMicros>,
+    ) -> Self {
+        let listener = Arc::new(Mutex::new(ListenStateMachine::new(
             client.options().contents(),
             memory / 32,
         )));
@@ -111,15 +119,15 @@ impl Series {
             span: after.map(|after| (after, after)),
             ..StepLog::default()
         });
-        let ((wanted, wishes), mut task) = (watch::channel(Micros::MIN), JoinSet::new());
+        let ((wanted, wishes), mut task) = (watch::channel(UnixMicros::MIN), JoinSet::new());
         // An earlier process may have ended just before its next search.
-        let window = after.map(|after| Window {
+        let window = after.map(|after| ListenWindow {
             moved: after,
             unsearched: Some(after - MOVE_EVERY),
             late: Vec::new(),
         });
         task.spawn(
-            Follower {
+            ListenFollower {
                 client: client.clone(),
                 listener,
                 log: log.clone(),
@@ -137,7 +145,7 @@ impl Series {
     }
 
     /// Asks for a consistent point at or after `time`. A quiet stream need not send any.
-    pub(crate) fn hurry_to(&self, time: Micros) {
+    pub(crate) fn hurry_to(&self, time: UnixMicros) {
         self.wanted
             .send_modify(|wanted| *wanted = time.max(*wanted));
     }
@@ -148,7 +156,7 @@ impl Series {
     }
 
     /// Waits until the log reaches `time`, and returns its end.
-    pub(crate) async fn reach(&self, time: Micros) -> Result<Micros> {
+    pub(crate) async fn reach(&self, time: UnixMicros) -> Result<UnixMicros> {
         let mut log = self.log.subscribe();
         loop {
             match &*log.borrow_and_update() {
@@ -167,26 +175,26 @@ impl Series {
     }
 }
 
-struct Window {
+struct ListenWindow {
     /// The window begins [`WINDOW`] before this time.
-    moved: Micros,
+    moved: UnixMicros,
     /// Since when late events may have been written, if a search is due.
-    unsearched: Option<Micros>,
+    unsearched: Option<UnixMicros>,
     /// What the last search has found. It joins the next step, as if it was written at the time of the search.
-    late: Vec<(String, Change)>,
+    late: Vec<(String, DocumentUpdate)>,
 }
 
-struct Follower {
-    client: Client,
-    listener: Arc<Mutex<Listener>>,
+struct ListenFollower {
+    client: CollectionClient,
+    listener: Arc<Mutex<ListenStateMachine>>,
     log: watch::Sender<StepLog>,
-    wanted: watch::Receiver<Micros>,
+    wanted: watch::Receiver<UnixMicros>,
     memory: usize,
     /// Set for audit events.
-    window: Option<Window>,
+    window: Option<ListenWindow>,
 }
 
-impl Follower {
+impl ListenFollower {
     async fn run(mut self) {
         let mut failures = 0;
         loop {
@@ -198,7 +206,7 @@ impl Follower {
                 0
             };
             if let Err(error) = ended {
-                let may_pass = error.fault().is_transient() || error.fault() == Fault::Refused;
+                let may_pass = error.fault().is_transient() || error.fault() == ErrorKind::Refused;
                 // The service ends healthy streams, too.
                 if failures > 0 || !may_pass {
                     self.log
@@ -217,7 +225,7 @@ impl Follower {
         }
     }
 
-    fn reached(&self) -> Option<Micros> {
+    fn reached(&self) -> Option<UnixMicros> {
         self.log.borrow().span.map(|(_, end)| end)
     }
 
@@ -266,13 +274,13 @@ impl Follower {
             let outcome = self.listener.lock().take(message);
             self.check_memory(self.listener.lock().bytes())?;
             match outcome {
-                Outcome::Wait => due = due.map(|_| Instant::now() + limit),
-                Outcome::StartOver => return Ok(()),
-                Outcome::Removed(code) => {
+                ListenerAction::Wait => due = due.map(|_| Instant::now() + limit),
+                ListenerAction::StartOver => return Ok(()),
+                ListenerAction::Removed(code) => {
                     return Err(self.client.fault(ATTEMPT, &Status::new(code.into(), "")));
                 }
-                Outcome::Confirm(point) if Some(point.time) < least => break,
-                Outcome::Confirm(point) if !self.is_true(&point).await? => {
+                ListenerAction::Confirm(point) if Some(point.time) < least => break,
+                ListenerAction::Confirm(point) if !self.is_true(&point).await? => {
                     if self.window.is_some() {
                         // An event may also have left the window, because someone has changed its time.
                         break;
@@ -280,7 +288,7 @@ impl Follower {
                     self.listener.lock().forget_token();
                     return Err(self.client.incomplete());
                 }
-                Outcome::Confirm(point) => {
+                ListenerAction::Confirm(point) => {
                     let (time, step) = (point.time, self.listener.lock().step(point));
                     self.append(step);
                     due = None;
@@ -296,12 +304,13 @@ impl Follower {
             }
         }
         // A listener of events needs no history: their update times say which are new.
-        *self.listener.lock() = Listener::new(self.client.options().contents(), self.memory / 32);
+        *self.listener.lock() =
+            ListenStateMachine::new(self.client.options().contents(), self.memory / 32);
         Ok(())
     }
 
     /// Reads the doubted documents of a point, and returns whether they are as the stream has implied.
-    async fn is_true(&self, point: &Point) -> Result<bool> {
+    async fn is_true(&self, point: &ConsistentPoint) -> Result<bool> {
         for doubts in Vec::from_iter(point.doubts.keys()).chunks(DOUBTS_AT_ONCE) {
             let names = doubts.iter().map(|id| self.client.name(id)).collect();
             let (documents, _) = self.client.get(names, Some(point.time)).await?;
@@ -327,21 +336,24 @@ impl Follower {
     }
 
     /// Returns the target of the next stream. For events, also returns the time before which a step is of no use.
-    async fn target(&mut self) -> Result<(Target, Option<Micros>)> {
-        let (mut query, mut least) = (Query::rows(self.client.options()), None);
-        if let Some(Window {
+    async fn target(&mut self) -> Result<(Target, Option<UnixMicros>)> {
+        let (mut query, mut least) = (FirestoreQuery::rows(self.client.options()), None);
+        if let Some(ListenWindow {
             moved, unsearched, ..
         }) = self.window
         {
             let (start, now) = ((moved - WINDOW) / SECOND, self.client.now().await?);
             if let Some(since) = unsearched {
-                self.window = Some(Window {
+                self.window = Some(ListenWindow {
                     moved,
                     unsearched: None,
                     late: self.late_events(start, since, now).await?,
                 });
             }
-            (query, least) = (Query::events_since(self.client.options(), start), Some(now));
+            (query, least) = (
+                FirestoreQuery::events_since(self.client.options(), start),
+                Some(now),
+            );
         }
         let query_type = Some(query_target::QueryType::StructuredQuery(query.0));
         let target_type = Some(TargetType::Query(QueryTarget {
@@ -365,12 +377,12 @@ impl Follower {
     async fn late_events(
         &self,
         start: i64,
-        since: Micros,
-        now: Micros,
-    ) -> Result<Vec<(String, Change)>> {
+        since: UnixMicros,
+        now: UnixMicros,
+    ) -> Result<Vec<(String, DocumentUpdate)>> {
         let (client, mut late) = (&self.client, Vec::new());
         for end in (0..LATE_DAYS).map(|day| start - day * DAY) {
-            let day = Query::events_since(client.options(), end - DAY).filter(
+            let day = FirestoreQuery::events_since(client.options(), end - DAY).filter(
                 CREATED,
                 Operator::LessThan,
                 IntegerValue(end),
@@ -390,9 +402,9 @@ impl Follower {
                 if document.update_time.map(micros) > Some(since) {
                     late.push((
                         id_of(&document.name).to_owned(),
-                        Change::Put {
+                        DocumentUpdate::Put {
                             updated: now,
-                            body: Body::Dropped,
+                            body: DocumentBody::Dropped,
                         },
                     ));
                     self.check_memory(late.len() * ENTRY_BYTES)?;
@@ -423,7 +435,7 @@ impl Follower {
         Err(error.during(format!("follow {}", self.client.options().place())))
     }
 
-    fn append(&mut self, mut step: Step) {
+    fn append(&mut self, mut step: ConsistentChanges) {
         let reached = self.reached();
         if let Some(window) = &mut self.window {
             step.changes

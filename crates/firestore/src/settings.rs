@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Settings, Side};
+use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Retention, is_loopback};
-use driftless_core::timing::Timing;
-use driftless_core::yaml::Section;
+use driftless_core::model::{DatasetKind, EventRetention, is_loopback};
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::ConfigSection;
 
-use crate::body::Contents;
+use crate::body::CollectionContents;
 
 /// The database that every project may have without naming it.
 pub(crate) const DEFAULT_DATABASE: &str = "(default)";
@@ -18,7 +18,7 @@ pub(crate) const RECORDS: &str = "_driftless";
 
 /// One collection, and how to reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct FirestoreOptions {
     /// The id of the Google Cloud project.
     pub project: String,
     /// The id of the database, usually `(default)`.
@@ -32,12 +32,12 @@ pub struct Options {
     /// Whether this side is the collection's audit events, and not its state.
     pub is_audit: bool,
     /// How long Teleport keeps audit events there, if that is configured.
-    pub retention: Option<Retention>,
+    pub retention: Option<EventRetention>,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
-impl Options {
+impl FirestoreOptions {
     /// Names the state in a collection of a project's default database.
     pub fn new(project: impl Into<String>, collection: impl Into<String>) -> Self {
         Self {
@@ -48,15 +48,15 @@ impl Options {
             endpoint: None,
             is_audit: false,
             retention: None,
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         }
     }
 
-    pub(crate) fn contents(&self) -> Contents {
+    pub(crate) fn contents(&self) -> CollectionContents {
         if self.is_audit {
-            Contents::Events
+            CollectionContents::Events
         } else {
-            Contents::State
+            CollectionContents::State
         }
     }
 
@@ -74,7 +74,11 @@ impl Options {
     }
 }
 
-pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    _: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
     // These control Teleport's own listener and purge.
     keys.accept(&[
         "buffer_size",
@@ -83,15 +87,15 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         "disable_expired_document_purge",
         "purge_expired_documents_poll_interval",
     ]);
-    if dataset == Dataset::Raw {
+    if dataset == DatasetKind::Raw {
         return Err(keys.wrong("layout", "must be `teleport` or `audit` for firestore"));
     }
     let text = |key| Result::Ok(keys.text(key)?.filter(|text| !text.is_empty()));
     let (is_audit, insecure) = (
-        dataset == Dataset::Audit,
+        dataset == DatasetKind::Audit,
         keys.boolean("insecure")?.unwrap_or(false),
     );
-    let options = Options {
+    let options = FirestoreOptions {
         project: keys.required("project_id", "the id of a Google Cloud project")?,
         database: text("database_id")?.unwrap_or_else(|| DEFAULT_DATABASE.to_owned()),
         collection: keys.required("collection_name", "the name of a collection")?,
@@ -101,7 +105,7 @@ pub(crate) fn read(keys: Section<'_>, _: Side, dataset: Dataset) -> Result<Arc<d
         retention: if is_audit { keys.retention()? } else { None },
         timing: keys.context.timing,
     };
-    let Options {
+    let FirestoreOptions {
         project,
         database,
         collection,

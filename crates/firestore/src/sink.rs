@@ -13,26 +13,30 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::conditional::{Claimed, Neighbours, Records, StoredPipeline, Target};
+use driftless_core::conditional::{
+    CheckpointStore, ClaimedLane, NeighbourPipelines, StoredPipeline, WriteTarget,
+};
 use driftless_core::control::ControlStore;
 use driftless_core::error::Result;
-use driftless_core::ledger::Takeover;
-use driftless_core::model::{Claim, Layout, PipelineId, PipelineRecord, Table, document};
-use driftless_core::sink::Limits;
-use driftless_core::source::Fut;
+use driftless_core::ledger::LaneTakeover;
+use driftless_core::model::{
+    DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, document,
+};
+use driftless_core::sink::CommitLimits;
+use driftless_core::source::BoxedFuture;
 use prost_types::Timestamp;
 
 use crate::api::value::ValueType::StringValue;
 use crate::api::{Document, Write};
-use crate::body::{Fields, timestamp};
-use crate::client::{Client, delete, if_unchanged, patch, put};
+use crate::body::{DocumentFields, timestamp};
+use crate::client::{CollectionClient, delete, if_unchanged, patch, put};
 use crate::lane::{self, CLAIM, EPOCH, FirestoreLane, NUMBER, counter};
-use crate::query::Query;
+use crate::query::FirestoreQuery;
 use crate::settings::RECORDS;
 
 /// LIMIT: a commit has at most 500 writes, one of them the lane's. With names and keys, it stays below the 4 MiB that
 /// the emulator takes. The next commit needs the update time from the answer.
-const LIMITS: Limits = Limits {
+const LIMITS: CommitLimits = CommitLimits {
     changes: 499,
     bytes: 2 << 20,
     stage: false,
@@ -45,32 +49,32 @@ const KEEPALIVE: &str = "keepalive";
 
 /// A document as it was read. It has no update time if it did not exist.
 #[derive(Clone, Default)]
-pub(crate) struct Seen(Fields, Option<Timestamp>);
+pub(crate) struct ReadDocument(DocumentFields, Option<Timestamp>);
 
-impl From<Option<Document>> for Seen {
+impl From<Option<Document>> for ReadDocument {
     fn from(document: Option<Document>) -> Self {
         document
-            .map(|document| Self(Fields(document.fields), document.update_time))
+            .map(|document| Self(DocumentFields(document.fields), document.update_time))
             .unwrap_or_default()
     }
 }
 
 /// All records at one moment, by the names of their documents.
-type AllRecords = BTreeMap<String, Seen>;
+type AllRecords = BTreeMap<String, ReadDocument>;
 
-pub(crate) struct Collection {
-    pub(crate) client: Client,
+pub(crate) struct FirestoreCheckpointStore {
+    pub(crate) client: CollectionClient,
     pub(crate) pipeline: String,
 }
 
-impl Collection {
+impl FirestoreCheckpointStore {
     fn name(&self, kind: &str, pipeline: &PipelineId, lane: u16) -> String {
         let pipeline: String =
             url::form_urlencoded::byte_serialize(pipeline.as_str().as_bytes()).collect();
         self.client.record(&format!("{kind}.{pipeline}.{lane}"))
     }
 
-    async fn pipelines(&self) -> Result<Seen> {
+    async fn pipelines(&self) -> Result<ReadDocument> {
         Ok(self
             .client
             .get_one(self.client.record(PIPELINES))
@@ -88,7 +92,7 @@ impl Collection {
     /// Returns the write that sets or removes a manifest, unless any pipeline was claimed since `seen`.
     fn manifest(
         &self,
-        Seen(fields, updated): Seen,
+        ReadDocument(fields, updated): ReadDocument,
         pipeline: &PipelineId,
         new: Option<(&PipelineRecord, &str)>,
     ) -> Write {
@@ -112,19 +116,19 @@ impl Collection {
     }
 }
 
-impl Records for Collection {
+impl CheckpointStore for FirestoreCheckpointStore {
     type Own = AllRecords;
-    type Proof = Seen;
+    type Proof = ReadDocument;
     type Lane = FirestoreLane;
 
-    fn target(&self) -> Target<'_> {
+    fn target(&self) -> WriteTarget<'_> {
         let options = self.client.options();
         let layout = if options.is_audit {
-            Layout::Raw
+            DataLayout::Raw
         } else {
-            Layout::Cluster
+            DataLayout::Cluster
         };
-        Target {
+        WriteTarget {
             name: &options.collection,
             noun: "collection",
             key: "collection_name",
@@ -133,7 +137,7 @@ impl Records for Collection {
         }
     }
 
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         LIMITS
     }
 
@@ -143,7 +147,7 @@ impl Records for Collection {
     }
 
     async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<AllRecords>>> {
-        let all = Query::of(&format!("{}{RECORDS}", self.client.options().collection));
+        let all = FirestoreQuery::of(&format!("{}{RECORDS}", self.client.options().collection));
         let (mut documents, mut own) = (self.client.query(all, None).await?, AllRecords::new());
         while let Some(document) = documents.next().await? {
             own.insert(document.name.clone(), Some(document).into());
@@ -172,7 +176,7 @@ impl Records for Collection {
         Ok(Some(StoredPipeline { record, own }))
     }
 
-    async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<Seen>> {
+    async fn neighbours(&self, pipeline: &PipelineId) -> Result<NeighbourPipelines<ReadDocument>> {
         let (proof, mut pipelines) = (self.pipelines().await?, Vec::new());
         for field in proof.0.0.keys() {
             if let Some(name) = field
@@ -186,7 +190,7 @@ impl Records for Collection {
                 ));
             }
         }
-        Ok(Neighbours { pipelines, proof })
+        Ok(NeighbourPipelines { pipelines, proof })
     }
 
     /// Always false: a collection has no identity. If only its documents were deleted, a comparison finds that.
@@ -196,11 +200,11 @@ impl Records for Collection {
 
     async fn claim(
         self: &Arc<Self>,
-        claim: &Claim,
-        takeover: Takeover,
+        claim: &LaneClaim,
+        takeover: LaneTakeover,
         stored: Option<StoredPipeline<AllRecords>>,
-        proof: Option<Seen>,
-    ) -> Result<Option<Claimed<FirestoreLane>>> {
+        proof: Option<ReadDocument>,
+    ) -> Result<Option<ClaimedLane<FirestoreLane>>> {
         let seen = |name: &str| stored.as_ref()?.own.get(name).cloned();
         let all = match seen(&self.client.record(PIPELINES)).or(proof) {
             Some(all) => all,
@@ -246,7 +250,7 @@ impl Records for Collection {
             return Ok(None);
         }
         let lane = FirestoreLane::new(&self.client, name, id);
-        Ok(lane.read().await?.ok().map(|record| Claimed {
+        Ok(lane.read().await?.ok().map(|record| ClaimedLane {
             positions: record.checkpoint.clone(),
             record,
             lane,
@@ -265,7 +269,7 @@ impl Records for Collection {
         ) else {
             return Ok(());
         };
-        let fields = Fields::default()
+        let fields = DocumentFields::default()
             .with(EPOCH, counter(record.epoch))
             .with(NUMBER, counter(record.keepalive + 1));
         let seen = stored.own.get(&name).and_then(|seen| seen.1);
@@ -289,18 +293,18 @@ impl Records for Collection {
         Ok(self.client.commit(writes).await?.is_some())
     }
 
-    async fn create_tables(&self, _: &[Arc<Table>]) -> Result<()> {
+    async fn create_tables(&self, _: &[Arc<SourceTable>]) -> Result<()> {
         Ok(())
     }
 
-    async fn check_tables(&self, _: &[Arc<Table>]) -> Result<()> {
+    async fn check_tables(&self, _: &[Arc<SourceTable>]) -> Result<()> {
         Ok(())
     }
 }
 
-impl Client {
+impl CollectionClient {
     async fn control(&self) -> Result<(Option<String>, Option<Timestamp>)> {
-        let Seen(fields, updated) = self.get_one(self.record("control")).await?.into();
+        let ReadDocument(fields, updated) = self.get_one(self.record("control")).await?.into();
         Ok((
             updated
                 .map(|_| {
@@ -315,17 +319,17 @@ impl Client {
     }
 }
 
-impl ControlStore for Client {
-    fn load(&self) -> Fut<'_, Option<String>> {
+impl ControlStore for CollectionClient {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(self.control().await?.0) })
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         Box::pin(async move {
             let (stored, updated) = self.control().await?;
             let write = put(
                 self.record("control"),
-                Fields::default().with("record", StringValue(new.to_owned())),
+                DocumentFields::default().with("record", StringValue(new.to_owned())),
             );
             Ok(stored.as_deref() == seen
                 && self
@@ -336,11 +340,11 @@ impl ControlStore for Client {
     }
 
     /// Firestore checks permissions before preconditions.
-    fn check_writable(&self) -> Fut<'_, ()> {
+    fn check_writable(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let seen = timestamp(self.now().await?);
             self.commit(vec![if_unchanged(
-                put(self.absent(), Fields::default()),
+                put(self.absent(), DocumentFields::default()),
                 Some(seen),
             )])
             .await

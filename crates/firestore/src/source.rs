@@ -1,4 +1,4 @@
-//! Sends the steps of a [`Series`] as batches.
+//! Sends the steps of a [`RunningListener`] as batches.
 //!
 //! A position is a time of the service, in sixteen digits of microseconds, followed by `~` if everything up to that
 //! time was sent.
@@ -11,44 +11,47 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Position, Steps, Table};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Spectator, Tail, TailSpectator};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
+    UnixMicros,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
 use driftless_core::tail::TaskTail;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::client::Client;
-use crate::listener::{Body, Change, Step};
-use crate::series::{PAST, Series};
+use crate::client::CollectionClient;
+use crate::listener::{ConsistentChanges, DocumentBody, DocumentUpdate};
+use crate::series::{PAST, RunningListener};
 
 /// LIMIT: dropped bodies that are read at once. Each may have 1 MiB.
 const AT_ONCE: usize = 64;
 
-fn position(time: Micros) -> Position {
+fn position(time: UnixMicros) -> Position {
     Position::at(format!("{time:016}~"))
 }
 
 /// Returns the time up to which a position has everything.
-fn time_of(position: &Position) -> Option<Micros> {
+fn time_of(position: &Position) -> Option<UnixMicros> {
     let (digits, rest) = str::from_utf8(position.boundary()?)
         .ok()?
         .split_at_checked(16)?;
-    Some(digits.parse::<Micros>().ok()? - Micros::from(rest != "~"))
+    Some(digits.parse::<UnixMicros>().ok()? - UnixMicros::from(rest != "~"))
 }
 
-fn checkpoint(partition: PartitionId, time: Micros) -> Checkpoint {
+fn checkpoint(partition: PartitionId, time: UnixMicros) -> Checkpoint {
     [(partition, position(time))].into_iter().collect()
 }
 
 pub(crate) struct FirestoreSource {
-    client: Client,
+    client: CollectionClient,
     memory: usize,
-    running: Mutex<Option<(PartitionId, Arc<Series>)>>,
+    running: Mutex<Option<(PartitionId, Arc<RunningListener>)>>,
 }
 
 impl FirestoreSource {
-    pub(crate) fn new(client: &Client, memory: usize) -> Self {
+    pub(crate) fn new(client: &CollectionClient, memory: usize) -> Self {
         Self {
             client: client.clone(),
             memory,
@@ -56,19 +59,23 @@ impl FirestoreSource {
         }
     }
 
-    fn running(&self) -> Option<(PartitionId, Arc<Series>)> {
+    fn running(&self) -> Option<(PartitionId, Arc<RunningListener>)> {
         self.running
             .lock()
             .clone()
             .filter(|(_, series)| !series.has_ended())
     }
 
-    fn start(&self, partition: PartitionId, after: Option<Micros>) -> (PartitionId, Arc<Series>) {
+    fn start(
+        &self,
+        partition: PartitionId,
+        after: Option<UnixMicros>,
+    ) -> (PartitionId, Arc<RunningListener>) {
         self.running
             .lock()
             .insert((
                 partition,
-                Arc::new(Series::start(&self.client, self.memory, after)),
+                Arc::new(RunningListener::start(&self.client, self.memory, after)),
             ))
             .clone()
     }
@@ -84,7 +91,7 @@ impl FirestoreSource {
 
 impl Source for FirestoreSource {
     /// For state, returns an empty checkpoint unless this process listens.
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let now = self.client.now().await?;
             let running = self
@@ -98,11 +105,11 @@ impl Source for FirestoreSource {
         })
     }
 
-    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+    fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         Box::pin(TailSpectator::open(self))
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let now = self.client.now().await?;
             if let Some(partition) = self.events() {
@@ -121,7 +128,11 @@ impl Source for FirestoreSource {
         })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async {
             // A lost source must not look like a gap, or the journal's last changes would not be applied.
             let now = self.client.now().await?;
@@ -169,23 +180,23 @@ impl Source for FirestoreSource {
                 batches,
                 series,
                 partition,
-            }) as Box<dyn Tail>)
+            }) as Box<dyn ChangeStream>)
         })
     }
 }
 
 struct StepTail {
     batches: TaskTail,
-    series: Arc<Series>,
+    series: Arc<RunningListener>,
     partition: PartitionId,
 }
 
-impl Tail for StepTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for StepTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         self.batches.next()
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         let released = time_of(upto.get(&self.partition));
         self.series
             .log
@@ -195,24 +206,24 @@ impl Tail for StepTail {
 }
 
 struct StepSender {
-    client: Client,
-    series: Arc<Series>,
+    client: CollectionClient,
+    series: Arc<RunningListener>,
     partition: PartitionId,
-    table: Arc<Table>,
-    pool: Pool,
-    out: mpsc::Sender<Result<Batch>>,
+    table: Arc<SourceTable>,
+    pool: BatchPool,
+    out: mpsc::Sender<Result<ChangeBatch>>,
     /// The position after the last batch.
     sent: Position,
 }
 
 impl StepSender {
-    async fn run(mut self, after: Micros) {
+    async fn run(mut self, after: UnixMicros) {
         let Err(error) = Box::pin(self.follow(after)).await;
         // The tail may be gone.
         drop(self.out.send(Err(error)).await);
     }
 
-    async fn follow(&mut self, mut time: Micros) -> Result<Infallible> {
+    async fn follow(&mut self, mut time: UnixMicros) -> Result<Infallible> {
         loop {
             let end = self.series.reach(time + 1).await?;
             let mut batch = self.batch().await;
@@ -234,7 +245,7 @@ impl StepSender {
         }
     }
 
-    fn step_after(&self, time: Micros) -> Result<Option<Arc<(Micros, Step)>>> {
+    fn step_after(&self, time: UnixMicros) -> Result<Option<Arc<(UnixMicros, ConsistentChanges)>>> {
         self.series.log.send_if_modified(|log| {
             log.trim(|log, oldest| log.span.is_some_and(|(_, end)| end - oldest.time > PAST));
             false
@@ -255,7 +266,11 @@ impl StepSender {
     }
 
     /// Appends a step to `batch`, sends each batch that is full, and returns the last one.
-    async fn push(&mut self, mut batch: Batch, step: &Step) -> Result<Batch> {
+    async fn push(
+        &mut self,
+        mut batch: ChangeBatch,
+        step: &ConsistentChanges,
+    ) -> Result<ChangeBatch> {
         let (contents, is_audit) = (
             self.client.options().contents(),
             self.client.options().is_audit,
@@ -264,8 +279,8 @@ impl StepSender {
             let dropped = changes.iter().filter(|(_, change)| {
                 matches!(
                     change,
-                    Change::Put {
-                        body: Body::Dropped,
+                    DocumentUpdate::Put {
+                        body: DocumentBody::Dropped,
                         ..
                     }
                 )
@@ -280,8 +295,8 @@ impl StepSender {
                 let Some(key) = contents.key(id) else {
                     continue;
                 };
-                let body = if let Change::Put {
-                    body: Body::Held(body),
+                let body = if let DocumentUpdate::Put {
+                    body: DocumentBody::Held(body),
                     ..
                 } = change
                 {
@@ -303,7 +318,11 @@ impl StepSender {
                 }
                 let (table, op) = (
                     batch.table(&self.table),
-                    if body.is_some() { Op::Put } else { Op::Delete },
+                    if body.is_some() {
+                        ChangeOp::Put
+                    } else {
+                        ChangeOp::Delete
+                    },
                 );
                 batch.push(op, false, table, &key, body.map_or(&[], Vec::as_slice), at);
                 own.into_iter().for_each(|own| batch.resume_at(own));
@@ -312,13 +331,17 @@ impl StepSender {
         Ok(batch)
     }
 
-    async fn batch(&self) -> Batch {
+    async fn batch(&self) -> ChangeBatch {
         let mut batch = self.pool.take().await;
-        batch.begin(&self.partition, self.sent.clone(), Steps::Ordinal);
+        batch.begin(
+            &self.partition,
+            self.sent.clone(),
+            PositionStepping::Ordinal,
+        );
         batch
     }
 
-    async fn send(&mut self, batch: Batch) -> Result<()> {
+    async fn send(&mut self, batch: ChangeBatch) -> Result<()> {
         self.sent = if batch.is_open() {
             batch.position(batch.len() - 1)
         } else {

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Micros, Op, Position, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store, between, bounds};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable, UnixMicros};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange, between, bounds};
 use futures_util::future::try_join_all;
 
 use crate::api::structured_query::field_filter::Operator;
@@ -17,8 +17,8 @@ use crate::api::value::ValueType::{
     self, ArrayValue, BytesValue, IntegerValue, ReferenceValue, StringValue,
 };
 use crate::api::{self, Document, Value};
-use crate::client::{Client, Documents};
-use crate::query::{NAME, Query};
+use crate::client::{CollectionClient, DocumentStream};
+use crate::query::{FirestoreQuery, NAME};
 use crate::{body, series};
 
 /// LIMIT: documents of one query. A scan expects 1 KiB each, and pays also for those that its page has no room for.
@@ -27,12 +27,12 @@ const PAGE: (usize, usize) = (8, 2_000);
 type KeyAndBody = (Vec<u8>, Vec<u8>);
 
 pub(crate) struct FirestoreStore {
-    client: Client,
-    table: Arc<Table>,
+    client: CollectionClient,
+    table: Arc<SourceTable>,
 }
 
 impl FirestoreStore {
-    pub(crate) fn new(client: &Client) -> Self {
+    pub(crate) fn new(client: &CollectionClient) -> Self {
         Self {
             client: client.clone(),
             table: Arc::default(),
@@ -40,16 +40,17 @@ impl FirestoreStore {
     }
 
     /// Returns queries that find at least the keys from `from` to `to`. An empty bound is none.
-    fn queries(&self, from: &[u8], to: &[u8], limit: i32) -> Vec<Query> {
+    fn queries(&self, from: &[u8], to: &[u8], limit: i32) -> Vec<FirestoreQuery> {
         let options = self.client.options();
         let within = |field, from: Option<ValueType>, to: Option<ValueType>| {
             let bounds = from
                 .map(|key| (Operator::GreaterThanOrEqual, key))
                 .into_iter()
                 .chain(to.map(|key| (Operator::LessThan, key)));
-            bounds.fold(Query::of(&options.collection), |query, (operator, key)| {
-                query.filter(field, operator, key)
-            })
+            bounds.fold(
+                FirestoreQuery::of(&options.collection),
+                |query, (operator, key)| query.filter(field, operator, key),
+            )
         };
         let to = Some(to).filter(|to| !to.is_empty());
         let from_text = from.utf8_chunks().next().map_or("", |chunk| chunk.valid());
@@ -86,17 +87,18 @@ impl FirestoreStore {
 
     async fn fill(
         &self,
-        range: &Range,
+        range: &ScanRange,
         after: &Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Result<Batch> {
+    ) -> Result<ChangeBatch> {
         let ((from, to), after) = bounds(&range.name)
             .zip(after.boundary())
             .ok_or_else(unknown_range)?;
         let limit = (fill_bytes >> 10).clamp(PAGE.0, PAGE.1) as i32;
         let queries = self.queries(after.max(&from), &to, limit).into_iter();
-        let mut scans = try_join_all(queries.map(|query| Scan::begin(&self.client, query))).await?;
+        let mut scans =
+            try_join_all(queries.map(|query| QueryScan::begin(&self.client, query))).await?;
         let (table, mut last) = (batch.table(&range.table), after.to_vec());
         while let Some(scan) = scans
             .iter_mut()
@@ -108,7 +110,7 @@ impl FirestoreStore {
                 .filter(|(key, _)| to.is_empty() || *key < to)
         {
             if key > last && key >= from {
-                batch.push(Op::Put, false, table, &key, &body, 0);
+                batch.push(ChangeOp::Put, false, table, &key, &body, 0);
                 last = key;
             }
             if !batch.is_empty() && (batch.bytes() >= fill_bytes || scan.is_at_limit()) {
@@ -123,10 +125,10 @@ impl FirestoreStore {
 }
 
 /// The rows of one query, which is repeated past its limit.
-struct Scan<'a> {
-    client: &'a Client,
-    query: Query,
-    documents: Documents,
+struct QueryScan<'a> {
+    client: &'a CollectionClient,
+    query: FirestoreQuery,
+    documents: DocumentStream,
     /// How many of `documents` were taken, and the values by which the last one sorts.
     taken: i32,
     cursor: Vec<Value>,
@@ -134,8 +136,8 @@ struct Scan<'a> {
     row: Option<KeyAndBody>,
 }
 
-impl<'a> Scan<'a> {
-    async fn begin(client: &'a Client, query: Query) -> Result<Self> {
+impl<'a> QueryScan<'a> {
+    async fn begin(client: &'a CollectionClient, query: FirestoreQuery) -> Result<Self> {
         let documents = client.query(query.clone(), None).await?;
         let mut scan = Self {
             client,
@@ -186,7 +188,11 @@ impl<'a> Scan<'a> {
 }
 
 /// Converts a document that was read `at` this time, and tells the listeners that it may be copied.
-fn row(client: &Client, document: Document, at: Option<Micros>) -> Result<Option<KeyAndBody>> {
+fn row(
+    client: &CollectionClient,
+    document: Document,
+    at: Option<UnixMicros>,
+) -> Result<Option<KeyAndBody>> {
     series::note_read(
         client.options(),
         &document,
@@ -199,9 +205,9 @@ fn unknown_range() -> Error {
     Error::corrupt("cannot scan a collection: the checkpoint names an unknown range")
 }
 
-impl Store for FirestoreStore {
+impl RowStore for FirestoreStore {
     /// An empty collection is the same as none. So this only asks whether the database answers.
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async {
             self.client
                 .now()
@@ -211,7 +217,7 @@ impl Store for FirestoreStore {
     }
 
     /// The ids of events are random UUIDs, so their first digit divides them evenly. State is small.
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         let count = if self.client.options().is_audit {
             count.clamp(1, 16)
         } else {
@@ -224,15 +230,15 @@ impl Store for FirestoreStore {
                 format!("{:x}", part * 16 / count)
             }
         };
-        let range = |part| Range {
+        let range = |part| ScanRange {
             name: between(cut(part).as_bytes(), cut(part + 1).as_bytes()),
             table: Arc::clone(&self.table),
         };
         Box::pin(std::future::ready(Ok((0..count).map(range).collect())))
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
-        let range = bounds(name).map(|_| Range {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
+        let range = bounds(name).map(|_| ScanRange {
             name: name.to_owned(),
             table: Arc::clone(&self.table),
         });
@@ -241,20 +247,20 @@ impl Store for FirestoreStore {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.fill(range, after, batch, fill_bytes))
     }
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let ids: BTreeSet<String> = keys
             .iter()
             .filter_map(|key| self.client.options().contents().id(key))
@@ -266,7 +272,7 @@ impl Store for FirestoreStore {
                 let (documents, at) = self.client.get(names.to_vec(), None).await?;
                 for document in documents {
                     if let Some((key, body)) = row(&self.client, document, at)? {
-                        batch.push(Op::Put, false, table, &key, &body, 0);
+                        batch.push(ChangeOp::Put, false, table, &key, &body, 0);
                     }
                 }
             }

@@ -2,18 +2,18 @@
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
 mod emulator {
-    use driftless_core::endpoint::{Manage, PipelineOptions, Settings as _};
-    use driftless_firestore::Options;
-    use driftless_testkit::conformance::{Rig, Write, pipeline};
+    use driftless_core::endpoint::{EndpointSettings as _, PipelineOptions, SourceManagement};
+    use driftless_firestore::FirestoreOptions;
+    use driftless_testkit::conformance::{ConformanceRig, SourceWrite, pipeline};
     use driftless_testkit::firestore::{FirestoreDb, bytes, id};
     use serde_json::json;
 
-    async fn rig() -> Rig {
+    async fn rig() -> ConformanceRig {
         let (db, pipeline) = (FirestoreDb::create(&[]), pipeline());
-        let [src, dst] = ["teleport", "replica"].map(|collection| Options {
+        let [src, dst] = ["teleport", "replica"].map(|collection| FirestoreOptions {
             endpoint: Some(format!("127.0.0.1:{}", db.port)),
             timing: driftless_testkit::timing::timing(),
-            ..Options::new(&db.project, collection)
+            ..FirestoreOptions::new(&db.project, collection)
         });
         let options = PipelineOptions {
             name: pipeline.as_str(),
@@ -23,7 +23,7 @@ mod emulator {
             memory: 16 << 20,
             parallel: 1,
             max_retained: 0,
-            manage: Manage {
+            manage: SourceManagement {
                 slot: false,
                 publication: false,
                 stream: false,
@@ -37,7 +37,7 @@ mod emulator {
             dst.open_sink(&options).unwrap(),
         );
         // Keys take turns in the three forms that releases of Teleport have written.
-        let document = |(key, value): &Write| {
+        let document = |(key, value): &SourceWrite| {
             let forms = [bytes(key), json!(String::from_utf8_lossy(key)), json!(key)];
             (
                 id(key),
@@ -46,7 +46,7 @@ mod emulator {
                     .map(|value| json!({"key": forms[usize::from(key[key.len() - 1] % 3)], "value": bytes(value)})),
             )
         };
-        Rig {
+        ConformanceRig {
             source: source.source,
             store: source.store,
             sink: sink.sink,

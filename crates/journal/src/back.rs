@@ -8,12 +8,12 @@
 use std::io;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result, is_full, is_shortage};
+use driftless_core::error::{Error, ErrorKind, Result, is_full, is_shortage};
 
 use crate::durable_offset::{DurableOffset, DurableOffsetFile};
-use crate::files::{Disk, DiskFile};
+use crate::files::{DiskFile, JournalDisk};
 use crate::format::segment_name;
-use crate::front::Group;
+use crate::front::FrameGroup;
 
 /// Why a write to the disk failed.
 enum WriteFailure {
@@ -34,7 +34,7 @@ impl From<io::Error> for WriteFailure {
 }
 
 /// The segment that is being written.
-struct Active {
+struct ActiveSegment {
     file: Box<dyn DiskFile>,
     first: u64,
     /// How many bytes of the segment are durable.
@@ -42,28 +42,28 @@ struct Active {
 }
 
 /// The disk side of a writer.
-pub(crate) struct Back {
-    pub(crate) disk: Arc<dyn Disk>,
-    active: Option<Active>,
+pub(crate) struct SegmentWriter {
+    pub(crate) disk: Arc<dyn JournalDisk>,
+    active: Option<ActiveSegment>,
     /// The group that is being written.
-    pub(crate) group: Option<Group>,
+    pub(crate) group: Option<FrameGroup>,
     /// How many bytes of the group are durable.
     done: usize,
     /// How many of the group's segment files were already created.
     begun: usize,
     /// Empty buffers for the next group.
-    pub(crate) spare: Group,
+    pub(crate) spare: FrameGroup,
     /// LIMIT: the size of the write buffer, in bytes. After a write, the group keeps at most twice this much memory.
     keep: usize,
     durable_offset: DurableOffsetFile,
     /// Set if a write has failed, so that this writer can write nothing more.
-    pub(crate) dead: Option<Fault>,
+    pub(crate) dead: Option<ErrorKind>,
 }
 
-impl Back {
+impl SegmentWriter {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
-    pub(crate) fn new(disk: Arc<dyn Disk>, keep: usize) -> Self {
-        let (spare, durable_offset) = (Group::default(), DurableOffsetFile::default());
+    pub(crate) fn new(disk: Arc<dyn JournalDisk>, keep: usize) -> Self {
+        let (spare, durable_offset) = (FrameGroup::default(), DurableOffsetFile::default());
         Self {
             disk,
             active: None,
@@ -103,9 +103,9 @@ impl Back {
                 WriteFailure::Broken(error) => {
                     let may_pass = is_shortage(&error) || error.kind() == io::ErrorKind::NotFound;
                     let fault = *self.dead.insert(if may_pass {
-                        Fault::NeedsRestart
+                        ErrorKind::NeedsRestart
                     } else {
-                        Fault::Config
+                        ErrorKind::Config
                     });
                     let advice = if may_pass {
                         ""
@@ -143,7 +143,7 @@ impl Back {
     }
 
     /// Writes the rest of the group, segment by segment.
-    fn write_segments(&mut self, group: &Group) -> Result<(), WriteFailure> {
+    fn write_segments(&mut self, group: &FrameGroup) -> Result<(), WriteFailure> {
         while self.done < group.bytes.len() {
             if let Some(begin) = group
                 .begins
@@ -151,7 +151,7 @@ impl Back {
                 .filter(|begin| begin.at == self.done)
             {
                 let file = create(&*self.disk, &segment_name(begin.first), &begin.head)?;
-                self.active = Some(Active {
+                self.active = Some(ActiveSegment {
                     file,
                     first: begin.first,
                     at: begin.head.len() as u64,
@@ -173,7 +173,7 @@ impl Back {
     }
 }
 
-fn append(active: &mut Active, bytes: &[u8]) -> Result<(), WriteFailure> {
+fn append(active: &mut ActiveSegment, bytes: &[u8]) -> Result<(), WriteFailure> {
     if let Err(error) = active.file.write(active.at, bytes) {
         let failure = WriteFailure::from(error);
         if matches!(failure, WriteFailure::Full(_)) {
@@ -196,7 +196,11 @@ fn append(active: &mut Active, bytes: &[u8]) -> Result<(), WriteFailure> {
 }
 
 /// Creates the file of the segment `name`. The file gets this name only when its `head` is durable.
-fn create(disk: &dyn Disk, name: &str, head: &[u8]) -> Result<Box<dyn DiskFile>, WriteFailure> {
+fn create(
+    disk: &dyn JournalDisk,
+    name: &str,
+    head: &[u8],
+) -> Result<Box<dyn DiskFile>, WriteFailure> {
     let unnamed = format!("{name}.new");
     let mut file = disk.create(&unnamed)?;
     file.write(0, head)?;

@@ -6,11 +6,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::model::{Finding, Level, Micros};
+use driftless_core::model::{CheckFinding, FindingSeverity, UnixMicros};
 use rustix::fs::{Access, access};
 
-use crate::crypt::Keys;
-use crate::files::{Disk, Folder, free};
+use crate::crypt::JournalKeyring;
+use crate::files::{JournalDisk, LocalDisk, free};
 use crate::inspect::verify_beside;
 use crate::recover::ASIDE;
 use crate::seek::{reached, snapshots};
@@ -20,17 +20,21 @@ const NEARLY_FULL: u64 = 10;
 
 /// What [`check`] needs to judge a journal: the configured limits and the current time.
 #[derive(Clone, Copy, Debug)]
-pub struct Expected {
+pub struct JournalExpectations {
     /// The most bytes that the journal may take.
     pub max_bytes: u64,
     /// How old the journal's newest snapshot may become, in microseconds; `None` if no snapshots are taken.
-    pub snapshot_every: Option<Micros>,
+    pub snapshot_every: Option<UnixMicros>,
     /// The current time.
-    pub now: Micros,
+    pub now: UnixMicros,
 }
 
 /// Returns all problems of the journal in `folder`, which need not exist yet.
-pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
+pub fn check(
+    folder: &Path,
+    keys: &JournalKeyring,
+    expected: JournalExpectations,
+) -> Vec<CheckFinding> {
     let existing = folder
         .ancestors()
         .find(|path| symlink_metadata(path).is_ok())
@@ -47,8 +51,8 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
             folder.display(),
             existing.display()
         );
-        return vec![Finding::new(
-            Level::Error,
+        return vec![CheckFinding::new(
+            FindingSeverity::Error,
             what,
             "let this user write there, or choose another `state_dir`",
         )];
@@ -56,7 +60,7 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
     let (mut found, mut used) = (Vec::new(), 0);
     if existing == folder {
         used = check_modes(folder, &mut found);
-        let disk = Arc::new(Folder::at(folder)) as Arc<dyn Disk>;
+        let disk = Arc::new(LocalDisk::at(folder)) as Arc<dyn JournalDisk>;
         found.extend(check_contents(&disk, keys));
         found.extend(check_snapshot(&disk, keys, expected));
         found.extend(check_aside(&*disk, folder));
@@ -70,8 +74,8 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
                  full, driftless pauses reading the source",
                 existing.display()
             );
-            found.push(Finding::new(
-                Level::Warning,
+            found.push(CheckFinding::new(
+                FindingSeverity::Warning,
                 what,
                 "make room, or set a smaller `max_bytes`",
             ));
@@ -81,7 +85,7 @@ pub fn check(folder: &Path, keys: &Keys, expected: Expected) -> Vec<Finding> {
 }
 
 /// Reports a folder or files that other users may access. Returns the total size of the files.
-fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
+fn check_modes(folder: &Path, found: &mut Vec<CheckFinding>) -> u64 {
     let mut bytes = 0;
     let inside = std::fs::read_dir(folder)
         .into_iter()
@@ -98,8 +102,8 @@ fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
                 "other users can access {}, and the journal holds the private keys of a cluster",
                 path.display()
             );
-            found.push(Finding::new(
-                Level::Error,
+            found.push(CheckFinding::new(
+                FindingSeverity::Error,
                 what,
                 format!("run {chmod} {}", path.display()),
             ));
@@ -112,27 +116,33 @@ fn check_modes(folder: &Path, found: &mut Vec<Finding>) -> u64 {
 }
 
 /// Reads the whole journal, and reports each damage.
-fn check_contents(disk: &Arc<dyn Disk>, keys: &Keys) -> Vec<Finding> {
+fn check_contents(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Vec<CheckFinding> {
     let mut damage = match verify_beside(disk, keys) {
         Ok(verified) => verified.damage,
-        Err(error) => return vec![Finding::new(Level::Error, error.to_string(), "")],
+        Err(error) => {
+            return vec![CheckFinding::new(
+                FindingSeverity::Error,
+                error.to_string(),
+                "",
+            )];
+        }
     };
     let at_end = damage.pop_if(|_| reached(disk, keys).is_err()).map(|what| {
         let remedy = "`run` sets the damaged part aside and reads it again from the source; if the source no longer \
                       has it, `run` resyncs the replica";
-        Finding::warning(format!("the journal is damaged at its end: {what}"), remedy)
+        CheckFinding::warning(format!("the journal is damaged at its end: {what}"), remedy)
     });
     let remedy = "check the disk; no moment from there to the next snapshot can be restored, and a replica that still \
                   needs this part resyncs";
     damage
         .iter()
-        .map(|what| Finding::warning(format!("the journal is damaged: {what}"), remedy))
+        .map(|what| CheckFinding::warning(format!("the journal is damaged: {what}"), remedy))
         .chain(at_end)
         .collect()
 }
 
 /// Reports the segments that recovery has set aside. Only the operator removes them.
-fn check_aside(disk: &dyn Disk, folder: &Path) -> Option<Finding> {
+fn check_aside(disk: &dyn JournalDisk, folder: &Path) -> Option<CheckFinding> {
     let count = disk
         .names()
         .ok()?
@@ -147,17 +157,21 @@ fn check_aside(disk: &dyn Disk, folder: &Path) -> Option<Finding> {
          '{}'/*{ASIDE}",
         folder.display()
     );
-    (count > 0).then(|| Finding::warning(what, remedy))
+    (count > 0).then(|| CheckFinding::warning(what, remedy))
 }
 
 /// Checks whether the newest snapshot is too old.
-fn check_snapshot(disk: &Arc<dyn Disk>, keys: &Keys, expected: Expected) -> Option<Finding> {
+fn check_snapshot(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    expected: JournalExpectations,
+) -> Option<CheckFinding> {
     let every = expected.snapshot_every?;
     let ended = snapshots(disk, keys).ok()?.last()?.ended_at;
     let what = "the newest snapshot in the journal is older than two `snapshot_every` intervals";
     let remedy = "start `run`; if it is running, its log says why it takes no snapshot";
     (expected.now.saturating_sub(ended) > every.saturating_mul(2))
-        .then(|| Finding::new(Level::Warning, what, remedy))
+        .then(|| CheckFinding::new(FindingSeverity::Warning, what, remedy))
 }
 
 #[cfg(test)]
@@ -165,10 +179,10 @@ mod tests {
     use std::fs::{Permissions, set_permissions};
 
     use super::super::tests::{key, one, options};
-    use super::super::{Keys, Writer};
+    use super::super::{JournalKeyring, JournalWriter};
     use super::*;
 
-    const EXPECTED: Expected = Expected {
+    const EXPECTED: JournalExpectations = JournalExpectations {
         max_bytes: 1 << 20,
         snapshot_every: Some(100),
         now: 1000,
@@ -177,8 +191,8 @@ mod tests {
     /// Creates a folder with a journal whose newest snapshot ended at the time 800.
     fn journal(current: Option<u8>) -> tempfile::TempDir {
         let site = tempfile::tempdir().unwrap();
-        let folder = Folder::own(&site.path().join("journal")).unwrap();
-        let writer = Writer::open(Arc::new(folder), options(1 << 20, current))
+        let folder = LocalDisk::own(&site.path().join("journal")).unwrap();
+        let writer = JournalWriter::open(Arc::new(folder), options(1 << 20, current))
             .unwrap()
             .0;
         writer.append(&one(0), 1).unwrap();
@@ -190,15 +204,22 @@ mod tests {
         site
     }
 
-    fn said(site: &tempfile::TempDir, expected: Expected) -> Vec<(Level, String)> {
-        let found = check(&site.path().join("journal"), &Keys::default(), expected);
+    fn said(
+        site: &tempfile::TempDir,
+        expected: JournalExpectations,
+    ) -> Vec<(FindingSeverity, String)> {
+        let found = check(
+            &site.path().join("journal"),
+            &JournalKeyring::default(),
+            expected,
+        );
         found
             .into_iter()
             .map(|finding| (finding.level, finding.what))
             .collect()
     }
 
-    fn only(found: &[(Level, String)], level: Level, what: &str) {
+    fn only(found: &[(FindingSeverity, String)], level: FindingSeverity, what: &str) {
         assert!(
             found.len() == 1 && found[0].0 == level && found[0].1.contains(what),
             "{found:?}"
@@ -219,18 +240,18 @@ mod tests {
         only(
             &said(
                 &site,
-                Expected {
+                JournalExpectations {
                     now: 1001,
                     ..EXPECTED
                 },
             ),
-            Level::Warning,
+            FindingSeverity::Warning,
             "older than two",
         );
         assert_eq!(
             said(
                 &site,
-                Expected {
+                JournalExpectations {
                     now: 1001,
                     snapshot_every: None,
                     ..EXPECTED
@@ -241,12 +262,12 @@ mod tests {
         only(
             &said(
                 &site,
-                Expected {
+                JournalExpectations {
                     max_bytes: u64::MAX,
                     ..EXPECTED
                 },
             ),
-            Level::Warning,
+            FindingSeverity::Warning,
             "pauses reading the source",
         );
         let segment = site
@@ -256,7 +277,7 @@ mod tests {
         set_permissions(&segment, Permissions::from_mode(0o640)).unwrap();
         only(
             &said(&site, EXPECTED),
-            Level::Error,
+            FindingSeverity::Error,
             "other users can access",
         );
         set_permissions(&segment, Permissions::from_mode(0o600)).unwrap();
@@ -265,16 +286,20 @@ mod tests {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         std::fs::write(&segment, bytes).unwrap();
-        only(&said(&site, EXPECTED), Level::Warning, "damaged at its end");
+        only(
+            &said(&site, EXPECTED),
+            FindingSeverity::Warning,
+            "damaged at its end",
+        );
         only(
             &said(&journal(Some(7)), EXPECTED),
-            Level::Error,
+            FindingSeverity::Error,
             "encrypted with key",
         );
         assert_eq!(
             check(
                 &journal(Some(7)).path().join("journal"),
-                &Keys::new(key(7)),
+                &JournalKeyring::new(key(7)),
                 EXPECTED
             ),
             []
@@ -283,7 +308,7 @@ mod tests {
         std::fs::write(file.path().join("journal"), "").unwrap();
         only(
             &said(&file, EXPECTED),
-            Level::Error,
+            FindingSeverity::Error,
             "is not a folder that it can write to",
         );
     }

@@ -39,7 +39,7 @@
 use bincode::config::{Configuration, Fixint, LittleEndian, NoLimit};
 use bincode::{BorrowDecode, Encode};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position};
+use driftless_core::model::{Checkpoint, PartitionId, Position, UnixMicros};
 
 /// The settings of `bincode`: fixed width, little endian. Tests compare the encoding with stored bytes. `NoLimit` is
 /// safe, because the decoder only borrows slices of the input, and checks their bounds.
@@ -77,7 +77,7 @@ pub(crate) struct RunHead<'a> {
 
 /// The definition of a table, which comes before the segment's first use of that table.
 #[derive(Encode, BorrowDecode)]
-pub(crate) struct Definition<'a> {
+pub(crate) struct TableDefinition<'a> {
     pub(crate) number: u32,
     pub(crate) name: &'a str,
     pub(crate) shape: &'a [u8],
@@ -96,7 +96,7 @@ pub(crate) struct StoredRow<'a> {
     pub(crate) op: u8,
     pub(crate) fresh: bool,
     pub(crate) table: u32,
-    pub(crate) at: Micros,
+    pub(crate) at: UnixMicros,
     pub(crate) key: &'a [u8],
     pub(crate) body: &'a [u8],
     pub(crate) extra: Option<&'a [u8]>,
@@ -145,18 +145,18 @@ impl<'a> StoredPosition<'a> {
 
 /// A snapshot in the journal: a copy of all rows of the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub struct Snapshot {
+pub struct JournalSnapshot {
     /// The number of the snapshot.
     pub id: u64,
     /// The sequence of the frame in which the snapshot begins.
     pub began: u64,
     /// When the snapshot began, by the writer's clock.
-    pub began_at: Micros,
+    pub began_at: UnixMicros,
     /// The sequence of the frame in which the snapshot ends; 0 while the snapshot is unfinished. A restore to any point
     /// after this frame can start from the snapshot.
     pub ended: u64,
     /// When the snapshot ended, by the writer's clock; 0 while it is being written.
-    pub ended_at: Micros,
+    pub ended_at: UnixMicros,
 }
 
 /// Writes the encoded `value` to `out`, which must have room for it.

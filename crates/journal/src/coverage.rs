@@ -1,22 +1,24 @@
 //! Records which tables a snapshot has, and in which definitions.
 //!
 //! A stream of rows says nothing of a migration, so a restore shows one only if it begins with a later snapshot. The
-//! [`Coverage`] of the newest snapshot therefore decides whether another one is due, and what a restore must warn of.
+//! [`SnapshotCoverage`] of the newest snapshot therefore decides whether another one is due, and what a restore must warn of.
 //! See `docs/decisions/0038-a-snapshot-follows-each-migration.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::store::Stamp;
+use driftless_core::store::TableFingerprint;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{kind, put, put_texts, take, take_texts};
-use crate::{Disk, Fetched, Keys, Note, Reader, Snapshot};
+use crate::{
+    JournalDisk, JournalKeyring, JournalNote, JournalReader, JournalSnapshot, ReadOutcome,
+};
 
-/// The tables of a snapshot. Empty for a source without [`Stamp`]s.
+/// The tables of a snapshot. Empty for a source without [`TableFingerprint`]s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Coverage {
+pub struct SnapshotCoverage {
     /// The tables that the snapshot has, by name.
     pub(crate) tables: BTreeMap<String, RecordedStamp>,
     /// How they differ from the source's, and from those of the snapshot before.
@@ -34,7 +36,7 @@ pub struct TableDifferences {
     pub dropped: Vec<String>,
 }
 
-/// The texts of a [`Stamp`].
+/// The texts of a [`TableFingerprint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordedStamp {
     id: String,
@@ -43,16 +45,20 @@ pub(crate) struct RecordedStamp {
 }
 
 impl RecordedStamp {
-    fn describes(&self, now: &Stamp) -> bool {
+    fn describes(&self, now: &TableFingerprint) -> bool {
         self.id == now.id
             && (now.is_continuous)(&self.fingerprint, &now.fingerprint)
             && (now.definition.is_none() || self.definition == now.definition)
     }
 }
 
-impl Coverage {
+impl SnapshotCoverage {
     /// Describes a snapshot of `tables` that follows the one described by `before`.
-    pub(crate) fn new(tables: Vec<(String, Stamp)>, left_out: Vec<String>, before: &Self) -> Self {
+    pub(crate) fn new(
+        tables: Vec<(String, TableFingerprint)>,
+        left_out: Vec<String>,
+        before: &Self,
+    ) -> Self {
         let is_known = |name, stamp| {
             before
                 .tables
@@ -67,7 +73,7 @@ impl Coverage {
             .iter()
             .filter(|name| !before.differences.left_out.contains(name));
         let altered = altered.chain(newly_left_out).cloned().collect();
-        let recorded = |Stamp {
+        let recorded = |TableFingerprint {
                             id,
                             fingerprint,
                             definition,
@@ -100,15 +106,22 @@ impl Coverage {
     ///
     /// # Errors
     /// PositionLost, when the journal no longer has the snapshot; Corrupt, when its beginning is damaged.
-    pub fn read(disk: &Arc<dyn Disk>, keys: &Keys, snapshot: &Snapshot) -> Result<Self> {
+    pub fn read(
+        disk: &Arc<dyn JournalDisk>,
+        keys: &JournalKeyring,
+        snapshot: &JournalSnapshot,
+    ) -> Result<Self> {
         let mut found = Self::default();
-        Reader::at_sequence(Arc::clone(disk), keys.clone(), snapshot.began)?.skip_until(
+        JournalReader::at_sequence(Arc::clone(disk), keys.clone(), snapshot.began)?.skip_until(
             snapshot.ended,
             |next, _| {
-                if let Fetched::Note(Note::Covers(coverage)) = next {
+                if let ReadOutcome::Note(JournalNote::Covers(coverage)) = next {
                     found.clone_from(coverage);
                 }
-                matches!(next, Fetched::Note(Note::Covers(_)) | Fetched::Page(_))
+                matches!(
+                    next,
+                    ReadOutcome::Note(JournalNote::Covers(_)) | ReadOutcome::Page(_)
+                )
             },
         )?;
         Ok(found)
@@ -170,12 +183,16 @@ impl Coverage {
 pub(crate) mod tests {
     use super::*;
 
-    fn table(id: &str, fingerprint: &str, definition: Option<&str>) -> Vec<(String, Stamp)> {
+    fn table(
+        id: &str,
+        fingerprint: &str,
+        definition: Option<&str>,
+    ) -> Vec<(String, TableFingerprint)> {
         let (id, fingerprint, definition) =
             (id.into(), fingerprint.into(), definition.map(str::to_owned));
         vec![(
             "t".into(),
-            Stamp {
+            TableFingerprint {
                 id,
                 fingerprint,
                 definition,
@@ -184,11 +201,11 @@ pub(crate) mod tests {
         )]
     }
 
-    pub(crate) fn example() -> Coverage {
-        Coverage::new(
+    pub(crate) fn example() -> SnapshotCoverage {
+        SnapshotCoverage::new(
             table("1", "a", Some("x")),
             vec!["keyless".into()],
-            &Coverage::default(),
+            &SnapshotCoverage::default(),
         )
     }
 
@@ -224,7 +241,7 @@ pub(crate) mod tests {
             ),
             ("left out", Vec::new(), "t", &["t"]),
         ] {
-            let found = Coverage::new(tables, vec![without.into()], &example()).differences;
+            let found = SnapshotCoverage::new(tables, vec![without.into()], &example()).differences;
             assert_eq!(found.altered, altered, "{what}");
             assert_eq!(found.dropped.is_empty(), what != "dropped", "{what}");
         }

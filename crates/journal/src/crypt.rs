@@ -33,7 +33,7 @@ pub const KEY: usize = 32;
 
 /// A master key, from which the key of each segment is derived. Its bytes are never shown.
 #[derive(Clone)]
-pub struct Key {
+pub struct JournalKey {
     id: u64,
     extracted: Prk,
 }
@@ -47,7 +47,7 @@ impl KeyType for IdBytes {
     }
 }
 
-impl Key {
+impl JournalKey {
     /// Creates a key from 32 random bytes.
     pub fn new(bytes: &[u8; KEY]) -> Self {
         let extracted = Salt::new(HKDF_SHA256, b"driftless journal 1").extract(bytes);
@@ -96,7 +96,7 @@ impl Key {
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for JournalKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({:016x})", self.id)
     }
@@ -104,17 +104,17 @@ impl fmt::Debug for Key {
 
 /// The key that encrypts new segments, if any, and the keys of older segments.
 #[derive(Clone, Debug, Default)]
-pub struct Keys {
-    current: Option<Key>,
-    old: BTreeMap<u64, Key>,
+pub struct JournalKeyring {
+    current: Option<JournalKey>,
+    old: BTreeMap<u64, JournalKey>,
     /// Whether unencrypted segments are read although there is a key.
     pub(crate) reads_plain: bool,
 }
 
-impl Keys {
+impl JournalKeyring {
     /// Creates a set of keys in which `current` encrypts new segments, and plain ones count as damage.
-    /// `Keys::default()` leaves them unencrypted.
-    pub fn new(current: Key) -> Self {
+    /// `JournalKeyring::default()` leaves them unencrypted.
+    pub fn new(current: JournalKey) -> Self {
         Self {
             current: Some(current),
             old: BTreeMap::new(),
@@ -124,7 +124,7 @@ impl Keys {
 
     /// Adds a key that encrypted older segments, so that these can be read.
     #[must_use]
-    pub fn with_old(mut self, key: Key) -> Self {
+    pub fn with_old(mut self, key: JournalKey) -> Self {
         self.old.insert(key.id, key);
         self
     }
@@ -137,7 +137,7 @@ impl Keys {
     }
 
     /// Returns the key that encrypts new segments, if any.
-    pub fn current(&self) -> Option<&Key> {
+    pub fn current(&self) -> Option<&JournalKey> {
         self.current.as_ref()
     }
 
@@ -145,7 +145,7 @@ impl Keys {
     ///
     /// # Errors
     /// Config, when the caller did not give that key.
-    pub(crate) fn find(&self, id: u64) -> Result<&Key> {
+    pub(crate) fn find(&self, id: u64) -> Result<&JournalKey> {
         let current = self.current.as_ref().filter(|key| key.id == id);
         current.or_else(|| self.old.get(&id)).ok_or_else(|| {
             Error::config(format!(
@@ -197,13 +197,13 @@ mod tests {
 
     #[test]
     fn sealed_frame_opens_only_unchanged_and_in_its_place() {
-        let key = Key::new(&[7; KEY]);
+        let key = JournalKey::new(&[7; KEY]);
         let mut sealed = b"a secret".to_vec();
         let tag = key.of_segment(b"one").seal(5, b"head", &mut sealed);
         sealed.extend_from_slice(&tag);
         assert_eq!(sealed.len(), 8 + TAG);
         assert!(!sealed.windows(6).any(|w| w == b"secret"));
-        let open = |segment: &[u8], sequence, head: &[u8], key: &Key| {
+        let open = |segment: &[u8], sequence, head: &[u8], key: &JournalKey| {
             key.of_segment(segment)
                 .open(sequence, head, &mut sealed.clone())
                 .map(|plain| plain.to_vec())
@@ -219,15 +219,15 @@ mod tests {
         );
         assert!(open(b"one", 5, b"Head", &key).is_none(), "another head");
         assert!(
-            open(b"one", 5, b"head", &Key::new(&[8; KEY])).is_none(),
+            open(b"one", 5, b"head", &JournalKey::new(&[8; KEY])).is_none(),
             "another key"
         );
     }
 
     #[test]
     fn debug_hides_keys_and_errors_name_the_missing_one() {
-        let (new, old) = (Key::new(&[0x41; KEY]), Key::new(&[0x42; KEY]));
-        let keys = Keys::new(new.clone()).with_old(old.clone());
+        let (new, old) = (JournalKey::new(&[0x41; KEY]), JournalKey::new(&[0x42; KEY]));
+        let keys = JournalKeyring::new(new.clone()).with_old(old.clone());
         let shown = format!("{keys:?}");
         assert!(
             !shown.contains("AAAA") && !shown.contains("41414141") && !shown.contains("65, 65"),
@@ -235,7 +235,7 @@ mod tests {
         );
         assert_eq!(keys.find(new.id()).unwrap().id(), new.id());
         assert_eq!(keys.find(old.id()).unwrap().id(), old.id());
-        let other = Key::new(&[1; KEY]).id();
+        let other = JournalKey::new(&[1; KEY]).id();
         assert!(
             keys.find(other)
                 .unwrap_err()
@@ -250,7 +250,7 @@ mod tests {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         // The output of coreutils' `base64` for the same bytes.
         let base64 = "+gMMFR4nMDlCS1RdZm94gYqTnKWut8DJ0tvk7fb/CBE=";
-        let id = Key::new(&bytes).id();
+        let id = JournalKey::new(&bytes).id();
         let urlsafe = base64.replace('+', "-").replace('/', "_");
         for text in [
             &hex,
@@ -260,7 +260,7 @@ mod tests {
             &urlsafe,
             &format!(" {hex}\n"),
         ] {
-            assert_eq!(Key::parse(text).unwrap().id(), id, "{text}");
+            assert_eq!(JournalKey::parse(text).unwrap().id(), id, "{text}");
         }
         for text in [
             "",
@@ -270,7 +270,7 @@ mod tests {
             &base64[1..],
             "+gMMFR4nMDlCS1RdZm94gYqTnKWut8DJ0tvk7fb/CBF=",
         ] {
-            let error = Key::parse(text).unwrap_err().to_string();
+            let error = JournalKey::parse(text).unwrap_err().to_string();
             assert!(
                 !error.contains("planted") && error.contains("hexadecimal"),
                 "{error}"

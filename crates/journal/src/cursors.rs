@@ -16,11 +16,11 @@
 //! was replaced, for example from a backup. A reader whose file is damaged counts as needing everything.
 
 use driftless_core::error::{Error, Result, is_full};
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::codec::{put, take};
-use crate::files::{Disk, failed, replace};
+use crate::files::{JournalDisk, failed, replace};
 
 const MAGIC: &[u8; 8] = b"driftrdr";
 const VERSION: u16 = 1;
@@ -32,13 +32,13 @@ const NAME_MAX: usize = 240;
 
 /// A registered reader, and the frames that it still needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cursor {
+pub struct ReaderCursor {
     /// The reader's name.
     pub name: String,
-    /// The sequence of the first frame that the reader still needs: see [`super::Reader::needs`].
+    /// The sequence of the first frame that the reader still needs: see [`super::JournalReader::needs`].
     pub sequence: u64,
     /// When `sequence` last changed.
-    pub moved: Micros,
+    pub moved: UnixMicros,
     /// Whether retention removed frames that the reader needed. The reader must treat this as a gap, and register
     /// again.
     pub outrun: bool,
@@ -47,10 +47,10 @@ pub struct Cursor {
     pub invalidated: bool,
 }
 
-impl Cursor {
+impl ReaderCursor {
     /// Creates a cursor for the reader `name`, which needs the frames from `sequence` on. `moved` is when the reader
     /// last advanced.
-    pub fn new(name: impl Into<String>, sequence: u64, moved: Micros) -> Self {
+    pub fn new(name: impl Into<String>, sequence: u64, moved: UnixMicros) -> Self {
         Self {
             name: name.into(),
             sequence,
@@ -71,8 +71,14 @@ impl Cursor {
 
     fn decode(name: &str, bytes: &[u8]) -> Option<Self> {
         let mut rest = bytes;
-        let (magic, version, flags, sequence, moved, check): ([u8; 8], u16, u16, u64, Micros, u32) =
-            take(&mut rest).ok()?;
+        let (magic, version, flags, sequence, moved, check): (
+            [u8; 8],
+            u16,
+            u16,
+            u64,
+            UnixMicros,
+            u32,
+        ) = take(&mut rest).ok()?;
         let known = rest.is_empty() && magic == *MAGIC && version == VERSION;
         let sound = known && check == sum(name, &bytes[..LENGTH - 4]);
         let (outrun, invalidated) = (flags & 1 != 0, flags & 2 != 0);
@@ -97,7 +103,7 @@ impl Cursor {
     /// # Errors
     /// Config, when the name is too long or the disk fails; Transient, when the disk is full and the reader was not
     /// registered before.
-    pub fn write(&self, disk: &dyn Disk) -> Result<()> {
+    pub fn write(&self, disk: &dyn JournalDisk) -> Result<()> {
         let (file, bytes) = (self.file()?, self.encode());
         let written = replace(disk, &file, &bytes).or_else(|error| match is_full(error.kind()) {
             // Save the position even on a full disk, in place: retention can free space only when readers advance. A
@@ -123,7 +129,7 @@ impl Cursor {
     ///
     /// # Errors
     /// Config, when the disk fails.
-    pub fn remove(disk: &dyn Disk, name: &str) -> Result<()> {
+    pub fn remove(disk: &dyn JournalDisk, name: &str) -> Result<()> {
         match disk
             .remove(&file_name(name)?)
             .and_then(|()| disk.sync_names())
@@ -140,7 +146,7 @@ impl Cursor {
     ///
     /// # Errors
     /// Config, when the folder cannot be read.
-    pub fn all(disk: &dyn Disk) -> Result<Vec<Self>> {
+    pub fn all(disk: &dyn JournalDisk) -> Result<Vec<Self>> {
         let mut files = disk
             .names()
             .map_err(|error| failed("list the journal's readers", error))?;
@@ -171,7 +177,7 @@ impl Cursor {
     ///
     /// # Errors
     /// Config, when the folder cannot be read.
-    pub fn of(disk: &dyn Disk, name: &str) -> Result<Option<Self>> {
+    pub fn of(disk: &dyn JournalDisk, name: &str) -> Result<Option<Self>> {
         Ok(Self::all(disk)?
             .into_iter()
             .find(|cursor| cursor.name == name))
@@ -208,22 +214,22 @@ fn name_of(file: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
 
-    use super::super::faulty::Faulty;
+    use super::super::faulty::FaultyDisk;
     use super::*;
 
-    fn cursor(name: &str) -> Cursor {
-        Cursor::new(name, 7, 1_700_000_000_000_000)
+    fn cursor(name: &str) -> ReaderCursor {
+        ReaderCursor::new(name, 7, 1_700_000_000_000_000)
     }
 
     #[test]
     fn registered_readers_survive_a_power_loss() {
-        let disk = Faulty::default();
+        let disk = FaultyDisk::default();
         for name in ["cluster-state", "a/b c%ä", "."] {
             cursor(name).write(&disk).unwrap();
         }
-        Cursor {
+        ReaderCursor {
             sequence: 9,
             outrun: true,
             ..cursor("cluster-state")
@@ -231,31 +237,31 @@ mod tests {
         .write(&disk)
         .unwrap();
         disk.power_loss(|_| 0);
-        let names: Vec<_> = Cursor::all(&disk)
+        let names: Vec<_> = ReaderCursor::all(&disk)
             .unwrap()
             .into_iter()
             .map(|cursor| cursor.name)
             .collect();
         assert_eq!(names, [".", "a/b c%ä", "cluster-state"]);
         assert_eq!(
-            Cursor::of(&disk, "a/b c%ä").unwrap().unwrap(),
+            ReaderCursor::of(&disk, "a/b c%ä").unwrap().unwrap(),
             cursor("a/b c%ä")
         );
         assert_eq!(
-            Cursor::of(&disk, "cluster-state")
+            ReaderCursor::of(&disk, "cluster-state")
                 .unwrap()
                 .unwrap()
                 .sequence,
             9
         );
-        Cursor::remove(&disk, ".").unwrap();
-        Cursor::remove(&disk, ".").unwrap();
-        assert_eq!(Cursor::of(&disk, ".").unwrap(), None);
+        ReaderCursor::remove(&disk, ".").unwrap();
+        ReaderCursor::remove(&disk, ".").unwrap();
+        assert_eq!(ReaderCursor::of(&disk, ".").unwrap(), None);
     }
 
     #[test]
     fn reader_with_a_damaged_file_needs_everything() {
-        let disk = Faulty::default();
+        let disk = FaultyDisk::default();
         cursor("r").write(&disk).unwrap();
         let whole = disk.bytes("r.reader");
         for bit in 0..whole.len() * 8 {
@@ -263,14 +269,14 @@ mod tests {
             flipped[bit / 8] ^= 1 << (bit % 8);
             disk.put("r.reader", flipped);
             assert_eq!(
-                Cursor::of(&disk, "r").unwrap().unwrap().sequence,
+                ReaderCursor::of(&disk, "r").unwrap().unwrap().sequence,
                 0,
                 "bit {bit}"
             );
         }
         disk.put("other.reader", whole);
         assert_eq!(
-            Cursor::of(&disk, "other").unwrap().unwrap().sequence,
+            ReaderCursor::of(&disk, "other").unwrap().unwrap().sequence,
             0,
             "the file belongs to another reader"
         );
@@ -278,30 +284,30 @@ mod tests {
 
     #[test]
     fn known_reader_can_advance_on_a_full_disk() {
-        let disk = Faulty::default();
+        let disk = FaultyDisk::default();
         cursor("r").write(&disk).unwrap();
         disk.room(Some(0));
-        Cursor {
+        ReaderCursor {
             sequence: 9,
             ..cursor("r")
         }
         .write(&disk)
         .unwrap();
-        assert_eq!(Cursor::of(&disk, "r").unwrap().unwrap().sequence, 9);
+        assert_eq!(ReaderCursor::of(&disk, "r").unwrap().unwrap().sequence, 9);
         assert_eq!(
             cursor("other").write(&disk).unwrap_err().fault(),
-            Fault::Transient
+            ErrorKind::Transient
         );
-        assert_eq!(Cursor::all(&disk).unwrap().len(), 1);
+        assert_eq!(ReaderCursor::all(&disk).unwrap().len(), 1);
     }
 
     #[test]
     fn invalid_reader_name_is_refused() {
-        let disk = Faulty::default();
+        let disk = FaultyDisk::default();
         for name in [String::new(), "x".repeat(241), "/".repeat(81)] {
             assert_eq!(
                 cursor(&name).write(&disk).unwrap_err().fault(),
-                Fault::Config
+                ErrorKind::Config
             );
         }
     }

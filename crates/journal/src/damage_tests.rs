@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::Fault;
+use driftless_core::error::ErrorKind;
 use proptest::prelude::*;
 
 use crate::durable_offset::{DurableOffset, DurableOffsetFile};
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::format::segment_name;
 use crate::segment::segments;
 use crate::tests::*;
@@ -16,7 +16,7 @@ use crate::*;
 #[test]
 fn cut_in_durable_data_is_damage_while_the_mark_exists() {
     for current in [None, Some(7)] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let wrote = simple(&faulty, 6, options(1 << 20, current));
         let name = segment_name(1);
         let whole = faulty.bytes(&name);
@@ -26,13 +26,13 @@ fn cut_in_durable_data_is_damage_while_the_mark_exists() {
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let error = end.unwrap_err();
             assert!(
-                error.fault() == Fault::Corrupt && error.to_string().contains(&name),
+                error.fault() == ErrorKind::Corrupt && error.to_string().contains(&name),
                 "cut at {length}: {error}"
             );
-            let refused = Writer::open(disk(&faulty), options(1 << 20, current))
+            let refused = JournalWriter::open(disk(&faulty), options(1 << 20, current))
                 .err()
                 .unwrap();
-            assert_eq!(refused.fault(), Fault::Corrupt, "cut at {length}");
+            assert_eq!(refused.fault(), ErrorKind::Corrupt, "cut at {length}");
         }
     }
 }
@@ -41,7 +41,7 @@ fn cut_in_durable_data_is_damage_while_the_mark_exists() {
 #[test]
 fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
     for current in [None, Some(7)] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let wrote = simple(&faulty, 6, options(1 << 20, current));
         let name = segment_name(1);
         let whole = faulty.bytes(&name);
@@ -52,7 +52,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
             let (read, end) = all(&faulty);
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let torn = match end.unwrap() {
-                Fetched::Torn(cut) => {
+                ReadOutcome::Torn(cut) => {
                     assert_eq!(
                         (cut.segment.as_str(), cut.at + cut.bytes),
                         (name.as_str(), length as u64)
@@ -60,19 +60,19 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
                     Some(cut)
                 }
                 other => {
-                    assert_eq!(other, Fetched::End);
+                    assert_eq!(other, ReadOutcome::End);
                     None
                 }
             };
             most = most.max(read.len());
             // A writer that opens the journal reports the same, and continues from there. The torn piece does not come
             // back.
-            let (_, found) = Writer::open(disk(&faulty), options(1 << 20, current)).unwrap();
+            let (_, found) = JournalWriter::open(disk(&faulty), options(1 << 20, current)).unwrap();
             assert_eq!((found.last as usize, found.cut), (read.len(), torn));
             let more = simple(&faulty, 1, options(1 << 20, current));
             let (again, end) = all(&faulty);
             assert_eq!(again, [&read[..], &more[..]].concat(), "cut at {length}");
-            assert_eq!(end.unwrap(), Fetched::End);
+            assert_eq!(end.unwrap(), ReadOutcome::End);
             for newer in segments(&faulty)
                 .unwrap()
                 .iter()
@@ -88,7 +88,7 @@ fn cut_without_the_mark_leaves_a_prefix_and_is_reported() {
 #[test]
 fn each_flipped_bit_is_detected() {
     for current in [None, Some(7)] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let wrote = simple(&faulty, 6, options(500, current));
         let firsts = segments(&faulty).unwrap();
         assert!(firsts.len() > 1, "{firsts:?}");
@@ -117,7 +117,7 @@ fn each_flipped_bit_is_detected() {
 /// damage, not a torn tail.
 #[test]
 fn later_frame_reveals_a_flipped_bit_without_the_mark() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let wrote = simple(&faulty, 6, options(1 << 20, None));
     durable_offset::DurableOffset::remove(&faulty).unwrap();
     let name = segment_name(1);
@@ -134,11 +134,11 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
         assert_eq!(read, wrote[..read.len()], "byte {at}");
         match end {
             Err(error) => assert!(
-                at < frames[5] && error.fault() == Fault::Corrupt,
+                at < frames[5] && error.fault() == ErrorKind::Corrupt,
                 "byte {at}: {error}"
             ),
             Ok(end) => assert!(
-                at >= frames[5] && matches!(end, Fetched::Torn(_)),
+                at >= frames[5] && matches!(end, ReadOutcome::Torn(_)),
                 "byte {at}: {end:?}"
             ),
         }
@@ -146,7 +146,7 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
 }
 
 /// Creates a segment that our writer never makes. `frames` holds the records of each frame.
-fn crafted(faulty: &Faulty, first: u64, previous: format::Salt, frames: &[Vec<u8>]) {
+fn crafted(faulty: &FaultyDisk, first: u64, previous: format::SegmentSalt, frames: &[Vec<u8>]) {
     let head = format::SegmentHead {
         lineage: LINEAGE.into(),
         first,
@@ -156,7 +156,7 @@ fn crafted(faulty: &Faulty, first: u64, previous: format::Salt, frames: &[Vec<u8
         previous,
     };
     let mut bytes = head.encode().unwrap();
-    let mut sealer = frame::Sealer::new(&head, &bytes, &keys(None)).unwrap();
+    let mut sealer = frame::FrameEncoder::new(&head, &bytes, &keys(None)).unwrap();
     for (number, records) in (0..).zip(frames) {
         let head = format::FrameHead {
             sequence: first + number,
@@ -185,13 +185,13 @@ fn state_record(
     out
 }
 
-fn run(batch: &driftless_core::model::Batch) -> Vec<u8> {
-    let (mut out, mut tables) = (Vec::new(), records::Tables::default());
-    let piece = pieces::Piece::whole(batch);
+fn run(batch: &driftless_core::model::ChangeBatch) -> Vec<u8> {
+    let (mut out, mut tables) = (Vec::new(), records::DefinedTables::default());
+    let piece = pieces::BatchPiece::whole(batch);
     records::encode_run(
         &mut out,
         &mut tables,
-        &mut records::Span::default(),
+        &mut records::CommitTimeRange::default(),
         None,
         batch,
         &piece,
@@ -203,8 +203,8 @@ fn run(batch: &driftless_core::model::Batch) -> Vec<u8> {
 #[test]
 fn inconsistent_records_are_damage_despite_valid_checksums() {
     let both = |a: Vec<u8>, b: Vec<u8>| [a, b].concat();
-    let end = |faulty: &Faulty| all(faulty).1.unwrap_err().to_string();
-    let faulty = Faulty::default();
+    let end = |faulty: &FaultyDisk| all(faulty).1.unwrap_err().to_string();
+    let faulty = FaultyDisk::default();
     crafted(
         &faulty,
         1,
@@ -216,7 +216,7 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
         "{}",
         end(&faulty)
     );
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     crafted(
         &faulty,
         1,
@@ -242,7 +242,7 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
     );
     assert_eq!(
         all(&faulty).1.unwrap(),
-        Fetched::End,
+        ReadOutcome::End,
         "with the right positions, the segment is accepted"
     );
     // First a segment lacks its `state` record, then it has two.
@@ -271,7 +271,7 @@ fn inconsistent_records_are_damage_despite_valid_checksums() {
 
 #[test]
 fn damage_report_names_segment_offset_and_frame() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 6, options(1 << 20, None));
     let name = segment_name(1);
     let mut bytes = faulty.bytes(&name);
@@ -281,15 +281,15 @@ fn damage_report_names_segment_offset_and_frame() {
         .unwrap();
     bytes[second] ^= 1;
     faulty.put(&name, bytes);
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     let mut next = || {
         reader.next(
-            &mut driftless_core::model::Batch::unpooled(),
+            &mut driftless_core::model::ChangeBatch::unpooled(),
             usize::MAX,
             u64::MAX,
         )
     };
-    assert_eq!(next().unwrap(), Fetched::Run);
+    assert_eq!(next().unwrap(), ReadOutcome::Run);
     let text = next().unwrap_err().to_string();
     assert!(
         text.contains(&name) && text.contains("at byte ") && text.contains("frame 2 is damaged"),
@@ -301,7 +301,7 @@ fn damage_report_names_segment_offset_and_frame() {
 
 #[test]
 fn missing_or_shortened_middle_segment_is_detected() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 12, options(500, None));
     let firsts = segments(&faulty).unwrap();
     assert!(firsts.len() >= 3, "{firsts:?}");
@@ -311,7 +311,7 @@ fn missing_or_shortened_middle_segment_is_detected() {
         faulty.put(&name, whole[..length].to_vec());
         assert_eq!(
             all(&faulty).1.unwrap_err().fault(),
-            Fault::Corrupt,
+            ErrorKind::Corrupt,
             "cut at {length}"
         );
     }
@@ -334,7 +334,7 @@ fn missing_or_shortened_middle_segment_is_detected() {
 
 #[test]
 fn verify_reads_past_an_old_mark() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 6, options(1 << 20, None));
     let end = DurableOffset::read(&faulty).unwrap();
     DurableOffsetFile::default().write(&faulty, DurableOffset { sequence: 2, ..end });
@@ -361,13 +361,13 @@ fn verify_reads_past_an_old_mark() {
 
 #[test]
 fn missing_newest_segments_are_detected() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 12, options(500, None));
     let mut firsts = segments(&faulty).unwrap();
     while let Some(first) = firsts.pop() {
         faulty.remove(&segment_name(first)).unwrap();
-        assert_eq!(all(&faulty).1.unwrap_err().fault(), Fault::Corrupt);
-        let refused = Writer::open(disk(&faulty), options(500, None))
+        assert_eq!(all(&faulty).1.unwrap_err().fault(), ErrorKind::Corrupt);
+        let refused = JournalWriter::open(disk(&faulty), options(500, None))
             .err()
             .unwrap();
         assert!(refused.to_string().contains("12"), "{refused}");
@@ -376,11 +376,11 @@ fn missing_newest_segments_are_detected() {
 
 #[test]
 fn segment_from_another_history_is_detected() {
-    let options = || Options {
-        salt: Options::new("").salt,
+    let options = || JournalOptions {
+        salt: JournalOptions::new("").salt,
         ..options(500, None)
     };
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 4, options());
     let before = faulty.copy();
     // From here on, two histories have the same sequences and the same lineage.
@@ -401,7 +401,7 @@ fn segment_from_another_history_is_detected() {
 
 #[test]
 fn damaged_end_is_cut_off_only_on_request() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let wrote = simple(&faulty, 12, options(500, None));
     let newest = *segments(&faulty).unwrap().last().unwrap();
     let name = segment_name(newest);
@@ -412,18 +412,18 @@ fn damaged_end_is_cut_off_only_on_request() {
         let copy = faulty.copy();
         copy.put(&name, flipped.clone());
         assert_eq!(
-            Writer::open(disk(&copy), options(500, None))
+            JournalWriter::open(disk(&copy), options(500, None))
                 .err()
                 .unwrap()
                 .fault(),
-            Fault::Corrupt,
+            ErrorKind::Corrupt,
             "byte {at}"
         );
-        let cut = || Options {
+        let cut = || JournalOptions {
             on_damage: OnDamage::Cut,
             ..options(500, None)
         };
-        let (_, found) = Writer::open(disk(&copy), cut()).unwrap();
+        let (_, found) = JournalWriter::open(disk(&copy), cut()).unwrap();
         let damage = found.damage.unwrap();
         assert!(damage.contains(&name), "{damage}");
         assert_eq!(copy.bytes(&format!("{name}.1.aside")), flipped, "byte {at}");
@@ -434,7 +434,7 @@ fn damaged_end_is_cut_off_only_on_request() {
         let (read, end) = all(&copy);
         assert_eq!(
             (read, end.unwrap()),
-            (wrote.clone(), Fetched::End),
+            (wrote.clone(), ReadOutcome::End),
             "byte {at}"
         );
         assert_eq!(again, wrote[found.last as usize..]);
@@ -444,7 +444,7 @@ fn damaged_end_is_cut_off_only_on_request() {
 /// The disk fills up at each possible place of a write.
 #[test]
 fn full_disk_pauses_writing_without_loss() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(600, Some(7)));
     let mut wrote = Vec::new();
     for round in 0..100 {
@@ -453,21 +453,21 @@ fn full_disk_pauses_writing_without_loss() {
         let sequence = loop {
             match writer.append(&batch, 0) {
                 Ok(sequence) => break sequence,
-                Err(error) => assert_eq!(error.fault(), Fault::Transient, "{error}"),
+                Err(error) => assert_eq!(error.fault(), ErrorKind::Transient, "{error}"),
             }
             faulty.room(None);
         };
         wrote.push(seen(&batch));
         for _ in 0..3 {
             if let Err(error) = writer.commit() {
-                assert_eq!(error.fault(), Fault::Transient, "{error}");
+                assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
                 assert!(error.to_string().contains("no room"), "{error}");
                 assert!(
                     writer.back().group.is_some() && writer.durable() < sequence,
                     "the group waits for room"
                 );
                 // What is on the disk now is sound, and the writer accepts more.
-                assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
+                assert_eq!(all(&faulty).1.unwrap(), ReadOutcome::End);
             }
         }
         faulty.room(None);
@@ -475,13 +475,13 @@ fn full_disk_pauses_writing_without_loss() {
         assert!(writer.back().group.is_none());
     }
     let (read, end) = all(&faulty);
-    assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
+    assert_eq!((read, end.unwrap()), (wrote, ReadOutcome::End));
 }
 
 #[test]
 fn full_disk_within_a_group_writes_nothing_twice() {
     for room in (0..3000).step_by(13) {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(600, None));
         let mut wrote = Vec::new();
         for number in 0..9 {
@@ -501,7 +501,7 @@ fn full_disk_within_a_group_writes_nothing_twice() {
         let (read, end) = all(&faulty);
         assert_eq!(
             (read, end.unwrap()),
-            (wrote, Fetched::End),
+            (wrote, ReadOutcome::End),
             "room {room}, {first:?}"
         );
         assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());
@@ -511,7 +511,7 @@ fn full_disk_within_a_group_writes_nothing_twice() {
 #[test]
 fn failed_fsync_or_write_ends_the_writer() {
     for fsync in [true, false] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(1 << 20, None));
         writer.append(&one(0), 0).unwrap();
         writer.commit().unwrap();
@@ -521,14 +521,14 @@ fn failed_fsync_or_write_ends_the_writer() {
         } else {
             faulty.break_writes(true)
         }
-        assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
+        assert_eq!(writer.commit().unwrap_err().fault(), ErrorKind::Config);
         faulty.fail(false);
         faulty.break_writes(false);
         let syncs = faulty.syncs();
-        assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
+        assert_eq!(writer.commit().unwrap_err().fault(), ErrorKind::Config);
         let error = writer.append(&one(2), 0).unwrap_err();
         assert!(
-            error.fault() == Fault::Config && error.to_string().contains("restart driftless"),
+            error.fault() == ErrorKind::Config && error.to_string().contains("restart driftless"),
             "{error}"
         );
         assert_eq!(
@@ -536,13 +536,13 @@ fn failed_fsync_or_write_ends_the_writer() {
             (syncs, 1),
             "the writer does not try again"
         );
-        assert_eq!(Reader::settled(&faulty), 1);
+        assert_eq!(JournalReader::settled(&faulty), 1);
     }
 }
 
 #[test]
 fn segment_is_renamed_only_after_its_head_is_durable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&one(0), 0).unwrap();
     writer.use_keys(keys(None)).unwrap();
@@ -573,9 +573,9 @@ proptest! {
         segment_bytes in 200u64..2000, mut dice in any::<u64>(), current in proptest::option::of(7u8..9),
         frame_bytes in 1usize..600,
     ) {
-        let options = |segment_bytes, current| Options { frame_bytes, ..options(segment_bytes, current) };
+        let options = |segment_bytes, current| JournalOptions { frame_bytes, ..options(segment_bytes, current) };
         let rows = |runs: &[Vec<String>]| runs.iter().flat_map(|run| run[1..].to_vec()).collect::<Vec<_>>();
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(segment_bytes, current));
         let (mut number, mut wrote, mut safe) = (0, Vec::new(), 0);
         for (plan, what) in &plans {
@@ -601,16 +601,16 @@ proptest! {
         let read = rows(&read);
         prop_assert!(read.len() >= safe, "{} of {safe}", read.len());
         prop_assert_eq!(&read[..], &wrote[..read.len()]);
-        let (writer, found) = Writer::open(disk(&faulty), options(segment_bytes, current)).unwrap();
-        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(Fetched::Torn(_))));
+        let (writer, found) = JournalWriter::open(disk(&faulty), options(segment_bytes, current)).unwrap();
+        prop_assert_eq!(found.cut.is_some(), matches!(end, Ok(ReadOutcome::Torn(_))));
         prop_assert_eq!(found.damage, None);
         let (again, end) = all(&faulty);
         prop_assert_eq!(&rows(&again), &read);
         prop_assert!(end.is_ok());
         // Writing continues.
         let at = writer.reached().get(&partition()).clone();
-        let mut batch = driftless_core::model::Batch::unpooled();
-        batch.begin(&partition(), at, driftless_core::model::Steps::Ordinal);
+        let mut batch = driftless_core::model::ChangeBatch::unpooled();
+        batch.begin(&partition(), at, driftless_core::model::PositionStepping::Ordinal);
         batch.resume_at(place(9999));
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
@@ -621,7 +621,7 @@ proptest! {
     fn arbitrary_segment_bytes_do_not_panic(
         noise in proptest::collection::vec(any::<u8>(), 0..400), keep in 0usize..400, cut in any::<bool>(),
     ) {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         simple(&faulty, 2, options(1 << 20, None));
         let name = segment_name(1);
         let mut bytes = faulty.bytes(&name);
@@ -631,14 +631,14 @@ proptest! {
         prop_assert!(all(&faulty).0.len() <= 2);
         prop_assert!(list(&disk(&faulty)).is_ok());
         let on_damage = if cut { OnDamage::Cut } else { OnDamage::Refuse };
-        let opened = Writer::open(disk(&faulty), Options { on_damage, ..options(1 << 20, None) });
-        prop_assert!(opened.is_ok() || opened.is_err_and(|error| error.fault() != Fault::Bug));
+        let opened = JournalWriter::open(disk(&faulty), JournalOptions { on_damage, ..options(1 << 20, None) });
+        prop_assert!(opened.is_ok() || opened.is_err_and(|error| error.fault() != ErrorKind::Bug));
     }
 }
 
 /// A disk on which something happens once, after a caller has listed the files or read the mark.
 struct Meanwhile {
-    disk: Faulty,
+    disk: FaultyDisk,
     at: &'static str,
     act: std::sync::Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
@@ -657,7 +657,7 @@ impl Meanwhile {
     }
 }
 
-impl Disk for Meanwhile {
+impl JournalDisk for Meanwhile {
     fn names(&self) -> std::io::Result<Vec<String>> {
         self.happens("names", self.disk.names())
     }
@@ -686,7 +686,7 @@ impl Disk for Meanwhile {
 #[test]
 fn segment_that_begins_during_a_read_is_no_damage() {
     for at in ["names", "mark"] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(1, None));
         let write = move |number: u32| {
             writer.append(&one(number), 0).unwrap();
@@ -699,20 +699,21 @@ fn segment_that_begins_during_a_read_is_no_damage() {
             act: std::sync::Mutex::default(),
         });
         let mut reader =
-            Reader::at_beginning(Arc::clone(&meanwhile) as Arc<dyn Disk>, keys(None)).unwrap();
+            JournalReader::at_beginning(Arc::clone(&meanwhile) as Arc<dyn JournalDisk>, keys(None))
+                .unwrap();
         let mut next = || {
-            let mut batch = driftless_core::model::Batch::unpooled();
+            let mut batch = driftless_core::model::ChangeBatch::unpooled();
             reader.next(&mut batch, usize::MAX, u64::MAX).unwrap()
         };
-        assert_eq!(next(), Fetched::Run, "{at}");
+        assert_eq!(next(), ReadOutcome::Run, "{at}");
         *meanwhile.act.lock().unwrap() = Some(Box::new(move || write(1)));
-        if next() == Fetched::End {
-            assert_eq!(next(), Fetched::Run, "{at}");
+        if next() == ReadOutcome::End {
+            assert_eq!(next(), ReadOutcome::Run, "{at}");
         }
         assert!(
             meanwhile.act.lock().unwrap().is_none(),
             "{at}: the write must happen during the read"
         );
-        assert_eq!(next(), Fetched::End, "{at}");
+        assert_eq!(next(), ReadOutcome::End, "{at}");
     }
 }

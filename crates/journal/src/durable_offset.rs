@@ -16,7 +16,7 @@
 //! up to the durable offset.
 
 use crate::codec::{put, take};
-use crate::files::{Disk, DiskFile};
+use crate::files::{DiskFile, JournalDisk};
 
 const NAME: &str = "mark";
 const MAGIC: &[u8; 8] = b"driftmrk";
@@ -56,7 +56,7 @@ impl DurableOffset {
     }
 
     /// Reads the durable offset file on `disk`. Returns `None` if there is none, or if it is damaged.
-    pub(crate) fn read(disk: &dyn Disk) -> Option<Self> {
+    pub(crate) fn read(disk: &dyn JournalDisk) -> Option<Self> {
         let mut bytes = [0; LENGTH + 1];
         let length = disk
             .open(NAME)
@@ -65,7 +65,7 @@ impl DurableOffset {
         Self::decode(&bytes[..length])
     }
 
-    pub(crate) fn remove(disk: &dyn Disk) -> std::io::Result<()> {
+    pub(crate) fn remove(disk: &dyn JournalDisk) -> std::io::Result<()> {
         disk.remove(NAME)?;
         disk.sync_names()
     }
@@ -78,7 +78,7 @@ pub(crate) struct DurableOffsetFile(Option<Box<dyn DiskFile>>);
 impl DurableOffsetFile {
     /// Writes `durable_offset` into the file. Ignores errors: an old mark only names an earlier frame, which is durable
     /// too.
-    pub(crate) fn write(&mut self, disk: &dyn Disk, durable_offset: DurableOffset) {
+    pub(crate) fn write(&mut self, disk: &dyn JournalDisk, durable_offset: DurableOffset) {
         if self.0.is_none() {
             self.0 = disk.open(NAME).or_else(|_| disk.create(NAME)).ok();
         }
@@ -91,7 +91,7 @@ impl DurableOffsetFile {
 
     /// Makes the durable offset file durable. After a clean stop, the file then names the last frame even if the power
     /// fails.
-    pub(crate) fn sync(&mut self, disk: &dyn Disk) {
+    pub(crate) fn sync(&mut self, disk: &dyn JournalDisk) {
         if let Some(file) = &mut self.0
             && file.sync().is_ok()
         {
@@ -103,13 +103,13 @@ impl DurableOffsetFile {
 
 #[cfg(test)]
 mod tests {
-    use super::super::faulty::Faulty;
+    use super::super::faulty::FaultyDisk;
     use super::*;
 
     #[test]
     fn damaged_mark_is_ignored() {
         let (disk, durable_offset) = (
-            Faulty::default(),
+            FaultyDisk::default(),
             DurableOffset {
                 sequence: 7,
                 segment: 3,
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn mark_can_be_written_after_the_disk_was_full() {
-        let (disk, mut file) = (Faulty::default(), DurableOffsetFile::default());
+        let (disk, mut file) = (FaultyDisk::default(), DurableOffsetFile::default());
         disk.room(Some(10));
         file.write(&disk, DurableOffset::default());
         assert_eq!(DurableOffset::read(&disk), None);

@@ -6,18 +6,18 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crate::files::{Disk, DiskFile};
+use crate::files::{DiskFile, JournalDisk};
 
 /// What a file holds now, and what a power loss leaves of it.
 #[derive(Clone, Default)]
-struct Content {
+struct SimulatedFileContent {
     now: Vec<u8>,
     durable: Vec<u8>,
     /// The bytes that the next fsync writes. As in real kernels, even a failed fsync empties this range.
     dirty: Range<usize>,
 }
 
-impl Content {
+impl SimulatedFileContent {
     fn new(bytes: Vec<u8>) -> Self {
         Self {
             now: bytes.clone(),
@@ -31,7 +31,7 @@ impl Content {
 struct DiskState {
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
-    files: Vec<Content>,
+    files: Vec<SimulatedFileContent>,
     /// Bytes that still fit; `None` for any number.
     room: Option<usize>,
     /// How many more fsyncs succeed; all later ones fail. With `None`, all succeed. After a failed fsync, a power loss
@@ -61,15 +61,15 @@ impl DiskState {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Faulty(Arc<(Mutex<DiskState>, Condvar)>);
+pub(crate) struct FaultyDisk(Arc<(Mutex<DiskState>, Condvar)>);
 
-struct Open {
-    disk: Faulty,
+struct FaultyFile {
+    disk: FaultyDisk,
     name: String,
     file: usize,
 }
 
-impl Faulty {
+impl FaultyDisk {
     fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0
             .0
@@ -141,7 +141,7 @@ impl Faulty {
     /// Replaces the bytes of a file.
     pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) {
         let mut state = self.state();
-        state.files.push(Content::new(bytes));
+        state.files.push(SimulatedFileContent::new(bytes));
         let file = state.files.len() - 1;
         state.names.insert(name.to_owned(), file);
         state.durable_names.insert(name.to_owned(), file);
@@ -189,13 +189,13 @@ impl Faulty {
                     left[at..end].copy_from_slice(&file.now[at..end]);
                 }
             }
-            *file = Content::new(left);
+            *file = SimulatedFileContent::new(left);
         }
         state.durable_names = state.names.clone();
     }
 }
 
-impl Disk for Faulty {
+impl JournalDisk for FaultyDisk {
     fn names(&self) -> io::Result<Vec<String>> {
         let mut state = self.state();
         let names = state.names.keys().cloned().collect();
@@ -208,10 +208,10 @@ impl Disk for Faulty {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state();
         state.drop_name(name);
-        state.files.push(Content::default());
+        state.files.push(SimulatedFileContent::default());
         let file = state.files.len() - 1;
         state.names.insert(name.to_owned(), file);
-        Ok(Box::new(Open {
+        Ok(Box::new(FaultyFile {
             disk: self.clone(),
             name: name.to_owned(),
             file,
@@ -225,7 +225,7 @@ impl Disk for Faulty {
             .get(name)
             .copied()
             .ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(Open {
+        Ok(Box::new(FaultyFile {
             disk: self.clone(),
             name: name.to_owned(),
             file,
@@ -260,7 +260,7 @@ impl Disk for Faulty {
     }
 }
 
-impl DiskFile for Open {
+impl DiskFile for FaultyFile {
     fn length(&self) -> io::Result<u64> {
         Ok(self.disk.state().files[self.file].now.len() as u64)
     }
@@ -281,7 +281,7 @@ impl DiskFile for Open {
         if state.broken_writes {
             return Err(io::Error::other("the disk does not answer"));
         }
-        let Content { now, dirty, .. } = &mut state.files[self.file];
+        let SimulatedFileContent { now, dirty, .. } = &mut state.files[self.file];
         let (at, end) = (at as usize, at as usize + bytes.len());
         let grows = end.saturating_sub(now.len());
         let fits = bytes.len() - grows.saturating_sub(state.room.unwrap_or(usize::MAX));
@@ -328,7 +328,7 @@ impl DiskFile for Open {
         state.log.push(format!("sync {}", self.name));
         let fails = state.failing == Some(0);
         state.failing = state.failing.map(|left| left.saturating_sub(1));
-        let Content {
+        let SimulatedFileContent {
             now,
             durable,
             dirty,

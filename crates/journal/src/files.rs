@@ -1,6 +1,6 @@
 //! The file system operations that the journal needs. Tests replace the disk with one in memory.
 //!
-//! [`Folder`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second writer out. A
+//! [`LocalDisk`] is a folder on a real disk, with mode 0700 and files with mode 0600. A lock keeps a second writer out. A
 //! folder that other users can access is refused. The code relies only on what POSIX promises: a file's bytes are
 //! durable after `sync`, its name after `sync_names`.
 
@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use rustix::fs::{OFlags, statvfs};
 
@@ -19,12 +19,12 @@ use rustix::fs::{OFlags, statvfs};
 const STEP: usize = 1 << 20;
 
 /// The folder that holds a journal's files.
-pub trait Disk: Send + Sync {
+pub trait JournalDisk: Send + Sync {
     /// Returns the names of all files.
     fn names(&self) -> io::Result<Vec<String>>;
     /// Creates the empty file `name`. Replaces an existing file of that name.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens the file `name` to read, overwrite or truncate it. A folder from [`Folder::at`] allows only reading.
+    /// Opens the file `name` to read, overwrite or truncate it. A folder from [`LocalDisk::at`] allows only reading.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Renames the file `from` to `to`. Replaces an existing file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -40,7 +40,7 @@ pub trait Disk: Send + Sync {
     fn release(&self) {}
 }
 
-/// An open file of a [`Disk`].
+/// An open file of a [`JournalDisk`].
 pub trait DiskFile: Send {
     /// Returns the length of the file in bytes.
     fn length(&self) -> io::Result<u64>;
@@ -57,14 +57,14 @@ pub trait DiskFile: Send {
 
 /// A folder on a real disk.
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct LocalDisk {
     path: PathBuf,
     /// Empty once it was released.
     lock: Option<Arc<Mutex<Option<File>>>>,
     is_durable: bool,
 }
 
-impl Folder {
+impl LocalDisk {
     /// Returns the folder at `path`, for reading only.
     pub fn at(path: &Path) -> Self {
         Self {
@@ -192,15 +192,15 @@ pub(crate) fn free(path: &Path) -> Option<u64> {
 /// Converts the I/O error of `attempt`. If the folder was removed, the next process creates it again.
 pub(crate) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
     let fault = if error.kind() == io::ErrorKind::NotFound {
-        Fault::NeedsRestart
+        ErrorKind::NeedsRestart
     } else {
-        Fault::Config
+        ErrorKind::Config
     };
     Error::new(fault, format!("cannot {attempt}")).because(error)
 }
 
 /// Replaces the contents of the small file `name` atomically and durably.
-pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn replace(disk: &dyn JournalDisk, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unnamed = format!("{name}.new");
     let mut file = disk.create(&unnamed)?;
     file.write(0, bytes)?;
@@ -209,7 +209,7 @@ pub(crate) fn replace(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<(
     disk.sync_names()
 }
 
-impl Disk for Folder {
+impl JournalDisk for LocalDisk {
     fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.path)? {

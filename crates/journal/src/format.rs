@@ -40,7 +40,7 @@
 //! distinguish another version from damage. Pure: does no I/O. This file does not know what a payload holds.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 
 use crate::codec::{put, take};
 
@@ -64,7 +64,7 @@ const ENCRYPTED: u16 = 1;
 const PACKED: u32 = 1;
 
 /// Random bytes that the writer picks for each segment. The segment's checksums include them.
-pub type Salt = [u8; 16];
+pub type SegmentSalt = [u8; 16];
 
 /// The header of a segment file, which comes before the frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,13 +75,13 @@ pub(crate) struct SegmentHead {
     /// The sequence of the segment's first frame.
     pub first: u64,
     /// When the segment was begun, by the writer's clock.
-    pub made: Micros,
+    pub made: UnixMicros,
     /// The id of the key that encrypts the frames, if any.
     pub key: Option<u64>,
     /// Random bytes that are part of every checksum in this segment.
-    pub salt: Salt,
+    pub salt: SegmentSalt,
     /// The salt of the previous segment; zero in the first segment.
-    pub previous: Salt,
+    pub previous: SegmentSalt,
 }
 
 /// Why the head of a segment cannot be read.
@@ -136,7 +136,18 @@ impl SegmentHead {
     /// # Errors
     /// What is wrong with the head.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, usize), BadHead> {
-        type Fields = ([u8; 8], u16, u16, u32, u64, Micros, u64, Salt, Salt, u32);
+        type Fields = (
+            [u8; 8],
+            u16,
+            u16,
+            u32,
+            u64,
+            UnixMicros,
+            u64,
+            SegmentSalt,
+            SegmentSalt,
+            u32,
+        );
         let mut fixed = bytes.get(..FIXED).ok_or(BadHead::Short)?;
         let (magic, version, flags, length, first, made, key, salt, previous, sum) =
             take::<Fields>(&mut fixed).map_err(|_| BadHead::Damaged)?;
@@ -188,9 +199,9 @@ pub(crate) struct FrameHead {
     /// The sequence of the last frame that was already on disk when the writer created this frame.
     pub settled: u64,
     /// The earliest known commit time of the frame's changes; 0 if none is known.
-    pub earliest: Micros,
+    pub earliest: UnixMicros,
     /// The latest known commit time of the frame's changes; 0 if none is known.
-    pub latest: Micros,
+    pub latest: UnixMicros,
     /// The checksum of the segment's salt and the payload.
     pub sum: u32,
 }
@@ -219,7 +230,7 @@ impl FrameHead {
     }
 
     /// Returns the bytes of the head for a segment with this `salt`.
-    pub(crate) fn encode(&self, salt: &Salt) -> [u8; FRAME] {
+    pub(crate) fn encode(&self, salt: &SegmentSalt) -> [u8; FRAME] {
         let mut out = [0; FRAME];
         out[..FRAME - 8].copy_from_slice(&self.sealed_part());
         out[FRAME - 8..FRAME - 4].copy_from_slice(&self.sum.to_le_bytes());
@@ -230,7 +241,7 @@ impl FrameHead {
 
     /// Decodes the head at the beginning of `bytes`. Returns `None` if no frame of a segment with this `salt` begins
     /// there.
-    pub(crate) fn decode(bytes: &[u8], salt: &Salt) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8], salt: &SegmentSalt) -> Option<Self> {
         let bytes = bytes.get(..FRAME)?;
         // Compare the first four bytes before the checksum: that keeps a byte-by-byte search for frames cheap.
         if !bytes.starts_with(MARK)
@@ -239,7 +250,8 @@ impl FrameHead {
             return None;
         }
         let (length, records, flags, sequence, settled, earliest, latest, sum) =
-            take::<(u32, u32, u32, u64, u64, Micros, Micros, u32)>(&mut &bytes[4..]).ok()?;
+            take::<(u32, u32, u32, u64, u64, UnixMicros, UnixMicros, u32)>(&mut &bytes[4..])
+                .ok()?;
         let sane = flags <= PACKED
             && length as usize <= PAYLOAD_MAX
             && records as usize <= RECORDS_MAX
@@ -259,7 +271,7 @@ impl FrameHead {
 }
 
 /// Returns the CRC-32C of `salt` and `bytes`, which is the checksum of `bytes` in a segment with this salt.
-pub(crate) fn salted(salt: &Salt, bytes: &[u8]) -> u32 {
+pub(crate) fn salted(salt: &SegmentSalt, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(salt), bytes)
 }
 

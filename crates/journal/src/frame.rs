@@ -1,13 +1,13 @@
 //! Turns records into frames and back. Packs (compresses) the records if that saves enough, encrypts them if there is a
 //! key, and always adds checksums.
 //!
-//! Invariant: [`Opener::open`] returns exactly the records that [`Sealer::seal`] took, or it fails. Pure: does no I/O.
+//! Invariant: [`FrameDecoder::open`] returns exactly the records that [`FrameEncoder::seal`] took, or it fails. Pure: does no I/O.
 
 use driftless_core::error::{Error, Result};
 use zstd::bulk::{Compressor, Decompressor};
 
-use crate::crypt::{Keys, SegmentKey, TAG};
-use crate::format::{FRAME, FrameHead, RECORDS_MAX, Salt, SegmentHead, salted};
+use crate::crypt::{JournalKeyring, SegmentKey, TAG};
+use crate::format::{FRAME, FrameHead, RECORDS_MAX, SegmentHead, SegmentSalt, salted};
 
 /// LIMIT: the smallest frame to pack, in bytes of records. Below that, compression costs more than it saves.
 const PACK_MIN: usize = 256;
@@ -17,19 +17,19 @@ const LEVEL: i32 = 1;
 const PAUSE: u32 = 8;
 
 /// Turns records into the frames of one segment.
-pub(crate) struct Sealer {
-    salt: Salt,
+pub(crate) struct FrameEncoder {
+    salt: SegmentSalt,
     key: Option<SegmentKey>,
     packer: Compressor<'static>,
     pause: u32,
 }
 
-impl Sealer {
+impl FrameEncoder {
     /// Creates a sealer for the segment with this `head`. `bytes` are the head's bytes in the file.
     ///
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
-    pub(crate) fn new(head: &SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
+    pub(crate) fn new(head: &SegmentHead, bytes: &[u8], keys: &JournalKeyring) -> Result<Self> {
         let key = head
             .key
             .map(|id| keys.find(id))
@@ -91,18 +91,18 @@ impl Sealer {
 }
 
 /// Turns the frames of one segment back into records: checks, decrypts and unpacks them.
-pub(crate) struct Opener {
+pub(crate) struct FrameDecoder {
     head: SegmentHead,
     key: Option<SegmentKey>,
     unpacker: Decompressor<'static>,
 }
 
-impl Opener {
+impl FrameDecoder {
     /// Creates an opener for the segment with this `head`. `bytes` are the head's bytes in the file.
     ///
     /// # Errors
     /// Config, when the caller did not give the key that the head names.
-    pub(crate) fn new(head: SegmentHead, bytes: &[u8], keys: &Keys) -> Result<Self> {
+    pub(crate) fn new(head: SegmentHead, bytes: &[u8], keys: &JournalKeyring) -> Result<Self> {
         let key = head
             .key
             .map(|id| keys.find(id))
@@ -155,14 +155,14 @@ fn failed(verb: &str, error: std::io::Error) -> Error {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::crypt::{KEY, Key};
+    use super::super::crypt::{JournalKey, KEY};
     use super::*;
 
     /// Seals records into a frame and opens it again. Returns the frame, its head, and the opened records.
     fn through(records: &[u8], key: bool, pack: bool) -> (Vec<u8>, FrameHead, Vec<u8>) {
-        let key = key.then(|| Key::new(&[7; KEY]));
-        let id = key.as_ref().map(Key::id);
-        let keys = key.map_or_else(Keys::default, Keys::new);
+        let key = key.then(|| JournalKey::new(&[7; KEY]));
+        let id = key.as_ref().map(JournalKey::id);
+        let keys = key.map_or_else(JournalKeyring::default, JournalKeyring::new);
         let head = SegmentHead {
             lineage: "l".into(),
             first: 1,
@@ -173,7 +173,7 @@ mod tests {
         };
         let bytes = head.encode().unwrap();
         let mut out = Vec::new();
-        let mut sealer = Sealer::new(&head, &bytes, &keys).unwrap();
+        let mut sealer = FrameEncoder::new(&head, &bytes, &keys).unwrap();
         sealer.seal(
             records,
             FrameHead {
@@ -185,7 +185,7 @@ mod tests {
             &mut out,
         );
         let frame = FrameHead::decode(&out, &head.salt).unwrap();
-        let mut opener = Opener::new(head, &bytes, &keys).unwrap();
+        let mut opener = FrameDecoder::new(head, &bytes, &keys).unwrap();
         let mut back = Vec::new();
         assert!(opener.open(&frame, &mut out[FRAME..].to_vec(), &mut back));
         for at in 0..out.len() - FRAME {

@@ -3,17 +3,17 @@
 //! Invariant: frames wait in the order of their sequences, each in its segment. The waiting bytes are bounded: at the
 //! limit, a caller gets an error before any of its data is taken. Does no I/O.
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Micros, Position};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, Position, UnixMicros};
 use driftless_core::timing::went_back;
 
-use crate::format::{FrameHead, RECORDS_MAX, Salt, SegmentHead};
-use crate::frame::Sealer;
+use crate::format::{FrameHead, RECORDS_MAX, SegmentHead, SegmentSalt};
+use crate::frame::FrameEncoder;
 use crate::index::{QuietStretch, SegmentIndex};
-use crate::options::{Options, Pack};
-use crate::pieces::Piece;
+use crate::options::{Compression, JournalOptions};
+use crate::pieces::BatchPiece;
 use crate::records::{
-    JournalState, Note, Span, TABLES_MAX, Tables, {self},
+    CommitTimeRange, DefinedTables, JournalNote, JournalState, TABLES_MAX, {self},
 };
 
 /// The point in a group of frames at which a new segment begins.
@@ -27,7 +27,7 @@ pub(crate) struct SegmentStart {
 
 /// Frames that are written to the disk together.
 #[derive(Default)]
-pub(crate) struct Group {
+pub(crate) struct FrameGroup {
     pub(crate) bytes: Vec<u8>,
     /// The segments that begin within the group, in order.
     pub(crate) begins: Vec<SegmentStart>,
@@ -37,9 +37,9 @@ pub(crate) struct Group {
 
 /// The segment to which new frames belong.
 struct OpenSegment {
-    sealer: Sealer,
-    tables: Tables,
-    made: Micros,
+    sealer: FrameEncoder,
+    tables: DefinedTables,
+    made: UnixMicros,
     /// Size of the segment so far, in bytes.
     size: u64,
     index: SegmentIndex,
@@ -56,20 +56,20 @@ struct FrameContents {
 }
 
 /// The write buffer: the frames that are not on disk yet, and the state for encoding further frames.
-pub(crate) struct Front {
-    pub(crate) options: Options,
+pub(crate) struct WriteBuffer {
+    pub(crate) options: JournalOptions,
     open: Option<OpenSegment>,
     /// The salt of the segment that was begun last.
-    salt: Salt,
+    salt: SegmentSalt,
     /// The records of the frame that is being filled.
     pub(crate) records: Vec<u8>,
-    span: Span,
+    span: CommitTimeRange,
     contents: FrameContents,
     /// The index of the segment that has just ended.
     closed: Option<SegmentIndex>,
     /// The last snapshot that is a roll-up.
     roll_up: Option<u64>,
-    pub(crate) waiting: Group,
+    pub(crate) waiting: FrameGroup,
     /// How many bytes are being written to the disk.
     pub(crate) under_way: usize,
     /// Whether the disk is faster than compression.
@@ -78,11 +78,16 @@ pub(crate) struct Front {
     next: u64,
     durable: u64,
     pub(crate) state: JournalState,
-    dead: Option<(Fault, &'static str)>,
+    dead: Option<(ErrorKind, &'static str)>,
 }
 
-impl Front {
-    pub(crate) fn new(options: Options, last: u64, salt: Salt, mut state: JournalState) -> Self {
+impl WriteBuffer {
+    pub(crate) fn new(
+        options: JournalOptions,
+        last: u64,
+        salt: SegmentSalt,
+        mut state: JournalState,
+    ) -> Self {
         // Give up an unfinished snapshot: only the writer that began it could finish it.
         state.give_up();
         Self {
@@ -90,11 +95,11 @@ impl Front {
             open: None,
             salt,
             records: Vec::new(),
-            span: Span::default(),
+            span: CommitTimeRange::default(),
             contents: FrameContents::default(),
             closed: None,
             roll_up: None,
-            waiting: Group::default(),
+            waiting: FrameGroup::default(),
             under_way: 0,
             quick: false,
             next: last + 1,
@@ -115,18 +120,18 @@ impl Front {
 
     /// Ends the current segment, and encrypts later ones with the current key of `keys`.
     #[cfg(test)]
-    pub(crate) fn use_keys(&mut self, keys: super::crypt::Keys) -> Result<()> {
+    pub(crate) fn use_keys(&mut self, keys: super::crypt::JournalKeyring) -> Result<()> {
         self.roll()?;
         self.options.keys = keys;
         Ok(())
     }
 
     /// Makes every later call that would write fail, with the reason `why`.
-    pub(crate) fn die(&mut self, fault: Fault, why: &'static str) {
+    pub(crate) fn die(&mut self, fault: ErrorKind, why: &'static str) {
         self.dead = Some((fault, why));
     }
 
-    /// Fails if an earlier error has stopped this writer: see [`Front::die`].
+    /// Fails if an earlier error has stopped this writer: see [`WriteBuffer::die`].
     pub(crate) fn require_alive(&self) -> Result<()> {
         self.dead.map_or(Ok(()), |(fault, why)| {
             Err(Error::new(
@@ -138,13 +143,13 @@ impl Front {
 
     /// Turns the changes of a tail's `batch` into records. Skips changes that the journal already has. Returns the
     /// sequence of the last frame that holds any of the records.
-    pub(crate) fn batch(&mut self, batch: &Batch, now: Micros) -> Result<u64> {
+    pub(crate) fn batch(&mut self, batch: &ChangeBatch, now: UnixMicros) -> Result<u64> {
         self.require_room()?;
         fits(batch)?;
         let reached = &self.state.reached;
         let piece = match reached.names(&batch.partition) {
-            true => Piece::after(batch, reached.get(&batch.partition))?,
-            false => Some(Piece::whole(batch)),
+            true => BatchPiece::after(batch, reached.get(&batch.partition))?,
+            false => Some(BatchPiece::whole(batch)),
         };
         let Some(piece) = piece else {
             return Ok(self.last());
@@ -156,11 +161,16 @@ impl Front {
     }
 
     /// Turns `batch` into a page of `snapshot`. Returns the sequence of the last frame that holds a part of that page.
-    pub(crate) fn page(&mut self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
+    pub(crate) fn page(
+        &mut self,
+        snapshot: u64,
+        batch: &ChangeBatch,
+        now: UnixMicros,
+    ) -> Result<u64> {
         self.require_room()?;
         fits(batch)?;
         self.require_open_snapshot(snapshot)?;
-        self.pieces(batch, Piece::whole(batch), Some(snapshot), now)
+        self.pieces(batch, BatchPiece::whole(batch), Some(snapshot), now)
     }
 
     /// Fails if `snapshot` is not the one that is being written.
@@ -184,12 +194,12 @@ impl Front {
 
     /// Turns `note` into a record, and returns the sequence of its frame. A `Began` note starts a new frame, because
     /// readers may start at a snapshot. A `Gap` note ends the segment, because positions may repeat after a gap.
-    pub(crate) fn note(&mut self, note: &Note, now: Micros) -> Result<u64> {
+    pub(crate) fn note(&mut self, note: &JournalNote, now: UnixMicros) -> Result<u64> {
         self.require_room()?;
         // A search reads the notes of every roll-up, with all that shares their frames.
         let ends_roll_up =
-            matches!(note, Note::Ended { snapshot, .. } if self.roll_up == Some(*snapshot));
-        if ends_roll_up || matches!(note, Note::Began { .. }) {
+            matches!(note, JournalNote::Ended { snapshot, .. } if self.roll_up == Some(*snapshot));
+        if ends_roll_up || matches!(note, JournalNote::Began { .. }) {
             self.seal();
         }
         self.roll_if_due(0, now)?;
@@ -197,15 +207,15 @@ impl Front {
         records::encode_note(&mut self.records, note);
         let sequence = self.next;
         self.state.apply(note, sequence);
-        self.contents.is_eventful |= !matches!(note, Note::Released(_));
-        if matches!(note, Note::RolledUp { .. }) {
+        self.contents.is_eventful |= !matches!(note, JournalNote::Released(_));
+        if matches!(note, JournalNote::RolledUp { .. }) {
             self.roll_up = self.state.open_snapshot();
             self.seal();
         }
         if ends_roll_up {
             self.seal();
         }
-        if matches!(note, Note::Gap { .. }) {
+        if matches!(note, JournalNote::Gap { .. }) {
             self.roll()?;
         }
         Ok(sequence)
@@ -213,7 +223,7 @@ impl Front {
 
     /// Takes all waiting frames for the caller to write to the disk. Returns `None` if no frame waits. Reuses the empty
     /// buffers of `spare` to collect the next frames.
-    pub(crate) fn take(&mut self, spare: &mut Group) -> Option<Group> {
+    pub(crate) fn take(&mut self, spare: &mut FrameGroup) -> Option<FrameGroup> {
         self.seal();
         if self.waiting.bytes.is_empty() {
             return None;
@@ -223,7 +233,7 @@ impl Front {
         Some(std::mem::replace(&mut self.waiting, std::mem::take(spare)))
     }
 
-    /// Notes that the group from [`Front::take`] is durable. `last` is the sequence of its last frame.
+    /// Notes that the group from [`WriteBuffer::take`] is durable. `last` is the sequence of its last frame.
     pub(crate) fn done(&mut self, last: u64) {
         self.under_way = 0;
         self.durable = last;
@@ -243,17 +253,17 @@ impl Front {
 
     fn pieces(
         &mut self,
-        batch: &Batch,
-        mut piece: Piece,
+        batch: &ChangeBatch,
+        mut piece: BatchPiece,
         snapshot: Option<u64>,
-        now: Micros,
+        now: UnixMicros,
     ) -> Result<u64> {
         self.roll_if_due(batch.tables().len(), now)?;
         let taken = self.take_pieces(batch, &mut piece, snapshot, now);
         // If only a part of a batch was written, changes are missing after it. So this writer must write nothing more.
         taken.inspect_err(|_| {
             self.die(
-                Fault::Config,
+                ErrorKind::Config,
                 "an internal error left the last batch incomplete; restart driftless",
             )
         })
@@ -261,10 +271,10 @@ impl Front {
 
     fn take_pieces(
         &mut self,
-        batch: &Batch,
-        rest: &mut Piece,
+        batch: &ChangeBatch,
+        rest: &mut BatchPiece,
         snapshot: Option<u64>,
-        now: Micros,
+        now: UnixMicros,
     ) -> Result<u64> {
         loop {
             self.begin(now)?;
@@ -309,7 +319,7 @@ impl Front {
         }
     }
 
-    fn classify(&mut self, batch: &Batch, piece: &Piece, snapshot: Option<u64>) {
+    fn classify(&mut self, batch: &ChangeBatch, piece: &BatchPiece, snapshot: Option<u64>) {
         let contents = &mut self.contents;
         match &self.options.items {
             Some(_) if snapshot.is_some() => {
@@ -328,7 +338,7 @@ impl Front {
     }
 
     /// Ends the current segment if it is too large or too old, or has no room for `tables` more table definitions.
-    fn roll_if_due(&mut self, tables: usize, now: Micros) -> Result<()> {
+    fn roll_if_due(&mut self, tables: usize, now: UnixMicros) -> Result<()> {
         let Some(open) = &self.open else {
             return Ok(());
         };
@@ -353,7 +363,7 @@ impl Front {
     }
 
     /// Begins a segment if none is open. The segment's first record holds the position of each partition.
-    fn begin(&mut self, now: Micros) -> Result<()> {
+    fn begin(&mut self, now: UnixMicros) -> Result<()> {
         if self.open.is_some() {
             return Ok(());
         }
@@ -363,15 +373,15 @@ impl Front {
             lineage: options.lineage.clone(),
             first: self.next,
             made: now,
-            key: options.keys.current().map(super::crypt::Key::id),
+            key: options.keys.current().map(super::crypt::JournalKey::id),
             salt,
             previous: self.salt,
         };
         let bytes = head.encode()?;
-        let sealer = Sealer::new(&head, &bytes, &options.keys)?;
+        let sealer = FrameEncoder::new(&head, &bytes, &options.keys)?;
         self.open = Some(OpenSegment {
             sealer,
-            tables: Tables::default(),
+            tables: DefinedTables::default(),
             made: now,
             size: bytes.len() as u64,
             index: SegmentIndex {
@@ -410,12 +420,12 @@ impl Front {
             latest: self.span.latest,
             ..FrameHead::default()
         };
-        // [`Pack::WherePays`] packs every frame that is not full, because that delays nothing. It packs full frames
+        // [`Compression::WherePays`] packs every frame that is not full, because that delays nothing. It packs full frames
         // only while they wait for a slow disk: if the disk is idle, packing would delay them.
         let pack = match self.options.pack {
-            Pack::Never => false,
-            Pack::Always => true,
-            Pack::WherePays => {
+            Compression::Never => false,
+            Compression::Always => true,
+            Compression::WherePays => {
                 let backlog = self.under_way > 0
                     && self.waiting.bytes.len() >= self.options.waiting_bytes / 4;
                 (backlog && !self.quick) || self.records.len() < self.options.frame_bytes
@@ -427,7 +437,7 @@ impl Front {
         let offset = open.size;
         open.size += (self.waiting.bytes.len() - before) as u64;
 
-        let Span { earliest, latest } = self.span;
+        let CommitTimeRange { earliest, latest } = self.span;
         let contents = std::mem::take(&mut self.contents);
         open.index.has_clock_step |= earliest != 0 && went_back(self.state.latest, earliest);
         if !contents.is_eventful {
@@ -443,13 +453,13 @@ impl Front {
 
         self.records.clear();
         self.records.shrink_to(2 * self.options.frame_bytes);
-        self.span = Span::default();
+        self.span = CommitTimeRange::default();
         self.next += 1;
     }
 }
 
 /// Fails if a change of `batch` is too large for a frame, or comes after the end of its partition.
-fn fits(batch: &Batch) -> Result<()> {
+fn fits(batch: &ChangeBatch) -> Result<()> {
     let partition = &batch.partition;
     if batch.is_open() && *batch.upto() == Position::End {
         return Err(Error::bug(format!(

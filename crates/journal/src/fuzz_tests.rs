@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+};
 
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::format::{FRAME, segment_name};
 use crate::segment::segments;
 use crate::tests::{LINEAGE, disk, keys, verify};
@@ -33,11 +35,11 @@ impl Dice {
 
 /// Adds what a reader returned to `out`, one line for each change, mark and note. So the lines do not depend on how
 /// changes are cut into batches.
-fn lines(out: &mut Vec<String>, given: &Fetched, batch: &Batch) {
+fn lines(out: &mut Vec<String>, given: &ReadOutcome, batch: &ChangeBatch) {
     match given {
-        Fetched::Note(note) => out.push(format!("{note:?}")),
-        Fetched::End | Fetched::Torn(_) => {}
-        Fetched::Run | Fetched::Page(_) => {
+        ReadOutcome::Note(note) => out.push(format!("{note:?}")),
+        ReadOutcome::End | ReadOutcome::Torn(_) => {}
+        ReadOutcome::Run | ReadOutcome::Page(_) => {
             for index in 0..=batch.len() {
                 for point in batch
                     .resume_points()
@@ -61,41 +63,50 @@ fn lines(out: &mut Vec<String>, given: &Fetched, batch: &Batch) {
 
 /// A journal, everything that was written to it, and how much of that is durable.
 struct History {
-    disk: Faulty,
+    disk: FaultyDisk,
     /// A copy of the disk from an earlier time.
-    older: Faulty,
+    older: FaultyDisk,
     wrote: Vec<String>,
     settled: usize,
     segment_bytes: u64,
     key: Option<u8>,
 }
 
-fn options(segment_bytes: u64, key: Option<u8>, salts: u64) -> Options {
+fn options(segment_bytes: u64, key: Option<u8>, salts: u64) -> JournalOptions {
     let mut dice = Dice(salts);
     let salt = move || std::array::from_fn(|_| dice.roll(256) as u8);
-    Options {
+    JournalOptions {
         segment_bytes,
         keys: keys(key),
         salt: Box::new(salt),
-        ..Options::new(LINEAGE)
+        ..JournalOptions::new(LINEAGE)
     }
 }
 
 /// Returns a batch with random changes and marks, which continues the partition `number` from the position `at`.
-fn batch(dice: &mut Dice, number: usize, at: Position) -> Batch {
-    let mut batch = Batch::unpooled();
+fn batch(dice: &mut Dice, number: usize, at: Position) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
     let mut boundary: usize = std::str::from_utf8(at.boundary().unwrap())
         .unwrap()
         .parse()
         .unwrap_or(0);
-    batch.begin(&PartitionId::new(format!("p{number}")), at, Steps::Ordinal);
+    batch.begin(
+        &PartitionId::new(format!("p{number}")),
+        at,
+        PositionStepping::Ordinal,
+    );
     for _ in 0..dice.roll(6) {
         let name = format!("t{}", dice.roll(3));
-        let table = batch.table(&Arc::new(Table {
+        let table = batch.table(&Arc::new(SourceTable {
             name,
             shape: vec![7; dice.roll(3)],
         }));
-        let op = [Op::Put, Op::Patch, Op::Delete, Op::Clear][dice.roll(4)];
+        let op = [
+            ChangeOp::Put,
+            ChangeOp::Patch,
+            ChangeOp::Delete,
+            ChangeOp::Clear,
+        ][dice.roll(4)];
         let body: Vec<u8> = vec![dice.roll(256) as u8; dice.roll(60)];
         let time = dice.roll(1000) as i64;
         batch.push_moved(
@@ -120,18 +131,24 @@ fn batch(dice: &mut Dice, number: usize, at: Position) -> Batch {
 }
 
 fn write(dice: &mut Dice) -> History {
-    let (disk, mut older) = (Faulty::default(), Faulty::default());
+    let (disk, mut older) = (FaultyDisk::default(), FaultyDisk::default());
     let key = [None, Some(7), Some(8)][dice.roll(3)];
     let segment_bytes = 200 + dice.roll(3000) as u64;
     let frame_bytes = 1 + dice.roll(500);
-    let pack = [Pack::Never, Pack::Always, Pack::WherePays][dice.roll(3)];
+    let pack = [
+        Compression::Never,
+        Compression::Always,
+        Compression::WherePays,
+    ][dice.roll(3)];
     let salts = dice.roll(usize::MAX) as u64;
-    let opens = |n: u64| Options {
+    let opens = |n: u64| JournalOptions {
         frame_bytes,
         pack,
         ..options(segment_bytes, key, salts.wrapping_add(n))
     };
-    let mut writer = Writer::open(Arc::new(disk.clone()), opens(0)).unwrap().0;
+    let mut writer = JournalWriter::open(Arc::new(disk.clone()), opens(0))
+        .unwrap()
+        .0;
     let (mut wrote, mut settled, mut snapshot) = (Vec::new(), 0, None);
     let until = 10 + dice.roll(40);
     for step in 0..until as u64 {
@@ -141,7 +158,7 @@ fn write(dice: &mut Dice) -> History {
             0..10 => {
                 let batch = batch(dice, number, writer.reached().get(&partition).clone());
                 writer.append(&batch, 0).unwrap();
-                lines(&mut wrote, &Fetched::Run, &batch);
+                lines(&mut wrote, &ReadOutcome::Run, &batch);
             }
             10 => {
                 let head = writer.reached();
@@ -149,31 +166,35 @@ fn write(dice: &mut Dice) -> History {
                 snapshot = Some(id);
                 lines(
                     &mut wrote,
-                    &Fetched::Note(Note::Began {
+                    &ReadOutcome::Note(JournalNote::Began {
                         snapshot: id,
                         at: 5,
                         head,
                     }),
-                    &Batch::unpooled(),
+                    &ChangeBatch::unpooled(),
                 );
             }
             11 | 12 if snapshot.is_some() => {
                 let id = snapshot.unwrap();
                 let mut batch = batch(dice, 9, Position::Start);
-                batch.steps = Steps::Key;
+                batch.steps = PositionStepping::Key;
                 writer.append_page(id, &batch, 0).unwrap();
-                lines(&mut wrote, &Fetched::Page(id), &batch);
+                lines(&mut wrote, &ReadOutcome::Page(id), &batch);
             }
             13 if snapshot.is_some() => {
                 let (id, head) = (snapshot.take().unwrap(), writer.reached());
                 writer.end_snapshot(id, &head, true, 6).unwrap();
-                let note = Note::Ended {
+                let note = JournalNote::Ended {
                     snapshot: id,
                     at: 6,
                     whole: true,
                     head,
                 };
-                lines(&mut wrote, &Fetched::Note(note), &Batch::unpooled());
+                lines(
+                    &mut wrote,
+                    &ReadOutcome::Note(note),
+                    &ChangeBatch::unpooled(),
+                );
             }
             14 => {
                 let lost = [(partition.clone(), writer.reached().get(&partition).clone())]
@@ -181,17 +202,21 @@ fn write(dice: &mut Dice) -> History {
                     .collect();
                 writer.gap(&[partition], "by chance", 7).unwrap();
                 snapshot = None;
-                let note = Note::Gap {
+                let note = JournalNote::Gap {
                     at: 7,
                     why: "by chance".into(),
                     lost,
                 };
-                lines(&mut wrote, &Fetched::Note(note), &Batch::unpooled());
+                lines(
+                    &mut wrote,
+                    &ReadOutcome::Note(note),
+                    &ChangeBatch::unpooled(),
+                );
             }
             15 => {
                 writer.commit().unwrap();
                 drop(writer);
-                writer = Writer::open(Arc::new(disk.clone()), opens(step + 1))
+                writer = JournalWriter::open(Arc::new(disk.clone()), opens(step + 1))
                     .unwrap()
                     .0;
                 snapshot = None;
@@ -224,12 +249,12 @@ fn write(dice: &mut Dice) -> History {
 }
 
 /// Returns everything that `reader` still returns, as lines, and how it ended.
-fn read(mut reader: Reader, dice: &mut Dice) -> (Vec<String>, Result<Fetched, Error>) {
+fn read(mut reader: JournalReader, dice: &mut Dice) -> (Vec<String>, Result<ReadOutcome, Error>) {
     let mut out = Vec::new();
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, dice.roll(200), u64::MAX) {
-            Ok(given) if !matches!(given, Fetched::End | Fetched::Torn(_)) => {
+            Ok(given) if !matches!(given, ReadOutcome::End | ReadOutcome::Torn(_)) => {
                 lines(&mut out, &given, &batch)
             }
             end => return (out, end),
@@ -239,12 +264,12 @@ fn read(mut reader: Reader, dice: &mut Dice) -> (Vec<String>, Result<Fetched, Er
 
 /// Returns, for each frame, how many lines of the history come before it.
 fn starts(history: &History) -> BTreeMap<u64, usize> {
-    let mut reader = Reader::at_beginning(disk(&history.disk), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&history.disk), keys(None)).unwrap();
     let (mut out, mut starts) = (Vec::new(), BTreeMap::from([(1, 0)]));
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Fetched::End | Fetched::Torn(_) => break,
+            ReadOutcome::End | ReadOutcome::Torn(_) => break,
             given => {
                 let before = out.len();
                 lines(&mut out, &given, &batch);
@@ -272,7 +297,7 @@ fn borders(bytes: &[u8]) -> Vec<usize> {
 }
 
 /// Damages the files in one random way; returns what it did.
-fn damage(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
+fn damage(disk: &FaultyDisk, older: &FaultyDisk, dice: &mut Dice) -> String {
     let firsts = segments(disk).unwrap();
     let Some(first) = dice.pick(&firsts) else {
         return "nothing is left".into();
@@ -347,8 +372,8 @@ fn move_frame(bytes: &mut Vec<u8>, frames: &[usize], dice: &mut Dice) {
     }
 }
 
-fn damage_mark(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
-    let has = |disk: &Faulty| disk.names().unwrap().contains(&"mark".to_owned());
+fn damage_mark(disk: &FaultyDisk, older: &FaultyDisk, dice: &mut Dice) -> String {
+    let has = |disk: &FaultyDisk| disk.names().unwrap().contains(&"mark".to_owned());
     if !has(disk) {
         return "no mark".into();
     }
@@ -367,17 +392,17 @@ fn damage_mark(disk: &Faulty, older: &Faulty, dice: &mut Dice) -> String {
 /// Checks what must hold for a damaged journal. `marked` is set if the mark file is unchanged.
 fn judge(
     history: &History,
-    disk: &Faulty,
+    disk: &FaultyDisk,
     starts: &BTreeMap<u64, usize>,
     marked: bool,
     dice: &mut Dice,
 ) {
     let wrote = &history.wrote;
-    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
+    let handle: Arc<dyn JournalDisk> = Arc::new(disk.clone());
     let oldest = segments(disk).unwrap().first().copied().unwrap_or(1);
     let start = starts.get(&oldest).copied();
     let (given, end) = read(
-        Reader::at_beginning(Arc::clone(&handle), keys(None)).unwrap(),
+        JournalReader::at_beginning(Arc::clone(&handle), keys(None)).unwrap(),
         dice,
     );
     let expected = start.map_or(&[][..], |start| &wrote[start..]);
@@ -401,7 +426,7 @@ fn judge(
         verified.damage
     );
     let from = 1 + dice.roll(starts.len()) as u64;
-    if let Ok(reader) = Reader::at_sequence(Arc::clone(&handle), keys(None), from) {
+    if let Ok(reader) = JournalReader::at_sequence(Arc::clone(&handle), keys(None), from) {
         let (given, _) = read(reader, dice);
         let start = starts.get(&from).copied().unwrap_or(wrote.len());
         assert!(wrote[start..].starts_with(&given), "from {from}");
@@ -411,26 +436,33 @@ fn judge(
 
 /// Opens the damaged journal for writing. Checks that the writer continues after the sound part, or refuses to open the
 /// journal.
-fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice: &mut Dice) {
+fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, dice: &mut Dice) {
     let options = || options(history.segment_bytes, history.key, 4711);
-    let handle: Arc<dyn Disk> = Arc::new(disk.clone());
-    if let Err(error) = Writer::open(Arc::clone(&handle), options()) {
-        assert_eq!(error.fault(), Fault::Corrupt, "{error}");
+    let handle: Arc<dyn JournalDisk> = Arc::new(disk.clone());
+    if let Err(error) = JournalWriter::open(Arc::clone(&handle), options()) {
+        assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
     }
-    let cut = Options {
+    let cut = JournalOptions {
         on_damage: OnDamage::Cut,
         ..options()
     };
-    let (writer, found) = Writer::open(Arc::clone(&handle), cut).unwrap();
-    let mut more = Batch::unpooled();
-    more.begin(&PartitionId::new("p77"), Position::Start, Steps::Ordinal);
+    let (writer, found) = JournalWriter::open(Arc::clone(&handle), cut).unwrap();
+    let mut more = ChangeBatch::unpooled();
+    more.begin(
+        &PartitionId::new("p77"),
+        Position::Start,
+        PositionStepping::Ordinal,
+    );
     more.resume_at(Position::at("1"));
     writer.append(&more, 0).unwrap();
     writer.commit().unwrap();
     let mut added = Vec::new();
-    lines(&mut added, &Fetched::Run, &more);
+    lines(&mut added, &ReadOutcome::Run, &more);
     let oldest = segments(disk).unwrap()[0];
-    let (given, end) = read(Reader::at_beginning(handle, keys(None)).unwrap(), dice);
+    let (given, end) = read(
+        JournalReader::at_beginning(handle, keys(None)).unwrap(),
+        dice,
+    );
     let Some(start) = starts.get(&oldest).copied() else {
         assert!(end.is_err() || given == added, "{given:?}");
         return;
@@ -438,7 +470,7 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
     match end {
         Ok(end) => {
             let last = starts.get(&(found.last + 1)).copied().unwrap_or(start);
-            assert_eq!(end, Fetched::End);
+            assert_eq!(end, ReadOutcome::End);
             assert!(
                 given == [&history.wrote[start..last.max(start)], &added[..]].concat(),
                 "up to {}",
@@ -446,7 +478,7 @@ fn reopen(history: &History, disk: &Faulty, starts: &BTreeMap<u64, usize>, dice:
             );
         }
         Err(error) => {
-            assert_eq!(error.fault(), Fault::Corrupt, "{error}");
+            assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
             assert!(history.wrote[start..].starts_with(&given));
         }
     }

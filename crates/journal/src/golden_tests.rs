@@ -3,7 +3,7 @@
 
 use driftless_core::model::Checkpoint;
 
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::roundtrip_tests::{pages, tail};
 use crate::tests::*;
 use crate::*;
@@ -13,10 +13,10 @@ const ENCRYPTED: &str = include_str!("../golden/journal-v1-encrypted.txt");
 const PACKED: &str = include_str!("../golden/journal-v1-packed.txt");
 
 /// Writes a journal with a record of each kind, over three segments.
-fn sample(faulty: &Faulty, options: Options) {
+fn sample(faulty: &FaultyDisk, options: JournalOptions) {
     let writer = open(
         faulty,
-        Options {
+        JournalOptions {
             segment_age: i64::MAX,
             ..options
         },
@@ -49,11 +49,11 @@ fn sample(faulty: &Faulty, options: Options) {
     writer.use_keys(keys(None)).unwrap();
     writer.append(&one(91), 19).unwrap();
     writer.commit().unwrap();
-    Cursor::new("sink/one", 3, 20).write(faulty).unwrap();
+    ReaderCursor::new("sink/one", 3, 20).write(faulty).unwrap();
 }
 
 /// Returns all files on the disk as text, in lines of 32 bytes.
-fn text(faulty: &Faulty) -> String {
+fn text(faulty: &FaultyDisk) -> String {
     let mut out = String::new();
     for name in faulty.names().unwrap() {
         out += &format!("{name}\n");
@@ -67,8 +67,8 @@ fn text(faulty: &Faulty) -> String {
 }
 
 /// Returns the disk that a text from [`text`] describes.
-fn files(text: &str) -> Faulty {
-    let faulty = Faulty::default();
+fn files(text: &str) -> FaultyDisk {
+    let faulty = FaultyDisk::default();
     let (mut name, mut bytes) = ("", Vec::new());
     for line in text.lines().chain(["end"]) {
         match line.strip_prefix("  ") {
@@ -90,17 +90,20 @@ fn files(text: &str) -> Faulty {
     faulty
 }
 
-fn judge(golden: &str, made: &Faulty) {
+fn judge(golden: &str, made: &FaultyDisk) {
     let old = files(golden);
     let (wrote, end) = all(made);
-    assert_eq!(end.unwrap(), Fetched::End);
+    assert_eq!(end.unwrap(), ReadOutcome::End);
     let (read, end) = all(&old);
-    assert_eq!((read, end.unwrap()), (wrote, Fetched::End));
+    assert_eq!((read, end.unwrap()), (wrote, ReadOutcome::End));
     assert_eq!(
-        verify(&old, Reader::settled(&old)).damage,
+        verify(&old, JournalReader::settled(&old)).damage,
         Vec::<String>::new()
     );
-    assert_eq!(Cursor::all(&old).unwrap(), Cursor::all(made).unwrap());
+    assert_eq!(
+        ReaderCursor::all(&old).unwrap(),
+        ReaderCursor::all(made).unwrap()
+    );
     // A writer can continue the old journal, whose last segment is plain.
     let more = simple(&old, 1, options(1 << 20, None));
     assert_eq!(all(&old).0.last(), more.last());
@@ -109,11 +112,11 @@ fn judge(golden: &str, made: &Faulty) {
 #[test]
 fn journal_format_is_stable() {
     for (golden, current) in [(PLAIN, None), (ENCRYPTED, Some(7))] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         sample(
             &faulty,
-            Options {
-                pack: Pack::Never,
+            JournalOptions {
+                pack: Compression::Never,
                 ..options(1 << 20, current)
             },
         );
@@ -126,11 +129,11 @@ fn journal_format_is_stable() {
 /// Another version of zstd may pack the same bytes differently, but it must read what an older one packed.
 #[test]
 fn old_packed_journal_is_still_readable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     sample(
         &faulty,
-        Options {
-            pack: Pack::Always,
+        JournalOptions {
+            pack: Compression::Always,
             ..options(1 << 20, Some(8))
         },
     );

@@ -7,12 +7,12 @@ use std::ops::Range;
 
 use bincode::{BorrowDecode, Encode};
 use driftless_core::error::Result;
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 
 use crate::codec::{kind, put, take};
-use crate::records::{self, Record, Tables};
-use crate::segment::{Found, Segment};
-use crate::{Disk, Keys};
+use crate::records::{self, DefinedTables, JournalRecord};
+use crate::segment::{SegmentReadResult, SegmentReader};
+use crate::{JournalDisk, JournalKeyring};
 
 /// LIMIT: fewer bytes are not worth a jump. This also bounds an index, to 4 096 stretches for 64 MiB.
 const STRETCH_BYTES: u64 = 16 << 10;
@@ -27,9 +27,9 @@ pub struct QuietStretch {
     /// Number of heartbeats.
     pub heartbeats: u64,
     /// The earliest commit time; 0 if none is known.
-    pub earliest: Micros,
+    pub earliest: UnixMicros,
     /// The latest one.
-    pub latest: Micros,
+    pub latest: UnixMicros,
     /// Whether there are pages. A reader that has seen an earlier snapshot learns nothing from them.
     pub has_pages: bool,
 }
@@ -88,18 +88,18 @@ impl SegmentIndex {
 
     /// Reads the index of the segment before the one that begins at the frame `next`. Damage is left to the reader
     /// that gets there.
-    pub(crate) fn before(disk: &dyn Disk, keys: &Keys, next: u64) -> Option<Self> {
-        let mut segment = Segment::open(disk, next, Some(keys)).ok()??;
+    pub(crate) fn before(disk: &dyn JournalDisk, keys: &JournalKeyring, next: u64) -> Option<Self> {
+        let mut segment = SegmentReader::open(disk, next, Some(keys)).ok()??;
         segment.read_sparsely();
         let mut bytes = Vec::new();
-        let Found::Frame(_) = segment.next(disk, &mut bytes).ok()? else {
+        let SegmentReadResult::Frame(_) = segment.next(disk, &mut bytes).ok()? else {
             return None;
         };
 
         let mut used = 0;
-        let mut decode = || records::decode(&bytes, &mut used, &mut Tables::default()).ok();
+        let mut decode = || records::decode(&bytes, &mut used, &mut DefinedTables::default()).ok();
         match (decode()?, decode()?) {
-            (Record::State(_), Record::Index(index)) => Some(index),
+            (JournalRecord::State(_), JournalRecord::Index(index)) => Some(index),
             _ => None,
         }
     }

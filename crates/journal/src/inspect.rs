@@ -4,15 +4,15 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, commit_time};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, commit_time};
 use jiff::Timestamp;
 
-use crate::crypt::Keys;
-use crate::files::Disk;
+use crate::crypt::JournalKeyring;
+use crate::files::JournalDisk;
 use crate::format::segment_name;
-use crate::reader::{Fetched, Reader};
-use crate::segment::{Found, Segment, head_of, segment_size, segments};
+use crate::reader::{JournalReader, ReadOutcome};
+use crate::segment::{SegmentReadResult, SegmentReader, head_of, segment_size, segments};
 
 /// LIMIT: a run is read in pieces of about this many bytes.
 const FILL: usize = 1 << 20;
@@ -46,7 +46,7 @@ pub struct SegmentInfo {
 
 /// The result of reading a whole journal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Verified {
+pub struct JournalVerifyReport {
     /// Number of undamaged frames.
     pub frames: u64,
     /// Number of changes in these frames.
@@ -64,7 +64,7 @@ pub struct Verified {
 ///
 /// # Errors
 /// Config, when the folder cannot be read.
-pub fn list(disk: &Arc<dyn Disk>) -> Result<Vec<SegmentInfo>> {
+pub fn list(disk: &Arc<dyn JournalDisk>) -> Result<Vec<SegmentInfo>> {
     let disk = &**disk;
     segments(disk)?
         .into_iter()
@@ -76,7 +76,7 @@ pub fn list(disk: &Arc<dyn Disk>) -> Result<Vec<SegmentInfo>> {
 ///
 /// # Errors
 /// Config, when the folder cannot be read.
-pub fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>> {
+pub fn time_range(disk: &Arc<dyn JournalDisk>) -> Result<Option<(Timestamp, Timestamp)>> {
     let all = segments(&**disk)?;
     let made = all
         .iter()
@@ -89,7 +89,7 @@ pub fn time_range(disk: &Arc<dyn Disk>) -> Result<Option<(Timestamp, Timestamp)>
     Ok(made.map(|made| (made, latest.unwrap_or(made).max(made))))
 }
 
-fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {
+fn info(disk: &dyn JournalDisk, first: u64) -> Result<SegmentInfo> {
     let (name, bytes) = (segment_name(first), segment_size(disk, first)?);
     let mut info = SegmentInfo {
         name,
@@ -102,15 +102,15 @@ fn info(disk: &dyn Disk, first: u64) -> Result<SegmentInfo> {
     Ok(info)
 }
 
-fn skim(disk: &dyn Disk, info: &mut SegmentInfo) -> Result<()> {
+fn skim(disk: &dyn JournalDisk, info: &mut SegmentInfo) -> Result<()> {
     let Some(head) = head_of(disk, info.first)? else {
         return Err(Error::corrupt("the segment's header is incomplete"));
     };
     (info.lineage, info.made, info.key) = (head.lineage, commit_time(head.made), head.key);
-    let Some(mut segment) = Segment::open(disk, info.first, None)? else {
+    let Some(mut segment) = SegmentReader::open(disk, info.first, None)? else {
         return Ok(());
     };
-    while let Found::Frame(frame) = segment.skim(disk)? {
+    while let SegmentReadResult::Frame(frame) = segment.skim(disk)? {
         info.last = frame.sequence;
         info.unpacked += u64::from(frame.records);
         info.earliest = info
@@ -128,42 +128,45 @@ fn skim(disk: &dyn Disk, info: &mut SegmentInfo) -> Result<()> {
 ///
 /// # Errors
 /// Config, when the folder cannot be read or a key is missing.
-pub fn verify_beside(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Verified> {
-    verify_through(disk, keys, Reader::settled(&**disk), true)
+pub fn verify_beside(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+) -> Result<JournalVerifyReport> {
+    verify_through(disk, keys, JournalReader::settled(&**disk), true)
 }
 
 /// Reads a journal up to the frame `through`, and reports everything that is wrong with it. If `read_beyond` is set and
 /// no writer is active, also reads the later frames.
 pub(crate) fn verify_through(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
     through: u64,
     read_beyond: bool,
-) -> Result<Verified> {
-    let mut found = Verified::default();
+) -> Result<JournalVerifyReport> {
+    let mut found = JournalVerifyReport::default();
     let mut at = segments(&**disk)?.first().copied().unwrap_or(1);
     loop {
-        let mut reader = Reader::at_segment(Arc::clone(disk), keys.clone(), at);
+        let mut reader = JournalReader::at_segment(Arc::clone(disk), keys.clone(), at);
         let mut end = read(&mut reader, &mut found, through);
         // If the mark file has changed, a writer is at work, and later frames may be half written.
-        let is_idle = || Reader::settled(&**disk) == through;
-        if read_beyond && matches!(end, Ok(Fetched::End)) && is_idle() {
+        let is_idle = || JournalReader::settled(&**disk) == through;
+        if read_beyond && matches!(end, Ok(ReadOutcome::End)) && is_idle() {
             let more = read(&mut reader, &mut found, u64::MAX);
             end = if more.is_err() && !is_idle() {
-                Ok(Fetched::End)
+                Ok(ReadOutcome::End)
             } else {
                 more
             };
         }
         found.frames += (reader.sequence() + 1).saturating_sub(at);
         match end {
-            Ok(Fetched::Torn(_)) => found.torn = true,
+            Ok(ReadOutcome::Torn(_)) => found.torn = true,
             Ok(_) => {}
-            Err(error) if matches!(error.fault(), Fault::Corrupt | Fault::PositionLost) => {
+            Err(error) if matches!(error.fault(), ErrorKind::Corrupt | ErrorKind::PositionLost) => {
                 let all = segments(&**disk)?;
                 // If all remaining segments begin later, retention has removed this one. That is no damage.
                 let removed = all.first().is_some_and(|first| *first > at);
-                if !removed && error.fault() == Fault::Corrupt {
+                if !removed && error.fault() == ErrorKind::Corrupt {
                     found.damage.push(error.to_string());
                 }
                 // Continue with the next segment that exists.
@@ -182,14 +185,18 @@ pub(crate) fn verify_through(
     }
 }
 
-fn read(reader: &mut Reader, found: &mut Verified, through: u64) -> Result<Fetched> {
+fn read(
+    reader: &mut JournalReader,
+    found: &mut JournalVerifyReport,
+    through: u64,
+) -> Result<ReadOutcome> {
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, FILL, through)? {
-            Fetched::Run => found.changes += batch.len() as u64,
-            Fetched::Page(_) => found.items += batch.len() as u64,
-            Fetched::Note(_) => {}
-            end @ (Fetched::End | Fetched::Torn(_)) => return Ok(end),
+            ReadOutcome::Run => found.changes += batch.len() as u64,
+            ReadOutcome::Page(_) => found.items += batch.len() as u64,
+            ReadOutcome::Note(_) => {}
+            end @ (ReadOutcome::End | ReadOutcome::Torn(_)) => return Ok(end),
         }
     }
 }

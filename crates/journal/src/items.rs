@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::damage::DamagePolicy;
-use driftless_core::model::{Op, Row};
+use driftless_core::model::{ChangeOp, RowChange};
 
 /// Reads the items of a cluster.
 #[derive(Clone)]
-pub struct Items {
+pub struct JournalItemReader {
     /// Reads the source's bodies.
-    pub codec: Arc<dyn Codec>,
+    pub codec: Arc<dyn ItemCodec>,
     /// Finds the cluster's identity.
     pub policy: Arc<dyn DamagePolicy>,
     /// Says under which keys nodes and servers announce themselves.
     pub is_presence: fn(&[u8]) -> bool,
 }
 
-impl Items {
+impl JournalItemReader {
     /// Whether `row` writes such an announcement, and that expires. A backup leaves these out.
-    pub fn is_heartbeat(&self, row: Row<'_>) -> bool {
-        matches!(row.op, Op::Put | Op::Patch)
+    pub fn is_heartbeat(&self, row: RowChange<'_>) -> bool {
+        matches!(row.op, ChangeOp::Put | ChangeOp::Patch)
             && (self.is_presence)(row.key)
             && matches!(self.codec.expires(row), Ok(Some(true)))
     }

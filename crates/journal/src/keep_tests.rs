@@ -1,9 +1,9 @@
 //! Tests how long retention keeps segments, and what can make it keep them longer.
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, commit_time};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeBatch, commit_time};
 
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::format::segment_name;
 use crate::segment::segments;
 use crate::tests::*;
@@ -11,12 +11,12 @@ use crate::*;
 
 const HOUR: i64 = 3_600_000_000;
 
-fn cursor(name: &str, sequence: u64) -> Cursor {
-    Cursor::new(name, sequence, 0)
+fn cursor(name: &str, sequence: u64) -> ReaderCursor {
+    ReaderCursor::new(name, sequence, 0)
 }
 
 /// Writes `count` segments with one frame each, one segment an hour.
-fn hourly(faulty: &Faulty, count: u32) -> Writer {
+fn hourly(faulty: &FaultyDisk, count: u32) -> JournalWriter {
     let writer = open(faulty, options(1, None));
     for number in 0..count {
         writer
@@ -28,7 +28,7 @@ fn hourly(faulty: &Faulty, count: u32) -> Writer {
     writer
 }
 
-fn bytes(faulty: &Faulty) -> u64 {
+fn bytes(faulty: &FaultyDisk) -> u64 {
     list(&disk(faulty))
         .unwrap()
         .iter()
@@ -36,20 +36,20 @@ fn bytes(faulty: &Faulty) -> u64 {
         .sum()
 }
 
-const ALL: Retention = Retention {
+const ALL: JournalRetention = JournalRetention {
     bytes: u64::MAX,
     age: i64::MAX,
-    outrun: Eviction::Nothing,
+    outrun: EvictionPolicy::Nothing,
 };
 
 #[test]
 fn segments_beyond_the_age_limit_are_removed() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = hourly(&faulty, 10);
     assert_eq!(writer.retain(&ALL, 100 * HOUR).unwrap().removed, 0);
     let done = writer
         .retain(
-            &Retention {
+            &JournalRetention {
                 age: 4 * HOUR,
                 ..ALL
             },
@@ -62,7 +62,7 @@ fn segments_beyond_the_age_limit_are_removed() {
     assert!(done.freed > 0);
     // The newest segment stays, however old it is: it holds the position of each partition.
     let done = writer
-        .retain(&Retention { age: 1, ..ALL }, 1000 * HOUR)
+        .retain(&JournalRetention { age: 1, ..ALL }, 1000 * HOUR)
         .unwrap();
     assert_eq!(
         (done.removed, done.oldest, all(&faulty).0.len()),
@@ -71,19 +71,19 @@ fn segments_beyond_the_age_limit_are_removed() {
     writer.append(&one(10), 1000 * HOUR).unwrap();
     writer.commit().unwrap();
     assert_eq!(all(&faulty).0.len(), 2);
-    let (_, found) = Writer::open(disk(&faulty), options(1, None)).unwrap();
+    let (_, found) = JournalWriter::open(disk(&faulty), options(1, None)).unwrap();
     assert_eq!((found.oldest, found.last), (10, 11));
 }
 
 #[test]
 fn oldest_segments_beyond_the_size_limit_are_removed() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = hourly(&faulty, 10);
     let whole = bytes(&faulty);
     faulty.log();
     let done = writer
         .retain(
-            &Retention {
+            &JournalRetention {
                 bytes: whole / 2,
                 ..ALL
             },
@@ -109,49 +109,51 @@ fn oldest_segments_beyond_the_size_limit_are_removed() {
 
 #[test]
 fn segment_stays_until_a_later_one_is_durable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = hourly(&faulty, 3);
     writer.append(&one(3), 3 * HOUR).unwrap();
     faulty.room(Some(200));
     writer.commit().unwrap_err();
-    let done = writer.retain(&Retention { bytes: 0, ..ALL }, 0).unwrap();
+    let done = writer
+        .retain(&JournalRetention { bytes: 0, ..ALL }, 0)
+        .unwrap();
     assert_eq!((done.removed, done.oldest), (2, 3));
 }
 
 #[test]
 fn segment_removed_before_it_is_opened_is_a_lost_position() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let _writer = hourly(&faulty, 3);
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     faulty.vanish(segment_name(1));
     let error = reader
-        .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+        .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
 }
 
 #[test]
 fn registered_reader_holds_back_retention() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = hourly(&faulty, 10);
     cursor("behind", 4).write(&faulty).unwrap();
     cursor("ahead", 9).write(&faulty).unwrap();
-    let limits = Retention {
+    let limits = JournalRetention {
         bytes: 0,
         age: HOUR,
-        outrun: Eviction::Nothing,
+        outrun: EvictionPolicy::Nothing,
     };
     let done = writer.retain(&limits, 100 * HOUR).unwrap();
     assert_eq!((done.removed, done.oldest), (3, 4));
     assert_eq!(
         done.held,
-        [Held {
-            by: Holder::Reader("behind".into()),
+        [RetentionPin {
+            by: RetentionBlocker::Reader("behind".into()),
             sequence: 4
         }]
     );
     assert_eq!(
-        rest(Reader::at_sequence(disk(&faulty), keys(None), 4).unwrap())
+        rest(JournalReader::at_sequence(disk(&faulty), keys(None), 4).unwrap())
             .0
             .len(),
         7
@@ -167,32 +169,32 @@ fn registered_reader_holds_back_retention() {
     assert_eq!((done.removed, done.held[0].sequence), (0, 0));
     cursor("behind", 6).write(&faulty).unwrap();
     assert_eq!(writer.retain(&limits, 100 * HOUR).unwrap().oldest, 6);
-    Cursor::remove(&faulty, "behind").unwrap();
+    ReaderCursor::remove(&faulty, "behind").unwrap();
     let done = writer.retain(&limits, 100 * HOUR).unwrap();
     assert_eq!((done.oldest, done.held.len()), (9, 1));
 }
 
 #[test]
 fn reader_is_outrun_only_if_allowed_and_recorded_first() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = hourly(&faulty, 10);
     cursor("behind", 4).write(&faulty).unwrap();
-    let limits = Retention {
+    let limits = JournalRetention {
         bytes: 0,
         age: i64::MAX,
-        outrun: Eviction::All,
+        outrun: EvictionPolicy::All,
     };
     faulty.log();
     let done = writer.retain(&limits, 0).unwrap();
     assert_eq!(done.oldest, 10);
     assert_eq!(
         done.outrun,
-        [Held {
-            by: Holder::Reader("behind".into()),
+        [RetentionPin {
+            by: RetentionBlocker::Reader("behind".into()),
             sequence: 4
         }]
     );
-    assert!(Cursor::of(&faulty, "behind").unwrap().unwrap().outrun);
+    assert!(ReaderCursor::of(&faulty, "behind").unwrap().unwrap().outrun);
     let log = faulty.log();
     let written = log
         .iter()
@@ -204,11 +206,11 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
         .unwrap();
     assert!(written < gone, "{log:?}");
     assert_eq!(
-        Reader::at_sequence(disk(&faulty), keys(None), 4)
+        JournalReader::at_sequence(disk(&faulty), keys(None), 4)
             .err()
             .unwrap()
             .fault(),
-        Fault::PositionLost
+        ErrorKind::PositionLost
     );
     // A reader that was outrun no longer keeps segments from being removed, and is not reported again.
     writer.append(&one(10), 0).unwrap();
@@ -224,10 +226,10 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
     writer.commit().unwrap();
     let done = writer
         .retain(
-            &Retention {
+            &JournalRetention {
                 age: 1,
                 bytes: u64::MAX,
-                outrun: Eviction::All,
+                outrun: EvictionPolicy::All,
             },
             100 * HOUR,
         )
@@ -237,29 +239,31 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
 
 #[test]
 fn active_reader_gets_an_error_when_it_is_outrun() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = hourly(&faulty, 5);
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     let mut next = || {
         reader.next(
-            &mut driftless_core::model::Batch::unpooled(),
+            &mut driftless_core::model::ChangeBatch::unpooled(),
             usize::MAX,
             u64::MAX,
         )
     };
-    assert_eq!(next().unwrap(), Fetched::Run);
-    writer.retain(&Retention { bytes: 0, ..ALL }, 0).unwrap();
+    assert_eq!(next().unwrap(), ReadOutcome::Run);
+    writer
+        .retain(&JournalRetention { bytes: 0, ..ALL }, 0)
+        .unwrap();
     let error = next().unwrap_err();
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("retention"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("retention"),
         "{error}"
     );
-    assert_eq!(next().unwrap_err().fault(), Fault::PositionLost);
+    assert_eq!(next().unwrap_err().fault(), ErrorKind::PositionLost);
 }
 
 #[test]
 fn snapshot_needed_to_restore_within_the_age_is_kept() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1, None));
     let mut took = Vec::new();
     for number in 0..20u32 {
@@ -289,7 +293,7 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
     // At hour 20, the snapshot of hour 7 serves the state of 10 hours ago.
     let done = writer
         .retain(
-            &Retention {
+            &JournalRetention {
                 age: 10 * HOUR,
                 ..ALL
             },
@@ -301,31 +305,34 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
     assert!(done.oldest <= whole[1].began && done.removed > 0);
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
     // A held destination also keeps the snapshot before its position, however old that is.
-    Cursor::new("held", whole[2].began - 1, 0)
+    ReaderCursor::new("held", whole[2].began - 1, 0)
         .write(&*disk(&faulty))
         .unwrap();
     writer
-        .retain(&Retention { age: HOUR, ..ALL }, 20 * HOUR)
+        .retain(&JournalRetention { age: HOUR, ..ALL }, 20 * HOUR)
         .unwrap();
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[1..]);
-    Cursor::remove(&*disk(&faulty), "held").unwrap();
+    ReaderCursor::remove(&*disk(&faulty), "held").unwrap();
     // The size limit takes all but the newest snapshot.
     let done = writer
-        .retain(&Retention { bytes: 0, ..ALL }, 20 * HOUR)
+        .retain(&JournalRetention { bytes: 0, ..ALL }, 20 * HOUR)
         .unwrap();
     assert_eq!(done.held.len(), 1);
     // Retention reports snapshots that the age requires and the size limit removes.
     assert_eq!(
         done.outrun.iter().map(|lost| &lost.by).collect::<Vec<_>>(),
-        [&Holder::Snapshot(2), &Holder::Snapshot(3)]
+        [
+            &RetentionBlocker::Snapshot(2),
+            &RetentionBlocker::Snapshot(3)
+        ]
     );
     assert_eq!(snapshots(&disk(&faulty), &keys(None)).unwrap(), whole[3..]);
     let done = writer
         .retain(
-            &Retention {
+            &JournalRetention {
                 bytes: 0,
                 age: i64::MAX,
-                outrun: Eviction::All,
+                outrun: EvictionPolicy::All,
             },
             20 * HOUR,
         )
@@ -336,7 +343,7 @@ fn snapshot_needed_to_restore_within_the_age_is_kept() {
 
 #[test]
 fn segment_list_needs_no_key() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 6, options(500, Some(7)));
     let all = list(&disk(&faulty)).unwrap();
     assert_eq!(
@@ -368,16 +375,16 @@ fn segment_list_needs_no_key() {
 #[test]
 fn segment_from_the_future_stops_neither_rolling_nor_retention() {
     const HOUR: i64 = 3_600_000_000;
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     for (number, hour) in (0..).zip([1, 9_000, 2, 3, 4]) {
         writer.append(&one(number), hour * HOUR).unwrap();
         writer.commit().unwrap();
     }
-    let retention = Retention {
+    let retention = JournalRetention {
         bytes: u64::MAX,
         age: HOUR,
-        outrun: Eviction::Nothing,
+        outrun: EvictionPolicy::Nothing,
     };
     assert_eq!(writer.retain(&retention, 4 * HOUR).unwrap().oldest, 3);
 }

@@ -4,11 +4,11 @@
 //! its number in the journal, counted from 1. A frame holds records: *runs* of changes, *pages* of snapshots, and
 //! *notes* about events such as gaps.
 //!
-//! A [`Writer`] appends batches, with one fsync for all buffered data. A [`Reader`] returns them, beginning at a
+//! A [`JournalWriter`] appends batches, with one fsync for all buffered data. A [`JournalReader`] returns them, beginning at a
 //! sequence, a position, a checkpoint or a time. It never returns damaged data, and reports everything that is missing.
 //! If a crash cut the last write short, the next writer removes the incomplete end and reports it. *Retention* removes
-//! old segments. It keeps those that a registered reader (see [`Cursor`]) still needs, unless the journal is too large
-//! and [`Retention::outrun`] allows their removal.
+//! old segments. It keeps those that a registered reader (see [`ReaderCursor`]) still needs, unless the journal is too large
+//! and [`JournalRetention::outrun`] allows their removal.
 //!
 //! A snapshot holds all rows of the source. In the journal, its pages alternate with the changes that happened while
 //! driftless read the rows. A snapshot and the changes after it restore every later state, up to the next gap.
@@ -18,7 +18,7 @@
 //! `format` defines the bytes of segments and frames, `codec` those of records, and `crypt` their encryption.
 //!
 //! Of driftless, this crate uses `driftless-core`, and `driftless-objects` for a [`backup`].
-//! Start at [`Writer`] and [`Reader`].
+//! Start at [`JournalWriter`] and [`JournalReader`].
 #![warn(unreachable_pub)]
 
 mod back;
@@ -66,19 +66,21 @@ mod segment;
 mod tests;
 mod writer;
 
-pub use codec::Snapshot;
-pub use coverage::{Coverage, TableDifferences};
-pub use crypt::{KEY, Key, Keys};
-pub use cursors::Cursor;
-pub use files::{Disk, DiskFile, Folder};
-pub use format::Salt;
+pub use codec::JournalSnapshot;
+pub use coverage::{SnapshotCoverage, TableDifferences};
+pub use crypt::{JournalKey, JournalKeyring, KEY};
+pub use cursors::ReaderCursor;
+pub use files::{DiskFile, JournalDisk, LocalDisk};
+pub use format::SegmentSalt;
 pub use index::QuietStretch;
-pub use inspect::{SegmentInfo, Verified, list, time_range, verify_beside};
-pub use items::Items;
-pub use options::{OnDamage, Options, Pack, generate_key};
-pub use reader::{Fetched, Reader, TornTail};
-pub use records::Note;
-pub use recover::Recovered;
-pub use retain::{Eviction, Held, Holder, Retained, Retention};
-pub use seek::{Alias, aliases, reached, snapshots, unbroken};
-pub use writer::Writer;
+pub use inspect::{JournalVerifyReport, SegmentInfo, list, time_range, verify_beside};
+pub use items::JournalItemReader;
+pub use options::{Compression, JournalOptions, OnDamage, generate_key};
+pub use reader::{JournalReader, ReadOutcome, TornTail};
+pub use records::JournalNote;
+pub use recover::RecoveredJournal;
+pub use retain::{
+    EvictionPolicy, JournalRetention, RetentionBlocker, RetentionPin, RetentionReport,
+};
+pub use seek::{PositionAlias, aliases, reached, snapshots, unbroken};
+pub use writer::JournalWriter;

@@ -1,16 +1,16 @@
 //! The settings with which a journal is written.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
-use driftless_core::yaml::Secret;
+use driftless_core::model::UnixMicros;
+use driftless_core::yaml::SecretString;
 
-use crate::crypt::{KEY, Keys};
-use crate::format::Salt;
-use crate::items::Items;
+use crate::crypt::{JournalKeyring, KEY};
+use crate::format::SegmentSalt;
+use crate::items::JournalItemReader;
 
 /// Which frames are packed (compressed).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pack {
+pub enum Compression {
     /// Compress a frame only if that does not delay the writer.
     WherePays,
     /// Compress every frame that becomes smaller.
@@ -30,13 +30,13 @@ pub enum OnDamage {
 }
 
 /// Settings of a writer.
-pub struct Options {
+pub struct JournalOptions {
     /// The name of the source's backend. The writer refuses a folder whose journal has another lineage.
     pub lineage: String,
     /// Size at which a segment is closed, in bytes.
     pub segment_bytes: u64,
     /// Age at which a segment is closed, in microseconds.
-    pub segment_age: Micros,
+    pub segment_age: UnixMicros,
     /// The writer closes a frame when its records reach this many bytes. Each frame is checked, packed and decrypted as
     /// a whole. A reader holds a frame in memory twice.
     pub frame_bytes: usize,
@@ -44,20 +44,20 @@ pub struct Options {
     /// data.
     pub waiting_bytes: usize,
     /// Which frames are packed.
-    pub pack: Pack,
+    pub pack: Compression,
     /// The key that encrypts new segments, if any, and the keys of older ones.
-    pub keys: Keys,
+    pub keys: JournalKeyring,
     /// What to do if the newest part of the journal is damaged.
     pub on_damage: OnDamage,
     /// Set for a cluster. Its segments get an index of their heartbeats.
-    pub items: Option<Items>,
+    pub items: Option<JournalItemReader>,
     /// Returns 16 random bytes, new at each call.
-    pub salt: Box<dyn FnMut() -> Salt + Send>,
+    pub salt: Box<dyn FnMut() -> SegmentSalt + Send>,
 }
 
-impl Options {
+impl JournalOptions {
     /// Returns the defaults: segments of 64 MiB or an hour, frames of 256 KiB, a write buffer of 16 MiB,
-    /// [`Pack::WherePays`], no encryption, random salts, and [`OnDamage::Refuse`].
+    /// [`Compression::WherePays`], no encryption, random salts, and [`OnDamage::Refuse`].
     pub fn new(lineage: impl Into<String>) -> Self {
         Self {
             lineage: lineage.into(),
@@ -65,8 +65,8 @@ impl Options {
             segment_age: 3_600_000_000,
             frame_bytes: 256 << 10,
             waiting_bytes: 16 << 20,
-            pack: Pack::WherePays,
-            keys: Keys::default(),
+            pack: Compression::WherePays,
+            keys: JournalKeyring::default(),
             on_damage: OnDamage::Refuse,
             items: None,
             salt: Box::new(|| uuid::Uuid::new_v4().into_bytes()),
@@ -78,8 +78,8 @@ impl Options {
 ///
 /// # Errors
 /// Transient, if the system has no random bytes.
-pub fn generate_key() -> Result<Secret> {
+pub fn generate_key() -> Result<SecretString> {
     let mut bytes = [0; KEY];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| Error::transient("cannot get random bytes"))?;
-    Ok(Secret::new(hex::encode(bytes)))
+    Ok(SecretString::new(hex::encode(bytes)))
 }

@@ -8,18 +8,18 @@
 use std::ops::Range;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Position, Steps};
+use driftless_core::model::{ChangeBatch, Position, PositionStepping};
 
 /// A part of a batch: the indexes of its changes and of its resume points, and the position before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct BatchPiece {
     pub(crate) rows: Range<usize>,
     pub(crate) points: Range<usize>,
     pub(crate) base: Position,
 }
 
-impl Piece {
-    pub(crate) fn whole(batch: &Batch) -> Self {
+impl BatchPiece {
+    pub(crate) fn whole(batch: &ChangeBatch) -> Self {
         Self {
             rows: 0..batch.len(),
             points: 0..batch.resume_points().len(),
@@ -31,7 +31,7 @@ impl Piece {
     ///
     /// # Errors
     /// PositionLost, when the batch begins after `reached`; Bug, when the positions do not show which part is new.
-    pub(crate) fn after(batch: &Batch, reached: &Position) -> Result<Option<Self>> {
+    pub(crate) fn after(batch: &ChangeBatch, reached: &Position) -> Result<Option<Self>> {
         let base = batch.base();
         if base > reached {
             return Err(Error::position_lost(format!(
@@ -51,7 +51,7 @@ impl Piece {
             begin
         } else if *reached == Position::End {
             batch.len()
-        } else if batch.steps != Steps::Ordinal {
+        } else if batch.steps != PositionStepping::Ordinal {
             begin + partition_point(begin..end, |index| batch.position(index) <= *reached)
         } else if boundary.boundary() == reached.boundary() {
             let has = usize::try_from(reached.ordinal() - boundary.ordinal()).unwrap_or(usize::MAX);
@@ -77,7 +77,7 @@ impl Piece {
 
     /// Cuts off the first changes and returns them: as many as fit into a run of about `bytes`, but at least one if any
     /// is left.
-    pub(crate) fn split_off(&mut self, batch: &Batch, bytes: usize) -> Self {
+    pub(crate) fn split_off(&mut self, batch: &ChangeBatch, bytes: usize) -> Self {
         let (mut sum, mut end) = (0, self.rows.start);
         while end < self.rows.end && (end == self.rows.start || sum < bytes) {
             let row = batch.row(end);
@@ -103,7 +103,7 @@ impl Piece {
 
     /// Returns the position after this piece: the position of its last resume point, advanced by the changes after that
     /// resume point.
-    pub(crate) fn end(&self, batch: &Batch) -> Position {
+    pub(crate) fn end(&self, batch: &ChangeBatch) -> Position {
         let point = batch.resume_points()[self.points.clone()].last();
         let (at, changes) = point.map_or((&self.base, self.rows.start), |point| {
             (&point.upto, point.changes)
@@ -111,8 +111,8 @@ impl Piece {
         let more = self.rows.end.saturating_sub(changes);
         match batch.steps {
             _ if more == 0 => at.clone(),
-            Steps::Ordinal => at.plus(more as u64),
-            Steps::Key | Steps::Cursor => batch.position(self.rows.end - 1),
+            PositionStepping::Ordinal => at.plus(more as u64),
+            PositionStepping::Key | PositionStepping::Cursor => batch.position(self.rows.end - 1),
         }
     }
 }
@@ -135,14 +135,14 @@ fn partition_point(range: Range<usize>, passed: impl Fn(usize) -> bool) -> usize
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::error::Fault;
-    use driftless_core::model::{Op, PartitionId};
+    use driftless_core::error::ErrorKind;
+    use driftless_core::model::{ChangeOp, PartitionId};
 
     use super::*;
 
     /// A batch that starts at `base`. In `plan`, a letter is a change of that key, and a number is a resume point.
-    fn batch(base: Position, steps: Steps, plan: &str) -> Batch {
-        let mut batch = Batch::unpooled();
+    fn batch(base: Position, steps: PositionStepping, plan: &str) -> ChangeBatch {
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(&PartitionId::new("p"), base, steps);
         let table = batch.table(&Arc::default());
         for word in plan.split_whitespace() {
@@ -151,7 +151,7 @@ mod tests {
                 _ if word.starts_with(|c: char| c.is_ascii_digit()) => {
                     batch.resume_at(Position::at(word))
                 }
-                _ => batch.push(Op::Put, false, table, word.as_bytes(), b"", 0),
+                _ => batch.push(ChangeOp::Put, false, table, word.as_bytes(), b"", 0),
             }
         }
         batch
@@ -159,8 +159,8 @@ mod tests {
 
     /// Returns the part of `batch` that is new after `reached`: its base, and then the part itself, written like
     /// `plan`.
-    fn new(batch: &Batch, reached: Position) -> String {
-        match Piece::after(batch, &reached) {
+    fn new(batch: &ChangeBatch, reached: Position) -> String {
+        match BatchPiece::after(batch, &reached) {
             Err(error) => format!("{:?}", error.fault()),
             Ok(None) => "nothing".to_owned(),
             Ok(Some(piece)) => {
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn changes_already_in_the_journal_are_skipped() {
         let at = |n: &str| Position::at(n);
-        let read = batch(at("10"), Steps::Ordinal, "a b 20 c 30 d e");
+        let read = batch(at("10"), PositionStepping::Ordinal, "a b 20 c 30 d e");
         for (reached, expected) in [
             (at("10"), "@10 a b @20 c @30 d e"),
             (at("10").plus(1), "@10#1 b @20 c @30 d e"),
@@ -204,26 +204,29 @@ mod tests {
             assert_eq!(new(&read, reached.clone()), expected, "{reached}");
         }
         assert_eq!(
-            new(&batch(at("10"), Steps::Ordinal, ""), at("10")),
+            new(&batch(at("10"), PositionStepping::Ordinal, ""), at("10")),
             "nothing"
         );
         assert_eq!(
-            new(&batch(at("10"), Steps::Ordinal, "20"), at("15")),
+            new(&batch(at("10"), PositionStepping::Ordinal, "20"), at("15")),
             "@15 @20"
         );
         assert_eq!(
-            new(&batch(at("10"), Steps::Ordinal, "20"), at("35")),
+            new(&batch(at("10"), PositionStepping::Ordinal, "20"), at("35")),
             "nothing"
         );
         assert_eq!(
-            new(&batch(at("10"), Steps::Ordinal, "20 a 30"), at("15")),
+            new(
+                &batch(at("10"), PositionStepping::Ordinal, "20 a 30"),
+                at("15")
+            ),
             "@15 @20 a @30"
         );
         // This batch begins within a transaction, after its first two changes.
-        let within = batch(at("10").plus(2), Steps::Ordinal, "c d 20");
+        let within = batch(at("10").plus(2), PositionStepping::Ordinal, "c d 20");
         assert_eq!(new(&within, at("10").plus(3)), "@10#3 d @20");
         assert_eq!(new(&within, at("10").plus(1)), "PositionLost");
-        let keys = batch(at("a"), Steps::Key, "b c e");
+        let keys = batch(at("a"), PositionStepping::Key, "b c e");
         assert_eq!(new(&keys, at("c")), "@c e");
         assert_eq!(new(&keys, at("d")), "@d e");
         assert_eq!(new(&keys, at("e")), "nothing");
@@ -231,13 +234,17 @@ mod tests {
 
     #[test]
     fn pieces_join_without_losing_changes() {
-        let read = batch(Position::at("10"), Steps::Ordinal, "a b 20 c 30 d e");
+        let read = batch(
+            Position::at("10"),
+            PositionStepping::Ordinal,
+            "a b 20 c 30 d e",
+        );
         for reached in [
             Position::at("10"),
             Position::at("10").plus(1),
             Position::at("20"),
         ] {
-            let whole = Piece::after(&read, &reached).unwrap().unwrap();
+            let whole = BatchPiece::after(&read, &reached).unwrap().unwrap();
             for bytes in [0, 41, 82, 1000] {
                 let mut rest = whole.clone();
                 let mut at = reached.clone();
@@ -256,18 +263,21 @@ mod tests {
                 assert_eq!(at, Position::at("30").plus(2));
             }
         }
-        assert_eq!(Piece::whole(&read).end(&read), Position::at("30").plus(2));
+        assert_eq!(
+            BatchPiece::whole(&read).end(&read),
+            Position::at("30").plus(2)
+        );
         assert_eq!(read.position(4), Position::at("30").plus(2));
     }
 
     #[test]
     fn gap_error_names_both_positions() {
-        let error = Piece::after(
-            &batch(Position::at("8"), Steps::Ordinal, ""),
+        let error = BatchPiece::after(
+            &batch(Position::at("8"), PositionStepping::Ordinal, ""),
             &Position::at("5"),
         )
         .unwrap_err();
-        assert_eq!(error.fault(), Fault::PositionLost);
+        assert_eq!(error.fault(), ErrorKind::PositionLost);
         assert!(
             error
                 .to_string()

@@ -10,18 +10,20 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Table};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, SourceTable};
 
-use crate::crypt::Keys;
+use crate::crypt::JournalKeyring;
 use crate::durable_offset::DurableOffset;
-use crate::files::Disk;
-use crate::format::{Salt, segment_name};
+use crate::files::JournalDisk;
+use crate::format::{SegmentSalt, segment_name};
 use crate::index::{QuietStretch, SegmentIndex};
 use crate::records::{
-    JournalState, Note, Record, Run, Tables, {self},
+    ChangeRun, DefinedTables, JournalNote, JournalRecord, JournalState, {self},
 };
-use crate::segment::{Found, Segment, damaged, missing, outrun, segment_size, segments};
+use crate::segment::{
+    SegmentReadResult, SegmentReader, damaged, missing, outrun, segment_size, segments,
+};
 
 /// LIMIT: after a large frame, the buffer is shrunk again to this many bytes.
 const KEEP: usize = 1 << 20;
@@ -48,42 +50,42 @@ impl TornTail {
     }
 }
 
-/// What [`Reader::next`] has read.
+/// What [`JournalReader::next`] has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fetched {
+pub enum ReadOutcome {
     /// The reader has filled the caller's batch with changes: all or a part of a batch that was appended.
     Run,
     /// The reader has filled the caller's batch with rows of the snapshot with this number.
     Page(u64),
     /// An event that readers must know about, such as a gap.
-    Note(Note),
+    Note(JournalNote),
     /// The reader has reached the current end of the journal.
     End,
     /// There is nothing more to read, and the last write is incomplete. This happens only if the reader goes beyond the
-    /// last durable frame ([`super::Writer::durable`]).
+    /// last durable frame ([`super::JournalWriter::durable`]).
     Torn(TornTail),
 }
 
 /// The saved state of a reader between two frames. A new reader can continue from it.
 #[derive(Clone)]
-pub(crate) struct ResumePoint {
+pub(crate) struct ReaderBookmark {
     /// The sequence of the segment's first frame.
     first: u64,
     at: u64,
     next: u64,
-    link: Option<(Salt, String)>,
-    tables: Tables,
+    link: Option<(SegmentSalt, String)>,
+    tables: DefinedTables,
     pub(crate) state: JournalState,
 }
 
 /// Reads a journal, even while a writer appends to it.
-pub struct Reader {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) keys: Keys,
-    pub(crate) segment: Option<Segment>,
+pub struct JournalReader {
+    pub(crate) disk: Arc<dyn JournalDisk>,
+    pub(crate) keys: JournalKeyring,
+    pub(crate) segment: Option<SegmentReader>,
     /// The salt and the lineage of the previous segment.
-    link: Option<(Salt, String)>,
-    tables: Tables,
+    link: Option<(SegmentSalt, String)>,
+    tables: DefinedTables,
     /// The offset at which the frame in `records` begins in its segment.
     frame: u64,
     pub(crate) records: Vec<u8>,
@@ -91,7 +93,7 @@ pub struct Reader {
     used: usize,
     /// The offset in `records` at which the last returned record begins.
     record: usize,
-    run: Option<Run>,
+    run: Option<ChangeRun>,
     /// The partition of the last returned run, and that partition's position before the run. `rewind` restores it.
     before: Option<(PartitionId, Option<Position>)>,
     /// Whether the next record is the first one of a segment.
@@ -112,15 +114,15 @@ pub struct Reader {
     has_skipped: bool,
 }
 
-impl Reader {
+impl JournalReader {
     /// Creates a reader at the beginning of the segment whose first frame is `first`.
-    pub(crate) fn at_segment(disk: Arc<dyn Disk>, keys: Keys, first: u64) -> Self {
+    pub(crate) fn at_segment(disk: Arc<dyn JournalDisk>, keys: JournalKeyring, first: u64) -> Self {
         Self {
             disk,
             keys,
             segment: None,
             link: None,
-            tables: Tables::default(),
+            tables: DefinedTables::default(),
             frame: 0,
             records: Vec::new(),
             used: 0,
@@ -138,14 +140,14 @@ impl Reader {
         }
     }
 
-    /// Returns the state of this reader, for [`Reader::resume`]. Returns `None` if the reader is not between two
+    /// Returns the state of this reader, for [`JournalReader::resume`]. Returns `None` if the reader is not between two
     /// frames.
-    pub(crate) fn resume_point(&self) -> Option<ResumePoint> {
+    pub(crate) fn resume_point(&self) -> Option<ReaderBookmark> {
         let segment = self
             .segment
             .as_ref()
             .filter(|_| self.is_idle() && !self.begins && self.sticky_error.is_none())?;
-        Some(ResumePoint {
+        Some(ReaderBookmark {
             first: segment.head().first,
             at: segment.at(),
             next: self.next,
@@ -158,10 +160,14 @@ impl Reader {
     /// Creates a reader that continues at `point`, where an earlier reader stopped.
     ///
     /// # Errors
-    /// As [`Reader::next`]; PositionLost, when retention removed the segment.
-    pub(crate) fn resume(disk: Arc<dyn Disk>, keys: Keys, point: &ResumePoint) -> Result<Self> {
+    /// As [`JournalReader::next`]; PositionLost, when retention removed the segment.
+    pub(crate) fn resume(
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
+        point: &ReaderBookmark,
+    ) -> Result<Self> {
         let name = segment_name(point.first);
-        let Some(mut segment) = Segment::open(&*disk, point.first, Some(&keys))? else {
+        let Some(mut segment) = SegmentReader::open(&*disk, point.first, Some(&keys))? else {
             return Err(damaged(&name, 0, "its header is incomplete"));
         };
         segment.go_to(point.at, point.next);
@@ -187,7 +193,7 @@ impl Reader {
     }
 
     /// Returns the tables that the current segment has defined so far.
-    pub(crate) fn tables(&self) -> &[Arc<Table>] {
+    pub(crate) fn tables(&self) -> &[Arc<SourceTable>] {
         self.tables.all()
     }
 
@@ -197,7 +203,7 @@ impl Reader {
         self.next - 1
     }
 
-    /// Returns the sequence of the first frame that still has unread records. A [`super::Cursor`] saves this sequence,
+    /// Returns the sequence of the first frame that still has unread records. A [`super::ReaderCursor`] saves this sequence,
     /// so that reading can continue after a restart.
     pub fn needs(&self) -> u64 {
         if self.is_idle() {
@@ -214,7 +220,7 @@ impl Reader {
     /// Returns the sequence of the last durable frame, which the writer records in the mark file. A reader in another
     /// process may read up to that frame. Without a mark file, returns `u64::MAX`: the reader may read everything, but
     /// the last write may be incomplete.
-    pub fn settled(disk: &dyn Disk) -> u64 {
+    pub fn settled(disk: &dyn JournalDisk) -> u64 {
         // Read the file twice if necessary: the writer may be overwriting it.
         DurableOffset::read(disk)
             .or_else(|| DurableOffset::read(disk))
@@ -223,20 +229,25 @@ impl Reader {
 
     /// Reads the next run or page into the empty `batch`, or returns a note or the end. If a run or page is larger than
     /// `fill` bytes, it comes in pieces of about that size. Reads no frame after `through`. For `through`, pass
-    /// [`super::Writer::durable`] in the writer's process, and [`Reader::settled`] in any other process.
+    /// [`super::JournalWriter::durable`] in the writer's process, and [`JournalReader::settled`] in any other process.
     ///
     /// # Errors
     /// Corrupt, with segment, offset and sequence, when data is damaged or missing. The batch is then useless, and each
     /// later call fails again. PositionLost, when retention removed the next frame. A reader from
-    /// `Reader::at_checkpoint` also returns PositionLost when a partition does not continue from the consumer's
+    /// `JournalReader::at_checkpoint` also returns PositionLost when a partition does not continue from the consumer's
     /// checkpoint.
-    pub fn next(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
+    pub fn next(
+        &mut self,
+        batch: &mut ChangeBatch,
+        fill: usize,
+        through: u64,
+    ) -> Result<ReadOutcome> {
         if let Some(sticky_error) = &self.sticky_error {
             return Err(Error::corrupt(sticky_error.clone()));
         }
         let fetched = self.step(batch, fill, through);
         if let Err(error) = &fetched
-            && error.fault() == Fault::Corrupt
+            && error.fault() == ErrorKind::Corrupt
             && !self.is_idle()
         {
             self.sticky_error = Some(error.to_string());
@@ -244,10 +255,10 @@ impl Reader {
         fetched
     }
 
-    fn step(&mut self, batch: &mut Batch, fill: usize, through: u64) -> Result<Fetched> {
+    fn step(&mut self, batch: &mut ChangeBatch, fill: usize, through: u64) -> Result<ReadOutcome> {
         // The initial seek may have read one frame further than `through`.
         if !self.is_idle() && self.sequence() > through {
-            return Ok(Fetched::End);
+            return Ok(ReadOutcome::End);
         }
         loop {
             if let Some(mut run) = self.run.take() {
@@ -260,17 +271,17 @@ impl Reader {
                     self.state.reached.advance(&run.partition, &run.base);
                 }
                 self.run = (!done).then_some(run);
-                return Ok(snapshot.map_or(Fetched::Run, Fetched::Page));
+                return Ok(snapshot.map_or(ReadOutcome::Run, ReadOutcome::Page));
             }
             if self.used < self.records.len() {
                 self.record = self.used;
                 if let Some(note) = self.take()? {
-                    return Ok(Fetched::Note(note));
+                    return Ok(ReadOutcome::Note(note));
                 }
                 continue;
             }
             if self.next > through {
-                return Ok(Fetched::End);
+                return Ok(ReadOutcome::End);
             }
             if let Some(end) = self.advance()? {
                 return Ok(end);
@@ -279,7 +290,7 @@ impl Reader {
     }
 
     /// Skips the heartbeats that come next, if an index knows them and `is_needless` agrees. Call it before each
-    /// [`Reader::next`]. Afterwards [`Reader::reached`] may be behind, until the segment ends.
+    /// [`JournalReader::next`]. Afterwards [`JournalReader::reached`] may be behind, until the segment ends.
     pub fn skip_heartbeats(
         &mut self,
         through: u64,
@@ -331,7 +342,7 @@ impl Reader {
             return Ok(None);
         }
         match self.decode()? {
-            Record::State(state) => Ok(Some(state)),
+            JournalRecord::State(state) => Ok(Some(state)),
             _ => Err(self.damage("a record of this type is not allowed here")),
         }
     }
@@ -349,24 +360,24 @@ impl Reader {
     }
 
     /// Returns the salt of the segment that holds the last frame. Ignores an empty segment: a writer may replace it.
-    pub(crate) fn salt(&self) -> Salt {
+    pub(crate) fn salt(&self) -> SegmentSalt {
         let before = self.link.as_ref().map(|(salt, _)| *salt);
         let own = self
             .segment
             .as_ref()
-            .map(Segment::head)
+            .map(SegmentReader::head)
             .filter(|head| head.first < self.next);
         own.map(|head| head.salt).or(before).unwrap_or_default()
     }
 
-    fn decode(&mut self) -> Result<Record> {
+    fn decode(&mut self) -> Result<JournalRecord> {
         records::decode(&self.records, &mut self.used, &mut self.tables)
             .map_err(|error| self.with_location(error))
     }
 
-    fn take(&mut self) -> Result<Option<Note>> {
+    fn take(&mut self) -> Result<Option<JournalNote>> {
         match (self.decode()?, std::mem::take(&mut self.begins)) {
-            (Record::State(state), true) => {
+            (JournalRecord::State(state), true) => {
                 let has_skipped = std::mem::take(&mut self.has_skipped);
                 if self.link.is_some() && !has_skipped && state.reached != self.state.reached {
                     return Err(self.damage(
@@ -378,11 +389,11 @@ impl Reader {
                 self.state = JournalState { latest, ..state };
                 Ok(None)
             }
-            (Record::State(_), false) | (_, true) => {
+            (JournalRecord::State(_), false) | (_, true) => {
                 Err(self.damage("a record of this type is not allowed here"))
             }
-            (Record::Index(_), false) => Ok(None),
-            (Record::Run(run), false) => {
+            (JournalRecord::Index(_), false) => Ok(None),
+            (JournalRecord::Run(run), false) => {
                 self.check_continuity(&run)?;
                 let known = &self.state.reached;
                 let at = known
@@ -392,10 +403,10 @@ impl Reader {
                 self.run = Some(run);
                 Ok(None)
             }
-            (Record::Note(note), false) => {
+            (JournalRecord::Note(note), false) => {
                 self.before = None;
                 self.state.apply(&note, self.next - 1);
-                let (Note::Gap { lost, .. }, Some(from)) = (&note, &self.from) else {
+                let (JournalNote::Gap { lost, .. }, Some(from)) = (&note, &self.from) else {
                     return Ok(Some(note));
                 };
                 if lost.iter().all(|(partition, at)| from.get(partition) > at) {
@@ -409,7 +420,7 @@ impl Reader {
     }
 
     /// Fails if changes are missing between `run` and the earlier changes of its partition.
-    fn check_continuity(&mut self, run: &Run) -> Result<()> {
+    fn check_continuity(&mut self, run: &ChangeRun) -> Result<()> {
         if run.snapshot.is_some() || self.has_skipped {
             return Ok(());
         }
@@ -438,7 +449,7 @@ impl Reader {
 
     /// Adds the segment, offset and sequence of the current frame to an error.
     fn with_location(&self, error: Error) -> Error {
-        let name = self.segment.as_ref().map_or("", Segment::name);
+        let name = self.segment.as_ref().map_or("", SegmentReader::name);
         error.during(format!(
             "read journal segment {name} at byte {}, frame {}",
             self.frame,
@@ -452,7 +463,7 @@ impl Reader {
 
     /// Reads the next frame into `records`, and returns `None`. If there is no further frame, returns how the journal
     /// ends.
-    fn advance(&mut self) -> Result<Option<Fetched>> {
+    fn advance(&mut self) -> Result<Option<ReadOutcome>> {
         self.records.clear();
         self.records.shrink_to(KEEP);
         self.used = 0;
@@ -469,26 +480,26 @@ impl Reader {
                 .partition_point(|first| *first <= segment.head().first);
             // To list a week's segments at the end of each would take longer than the search itself.
             let found = if self.listed.get(following) == Some(&self.next) && segment.is_read() {
-                Ok(Found::Next)
+                Ok(SegmentReadResult::Next)
             } else {
                 segment.next(&*self.disk, &mut self.records)
             };
             match found {
-                Ok(Found::Frame(head)) => {
+                Ok(SegmentReadResult::Frame(head)) => {
                     (self.frame, self.next) = (at, self.next + 1);
                     self.state.latest = self.state.latest.max(head.latest);
                     return Ok(None);
                 }
-                Ok(Found::Torn(bytes)) => {
+                Ok(SegmentReadResult::Torn(bytes)) => {
                     self.records.clear();
-                    return Ok(Some(Fetched::Torn(TornTail {
+                    return Ok(Some(ReadOutcome::Torn(TornTail {
                         segment: segment.name().to_owned(),
                         at,
                         bytes,
                     })));
                 }
-                Ok(Found::End) => return Ok(Some(Fetched::End)),
-                Ok(Found::Next) => {
+                Ok(SegmentReadResult::End) => return Ok(Some(ReadOutcome::End)),
+                Ok(SegmentReadResult::Next) => {
                     self.link = Some((segment.head().salt, segment.head().lineage.clone()));
                     self.segment = None;
                 }
@@ -502,7 +513,7 @@ impl Reader {
 
     /// Opens the segment that begins with the next frame, and returns `None`. If there is no such segment, returns how
     /// the journal ends.
-    fn enter(&mut self) -> Result<Option<Fetched>> {
+    fn enter(&mut self) -> Result<Option<ReadOutcome>> {
         // Read the mark file before listing the segments. Then the list certainly has the segment that the mark file
         // names.
         let settled =
@@ -519,21 +530,21 @@ impl Reader {
                 Some(first) if *first == all[0] && self.link.is_some() => Err(outrun(next)),
                 Some(first) => Err(missing(next, first - 1)),
                 None if settled >= next => Err(missing(next, settled)),
-                None => Ok(Some(Fetched::End)),
+                None => Ok(Some(ReadOutcome::End)),
             };
         }
-        self.tables = Tables::default();
+        self.tables = DefinedTables::default();
         self.begins = true;
         self.index = None;
         let name = segment_name(next);
-        let Some(segment) = Segment::open(&*self.disk, next, Some(&self.keys))? else {
+        let Some(segment) = SegmentReader::open(&*self.disk, next, Some(&self.keys))? else {
             let settled = DurableOffset::read(&*self.disk)
                 .map_or(0, |durable_offset| durable_offset.sequence);
             if settled >= next || segments(&*self.disk)?.last() != Some(&next) {
                 return Err(damaged(&name, 0, "its header is incomplete"));
             }
             let bytes = segment_size(&*self.disk, next)?;
-            return Ok(Some(Fetched::Torn(TornTail {
+            return Ok(Some(ReadOutcome::Torn(TornTail {
                 segment: name,
                 at: 0,
                 bytes,

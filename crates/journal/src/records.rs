@@ -7,31 +7,32 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    Batch, Checkpoint, Micros, Op, PartitionId, Position, Row, Steps, Table,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, RowChange,
+    SourceTable, UnixMicros,
 };
 
 use crate::codec::{
-    Definition, RunHead, Snapshot, StoredPosition, StoredResumePoint, StoredRow, kind, put,
-    put_checkpoint, put_texts, take, take_checkpoint, take_texts,
+    JournalSnapshot, RunHead, StoredPosition, StoredResumePoint, StoredRow, TableDefinition, kind,
+    put, put_checkpoint, put_texts, take, take_checkpoint, take_texts,
 };
-use crate::coverage::Coverage;
+use crate::coverage::SnapshotCoverage;
 use crate::index::SegmentIndex;
-use crate::pieces::Piece;
+use crate::pieces::BatchPiece;
 
 /// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
 pub(crate) const TABLES_MAX: usize = u16::MAX as usize;
 /// LIMIT: how many snapshots a journal remembers. At one an hour, these are the snapshots of six weeks.
 pub(crate) const SNAPSHOTS_MAX: usize = 1000;
-/// The stored operation of a delete with [`Row::by_client`].
+/// The stored operation of a delete with [`RowChange::by_client`].
 const CLIENT_DELETE: u8 = 4;
 
 /// An event that the journal records beside the changes and the snapshots' items.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
+pub enum JournalNote {
     /// Changes are missing here. The partitions in `lost` do not continue from their earlier positions.
     Gap {
         /// When the gap was found.
-        at: Micros,
+        at: UnixMicros,
         /// Why the changes are missing, in one sentence.
         why: String,
         /// The last position of each affected partition before the gap. After the gap, each partition restarts at any
@@ -52,18 +53,18 @@ pub enum Note {
         /// The number of the snapshot.
         snapshot: u64,
         /// When the snapshot began, by the writer's clock.
-        at: Micros,
+        at: UnixMicros,
         /// The source's newest position when the snapshot began. The pages may or may not include later changes.
         head: Checkpoint,
     },
     /// The tables of the snapshot that has just begun.
-    Covers(Coverage),
+    Covers(SnapshotCoverage),
     /// A snapshot ends.
     Ended {
         /// The number of the snapshot.
         snapshot: u64,
         /// When the snapshot ended, by the writer's clock.
-        at: Micros,
+        at: UnixMicros,
         /// Whether all pages of the snapshot were written. If not, the snapshot was given up.
         whole: bool,
         /// The source position at which the snapshot is consistent. The pages, plus the changes up to this position,
@@ -73,11 +74,11 @@ pub enum Note {
     /// driftless allowed the source to discard its history up to these positions.
     Released(Checkpoint),
     /// Comes right before a gap. Up to this time, the journal has every change.
-    Observed(Micros),
+    Observed(UnixMicros),
     /// The snapshot that has just begun is a *roll-up*: the one before it, with the changes since.
     RolledUp {
         /// When the last snapshot ended that was read from the source.
-        scanned_at: Micros,
+        scanned_at: UnixMicros,
     },
 }
 
@@ -87,29 +88,31 @@ pub(crate) struct JournalState {
     /// The position that each partition has reached.
     pub(crate) reached: Checkpoint,
     /// The latest known commit time so far.
-    pub(crate) latest: Micros,
+    pub(crate) latest: UnixMicros,
     /// The number of the last snapshot that was begun.
     pub(crate) last_snapshot: u64,
     /// The snapshots, oldest first. The last one may be unfinished; then its `ended` is 0.
-    pub(crate) snapshots: Vec<Snapshot>,
+    pub(crate) snapshots: Vec<JournalSnapshot>,
 }
 
 impl JournalState {
     /// Updates the state with `note`, which is in the frame `sequence`.
-    pub(crate) fn apply(&mut self, note: &Note, sequence: u64) {
+    pub(crate) fn apply(&mut self, note: &JournalNote, sequence: u64) {
         match note {
-            Note::Gap { lost, .. } => {
+            JournalNote::Gap { lost, .. } => {
                 self.reached.retain(|partition| !lost.names(partition));
                 // Changes that happened during the current snapshot are missing, so it can never become complete.
                 self.give_up();
             }
-            Note::Forgot(positions) => self.reached.retain(|partition| !positions.names(partition)),
-            Note::Began { snapshot, at, .. } => {
+            JournalNote::Forgot(positions) => {
+                self.reached.retain(|partition| !positions.names(partition))
+            }
+            JournalNote::Began { snapshot, at, .. } => {
                 self.give_up();
                 self.last_snapshot = *snapshot;
                 let excess = (self.snapshots.len() + 1).saturating_sub(SNAPSHOTS_MAX);
                 self.snapshots.drain(..excess);
-                let begun = Snapshot {
+                let begun = JournalSnapshot {
                     id: *snapshot,
                     began: sequence,
                     began_at: *at,
@@ -118,7 +121,7 @@ impl JournalState {
                 };
                 self.snapshots.push(begun);
             }
-            Note::Ended {
+            JournalNote::Ended {
                 snapshot,
                 at,
                 whole,
@@ -134,11 +137,11 @@ impl JournalState {
                     (open.ended, open.ended_at) = (sequence, *at);
                 }
             }
-            Note::Continued { .. }
-            | Note::Covers(_)
-            | Note::Released(_)
-            | Note::Observed(_)
-            | Note::RolledUp { .. } => {}
+            JournalNote::Continued { .. }
+            | JournalNote::Covers(_)
+            | JournalNote::Released(_)
+            | JournalNote::Observed(_)
+            | JournalNote::RolledUp { .. } => {}
         }
     }
 
@@ -156,20 +159,20 @@ impl JournalState {
     }
 
     /// Returns the complete snapshots, oldest first.
-    pub(crate) fn whole(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
+    pub(crate) fn whole(&self) -> impl DoubleEndedIterator<Item = &JournalSnapshot> {
         self.snapshots.iter().filter(|snapshot| snapshot.ended != 0)
     }
 }
 
 /// The earliest and the latest commit time of a frame's changes; both are 0 if no time is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(crate) struct Span {
-    pub(crate) earliest: Micros,
-    pub(crate) latest: Micros,
+pub(crate) struct CommitTimeRange {
+    pub(crate) earliest: UnixMicros,
+    pub(crate) latest: UnixMicros,
 }
 
-impl Span {
-    fn include(&mut self, at: Micros) {
+impl CommitTimeRange {
+    fn include(&mut self, at: UnixMicros) {
         if at != 0 {
             self.earliest = if self.earliest == 0 {
                 at
@@ -187,15 +190,15 @@ impl Span {
 
 /// The tables that a segment has defined so far. The number of a table is its index.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tables(Vec<Arc<Table>>);
+pub(crate) struct DefinedTables(Vec<Arc<SourceTable>>);
 
-impl Tables {
-    pub(crate) fn all(&self) -> &[Arc<Table>] {
+impl DefinedTables {
+    pub(crate) fn all(&self) -> &[Arc<SourceTable>] {
         &self.0
     }
 
     /// Returns the number of `table` in this segment, and whether this call had to add the table.
-    fn number(&mut self, table: &Arc<Table>) -> (u32, bool) {
+    fn number(&mut self, table: &Arc<SourceTable>) -> (u32, bool) {
         let known = self.0.iter().rposition(|known| Arc::ptr_eq(known, table));
         match known.or_else(|| self.0.iter().rposition(|known| known == table)) {
             Some(number) => (number as u32, false),
@@ -207,14 +210,14 @@ impl Tables {
     }
 
     /// Adds the table of a `definition`. A rewound reader may see a definition twice; both must be equal.
-    fn define(&mut self, definition: &Definition<'_>) -> Result<()> {
+    fn define(&mut self, definition: &TableDefinition<'_>) -> Result<()> {
         let number = definition.number as usize;
         match self.0.get(number) {
             Some(known) if known.name == definition.name && known.shape == definition.shape => {
                 Ok(())
             }
             None if number == self.0.len() && number < TABLES_MAX => {
-                self.0.push(Arc::new(Table {
+                self.0.push(Arc::new(SourceTable {
                     name: definition.name.to_owned(),
                     shape: definition.shape.to_owned(),
                 }));
@@ -234,11 +237,11 @@ impl Tables {
 /// Bug, when `batch` comes from a scan by cursor, but holds anything other than plain rows, such as a delete.
 pub(crate) fn encode_run(
     out: &mut Vec<u8>,
-    tables: &mut Tables,
-    span: &mut Span,
+    tables: &mut DefinedTables,
+    span: &mut CommitTimeRange,
     snapshot: Option<u64>,
-    batch: &Batch,
-    piece: &Piece,
+    batch: &ChangeBatch,
+    piece: &BatchPiece,
 ) -> Result<()> {
     match snapshot {
         None => put(out, kind::RUN),
@@ -268,7 +271,7 @@ pub(crate) fn encode_run(
     for (number, table) in fresh {
         put(
             out,
-            Definition {
+            TableDefinition {
                 number,
                 name: &table.name,
                 shape: &table.shape,
@@ -304,11 +307,11 @@ pub(crate) fn encode_run(
             body: row.body,
             extra: row.from,
         };
-        if batch.steps != Steps::Cursor {
+        if batch.steps != PositionStepping::Cursor {
             put(out, stored);
             continue;
         }
-        if row.op != Op::Put || row.fresh || row.from.is_some() || row.at != 0 {
+        if row.op != ChangeOp::Put || row.fresh || row.from.is_some() || row.at != 0 {
             return Err(Error::bug(
                 "cannot write to the journal: a scan by cursor returned a change instead of a row",
             ));
@@ -320,21 +323,21 @@ pub(crate) fn encode_run(
     Ok(())
 }
 
-fn steps_number(steps: Steps) -> u8 {
+fn steps_number(steps: PositionStepping) -> u8 {
     match steps {
-        Steps::Ordinal => 0,
-        Steps::Key => 1,
-        Steps::Cursor => 2,
+        PositionStepping::Ordinal => 0,
+        PositionStepping::Key => 1,
+        PositionStepping::Cursor => 2,
     }
 }
 
-fn op_number(row: Row<'_>) -> u8 {
+fn op_number(row: RowChange<'_>) -> u8 {
     match row.op {
-        Op::Put => 0,
-        Op::Patch => 1,
-        Op::Delete if row.by_client => CLIENT_DELETE,
-        Op::Delete => 2,
-        Op::Clear => 3,
+        ChangeOp::Put => 0,
+        ChangeOp::Patch => 1,
+        ChangeOp::Delete if row.by_client => CLIENT_DELETE,
+        ChangeOp::Delete => 2,
+        ChangeOp::Clear => 3,
     }
 }
 
@@ -355,27 +358,27 @@ pub(crate) fn encode_state(out: &mut Vec<u8>, state: &JournalState) {
     }
 }
 
-pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
+pub(crate) fn encode_note(out: &mut Vec<u8>, note: &JournalNote) {
     match note {
-        Note::Gap { at, why, lost } => {
+        JournalNote::Gap { at, why, lost } => {
             put(out, (kind::GAP, *at, why.as_str()));
             put_checkpoint(out, lost);
         }
-        Note::Continued { at, without } => {
+        JournalNote::Continued { at, without } => {
             put(out, kind::CONTINUED);
             put_texts(out, without);
             put_checkpoint(out, at);
         }
-        Note::Covers(coverage) => coverage.encode(out),
-        Note::Forgot(positions) => {
+        JournalNote::Covers(coverage) => coverage.encode(out),
+        JournalNote::Forgot(positions) => {
             put(out, kind::FORGOT);
             put_checkpoint(out, positions);
         }
-        Note::Began { snapshot, at, head } => {
+        JournalNote::Began { snapshot, at, head } => {
             put(out, (kind::BEGAN, *snapshot, *at));
             put_checkpoint(out, head);
         }
-        Note::Ended {
+        JournalNote::Ended {
             snapshot,
             at,
             whole,
@@ -384,9 +387,9 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
             put(out, (kind::ENDED, *snapshot, *at, *whole));
             put_checkpoint(out, head);
         }
-        Note::RolledUp { scanned_at } => put(out, (kind::ROLLED_UP, scanned_at)),
-        Note::Observed(until) => put(out, (kind::OBSERVED, until)),
-        Note::Released(positions) => {
+        JournalNote::RolledUp { scanned_at } => put(out, (kind::ROLLED_UP, scanned_at)),
+        JournalNote::Observed(until) => put(out, (kind::OBSERVED, until)),
+        JournalNote::Released(positions) => {
             put(out, kind::RELEASED);
             put_checkpoint(out, positions);
         }
@@ -394,15 +397,15 @@ pub(crate) fn encode_note(out: &mut Vec<u8>, note: &Note) {
 }
 
 /// A decoded record.
-pub(crate) enum Record {
-    /// A run, or a page of a snapshot. [`Run::fill`] reads its changes piece by piece.
-    Run(Run),
+pub(crate) enum JournalRecord {
+    /// A run, or a page of a snapshot. [`ChangeRun::fill`] reads its changes piece by piece.
+    Run(ChangeRun),
     /// The first record of a segment.
     State(JournalState),
     /// Describes the segment before.
     Index(SegmentIndex),
     /// An event, such as a gap.
-    Note(Note),
+    Note(JournalNote),
 }
 
 /// Decodes the record at the offset `used` of `records`, and moves `used` past the record. For a run, moves `used` only
@@ -410,18 +413,22 @@ pub(crate) enum Record {
 ///
 /// # Errors
 /// Corrupt, when there is no valid record at that offset, or tables are defined in the wrong order.
-pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> Result<Record> {
+pub(crate) fn decode(
+    records: &[u8],
+    used: &mut usize,
+    tables: &mut DefinedTables,
+) -> Result<JournalRecord> {
     let mut bytes = &records[*used..];
     let rest = &mut bytes;
     let record = match take(rest)? {
-        kind::RUN => Record::Run(Run::decode(records, rest, tables, None)?),
+        kind::RUN => JournalRecord::Run(ChangeRun::decode(records, rest, tables, None)?),
         kind::PAGE => {
             let snapshot = take(rest)?;
-            Record::Run(Run::decode(records, rest, tables, Some(snapshot))?)
+            JournalRecord::Run(ChangeRun::decode(records, rest, tables, Some(snapshot))?)
         }
         kind::STATE => {
             let reached = take_checkpoint(rest)?;
-            let (latest, last_snapshot, count): (Micros, u64, u32) = take(rest)?;
+            let (latest, last_snapshot, count): (UnixMicros, u64, u32) = take(rest)?;
             let mut state = JournalState {
                 reached,
                 latest,
@@ -431,25 +438,25 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
             for _ in 0..count {
                 state.snapshots.push(take(rest)?);
             }
-            Record::State(state)
+            JournalRecord::State(state)
         }
         kind::GAP => {
-            let (at, why): (Micros, &str) = take(rest)?;
-            Record::Note(Note::Gap {
+            let (at, why): (UnixMicros, &str) = take(rest)?;
+            JournalRecord::Note(JournalNote::Gap {
                 at,
                 why: why.to_owned(),
                 lost: take_checkpoint(rest)?,
             })
         }
-        kind::CONTINUED => Record::Note(Note::Continued {
+        kind::CONTINUED => JournalRecord::Note(JournalNote::Continued {
             without: take_texts(rest)?,
             at: take_checkpoint(rest)?,
         }),
-        kind::COVERS => Record::Note(Note::Covers(Coverage::decode(rest)?)),
-        kind::FORGOT => Record::Note(Note::Forgot(take_checkpoint(rest)?)),
+        kind::COVERS => JournalRecord::Note(JournalNote::Covers(SnapshotCoverage::decode(rest)?)),
+        kind::FORGOT => JournalRecord::Note(JournalNote::Forgot(take_checkpoint(rest)?)),
         kind::BEGAN => {
             let (snapshot, at) = take(rest)?;
-            Record::Note(Note::Began {
+            JournalRecord::Note(JournalNote::Began {
                 snapshot,
                 at,
                 head: take_checkpoint(rest)?,
@@ -457,19 +464,19 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
         }
         kind::ENDED => {
             let (snapshot, at, whole) = take(rest)?;
-            Record::Note(Note::Ended {
+            JournalRecord::Note(JournalNote::Ended {
                 snapshot,
                 at,
                 whole,
                 head: take_checkpoint(rest)?,
             })
         }
-        kind::ROLLED_UP => Record::Note(Note::RolledUp {
+        kind::ROLLED_UP => JournalRecord::Note(JournalNote::RolledUp {
             scanned_at: take(rest)?,
         }),
-        kind::INDEX => Record::Index(SegmentIndex::decode(rest)?),
-        kind::OBSERVED => Record::Note(Note::Observed(take(rest)?)),
-        kind::RELEASED => Record::Note(Note::Released(take_checkpoint(rest)?)),
+        kind::INDEX => JournalRecord::Index(SegmentIndex::decode(rest)?),
+        kind::OBSERVED => JournalRecord::Note(JournalNote::Observed(take(rest)?)),
+        kind::RELEASED => JournalRecord::Note(JournalNote::Released(take_checkpoint(rest)?)),
         _ => return Err(Error::corrupt("a record has an unknown type")),
     };
     *used = records.len() - bytes.len();
@@ -478,11 +485,11 @@ pub(crate) fn decode(records: &[u8], used: &mut usize, tables: &mut Tables) -> R
 
 /// A run or a page that is being read.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct ChangeRun {
     pub(crate) partition: PartitionId,
     /// The number of the snapshot, if this is one of its pages.
     pub(crate) snapshot: Option<u64>,
-    steps: Steps,
+    steps: PositionStepping,
     /// The position before the first unread change.
     pub(crate) base: Position,
     /// The offset of the first unread mark in the records.
@@ -495,18 +502,18 @@ pub(crate) struct Run {
     rows: u32,
 }
 
-impl Run {
+impl ChangeRun {
     fn decode(
         records: &[u8],
         rest: &mut &[u8],
-        tables: &mut Tables,
+        tables: &mut DefinedTables,
         snapshot: Option<u64>,
     ) -> Result<Self> {
         let head: RunHead<'_> = take(rest)?;
         let steps = match head.steps {
-            0 => Steps::Ordinal,
-            1 => Steps::Key,
-            2 => Steps::Cursor,
+            0 => PositionStepping::Ordinal,
+            1 => PositionStepping::Key,
+            2 => PositionStepping::Cursor,
             _ => return Err(Error::corrupt("a run has an unknown type of positions")),
         };
         let base = head.base.position()?;
@@ -517,7 +524,7 @@ impl Run {
             tables.define(&take(rest)?)?;
         }
         let points = records.len() - rest.len();
-        // Marks come before the rows, but a batch needs them between the rows. So [`Run::fill`] reads the resume points
+        // Marks come before the rows, but a batch needs them between the rows. So [`ChangeRun::fill`] reads the resume points
         // again as it reads the rows.
         for _ in 0..head.points {
             take::<StoredResumePoint<'_>>(rest)?;
@@ -544,8 +551,8 @@ impl Run {
         &mut self,
         records: &[u8],
         used: &mut usize,
-        tables: &Tables,
-        batch: &mut Batch,
+        tables: &DefinedTables,
+        batch: &mut ChangeBatch,
         fill: usize,
     ) -> Result<bool> {
         batch.begin(&self.partition, self.base.clone(), self.steps);
@@ -597,18 +604,18 @@ impl Run {
     }
 }
 
-fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Result<()> {
+fn fill_row(stored: &StoredRow<'_>, tables: &DefinedTables, batch: &mut ChangeBatch) -> Result<()> {
     let op = match stored.op {
-        0 => Op::Put,
-        1 => Op::Patch,
-        2 | CLIENT_DELETE => Op::Delete,
-        3 => Op::Clear,
+        0 => ChangeOp::Put,
+        1 => ChangeOp::Patch,
+        2 | CLIENT_DELETE => ChangeOp::Delete,
+        3 => ChangeOp::Clear,
         _ => return Err(Error::corrupt("a change has an unknown operation")),
     };
     let table = tables.0.get(stored.table as usize);
     let table = batch
         .table(table.ok_or_else(|| Error::corrupt("a change names a table that is not defined"))?);
-    if batch.steps != Steps::Cursor {
+    if batch.steps != PositionStepping::Cursor {
         batch.push_moved(
             op,
             stored.fresh,
@@ -625,7 +632,7 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
     }
     let cursor = stored
         .extra
-        .filter(|_| op == Op::Put && !stored.fresh && stored.at == 0);
+        .filter(|_| op == ChangeOp::Put && !stored.fresh && stored.at == 0);
     let cursor =
         cursor.ok_or_else(|| Error::corrupt("a scan by cursor holds a change instead of a row"))?;
     batch.push_scanned(table, stored.key, stored.body, cursor);
@@ -634,7 +641,7 @@ fn fill_row(stored: &StoredRow<'_>, tables: &Tables, batch: &mut Batch) -> Resul
 
 /// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
 /// the last change. Otherwise it is the position of the last resume point.
-pub(crate) fn reached(batch: &Batch) -> Position {
+pub(crate) fn reached(batch: &ChangeBatch) -> Position {
     if batch.is_open() {
         batch.position(batch.len() - 1)
     } else {

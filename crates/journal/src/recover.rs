@@ -7,21 +7,21 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::Checkpoint;
 
-use crate::codec::Snapshot;
+use crate::codec::JournalSnapshot;
 use crate::durable_offset::DurableOffset;
-use crate::files::{Disk, DiskFile, failed};
-use crate::format::{Salt, segment_name};
-use crate::options::{OnDamage, Options};
-use crate::reader::{Fetched, Reader, TornTail};
+use crate::files::{DiskFile, JournalDisk, failed};
+use crate::format::{SegmentSalt, segment_name};
+use crate::options::{JournalOptions, OnDamage};
+use crate::reader::{JournalReader, ReadOutcome, TornTail};
 use crate::records::JournalState;
 use crate::segment::{head_of, segment_size, segments, unreadable};
 
 /// The result of crash recovery, which runs when a writer opens a journal.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Recovered {
+pub struct RecoveredJournal {
     /// The sequence of the oldest frame that is left; `last` + 1 if there is none.
     pub oldest: u64,
     /// The sequence of the last frame; 0 if there is none.
@@ -35,7 +35,7 @@ pub struct Recovered {
     /// Describes the damage that recovery has set aside, in one sentence. Those frames had been durable.
     pub damage: Option<String>,
     /// The complete snapshots that the journal holds, oldest first.
-    pub snapshots: Vec<Snapshot>,
+    pub snapshots: Vec<JournalSnapshot>,
 }
 
 /// How the name of a segment ends that was set aside.
@@ -51,11 +51,11 @@ const PIECE: usize = 1 << 20;
 /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is full;
 /// Corrupt, when the newest segment is damaged and may not be cut.
 pub(crate) fn recover(
-    disk: &Arc<dyn Disk>,
-    options: &Options,
-) -> Result<(Recovered, JournalState, Salt)> {
+    disk: &Arc<dyn JournalDisk>,
+    options: &JournalOptions,
+) -> Result<(RecoveredJournal, JournalState, SegmentSalt)> {
     remove_unnamed(&**disk)?;
-    let mut found = Recovered::default();
+    let mut found = RecoveredJournal::default();
     let mut last_cut = None;
     loop {
         refuse_other_lineage(&**disk, &options.lineage)?;
@@ -74,7 +74,7 @@ pub(crate) fn recover(
             }
             // Cut only once at the same offset: if damage is still there, another cut will not remove it.
             Err((error, end))
-                if error.fault() == Fault::Corrupt
+                if error.fault() == ErrorKind::Corrupt
                     && options.on_damage == OnDamage::Cut
                     && last_cut.replace(end) != Some(end) =>
             {
@@ -92,20 +92,20 @@ type SoundEnd = (u64, u64, u64);
 /// Reads the newest segment that holds frames, and cuts off a write that a crash left incomplete. Returns the state of
 /// the journal and the segment's salt.
 fn read_newest(
-    disk: &Arc<dyn Disk>,
-    options: &Options,
-    found: &mut Recovered,
-) -> Result<(JournalState, Salt), (Error, SoundEnd)> {
+    disk: &Arc<dyn JournalDisk>,
+    options: &JournalOptions,
+    found: &mut RecoveredJournal,
+) -> Result<(JournalState, SegmentSalt), (Error, SoundEnd)> {
     let nowhere = |error| (error, (1, 0, 0));
     let all = segments(&**disk).map_err(nowhere)?;
     // The newest segment may be empty. Then the previous one tells how far the journal reaches.
     let candidates = all.iter().rev().copied().take(2);
     for first in candidates.chain(all.is_empty().then_some(1)) {
-        let mut reader = Reader::at_segment(Arc::clone(disk), options.keys.clone(), first);
+        let mut reader = JournalReader::at_segment(Arc::clone(disk), options.keys.clone(), first);
         let end = reader
             .skip_until(u64::MAX, |_, _| false)
             .map_err(|error| (error, reader.stopped_at()))?;
-        if let (Some(Fetched::Torn(cut)), None) = (end, &found.cut) {
+        if let (Some(ReadOutcome::Torn(cut)), None) = (end, &found.cut) {
             cut_torn(&**disk, &cut).map_err(nowhere)?;
             found.cut = Some(cut);
         }
@@ -117,10 +117,10 @@ fn read_newest(
     }
     // There is no frame. If a segment was begun, the next frame gets the number in that segment's name.
     found.last = all.last().map_or(0, |first| first - 1);
-    Ok((JournalState::default(), Salt::default()))
+    Ok((JournalState::default(), SegmentSalt::default()))
 }
 
-fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
+fn refuse_other_lineage(disk: &dyn JournalDisk, lineage: &str) -> Result<()> {
     for first in segments(disk)?.into_iter().rev() {
         // Skip a head that cannot be read: reading the segment reports it.
         let Ok(Some(head)) = head_of(disk, first) else {
@@ -141,7 +141,7 @@ fn refuse_other_lineage(disk: &dyn Disk, lineage: &str) -> Result<()> {
 /// Makes the end of the newest segment durable before any reader sees it: the previous writer may have stopped before
 /// its fsync. Older segments need no sync, because a writer gives a segment its name only when all earlier segments are
 /// durable.
-fn sync_end(disk: &dyn Disk) -> Result<()> {
+fn sync_end(disk: &dyn JournalDisk) -> Result<()> {
     let Some(newest) = segments(disk)?.pop() else {
         return Ok(());
     };
@@ -156,7 +156,7 @@ fn sync_end(disk: &dyn Disk) -> Result<()> {
 
 /// Rewrites everything after the offset `at` in the file `name`, and syncs the file. A new fsync alone is not enough:
 /// after a failed fsync, the kernel may treat pages as clean that never reached the disk.
-fn rewrite_from(disk: &dyn Disk, name: &str, at: u64) -> std::io::Result<()> {
+fn rewrite_from(disk: &dyn JournalDisk, name: &str, at: u64) -> std::io::Result<()> {
     let file = disk.open(name)?;
     if at >= file.length()? {
         return Ok(());
@@ -179,7 +179,7 @@ fn copy(from: &dyn DiskFile, to: &mut dyn DiskFile, mut at: u64) -> std::io::Res
 }
 
 /// Gives the segment `first` an unused name that ends with [`ASIDE`], durably. If it `stays`, a copy gets that name.
-fn set_aside(disk: &dyn Disk, first: u64, stays: bool) -> Result<()> {
+fn set_aside(disk: &dyn JournalDisk, first: u64, stays: bool) -> Result<()> {
     let name = segment_name(first);
     let from = if stays {
         format!("{name}.new")
@@ -210,7 +210,7 @@ fn set_aside(disk: &dyn Disk, first: u64, stays: bool) -> Result<()> {
 }
 
 /// Removes the segment files that a crash left without their final names.
-fn remove_unnamed(disk: &dyn Disk) -> Result<()> {
+fn remove_unnamed(disk: &dyn JournalDisk) -> Result<()> {
     let names = disk.names().map_err(|error| unreadable("folder", error))?;
     for name in names.iter().filter(|name| name.ends_with(".segment.new")) {
         disk.remove(name).map_err(|error| unreadable(name, error))?;
@@ -218,7 +218,7 @@ fn remove_unnamed(disk: &dyn Disk) -> Result<()> {
     Ok(())
 }
 
-fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
+fn cut_torn(disk: &dyn JournalDisk, cut: &TornTail) -> Result<()> {
     // A segment without a complete head stays: the next segment has the same name and replaces it.
     if cut.at > 0 {
         let done = disk
@@ -231,7 +231,7 @@ fn cut_torn(disk: &dyn Disk, cut: &TornTail) -> Result<()> {
 
 /// Sets aside everything after the last sound frame, `last`, which ends at the offset `at` of `segment`. Moves the
 /// newest segment first, so that the remaining segments stay contiguous even after a crash.
-fn cut_damage(disk: &dyn Disk, (segment, at, last): SoundEnd) -> Result<()> {
+fn cut_damage(disk: &dyn JournalDisk, (segment, at, last): SoundEnd) -> Result<()> {
     for first in segments(disk)?
         .into_iter()
         .rev()

@@ -1,22 +1,22 @@
 //! Tests recovery after a killed process or a failed disk. The journal first makes durable what it finds, and then
 //! continues.
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, Checkpoint};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeBatch, Checkpoint};
 
 use crate::durable_offset::DurableOffset;
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::format::{SegmentHead, segment_name};
 use crate::tests::*;
 use crate::*;
 
 #[test]
 fn writing_continues_after_an_empty_segment() {
-    let options = || Options {
-        salt: Options::new("").salt,
+    let options = || JournalOptions {
+        salt: JournalOptions::new("").salt,
         ..options(1 << 20, None)
     };
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let before = simple(&faulty, 2, options());
     let name = segment_name(3);
     let written = simple(&faulty, 1, options());
@@ -34,7 +34,7 @@ fn writing_continues_after_an_empty_segment() {
         let (read, end) = all(&killed);
         assert_eq!(
             (read, end.unwrap()),
-            ([&before[..], &written].concat(), Fetched::End),
+            ([&before[..], &written].concat(), ReadOutcome::End),
             "cut to {length} bytes"
         );
         assert_eq!(verify(&killed, u64::MAX).damage, Vec::<String>::new());
@@ -44,7 +44,7 @@ fn writing_continues_after_an_empty_segment() {
 #[test]
 fn unsynced_data_is_synced_before_it_counts_as_durable() {
     for (marked, first) in [(true, false), (false, false), (true, true)] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(1 << 20, None));
         writer.append(&one(0), 0).unwrap();
         writer.commit().unwrap();
@@ -57,18 +57,18 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
             writer.append(&one(1), 0).unwrap();
             faulty.fail(true);
         }
-        assert_eq!(writer.commit().unwrap_err().fault(), Fault::Config);
+        assert_eq!(writer.commit().unwrap_err().fault(), ErrorKind::Config);
         drop(writer);
         if !marked {
             DurableOffset::remove(&faulty).unwrap();
         }
         faulty.fail(true);
-        let refused = Writer::open(disk(&faulty), options(1 << 20, None))
+        let refused = JournalWriter::open(disk(&faulty), options(1 << 20, None))
             .err()
             .unwrap();
-        assert_eq!(refused.fault(), Fault::Config, "{refused}");
+        assert_eq!(refused.fault(), ErrorKind::Config, "{refused}");
         faulty.fail(false);
-        let (writer, found) = Writer::open(disk(&faulty), options(1 << 20, None)).unwrap();
+        let (writer, found) = JournalWriter::open(disk(&faulty), options(1 << 20, None)).unwrap();
         assert_eq!((writer.durable(), found.last), (2, 2));
         faulty.power_loss(|_| 0);
         assert_eq!(
@@ -81,7 +81,7 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
 
 #[test]
 fn cleanly_closed_journal_opens_without_a_sync() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 3, options(1 << 20, None));
     let syncs = faulty.syncs();
     assert_eq!(open(&faulty, options(1 << 20, None)).durable(), 3);
@@ -90,7 +90,7 @@ fn cleanly_closed_journal_opens_without_a_sync() {
 
 #[test]
 fn new_reader_returns_only_durable_data() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&one(0), 0).unwrap();
     writer.commit().unwrap();
@@ -98,21 +98,21 @@ fn new_reader_returns_only_durable_data() {
     faulty.fail(true);
     writer.commit().unwrap_err();
     let from: Checkpoint = [(partition(), place(1))].into_iter().collect();
-    let by_checkpoint = Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
+    let by_checkpoint = JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
     let by_position =
-        Reader::at_position(disk(&faulty), keys(None), &partition(), &place(1)).unwrap();
+        JournalReader::at_position(disk(&faulty), keys(None), &partition(), &place(1)).unwrap();
     for mut reader in [by_checkpoint, by_position] {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         assert_eq!(
             reader
                 .next(&mut batch, usize::MAX, writer.durable())
                 .unwrap(),
-            Fetched::End
+            ReadOutcome::End
         );
         assert_eq!(reader.needs(), 2);
         assert_eq!(
             reader.next(&mut batch, usize::MAX, 2).unwrap(),
-            Fetched::Run,
+            ReadOutcome::Run,
             "the reader returns the frame once it is durable"
         );
         assert_eq!(seen(&batch), seen(&one(1)));
@@ -122,7 +122,7 @@ fn new_reader_returns_only_durable_data() {
 #[test]
 fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
     for plain in 0..3 {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(1 << 20, None));
         for number in 0..3 {
             writer
@@ -131,10 +131,10 @@ fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
             writer.append(&one(number), 0).unwrap();
             writer.commit().unwrap();
         }
-        let (read, end) = rest(Reader::at_beginning(disk(&faulty), keys(Some(8))).unwrap());
+        let (read, end) = rest(JournalReader::at_beginning(disk(&faulty), keys(Some(8))).unwrap());
         assert_eq!(
             (read.len(), end.unwrap_err().fault()),
-            (plain as usize, Fault::Corrupt)
+            (plain as usize, ErrorKind::Corrupt)
         );
         assert_eq!(
             verify_beside(&disk(&faulty), &keys(Some(8)))
@@ -148,8 +148,8 @@ fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
 
 #[test]
 fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
-    let (faulty, name) = (Faulty::default(), segment_name(1));
-    let cut = || Options {
+    let (faulty, name) = (FaultyDisk::default(), segment_name(1));
+    let cut = || JournalOptions {
         on_damage: OnDamage::Cut,
         ..options(1 << 20, None)
     };
@@ -161,8 +161,11 @@ fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
         faulty.put(&name, bytes.clone());
         faulty.room(Some(10));
         assert_eq!(
-            Writer::open(disk(&faulty), cut()).err().unwrap().fault(),
-            Fault::Transient
+            JournalWriter::open(disk(&faulty), cut())
+                .err()
+                .unwrap()
+                .fault(),
+            ErrorKind::Transient
         );
         faulty.room(None);
         drop(open(&faulty, cut()));

@@ -2,36 +2,36 @@
 //!
 //! Invariant: retention removes whole segments, one at a time, the oldest first. So the remaining segments are
 //! contiguous. Retention keeps what registered readers need. Retention also keeps a snapshot old enough to restore any
-//! instant within the age limit. If the journal is too large, retention keeps the newest snapshot instead. [`Retained`]
+//! instant within the age limit. If the journal is too large, retention keeps the newest snapshot instead. [`RetentionReport`]
 //! reports which readers and snapshots need segments beyond the limits. A reader is *outrun* when retention removes
-//! frames that the reader needs. That happens only if [`Retention::outrun`] allows it. Retention then records which
+//! frames that the reader needs. That happens only if [`JournalRetention::outrun`] allows it. Retention then records which
 //! readers are outrun before it removes anything.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Micros, PartitionId, Position};
+use driftless_core::model::{PartitionId, Position, UnixMicros};
 use driftless_core::timing::went_back;
 
-use crate::codec::Snapshot;
-use crate::cursors::Cursor;
-use crate::files::Disk;
-use crate::reader::Reader;
+use crate::codec::JournalSnapshot;
+use crate::cursors::ReaderCursor;
+use crate::files::JournalDisk;
+use crate::reader::JournalReader;
 use crate::segment::{head_of, remove_segment, segment_size, segments};
-use crate::writer::Writer;
+use crate::writer::JournalWriter;
 
 /// How much of a journal is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retention {
+pub struct JournalRetention {
     /// The most bytes that the journal may take.
     pub bytes: u64,
     /// The age at which segments are removed, in microseconds.
-    pub age: Micros,
+    pub age: UnixMicros,
     /// What retention may evict if the journal exceeds `bytes`, even though snapshots or readers still need it.
-    pub outrun: Eviction,
+    pub outrun: EvictionPolicy,
 }
 
 /// What retention may remove to meet the size limit, even though snapshots or readers still need it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Eviction {
+pub enum EvictionPolicy {
     /// Remove no needed data. The journal may grow beyond its size limit.
     Nothing,
     /// Remove snapshots, so that some past states can no longer be restored. Keep what readers need.
@@ -42,25 +42,25 @@ pub enum Eviction {
 
 /// A reader or a snapshot that still needs segments which the age limit or the size limit would remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum RetentionBlocker {
     /// The registered reader with this name.
     Reader(String),
-    /// The snapshot with this number. A restore to some time within [`Retention::age`] needs this snapshot.
+    /// The snapshot with this number. A restore to some time within [`JournalRetention::age`] needs this snapshot.
     Snapshot(u64),
 }
 
 /// A reader or snapshot that holds back retention, and the first frame that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct RetentionPin {
     /// The reader or snapshot that needs the old segments.
-    pub by: Holder,
+    pub by: RetentionBlocker,
     /// The sequence of the first frame that the reader or snapshot needs.
     pub sequence: u64,
 }
 
 /// What retention did.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Retained {
+pub struct RetentionReport {
     /// Number of removed segments.
     pub removed: usize,
     /// Size of the removed segments, in bytes.
@@ -70,18 +70,18 @@ pub struct Retained {
     /// The sequence of the oldest remaining frame.
     pub oldest: u64,
     /// The readers and snapshots that still need segments beyond the limits. Callers should warn about them.
-    pub held: Vec<Held>,
+    pub held: Vec<RetentionPin>,
     /// The readers and snapshots that lost segments which they needed. Callers should report an error.
-    pub outrun: Vec<Held>,
+    pub outrun: Vec<RetentionPin>,
 }
 
-impl Eviction {
-    fn allows(self, holders: &[Held]) -> bool {
+impl EvictionPolicy {
+    fn allows(self, holders: &[RetentionPin]) -> bool {
         match self {
             Self::Nothing => false,
             Self::Snapshots => holders
                 .iter()
-                .all(|held| matches!(held.by, Holder::Snapshot(_))),
+                .all(|held| matches!(held.by, RetentionBlocker::Snapshot(_))),
             Self::All => true,
         }
     }
@@ -94,25 +94,25 @@ struct ClosedSegment {
     /// The first frame of the next segment.
     next: u64,
     /// When this segment ended, which is when the next one began.
-    ended: Micros,
+    ended: UnixMicros,
 }
 
-impl Writer {
+impl JournalWriter {
     /// Removes segments that are beyond the limits of `retention` and that no reader or snapshot needs. If the journal
-    /// is still too large, also removes what [`Retention::outrun`] allows.
+    /// is still too large, also removes what [`JournalRetention::outrun`] allows.
     ///
     /// # Errors
     /// Config, when the disk fails; Transient, when the disk is so full that an outrun reader could not be recorded.
-    pub fn retain(&self, retention: &Retention, now: Micros) -> Result<Retained> {
+    pub fn retain(&self, retention: &JournalRetention, now: UnixMicros) -> Result<RetentionReport> {
         // While the writer's disk side is locked, no caller can begin a segment.
         let back = self.back();
         let disk = &*back.disk;
         let horizon = now.saturating_sub(retention.age);
         let (all, mut left) = closed(disk, self.durable(), now)?;
         let mut snapshots = self.front().state.snapshots.clone();
-        let mut readers = Cursor::all(disk)?;
+        let mut readers = ReaderCursor::all(disk)?;
         readers.retain(|reader| !reader.outrun);
-        let mut done = Retained::default();
+        let mut done = RetentionReport::default();
         for segment in all {
             let (too_old, too_much) = (segment.ended < horizon, left > retention.bytes);
             if !too_old && !too_much {
@@ -129,7 +129,7 @@ impl Writer {
             if !holders.is_empty() && !outruns {
                 done.held = holders;
                 done.held
-                    .retain(|held| too_much || matches!(held.by, Holder::Reader(_)));
+                    .retain(|held| too_much || matches!(held.by, RetentionBlocker::Reader(_)));
                 break;
             }
             // Report a snapshot that the age limit would keep, but that the size limit removes.
@@ -139,12 +139,12 @@ impl Writer {
                     && lost.began < segment.next
                     && needed.is_none_or(|n| n.id != lost.id)
             });
-            done.outrun.extend(lost.map(|lost| Held {
-                by: Holder::Snapshot(lost.id),
+            done.outrun.extend(lost.map(|lost| RetentionPin {
+                by: RetentionBlocker::Snapshot(lost.id),
                 sequence: lost.began,
             }));
             for reader in readers.extract_if(.., |reader| reader.sequence < segment.next) {
-                Cursor {
+                ReaderCursor {
                     outrun: true,
                     ..reader
                 }
@@ -178,7 +178,7 @@ impl Writer {
         let Some(oldest) = segments(&*disk)?.first().copied() else {
             return Ok(Vec::new());
         };
-        let Some(state) = Reader::at_segment(disk, keys, oldest).initial_state()? else {
+        let Some(state) = JournalReader::at_segment(disk, keys, oldest).initial_state()? else {
             return Ok(Vec::new());
         };
         let reached = &self.reached();
@@ -194,7 +194,7 @@ impl Writer {
     ///
     /// # Errors
     /// Config, when the disk fails.
-    pub fn room(&self, retention: &Retention) -> Result<u64> {
+    pub fn room(&self, retention: &JournalRetention) -> Result<u64> {
         let back = self.back();
         let disk = &*back.disk;
         let newest = self
@@ -203,7 +203,7 @@ impl Writer {
             .whole()
             .next_back()
             .map(|snapshot| snapshot.began);
-        let readers = Cursor::all(disk)?
+        let readers = ReaderCursor::all(disk)?
             .into_iter()
             .filter(|reader| !reader.outrun)
             .map(|reader| reader.sequence);
@@ -222,7 +222,11 @@ impl Writer {
 
 /// Returns the segments that retention may remove, and the size of the whole journal in bytes. A segment may be removed
 /// only if a later segment has a durable frame.
-fn closed(disk: &dyn Disk, durable: u64, now: Micros) -> Result<(Vec<ClosedSegment>, u64)> {
+fn closed(
+    disk: &dyn JournalDisk,
+    durable: u64,
+    now: UnixMicros,
+) -> Result<(Vec<ClosedSegment>, u64)> {
     let all = segments(disk)?;
     let (mut found, mut sum) = (Vec::new(), 0);
     for (index, first) in all.iter().enumerate() {
@@ -236,7 +240,7 @@ fn closed(disk: &dyn Disk, durable: u64, now: Micros) -> Result<(Vec<ClosedSegme
             let ended = all[index + 1..]
                 .iter()
                 .find_map(made)
-                .unwrap_or(Micros::MAX);
+                .unwrap_or(UnixMicros::MAX);
             found.push(ClosedSegment {
                 first: *first,
                 bytes,
@@ -249,7 +253,7 @@ fn closed(disk: &dyn Disk, durable: u64, now: Micros) -> Result<(Vec<ClosedSegme
 }
 
 /// Returns the snapshot that a journal above its size limit keeps: the newest complete one, or else the unfinished one.
-fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
+fn newest(snapshots: &[JournalSnapshot]) -> Option<&JournalSnapshot> {
     snapshots
         .iter()
         .rev()
@@ -259,7 +263,7 @@ fn newest(snapshots: &[Snapshot]) -> Option<&Snapshot> {
 
 /// Leaves out the snapshots that a reader has not passed, but never the oldest. A destination that the brake holds must
 /// be able to go back to before the damage, however long it waits.
-fn behind<'s>(snapshots: &'s [Snapshot], readers: &[Cursor]) -> &'s [Snapshot] {
+fn behind<'s>(snapshots: &'s [JournalSnapshot], readers: &[ReaderCursor]) -> &'s [JournalSnapshot] {
     let passed = snapshots.partition_point(|snapshot| {
         readers
             .iter()
@@ -269,19 +273,28 @@ fn behind<'s>(snapshots: &'s [Snapshot], readers: &[Cursor]) -> &'s [Snapshot] {
 }
 
 /// Returns the newest snapshot that was complete at `instant`. If there is none, returns the oldest snapshot.
-fn as_of(snapshots: &[Snapshot], instant: Micros) -> Option<&Snapshot> {
-    let old = |snapshot: &&Snapshot| snapshot.ended != 0 && snapshot.ended_at <= instant;
+fn as_of(snapshots: &[JournalSnapshot], instant: UnixMicros) -> Option<&JournalSnapshot> {
+    let old = |snapshot: &&JournalSnapshot| snapshot.ended != 0 && snapshot.ended_at <= instant;
     snapshots.iter().rev().find(old).or(snapshots.first())
 }
 
 /// Returns each reader that needs a frame before the frame `next`. Includes `snapshot` if it needs such a frame too.
-fn holders(readers: &[Cursor], snapshot: Option<&Snapshot>, next: u64) -> Vec<Held> {
-    let readers = readers
-        .iter()
-        .map(|reader| (Holder::Reader(reader.name.clone()), reader.sequence));
-    let snapshot = snapshot.map(|snapshot| (Holder::Snapshot(snapshot.id), snapshot.began));
+fn holders(
+    readers: &[ReaderCursor],
+    snapshot: Option<&JournalSnapshot>,
+    next: u64,
+) -> Vec<RetentionPin> {
+    let readers = readers.iter().map(|reader| {
+        (
+            RetentionBlocker::Reader(reader.name.clone()),
+            reader.sequence,
+        )
+    });
+    let snapshot =
+        snapshot.map(|snapshot| (RetentionBlocker::Snapshot(snapshot.id), snapshot.began));
     let all = readers
         .chain(snapshot)
         .filter(|(_, sequence)| *sequence < next);
-    all.map(|(by, sequence)| Held { by, sequence }).collect()
+    all.map(|(by, sequence)| RetentionPin { by, sequence })
+        .collect()
 }

@@ -2,95 +2,117 @@
 
 use std::sync::Arc;
 
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
+};
 use proptest::prelude::*;
 
 use crate::codec::put;
-use crate::faulty::Faulty;
-use crate::pieces::Piece;
-use crate::records::{Record, Span, Tables, decode, encode_run, reached};
+use crate::faulty::FaultyDisk;
+use crate::pieces::BatchPiece;
+use crate::records::{CommitTimeRange, DefinedTables, JournalRecord, decode, encode_run, reached};
 use crate::tests::*;
 use crate::*;
 
-fn begin(name: &str, base: Position, steps: Steps) -> Batch {
-    let mut batch = Batch::unpooled();
+fn begin(name: &str, base: Position, steps: PositionStepping) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
     batch.begin(&PartitionId::new(name), base, steps);
     batch
 }
 
-fn table(name: &str, shape: &[u8]) -> Arc<Table> {
-    Arc::new(Table {
+fn table(name: &str, shape: &[u8]) -> Arc<SourceTable> {
+    Arc::new(SourceTable {
         name: name.to_owned(),
         shape: shape.to_vec(),
     })
 }
 
 /// Returns batches of a tail, one of each form.
-pub(crate) fn tail() -> Vec<Batch> {
+pub(crate) fn tail() -> Vec<ChangeBatch> {
     let mut all = Vec::new();
     // The pin: nothing happened up to this position, and there is no mark.
-    all.push(begin("pg/7/1/s", place(1), Steps::Ordinal));
+    all.push(begin("pg/7/1/s", place(1), PositionStepping::Ordinal));
     // This batch has each operation, patches with and without an older key, and known and unknown times.
-    let mut batch = begin("pg/7/1/s", place(1), Steps::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(1), PositionStepping::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
-    batch.push(Op::Put, true, accounts, b"a", b"body", 5);
-    batch.push(Op::Put, false, accounts, b"", b"", 0);
-    batch.push(Op::Patch, false, accounts, b"b", b"\0u\xff", i64::MAX);
-    batch.push_moved(Op::Patch, true, accounts, b"c", b"u", Some(b"b"), i64::MIN);
-    batch.push_moved(Op::Patch, false, accounts, b"d", b"u", Some(b""), -1);
+    batch.push(ChangeOp::Put, true, accounts, b"a", b"body", 5);
+    batch.push(ChangeOp::Put, false, accounts, b"", b"", 0);
+    batch.push(ChangeOp::Patch, false, accounts, b"b", b"\0u\xff", i64::MAX);
+    batch.push_moved(
+        ChangeOp::Patch,
+        true,
+        accounts,
+        b"c",
+        b"u",
+        Some(b"b"),
+        i64::MIN,
+    );
+    batch.push_moved(ChangeOp::Patch, false, accounts, b"d", b"u", Some(b""), -1);
     batch.resume_at(place(2));
-    batch.push(Op::Delete, false, accounts, b"a", b"", 6);
+    batch.push(ChangeOp::Delete, false, accounts, b"a", b"", 6);
     // The same table now has another shape, and a new table appears.
     let newer = batch.table(&table("public.accounts", b"{\"version\":1,\"more\":true}"));
-    batch.push(Op::Put, false, newer, b"a", b"wider", 7);
+    batch.push(ChangeOp::Put, false, newer, b"a", b"wider", 7);
     let newcomer = batch.table(&table("public.newcomer", b""));
-    batch.push(Op::Clear, false, newcomer, b"", b"", 7);
+    batch.push(ChangeOp::Clear, false, newcomer, b"", b"", 7);
     batch.resume_at(place(3));
     batch.resume_at(place(4));
     all.push(batch);
     // Nothing happened up to this position.
-    let mut batch = begin("pg/7/1/s", place(4), Steps::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(4), PositionStepping::Ordinal);
     batch.resume_at(place(5));
     all.push(batch);
     // These three batches are one source transaction. The last batch holds only its end.
-    let mut batch = begin("pg/7/1/s", place(5), Steps::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5), PositionStepping::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
-    batch.push(Op::Put, false, accounts, b"x", b"1", 8);
-    batch.push(Op::Put, false, accounts, b"y", b"2", 8);
+    batch.push(ChangeOp::Put, false, accounts, b"x", b"1", 8);
+    batch.push(ChangeOp::Put, false, accounts, b"y", b"2", 8);
     all.push(batch);
-    let mut batch = begin("pg/7/1/s", place(5).plus(2), Steps::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5).plus(2), PositionStepping::Ordinal);
     let accounts = batch.table(&table("public.accounts", b"{\"version\":1}"));
-    batch.push(Op::Put, false, accounts, b"z", b"3", 8);
+    batch.push(ChangeOp::Put, false, accounts, b"z", b"3", 8);
     all.push(batch);
-    let mut batch = begin("pg/7/1/s", place(5).plus(3), Steps::Ordinal);
+    let mut batch = begin("pg/7/1/s", place(5).plus(3), PositionStepping::Ordinal);
     batch.resume_at(place(6));
     all.push(batch);
     // A partition splits: it ends, and its children begin at their start. One child has no changes yet. The table has
     // no name, and the positions are not text.
-    let mut batch = begin("arn:x/shard-1", Position::Start, Steps::Ordinal);
+    let mut batch = begin("arn:x/shard-1", Position::Start, PositionStepping::Ordinal);
     let kv = batch.table(&Arc::default());
-    batch.push(Op::Put, false, kv, b"/nodes/default/x", &[0, 1, 2], 9);
+    batch.push(ChangeOp::Put, false, kv, b"/nodes/default/x", &[0, 1, 2], 9);
     batch.resume_at(Position::End);
     all.push(batch);
-    let mut batch = begin("arn:x/shard-2", Position::Start, Steps::Ordinal);
+    let mut batch = begin("arn:x/shard-2", Position::Start, PositionStepping::Ordinal);
     let kv = batch.table(&Arc::default());
-    batch.push(Op::Delete, false, kv, b"/nodes/default/x", b"", 9);
+    batch.push(ChangeOp::Delete, false, kv, b"/nodes/default/x", b"", 9);
     batch.resume_at(Position::at([0, 255, b'#', b'%']));
     all.push(batch);
-    all.push(begin("arn:x/shard-3", Position::Start, Steps::Ordinal));
+    all.push(begin(
+        "arn:x/shard-3",
+        Position::Start,
+        PositionStepping::Ordinal,
+    ));
     all
 }
 
 /// Returns pages of two scans, one by key and one by cursor. The last page of each scan marks its end.
-pub(crate) fn pages() -> Vec<Batch> {
-    let mut by_key = begin("!snapshot/1//..", Position::Start, Steps::Key);
+pub(crate) fn pages() -> Vec<ChangeBatch> {
+    let mut by_key = begin("!snapshot/1//..", Position::Start, PositionStepping::Key);
     let kv = by_key.table(&Arc::default());
-    by_key.push(Op::Put, false, kv, b"/a", b"1", 0);
-    by_key.push(Op::Put, false, kv, b"/b", b"2", 0);
+    by_key.push(ChangeOp::Put, false, kv, b"/a", b"1", 0);
+    by_key.push(ChangeOp::Put, false, kv, b"/b", b"2", 0);
     by_key.resume_at(Position::at(b"/b"));
-    let mut last = begin("!snapshot/1//..", Position::at(b"/b"), Steps::Key);
+    let mut last = begin(
+        "!snapshot/1//..",
+        Position::at(b"/b"),
+        PositionStepping::Key,
+    );
     last.resume_at(Position::End);
-    let mut by_cursor = begin("!snapshot/1/public.t/..", Position::Start, Steps::Cursor);
+    let mut by_cursor = begin(
+        "!snapshot/1/public.t/..",
+        Position::Start,
+        PositionStepping::Cursor,
+    );
     let t = by_cursor.table(&table("public.t", b"shape"));
     by_cursor.push_scanned(t, b"-1", b"body", b"7f");
     by_cursor.push_scanned(t, b"1", b"", b"81");
@@ -101,10 +123,10 @@ pub(crate) fn pages() -> Vec<Batch> {
 #[test]
 fn tail_and_scan_batches_survive_a_round_trip() {
     for (frame_bytes, fill) in [(1, usize::MAX), (1 << 20, usize::MAX)] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(
             &faulty,
-            Options {
+            JournalOptions {
                 frame_bytes,
                 ..options(1 << 20, Some(7))
             },
@@ -123,27 +145,27 @@ fn tail_and_scan_batches_survive_a_round_trip() {
             .end_snapshot(snapshot, &writer.reached(), true, 78)
             .unwrap();
         writer.commit().unwrap();
-        let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+        let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let mut got = Vec::new();
         loop {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match reader.next(&mut batch, fill, u64::MAX).unwrap() {
-                Fetched::Run | Fetched::Page(1) => got.push(batch),
-                Fetched::Note(_) => {}
+                ReadOutcome::Run | ReadOutcome::Page(1) => got.push(batch),
+                ReadOutcome::Note(_) => {}
                 end => {
-                    assert_eq!(end, Fetched::End);
+                    assert_eq!(end, ReadOutcome::End);
                     break;
                 }
             }
         }
-        let rows = |all: &[Batch]| {
+        let rows = |all: &[ChangeBatch]| {
             all.iter()
                 .flat_map(|batch| seen(batch).split_off(1))
                 .collect::<Vec<_>>()
         };
         assert_eq!(rows(&got), rows(&wrote));
-        let points = |all: &[Batch]| {
-            let point = |batch: &Batch| {
+        let points = |all: &[ChangeBatch]| {
+            let point = |batch: &ChangeBatch| {
                 let partition = batch.partition.clone();
                 batch
                     .resume_points()
@@ -175,7 +197,7 @@ fn tail_and_scan_batches_survive_a_round_trip() {
 
 #[test]
 fn notes_are_read_where_they_were_written() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     for batch in tail() {
         writer.append(&batch, 0).unwrap();
@@ -188,7 +210,7 @@ fn notes_are_read_where_they_were_written() {
     assert_eq!(writer.begin_snapshot(&head, 4).unwrap(), 2);
     writer
         .front()
-        .note(&Note::Covers(crate::coverage::tests::example()), 4)
+        .note(&JournalNote::Covers(crate::coverage::tests::example()), 4)
         .unwrap();
     assert!(
         writer.append_page(1, &pages()[0], 4).is_err(),
@@ -206,15 +228,15 @@ fn notes_are_read_where_they_were_written() {
         .gap(&[partition()], "the slot was dropped", 6)
         .unwrap();
     writer.commit().unwrap();
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     let mut notes = Vec::new();
     loop {
         match reader
-            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap()
         {
-            Fetched::Note(note) => notes.push(note),
-            Fetched::End => break,
+            ReadOutcome::Note(note) => notes.push(note),
+            ReadOutcome::End => break,
             _ => {}
         }
     }
@@ -224,26 +246,26 @@ fn notes_are_read_where_they_were_written() {
             .collect()
     };
     let expected = [
-        Note::Released(head.clone()),
-        Note::Forgot(only(&ended)),
-        Note::Began {
+        JournalNote::Released(head.clone()),
+        JournalNote::Forgot(only(&ended)),
+        JournalNote::Began {
             snapshot: 1,
             at: 3,
             head: head.clone(),
         },
-        Note::Began {
+        JournalNote::Began {
             snapshot: 2,
             at: 4,
             head: head.clone(),
         },
-        Note::Covers(crate::coverage::tests::example()),
-        Note::Ended {
+        JournalNote::Covers(crate::coverage::tests::example()),
+        JournalNote::Ended {
             snapshot: 2,
             at: 5,
             whole: false,
             head: Checkpoint::default(),
         },
-        Note::Gap {
+        JournalNote::Gap {
             at: 6,
             why: "the slot was dropped".into(),
             lost: only(&partition()),
@@ -260,11 +282,14 @@ fn notes_are_read_where_they_were_written() {
 
 #[test]
 fn changes_after_a_gap_are_refused_until_it_is_noted() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&one(0), 0).unwrap();
     let error = writer.append(&one(8), 0).unwrap_err();
-    assert_eq!(error.fault(), driftless_core::error::Fault::PositionLost);
+    assert_eq!(
+        error.fault(),
+        driftless_core::error::ErrorKind::PositionLost
+    );
     writer.gap(&[partition()], "why", 5).unwrap();
     writer.append(&one(8), 0).unwrap();
     writer.commit().unwrap();
@@ -279,7 +304,7 @@ fn changes_after_a_gap_are_refused_until_it_is_noted() {
 
 #[test]
 fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(400, None));
     writer.append(&one(0), 0).unwrap();
     let snapshot = writer.begin_snapshot(&writer.reached(), 10).unwrap();
@@ -292,13 +317,13 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     let early = writer.end_snapshot(snapshot, &ahead, true, 12).unwrap_err();
     assert_eq!(
         early.fault(),
-        driftless_core::error::Fault::Transient,
+        driftless_core::error::ErrorKind::Transient,
         "a snapshot must not end before the journal has all changes that its pages may contain"
     );
     writer.append(&one(9), 12).unwrap();
     let ended = writer.end_snapshot(snapshot, &ahead, true, 13).unwrap();
     writer.commit().unwrap();
-    let expected = Snapshot {
+    let expected = JournalSnapshot {
         id: 1,
         began: 2,
         began_at: 10,
@@ -310,19 +335,22 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
         [expected],
         "a complete snapshot is still known many segments later"
     );
-    let mut reader = Reader::at_sequence(disk(&faulty), keys(None), expected.began).unwrap();
+    let mut reader = JournalReader::at_sequence(disk(&faulty), keys(None), expected.began).unwrap();
     let first = reader
-        .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+        .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
         .unwrap();
     assert!(
-        matches!(first, Fetched::Note(Note::Began { snapshot: 1, .. })),
+        matches!(
+            first,
+            ReadOutcome::Note(JournalNote::Began { snapshot: 1, .. })
+        ),
         "{first:?}"
     );
     // The next process does not finish a snapshot that this one began.
     let unfinished = writer.begin_snapshot(&ahead, 14).unwrap();
     writer.commit().unwrap();
     drop(writer);
-    let (writer, found) = Writer::open(disk(&faulty), options(400, None)).unwrap();
+    let (writer, found) = JournalWriter::open(disk(&faulty), options(400, None)).unwrap();
     assert_eq!(found.snapshots, [expected]);
     assert!(writer.end_snapshot(unfinished, &ahead, true, 15).is_err());
     assert_eq!(
@@ -339,14 +367,18 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     );
 }
 
-fn encoded(batch: &Batch, bytes: usize) -> Vec<u8> {
-    let (mut out, mut tables, mut rest) = (Vec::new(), Tables::default(), Piece::whole(batch));
+fn encoded(batch: &ChangeBatch, bytes: usize) -> Vec<u8> {
+    let (mut out, mut tables, mut rest) = (
+        Vec::new(),
+        DefinedTables::default(),
+        BatchPiece::whole(batch),
+    );
     loop {
         let piece = rest.split_off(batch, bytes);
         encode_run(
             &mut out,
             &mut tables,
-            &mut Span::default(),
+            &mut CommitTimeRange::default(),
             None,
             batch,
             &piece,
@@ -358,14 +390,14 @@ fn encoded(batch: &Batch, bytes: usize) -> Vec<u8> {
     }
 }
 
-fn decoded(records: &[u8], fill: usize) -> driftless_core::error::Result<Vec<Batch>> {
-    let (mut used, mut tables, mut all) = (0, Tables::default(), Vec::new());
+fn decoded(records: &[u8], fill: usize) -> driftless_core::error::Result<Vec<ChangeBatch>> {
+    let (mut used, mut tables, mut all) = (0, DefinedTables::default(), Vec::new());
     while used < records.len() {
-        let Record::Run(mut run) = decode(records, &mut used, &mut tables)? else {
+        let JournalRecord::Run(mut run) = decode(records, &mut used, &mut tables)? else {
             continue;
         };
         loop {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             let done = run.fill(records, &mut used, &tables, &mut batch, fill)?;
             all.push(batch);
             if done {

@@ -8,27 +8,31 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros};
 
-use crate::codec::Snapshot;
-use crate::crypt::Keys;
-use crate::files::Disk;
-use crate::reader::{Fetched, Reader, ResumePoint};
+use crate::codec::JournalSnapshot;
+use crate::crypt::JournalKeyring;
+use crate::files::JournalDisk;
+use crate::reader::{JournalReader, ReadOutcome, ReaderBookmark};
 use crate::records::{
-    JournalState, Note, {self},
+    JournalNote, JournalState, {self},
 };
-use crate::segment::{Found, Segment, segments};
+use crate::segment::{SegmentReadResult, SegmentReader, segments};
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;
 
-impl Reader {
+impl JournalReader {
     /// Creates a reader that begins at the frame `sequence`. The very first frame has sequence 1.
     ///
     /// # Errors
     /// PositionLost, when the frame was removed or is not written yet; Corrupt, when anything on the way to it is
     /// damaged.
-    pub fn at_sequence(disk: Arc<dyn Disk>, keys: Keys, sequence: u64) -> Result<Self> {
+    pub fn at_sequence(
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
+        sequence: u64,
+    ) -> Result<Self> {
         let all = segments(&*disk)?;
         let first = all.iter().rev().find(|first| **first <= sequence);
         let lost = |why: String| {
@@ -52,7 +56,7 @@ impl Reader {
     ///
     /// # Errors
     /// Config, when the folder cannot be read.
-    pub fn at_beginning(disk: Arc<dyn Disk>, keys: Keys) -> Result<Self> {
+    pub fn at_beginning(disk: Arc<dyn JournalDisk>, keys: JournalKeyring) -> Result<Self> {
         let first = segments(&*disk)?.first().copied().unwrap_or(1);
         Ok(Self::at_segment(disk, keys, first))
     }
@@ -64,8 +68,8 @@ impl Reader {
     /// PositionLost, when the journal does not hold what follows the position; Corrupt, when anything on the way to it
     /// is damaged.
     pub fn at_position(
-        disk: Arc<dyn Disk>,
-        keys: Keys,
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
         partition: &PartitionId,
         position: &Position,
     ) -> Result<Self> {
@@ -86,7 +90,7 @@ impl Reader {
             let mut reader = Self::at_segment(disk, keys, *first);
             let mut base = None;
             reader.skip_until(u64::MAX, |fetched, run| {
-                let found = *fetched == Fetched::Run
+                let found = *fetched == ReadOutcome::Run
                     && run.partition == *partition
                     && records::reached(run) > *position;
                 if found {
@@ -119,7 +123,11 @@ impl Reader {
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it; Corrupt, when anything on the
     /// way there is damaged.
-    pub fn at_checkpoint(disk: Arc<dyn Disk>, keys: Keys, from: &Checkpoint) -> Result<Self> {
+    pub fn at_checkpoint(
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
+        from: &Checkpoint,
+    ) -> Result<Self> {
         let from = from.tail();
         let lost = |what: &str| {
             Error::position_lost(format!("cannot read the journal from {from}: {what}"))
@@ -157,12 +165,12 @@ impl Reader {
     /// reading earlier. The search starts there to save time, unless `point` is after `from`.
     ///
     /// # Errors
-    /// As [`Reader::at_checkpoint`].
+    /// As [`JournalReader::at_checkpoint`].
     pub(crate) fn at_checkpoint_near(
-        disk: Arc<dyn Disk>,
-        keys: Keys,
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
         from: &Checkpoint,
-        point: Option<&ResumePoint>,
+        point: Option<&ReaderBookmark>,
     ) -> Result<Self> {
         if let Some(point) =
             point.filter(|point| point.state.reached.iter().all(|(p, at)| at <= from.get(p)))
@@ -185,9 +193,9 @@ impl Reader {
     fn skip_consumed_runs(&mut self, from: &Checkpoint) -> Result<()> {
         self.from = Some(from.clone());
         self.skip_until(u64::MAX, |fetched, run| match fetched {
-            Fetched::Run => !has_consumed(from, run),
-            Fetched::Note(Note::Continued { at, .. }) => at.covers(from),
-            Fetched::Note(note) => matches!(note, Note::Gap { .. }),
+            ReadOutcome::Run => !has_consumed(from, run),
+            ReadOutcome::Note(JournalNote::Continued { at, .. }) => at.covers(from),
+            ReadOutcome::Note(note) => matches!(note, JournalNote::Gap { .. }),
             _ => false,
         })?;
         Ok(())
@@ -198,7 +206,11 @@ impl Reader {
     ///
     /// # Errors
     /// PositionLost, when such a change may have been removed; Corrupt, when anything on the way to it is damaged.
-    pub fn at_time(disk: Arc<dyn Disk>, keys: Keys, time: Micros) -> Result<Self> {
+    pub fn at_time(
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
+        time: UnixMicros,
+    ) -> Result<Self> {
         let all = segments_until(&disk, &keys, time)?;
         for first in all.iter().rev() {
             let Some(state) = state_at_segment(&disk, &keys, *first)? else {
@@ -213,11 +225,11 @@ impl Reader {
                 }
                 continue;
             }
-            let Some(mut segment) = Segment::open(&*disk, *first, None)? else {
+            let Some(mut segment) = SegmentReader::open(&*disk, *first, None)? else {
                 continue;
             };
             let mut sequence = *first;
-            while let Found::Frame(head) = segment.skim(&*disk)? {
+            while let SegmentReadResult::Frame(head) = segment.skim(&*disk)? {
                 if head.latest >= time {
                     break;
                 }
@@ -230,16 +242,16 @@ impl Reader {
 
     /// Moves the reader to the first record that `wanted` accepts, so that the next read returns this record. On
     /// success, returns `None`. If no record matches up to the frame `through` or the journal's end, returns
-    /// [`Fetched::End`] or [`Fetched::Torn`].
+    /// [`ReadOutcome::End`] or [`ReadOutcome::Torn`].
     pub(crate) fn skip_until(
         &mut self,
         through: u64,
-        mut wanted: impl FnMut(&Fetched, &Batch) -> bool,
-    ) -> Result<Option<Fetched>> {
+        mut wanted: impl FnMut(&ReadOutcome, &ChangeBatch) -> bool,
+    ) -> Result<Option<ReadOutcome>> {
         loop {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match self.next(&mut batch, usize::MAX, through)? {
-                end @ (Fetched::End | Fetched::Torn(_)) => return Ok(Some(end)),
+                end @ (ReadOutcome::End | ReadOutcome::Torn(_)) => return Ok(Some(end)),
                 fetched if wanted(&fetched, &batch) => {
                     self.rewind();
                     return Ok(None);
@@ -263,7 +275,7 @@ fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) ->
 }
 
 /// Returns whether the consumer's checkpoint `from` certainly covers all changes in `run`.
-fn has_consumed(from: &Checkpoint, run: &Batch) -> bool {
+fn has_consumed(from: &Checkpoint, run: &ChangeBatch) -> bool {
     let (at, end) = (from.get(&run.partition), records::reached(run));
     // Within an open transaction, only positions with the same boundary can be compared.
     from.names(&run.partition) && end <= *at && (!run.is_open() || end.boundary() == at.boundary())
@@ -271,15 +283,19 @@ fn has_consumed(from: &Checkpoint, run: &Batch) -> bool {
 
 /// Returns the state of the journal where the segment `first` begins, or `None` if that segment has no sound frame yet.
 pub(crate) fn state_at_segment(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
     first: u64,
 ) -> Result<Option<JournalState>> {
-    Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()
+    JournalReader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()
 }
 
 /// Returns the segments, without most of those that begin after a commit later than `time`. The oldest one stays.
-pub(crate) fn segments_until(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) -> Result<Vec<u64>> {
+pub(crate) fn segments_until(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    time: UnixMicros,
+) -> Result<Vec<u64>> {
     let mut all = segments(&**disk)?;
     let is_later = |first: &u64| matches!(state_at_segment(disk, keys, *first), Ok(Some(state)) if state.latest > time);
     let end = all.partition_point(|first| !is_later(first));
@@ -292,21 +308,25 @@ pub(crate) fn segments_until(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) ->
 
 /// Returns the positions at which the segment `first` continues the one before its gap; none if it does not. The reader
 /// that follows reports damage.
-pub(crate) fn continued_at(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Checkpoint {
-    match Reader::at_segment(Arc::clone(disk), keys.clone(), first).next(
-        &mut Batch::unpooled(),
+pub(crate) fn continued_at(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    first: u64,
+) -> Checkpoint {
+    match JournalReader::at_segment(Arc::clone(disk), keys.clone(), first).next(
+        &mut ChangeBatch::unpooled(),
         1,
         u64::MAX,
     ) {
-        Ok(Fetched::Note(Note::Continued { at, .. })) => at,
+        Ok(ReadOutcome::Note(JournalNote::Continued { at, .. })) => at,
         _ => Checkpoint::default(),
     }
 }
 
 /// Returns the state at the journal's end, from the newest segment that holds frames.
-fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<JournalState> {
+fn end_of(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<JournalState> {
     for first in segments(&**disk)?.into_iter().rev().take(2) {
-        let mut reader = Reader::at_segment(Arc::clone(disk), keys.clone(), first);
+        let mut reader = JournalReader::at_segment(Arc::clone(disk), keys.clone(), first);
         reader.skip_until(u64::MAX, |_, _| false)?;
         if reader.sequence() >= first {
             return Ok(reader.state);
@@ -319,7 +339,10 @@ fn end_of(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<JournalState> {
 ///
 /// # Errors
 /// Corrupt, when the newest segment is damaged.
-pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
+pub fn snapshots(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+) -> Result<Vec<JournalSnapshot>> {
     let oldest = segments(&**disk)?.first().copied().unwrap_or(1);
     let state = end_of(disk, keys)?;
     Ok(state
@@ -332,20 +355,20 @@ pub fn snapshots(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Snapshot>> {
 /// Two equivalent positions of a partition: the source committed nothing between them. The journal recorded the earlier
 /// position, and a consumer's checkpoint has the later position. The fields are: partition, the journal's position, the
 /// consumer's position.
-pub type Alias = (PartitionId, Position, Position);
+pub type PositionAlias = (PartitionId, Position, Position);
 
-/// Returns an [`Alias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
+/// Returns a [`PositionAlias`] for each position in `from` that the journal lacks. This happens if the consumer once read the
 /// source directly: between transactions, a source may report different positions to each reader. The search stops at
 /// the first resume point after each position, or at the latest after the frame `through`.
 ///
 /// # Errors
-/// As `Reader::at_checkpoint`.
+/// As `JournalReader::at_checkpoint`.
 pub fn aliases(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
     from: &Checkpoint,
     through: u64,
-) -> Result<Vec<Alias>> {
+) -> Result<Vec<PositionAlias>> {
     let boundary = |position: &Position| position.boundary().map(Position::at);
     let mut open: Vec<(PartitionId, Position, Option<Position>)> = Vec::new();
     for (partition, position) in from.iter().filter(|(partition, _)| !partition.is_engine()) {
@@ -355,13 +378,13 @@ pub fn aliases(
         }
     }
     let mut found = Vec::new();
-    let mut reader = Reader::at_checkpoint(Arc::clone(disk), keys.clone(), from)?;
+    let mut reader = JournalReader::at_checkpoint(Arc::clone(disk), keys.clone(), from)?;
     while !open.is_empty() {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, FILL, through)? {
-            Fetched::Run => {}
-            Fetched::End | Fetched::Torn(_) => break,
-            Fetched::Page(_) | Fetched::Note(_) => continue,
+            ReadOutcome::Run => {}
+            ReadOutcome::End | ReadOutcome::Torn(_) => break,
+            ReadOutcome::Page(_) | ReadOutcome::Note(_) => continue,
         }
         let Some(index) = open
             .iter()
@@ -397,7 +420,12 @@ pub fn aliases(
 ///
 /// # Errors
 /// Corrupt, when the beginning of a segment is damaged; Config, when the folder cannot be read.
-pub fn unbroken(disk: &Arc<dyn Disk>, keys: &Keys, from: u64, through: u64) -> Result<bool> {
+pub fn unbroken(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    from: u64,
+    through: u64,
+) -> Result<bool> {
     let all = segments(&**disk)?;
     let begin = all
         .partition_point(|first| *first <= from)
@@ -428,6 +456,6 @@ pub(crate) fn has_lost_partition(before: &Checkpoint, after: &Checkpoint) -> boo
 ///
 /// # Errors
 /// Corrupt, when the newest segment is damaged.
-pub fn reached(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Checkpoint> {
+pub fn reached(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring) -> Result<Checkpoint> {
     Ok(end_of(disk, keys)?.reached)
 }

@@ -1,17 +1,17 @@
 //! Tests reading from a position. If the position exists, the reader starts there. If not, it never starts at the
 //! beginning or the end instead.
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Steps};
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
 
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::format::segment_name;
 use crate::segment::segments;
 use crate::tests::*;
 use crate::*;
 
-fn lost(result: Result<Reader, Error>) {
-    assert_eq!(result.err().unwrap().fault(), Fault::PositionLost);
+fn lost(result: Result<JournalReader, Error>) {
+    assert_eq!(result.err().unwrap().fault(), ErrorKind::PositionLost);
 }
 
 fn at(partition: &str, position: Position) -> Checkpoint {
@@ -21,113 +21,129 @@ fn at(partition: &str, position: Position) -> Checkpoint {
 }
 
 /// Returns a batch of the partition `name` with one change, which leads from the position `from` to `upto`.
-fn change(name: &str, from: u32, upto: u32) -> Batch {
+fn change(name: &str, from: u32, upto: u32) -> ChangeBatch {
     put(&PartitionId::new(name), place(from), upto, b"k", b"v", 0)
 }
 
 #[test]
 fn reader_starts_at_a_sequence_position_checkpoint_or_time() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let wrote = simple(&faulty, 40, options(600, Some(7)));
     for skipped in 0..40u32 {
         let expected = &wrote[skipped as usize..];
         let reader =
-            Reader::at_sequence(disk(&faulty), keys(None), u64::from(skipped) + 1).unwrap();
+            JournalReader::at_sequence(disk(&faulty), keys(None), u64::from(skipped) + 1).unwrap();
         assert_eq!(rest(reader).0, expected, "sequence {skipped}");
         let reader =
-            Reader::at_position(disk(&faulty), keys(None), &partition(), &place(skipped)).unwrap();
-        assert_eq!(rest(reader).0, expected, "position {skipped}");
-        let reader =
-            Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(skipped)))
+            JournalReader::at_position(disk(&faulty), keys(None), &partition(), &place(skipped))
                 .unwrap();
+        assert_eq!(rest(reader).0, expected, "position {skipped}");
+        let reader = JournalReader::at_checkpoint(
+            disk(&faulty),
+            keys(None),
+            &at("pg/7/1/s", place(skipped)),
+        )
+        .unwrap();
         assert_eq!(rest(reader).0, expected, "checkpoint {skipped}");
-        let reader = Reader::at_time(disk(&faulty), keys(None), 1000 + i64::from(skipped)).unwrap();
+        let reader =
+            JournalReader::at_time(disk(&faulty), keys(None), 1000 + i64::from(skipped)).unwrap();
         assert_eq!(rest(reader).0, expected, "time {skipped}");
     }
     let none: &[Vec<String>] = &[];
     assert_eq!(
-        rest(Reader::at_sequence(disk(&faulty), keys(None), 41).unwrap()).0,
+        rest(JournalReader::at_sequence(disk(&faulty), keys(None), 41).unwrap()).0,
         none
     );
     assert_eq!(
-        rest(Reader::at_position(disk(&faulty), keys(None), &partition(), &place(40)).unwrap()).0,
+        rest(
+            JournalReader::at_position(disk(&faulty), keys(None), &partition(), &place(40))
+                .unwrap()
+        )
+        .0,
         none
     );
     assert_eq!(
-        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(40))).unwrap())
-            .0,
+        rest(
+            JournalReader::at_checkpoint(disk(&faulty), keys(None), &at("pg/7/1/s", place(40)))
+                .unwrap()
+        )
+        .0,
         none
     );
     assert_eq!(
-        rest(Reader::at_time(disk(&faulty), keys(None), 9999).unwrap()).0,
+        rest(JournalReader::at_time(disk(&faulty), keys(None), 9999).unwrap()).0,
         none
     );
     // A position that does not exist is never mistaken for the beginning or the end.
     faulty.remove(&segment_name(1)).unwrap();
     let oldest = segments(&faulty).unwrap()[0];
-    lost(Reader::at_sequence(disk(&faulty), keys(None), oldest - 1));
-    lost(Reader::at_sequence(disk(&faulty), keys(None), 42));
-    lost(Reader::at_position(
+    lost(JournalReader::at_sequence(
+        disk(&faulty),
+        keys(None),
+        oldest - 1,
+    ));
+    lost(JournalReader::at_sequence(disk(&faulty), keys(None), 42));
+    lost(JournalReader::at_position(
         disk(&faulty),
         keys(None),
         &partition(),
         &Position::Start,
     ));
-    lost(Reader::at_position(
+    lost(JournalReader::at_position(
         disk(&faulty),
         keys(None),
         &partition(),
         &place(41),
     ));
-    lost(Reader::at_position(
+    lost(JournalReader::at_position(
         disk(&faulty),
         keys(None),
         &PartitionId::new("pg/7/1/other"),
         &place(20),
     ));
-    lost(Reader::at_checkpoint(
+    lost(JournalReader::at_checkpoint(
         disk(&faulty),
         keys(None),
         &at("pg/7/1/s", place(oldest as u32 - 2)),
     ));
-    lost(Reader::at_checkpoint(
+    lost(JournalReader::at_checkpoint(
         disk(&faulty),
         keys(None),
         &at("pg/7/1/s", place(41)),
     ));
-    lost(Reader::at_checkpoint(
+    lost(JournalReader::at_checkpoint(
         disk(&faulty),
         keys(None),
         &at("pg/7/1/other", place(20)),
     ));
-    lost(Reader::at_checkpoint(
+    lost(JournalReader::at_checkpoint(
         disk(&faulty),
         keys(None),
         &Checkpoint::default(),
     ));
-    lost(Reader::at_time(disk(&faulty), keys(None), 1000));
-    Reader::at_sequence(disk(&faulty), keys(None), oldest).unwrap();
-    Reader::at_time(disk(&faulty), keys(None), 1000 + oldest as i64).unwrap();
+    lost(JournalReader::at_time(disk(&faulty), keys(None), 1000));
+    JournalReader::at_sequence(disk(&faulty), keys(None), oldest).unwrap();
+    JournalReader::at_time(disk(&faulty), keys(None), 1000 + oldest as i64).unwrap();
 }
 
 #[test]
 fn empty_journal_is_readable_only_from_its_start() {
-    let faulty = Faulty::default();
-    assert_eq!(all(&faulty).1.unwrap(), Fetched::End);
+    let faulty = FaultyDisk::default();
+    assert_eq!(all(&faulty).1.unwrap(), ReadOutcome::End);
     assert_eq!(
-        rest(Reader::at_time(disk(&faulty), keys(None), 5).unwrap())
+        rest(JournalReader::at_time(disk(&faulty), keys(None), 5).unwrap())
             .1
             .unwrap(),
-        Fetched::End
+        ReadOutcome::End
     );
     assert_eq!(
-        rest(Reader::at_sequence(disk(&faulty), keys(None), 1).unwrap())
+        rest(JournalReader::at_sequence(disk(&faulty), keys(None), 1).unwrap())
             .1
             .unwrap(),
-        Fetched::End
+        ReadOutcome::End
     );
-    lost(Reader::at_sequence(disk(&faulty), keys(None), 2));
-    lost(Reader::at_checkpoint(
+    lost(JournalReader::at_sequence(disk(&faulty), keys(None), 2));
+    lost(JournalReader::at_checkpoint(
         disk(&faulty),
         keys(None),
         &at("p", place(1)),
@@ -137,7 +153,7 @@ fn empty_journal_is_readable_only_from_its_start() {
 
 #[test]
 fn seek_by_time_works_when_clocks_go_back() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(600, None));
     let times = [5, 9, 7, 0, 20, 3, 20, 21, 0, 19, 30];
     for (number, time) in (0..).zip(times) {
@@ -154,23 +170,23 @@ fn seek_by_time_works_when_clocks_go_back() {
         }
     }
     for time in 1..32 {
-        let mut reader = Reader::at_time(disk(&faulty), keys(None), time).unwrap();
+        let mut reader = JournalReader::at_time(disk(&faulty), keys(None), time).unwrap();
         let first = times
             .iter()
             .position(|at| *at >= time)
             .unwrap_or(times.len());
         assert_eq!(reader.sequence(), first as u64, "time {time}");
         let given = reader
-            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap();
-        assert_eq!(given == Fetched::End, first == times.len());
+        assert_eq!(given == ReadOutcome::End, first == times.len());
     }
 }
 
 /// The checkpoint is further in one partition than in the other. A third partition begins later.
 #[test]
 fn seek_by_checkpoint_starts_at_the_slowest_partition() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(500, None));
     let mut wrote = Vec::new();
     for number in 0..20 {
@@ -178,8 +194,12 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
             wrote.push(change(name, number, number + 1));
         }
         if number == 10 {
-            let mut child = Batch::unpooled();
-            child.begin(&PartitionId::new("c"), Position::Start, Steps::Ordinal);
+            let mut child = ChangeBatch::unpooled();
+            child.begin(
+                &PartitionId::new("c"),
+                Position::Start,
+                PositionStepping::Ordinal,
+            );
             child.resume_at(place(5));
             wrote.push(child);
         }
@@ -189,7 +209,7 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
         writer.commit().unwrap();
     }
     let read = |from: &Checkpoint| -> Vec<Vec<String>> {
-        rest(Reader::at_checkpoint(disk(&faulty), keys(None), from).unwrap()).0
+        rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), from).unwrap()).0
     };
     for (a, b) in [(0, 0), (3, 9), (9, 3), (10, 10)] {
         let mut from = at("a", place(a));
@@ -222,7 +242,7 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
     assert_eq!(read(&behind), Vec::<Vec<String>>::new());
     // A checkpoint without a partition needs all of that partition.
     lost(
-        Reader::at_checkpoint(disk(&faulty), keys(None), &Checkpoint::default()).and_then(
+        JournalReader::at_checkpoint(disk(&faulty), keys(None), &Checkpoint::default()).and_then(
             |reader| {
                 let (_, end) = rest(reader);
                 end.map(|_| unreachable!())
@@ -233,40 +253,48 @@ fn seek_by_checkpoint_starts_at_the_slowest_partition() {
 
 #[test]
 fn seek_within_a_transaction_returns_the_rest_of_it() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(
         &faulty,
-        Options {
+        JournalOptions {
             frame_bytes: 1,
             ..options(1 << 20, None)
         },
     );
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), place(1), Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), place(1), PositionStepping::Ordinal);
     let table = batch.table(&std::sync::Arc::default());
     for key in [b"a", b"b", b"c", b"d"] {
-        batch.push(driftless_core::model::Op::Put, false, table, key, b"v", 0);
+        batch.push(
+            driftless_core::model::ChangeOp::Put,
+            false,
+            table,
+            key,
+            b"v",
+            0,
+        );
     }
     batch.resume_at(place(2));
     writer.append(&batch, 0).unwrap();
     writer.commit().unwrap();
     for passed in 0..4 {
         let from = at("pg/7/1/s", place(1).plus(passed));
-        let (given, end) = rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap());
+        let (given, end) =
+            rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap());
         let rows: Vec<_> = given.iter().flat_map(|run| run[1..].to_vec()).collect();
         assert_eq!(rows, seen(&batch)[1 + passed as usize..]);
-        assert_eq!(end.unwrap(), Fetched::End);
+        assert_eq!(end.unwrap(), ReadOutcome::End);
     }
     // The journal does not know this position. It may be before or after the transaction, so the reader returns the
     // transaction.
     let from = at("pg/7/1/s", Position::at("000000015"));
-    let (given, _) = rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap());
+    let (given, _) = rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap());
     assert_eq!(given.len(), 4);
 }
 
 #[test]
 fn reader_never_crosses_a_gap_silently() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     for batch in [change("a", 0, 1), change("b", 0, 1), change("a", 1, 2)] {
         writer.append(&batch, 0).unwrap();
@@ -283,10 +311,11 @@ fn reader_never_crosses_a_gap_silently() {
         }
         from
     };
-    let read = |from: &Checkpoint| match Reader::at_checkpoint(disk(&faulty), keys(None), from) {
-        Ok(reader) => rest(reader),
-        Err(error) => (Vec::new(), Err(error)),
-    };
+    let read =
+        |from: &Checkpoint| match JournalReader::at_checkpoint(disk(&faulty), keys(None), from) {
+            Ok(reader) => rest(reader),
+            Err(error) => (Vec::new(), Err(error)),
+        };
     // From a checkpoint before the gap, reading fails with `PositionLost`, or returns the note about the gap before any
     // change after it.
     for before in [
@@ -304,7 +333,7 @@ fn reader_never_crosses_a_gap_silently() {
         match end {
             Err(error) => assert_eq!(
                 (error.fault(), crossed),
-                (Fault::PositionLost, None),
+                (ErrorKind::PositionLost, None),
                 "{before}"
             ),
             Ok(_) => assert!(told.unwrap() < crossed.unwrap(), "{before}"),
@@ -325,7 +354,7 @@ fn reader_never_crosses_a_gap_silently() {
         );
         assert_eq!(
             (given.len(), end.unwrap()),
-            (runs, Fetched::End),
+            (runs, ReadOutcome::End),
             "{behind}: {given:?}"
         );
     }
@@ -333,35 +362,43 @@ fn reader_never_crosses_a_gap_silently() {
 
 #[test]
 fn gap_before_a_new_partition_is_reported() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&change("a", 0, 1), 0).unwrap();
     writer.append(&change("a", 1, 2), 0).unwrap();
     writer.gap(&[PartitionId::new("a")], "why", 0).unwrap();
-    let mut other = Batch::unpooled();
-    other.begin(&PartitionId::new("z"), Position::Start, Steps::Ordinal);
+    let mut other = ChangeBatch::unpooled();
+    other.begin(
+        &PartitionId::new("z"),
+        Position::Start,
+        PositionStepping::Ordinal,
+    );
     other.resume_at(place(1));
     writer.append(&other, 0).unwrap();
     writer.commit().unwrap();
     for passed in 1..3 {
-        match Reader::at_checkpoint(disk(&faulty), keys(None), &at("a", place(passed))) {
+        match JournalReader::at_checkpoint(disk(&faulty), keys(None), &at("a", place(passed))) {
             Ok(reader) => {
                 let (given, _) = rest(reader);
                 let told = given.iter().position(|run| run[0].contains("Gap"));
                 let crossed = given.iter().position(|run| run[0].starts_with("z"));
                 assert!(told.unwrap() < crossed.unwrap(), "{given:?}");
             }
-            Err(error) => assert_eq!(error.fault(), Fault::PositionLost),
+            Err(error) => assert_eq!(error.fault(), ErrorKind::PositionLost),
         }
     }
 }
 
 #[test]
 fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
-    let mut parent = Batch::unpooled();
-    parent.begin(&PartitionId::new("a"), Position::Start, Steps::Ordinal);
+    let mut parent = ChangeBatch::unpooled();
+    parent.begin(
+        &PartitionId::new("a"),
+        Position::Start,
+        PositionStepping::Ordinal,
+    );
     parent.resume_at(Position::End);
     writer.append(&parent, 0).unwrap();
     writer.append(&change("b", 0, 1), 0).unwrap();
@@ -372,7 +409,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     writer.commit().unwrap();
     let from = at("b", place(1));
     assert_eq!(
-        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
+        rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
             .0
             .len(),
         3
@@ -383,7 +420,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     writer.commit().unwrap();
     let from = at("b", place(2));
     assert_eq!(
-        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
+        rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
             .0
             .len(),
         1
@@ -391,7 +428,7 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
     let mut from = at("b", place(2));
     from.advance(&a, &Position::End);
     assert_eq!(
-        rest(Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
+        rest(JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap())
             .0
             .len(),
         1,
@@ -402,24 +439,28 @@ fn checkpoint_may_keep_or_lack_a_forgotten_partition() {
 #[test]
 #[ignore = "make test-long"]
 fn seek_resumes_without_reading_earlier_segments() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     for segment_bytes in [600, 1 << 20] {
         let wrote = simple(&faulty, 40, options(segment_bytes, Some(7)));
-        let all = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+        let all = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let count = rest(all).0.len() as u32;
         for left in (0..count).step_by(3) {
             let mut reader =
-                Reader::at_sequence(disk(&faulty), keys(None), u64::from(left) + 1).unwrap();
+                JournalReader::at_sequence(disk(&faulty), keys(None), u64::from(left) + 1).unwrap();
             reader
-                .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+                .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
                 .unwrap();
             let point = reader.resume_point().unwrap();
             for skipped in 0..count {
                 let from = at("pg/7/1/s", place(skipped));
-                let near =
-                    Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point))
-                        .unwrap();
-                let far = Reader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
+                let near = JournalReader::at_checkpoint_near(
+                    disk(&faulty),
+                    keys(None),
+                    &from,
+                    Some(&point),
+                )
+                .unwrap();
+                let far = JournalReader::at_checkpoint(disk(&faulty), keys(None), &from).unwrap();
                 assert_eq!(
                     rest(near).0,
                     rest(far).0,
@@ -429,14 +470,14 @@ fn seek_resumes_without_reading_earlier_segments() {
         }
         assert!(wrote.len() == 40);
     }
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     assert!(
         reader.resume_point().is_none(),
         "a reader has no place before its first read"
     );
     while reader.sequence() < 75 {
         reader
-            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap();
     }
     let point = reader.resume_point().unwrap();
@@ -446,13 +487,14 @@ fn seek_resumes_without_reading_earlier_segments() {
     bytes[early] ^= 1;
     faulty.put(&name, bytes);
     let from = at("pg/7/1/s", place(78));
-    let near = Reader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point)).unwrap();
+    let near =
+        JournalReader::at_checkpoint_near(disk(&faulty), keys(None), &from, Some(&point)).unwrap();
     assert_eq!(rest(near).0.len(), 2);
     assert_eq!(
-        Reader::at_checkpoint(disk(&faulty), keys(None), &from)
+        JournalReader::at_checkpoint(disk(&faulty), keys(None), &from)
             .err()
             .unwrap()
             .fault(),
-        Fault::Corrupt
+        ErrorKind::Corrupt
     );
 }

@@ -8,14 +8,14 @@
 
 use driftless_core::error::{Error, Result};
 
-use crate::crypt::Keys;
+use crate::crypt::JournalKeyring;
 use crate::durable_offset::DurableOffset;
-use crate::files::{Disk, DiskFile};
+use crate::files::{DiskFile, JournalDisk};
 use crate::format::{
     BadHead, FIXED, FRAME, FrameHead, LINEAGE_MAX, SegmentHead, VERSION, segment_first,
     segment_name,
 };
-use crate::frame::Opener;
+use crate::frame::FrameDecoder;
 
 /// LIMIT: how many bytes are read from the file at a time. Small frames share one read.
 const WINDOW: usize = 256 << 10;
@@ -24,7 +24,7 @@ const SKIM: usize = 4 << 10;
 
 /// What a reader finds at an offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum SegmentReadResult {
     /// A valid frame.
     Frame(FrameHead),
     /// The segment ends here, and the next one continues.
@@ -36,16 +36,16 @@ pub(crate) enum Found {
 }
 
 /// What is at an offset of a segment, judged by the bytes of this segment alone.
-enum Probe {
+enum SegmentProbe {
     Frame(FrameHead),
     End,
     Broken,
 }
 
-pub(crate) struct Segment {
+pub(crate) struct SegmentReader {
     file: Box<dyn DiskFile>,
     name: String,
-    opener: Opener,
+    opener: FrameDecoder,
     /// The offset at which the next frame begins.
     at: u64,
     /// The sequence of the next frame.
@@ -61,14 +61,18 @@ pub(crate) struct Segment {
     length: u64,
 }
 
-impl Segment {
+impl SegmentReader {
     /// Opens the segment whose first frame is `first`. Returns `None` if the file ends within the segment's head. If
-    /// `keys` is `None`, only [`Segment::skim`] may be called.
+    /// `keys` is `None`, only [`SegmentReader::skim`] may be called.
     ///
     /// # Errors
     /// Corrupt, for a damaged head, or a plain segment although there is a current key; Config, for another version, or
     /// a key that the caller did not give; PositionLost, when retention has removed the segment.
-    pub(crate) fn open(disk: &dyn Disk, first: u64, keys: Option<&Keys>) -> Result<Option<Self>> {
+    pub(crate) fn open(
+        disk: &dyn JournalDisk,
+        first: u64,
+        keys: Option<&JournalKeyring>,
+    ) -> Result<Option<Self>> {
         let name = segment_name(first);
         let file = disk.open(&name).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => outrun(first),
@@ -90,7 +94,7 @@ impl Segment {
         if keys.is_none() {
             head.key = None;
         }
-        let opener = Opener::new(head, &bytes, keys.unwrap_or(&Keys::default()))?;
+        let opener = FrameDecoder::new(head, &bytes, keys.unwrap_or(&JournalKeyring::default()))?;
         let (at, window) = (bytes.len() as u64, Vec::new());
         Ok(Some(Self {
             file,
@@ -128,7 +132,11 @@ impl Segment {
     ///
     /// # Errors
     /// Corrupt, when the frame is damaged or missing. PositionLost, when retention removed it.
-    pub(crate) fn next(&mut self, disk: &dyn Disk, out: &mut Vec<u8>) -> Result<Found> {
+    pub(crate) fn next(
+        &mut self,
+        disk: &dyn JournalDisk,
+        out: &mut Vec<u8>,
+    ) -> Result<SegmentReadResult> {
         self.step(disk, &mut Some(out))
     }
 
@@ -142,15 +150,19 @@ impl Segment {
         self.read_ahead = SKIM;
     }
 
-    /// Finds the next frame like [`Segment::next`], but neither reads nor checks its payload.
-    pub(crate) fn skim(&mut self, disk: &dyn Disk) -> Result<Found> {
+    /// Finds the next frame like [`SegmentReader::next`], but neither reads nor checks its payload.
+    pub(crate) fn skim(&mut self, disk: &dyn JournalDisk) -> Result<SegmentReadResult> {
         self.read_sparsely();
         self.step(disk, &mut None)
     }
 
-    fn step(&mut self, disk: &dyn Disk, out: &mut Option<&mut Vec<u8>>) -> Result<Found> {
-        if let Probe::Frame(head) = self.probe(out)? {
-            return Ok(Found::Frame(head));
+    fn step(
+        &mut self,
+        disk: &dyn JournalDisk,
+        out: &mut Option<&mut Vec<u8>>,
+    ) -> Result<SegmentReadResult> {
+        if let SegmentProbe::Frame(head) = self.probe(out)? {
+            return Ok(SegmentReadResult::Frame(head));
         }
         // Keep this order: read the durable offset file, list the segments, then read the offset again. That finds
         // every durable frame, either here or in a later segment.
@@ -161,27 +173,29 @@ impl Segment {
         self.window.clear();
         self.length = 0;
         match (self.probe(out)?, next_segment) {
-            (Probe::Frame(head), _) => Ok(Found::Frame(head)),
-            (Probe::End, None) if settled < self.next => Ok(Found::End),
-            (Probe::End, Some(first)) if first == self.next => Ok(Found::Next),
-            (Probe::End, None) => Err(self.damage(&format!(
+            (SegmentProbe::Frame(head), _) => Ok(SegmentReadResult::Frame(head)),
+            (SegmentProbe::End, None) if settled < self.next => Ok(SegmentReadResult::End),
+            (SegmentProbe::End, Some(first)) if first == self.next => Ok(SegmentReadResult::Next),
+            (SegmentProbe::End, None) => Err(self.damage(&format!(
                 "frames {} to {settled} are missing at its end",
                 self.next
             ))),
-            (Probe::End, Some(first)) => Err(self.discontinuity(disk, first)),
-            (Probe::Broken, None) if settled < self.next => self.classify_broken_frame(),
-            (Probe::Broken, _) => Err(self.damage(&format!("frame {} is damaged", self.next))),
+            (SegmentProbe::End, Some(first)) => Err(self.discontinuity(disk, first)),
+            (SegmentProbe::Broken, None) if settled < self.next => self.classify_broken_frame(),
+            (SegmentProbe::Broken, _) => {
+                Err(self.damage(&format!("frame {} is damaged", self.next)))
+            }
         }
     }
 
     /// Reads the frame at the current offset. If the frame is sound, moves past it. Checks the payload only if `out` is
     /// given.
-    fn probe(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<Probe> {
+    fn probe(&mut self, out: &mut Option<&mut Vec<u8>>) -> Result<SegmentProbe> {
         if self.at.saturating_add(FRAME as u64) > self.length {
             self.length = self.file_length()?;
         }
         if self.at == self.length {
-            return Ok(Probe::End);
+            return Ok(SegmentProbe::End);
         }
         if self.at > self.length {
             return Err(damaged(
@@ -191,14 +205,14 @@ impl Segment {
             ));
         }
         let Some(head) = self.head_at(self.at)? else {
-            return Ok(Probe::Broken);
+            return Ok(SegmentProbe::Broken);
         };
         let end = self.at + FRAME as u64 + u64::from(head.length);
         if end > self.length {
             self.length = self.file_length()?;
         }
         if end > self.length {
-            return Ok(Probe::Broken);
+            return Ok(SegmentProbe::Broken);
         }
         if head.sequence != self.next {
             return Err(self.damage(&format!(
@@ -211,12 +225,12 @@ impl Segment {
             let begin = (self.at - self.start) as usize + FRAME;
             let payload = self.window.get_mut(begin..begin + head.length as usize);
             if !payload.is_some_and(|payload| self.opener.open(&head, payload, out)) {
-                return Ok(Probe::Broken);
+                return Ok(SegmentProbe::Broken);
             }
         }
         self.at = end;
         self.next += 1;
-        Ok(Probe::Frame(head))
+        Ok(SegmentProbe::Frame(head))
     }
 
     fn file_length(&self) -> Result<u64> {
@@ -227,7 +241,7 @@ impl Segment {
 
     /// Classifies a broken frame at the end of the journal. If a later frame's head says that the broken frame was
     /// durable, this is damage. Otherwise it is a torn tail: a write that a crash cut short.
-    fn classify_broken_frame(&mut self) -> Result<Found> {
+    fn classify_broken_frame(&mut self) -> Result<SegmentReadResult> {
         let length = self.file_length()?;
         // Read the bytes from the file again: opening a frame has decrypted them in memory.
         self.window.clear();
@@ -241,11 +255,11 @@ impl Segment {
             }
             at += 1;
         }
-        Ok(Found::Torn(length.saturating_sub(self.at)))
+        Ok(SegmentReadResult::Torn(length.saturating_sub(self.at)))
     }
 
     /// Returns the error to report if the next segment begins at the frame `first` instead of the expected frame.
-    fn discontinuity(&self, disk: &dyn Disk, first: u64) -> Error {
+    fn discontinuity(&self, disk: &dyn JournalDisk, first: u64) -> Error {
         let next = self.next;
         if segments(disk).is_ok_and(|all| !all.contains(&self.head().first)) {
             return outrun(next);
@@ -327,14 +341,14 @@ fn read_head(
 
 /// Returns the head of the segment whose first frame is `first`, or `None` if the file ends within the head. Needs no
 /// key.
-pub(crate) fn head_of(disk: &dyn Disk, first: u64) -> Result<Option<SegmentHead>> {
+pub(crate) fn head_of(disk: &dyn JournalDisk, first: u64) -> Result<Option<SegmentHead>> {
     let name = segment_name(first);
     let file = disk.open(&name).map_err(|error| unreadable(&name, error))?;
     Ok(read_head(&*file, &name, first)?.map(|(head, _)| head))
 }
 
 /// Returns the first sequence of each segment, in ascending order.
-pub(crate) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
+pub(crate) fn segments(disk: &dyn JournalDisk) -> Result<Vec<u64>> {
     let names = disk.names().map_err(|error| unreadable("folder", error))?;
     let mut found: Vec<u64> = names
         .iter()
@@ -345,7 +359,7 @@ pub(crate) fn segments(disk: &dyn Disk) -> Result<Vec<u64>> {
 }
 
 /// Returns the size of the segment whose first frame is `first`, in bytes.
-pub(crate) fn segment_size(disk: &dyn Disk, first: u64) -> Result<u64> {
+pub(crate) fn segment_size(disk: &dyn JournalDisk, first: u64) -> Result<u64> {
     let name = segment_name(first);
     disk.open(&name)
         .and_then(|file| file.length())
@@ -353,7 +367,7 @@ pub(crate) fn segment_size(disk: &dyn Disk, first: u64) -> Result<u64> {
 }
 
 /// Removes the segment whose first frame is `first`, durably.
-pub(crate) fn remove_segment(disk: &dyn Disk, first: u64) -> Result<()> {
+pub(crate) fn remove_segment(disk: &dyn JournalDisk, first: u64) -> Result<()> {
     let name = segment_name(first);
     disk.remove(&name)
         .and_then(|()| disk.sync_names())

@@ -2,52 +2,56 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table};
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
+};
 use proptest::prelude::*;
 
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::format::segment_name;
 use crate::segment::segments;
 use crate::*;
 
 pub(crate) const LINEAGE: &str = "state pg/7/1/s";
 
-pub(crate) fn key(number: u8) -> Key {
-    Key::new(&[number; KEY])
+pub(crate) fn key(number: u8) -> JournalKey {
+    JournalKey::new(&[number; KEY])
 }
 
 /// Returns keys with the numbers 7 and 8, which read older segments. New segments are encrypted with key `current`, if
 /// any.
-pub(crate) fn keys(current: Option<u8>) -> Keys {
+pub(crate) fn keys(current: Option<u8>) -> JournalKeyring {
     current
-        .map_or_else(Keys::default, |number| Keys::new(key(number)))
+        .map_or_else(JournalKeyring::default, |number| {
+            JournalKeyring::new(key(number))
+        })
         .with_old(key(7))
         .with_old(key(8))
 }
 
 /// Returns settings for small segments. The salts are counted, so that every run of a test makes the same bytes.
-pub(crate) fn options(segment_bytes: u64, current: Option<u8>) -> Options {
+pub(crate) fn options(segment_bytes: u64, current: Option<u8>) -> JournalOptions {
     let mut count = 0;
     let salt = move || {
         count += 1;
         [count; 16]
     };
-    Options {
+    JournalOptions {
         segment_bytes,
         keys: keys(current),
-        pack: Pack::Always,
+        pack: Compression::Always,
         salt: Box::new(salt),
-        ..Options::new(LINEAGE)
+        ..JournalOptions::new(LINEAGE)
     }
 }
 
-pub(crate) fn disk(faulty: &Faulty) -> Arc<dyn Disk> {
+pub(crate) fn disk(faulty: &FaultyDisk) -> Arc<dyn JournalDisk> {
     Arc::new(faulty.clone())
 }
 
-pub(crate) fn open(faulty: &Faulty, options: Options) -> Writer {
-    Writer::open(disk(faulty), options).unwrap().0
+pub(crate) fn open(faulty: &FaultyDisk, options: JournalOptions) -> JournalWriter {
+    JournalWriter::open(disk(faulty), options).unwrap().0
 }
 
 /// Returns the partition that most tests use.
@@ -60,16 +64,16 @@ pub(crate) fn place(number: u32) -> Position {
 }
 
 /// Returns a batch with one change, which leads from the position `number` to the next one.
-pub(crate) fn one(number: u32) -> Batch {
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), place(number), Steps::Ordinal);
-    let table = batch.table(&Arc::new(Table {
+pub(crate) fn one(number: u32) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), place(number), PositionStepping::Ordinal);
+    let table = batch.table(&Arc::new(SourceTable {
         name: "public.t0".into(),
         shape: vec![0; 3],
     }));
     let key = format!("key {number}");
     batch.push(
-        Op::Put,
+        ChangeOp::Put,
         false,
         table,
         key.as_bytes(),
@@ -88,17 +92,17 @@ pub(crate) fn put(
     key: &[u8],
     body: &[u8],
     at: i64,
-) -> Batch {
-    let mut batch = Batch::unpooled();
-    batch.begin(partition, base, Steps::Ordinal);
+) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(partition, base, PositionStepping::Ordinal);
     let table = batch.table(&Arc::default());
-    batch.push(Op::Put, false, table, key, body, at);
+    batch.push(ChangeOp::Put, false, table, key, body, at);
     batch.resume_at(place(upto));
     batch
 }
 
 /// Returns everything that `batch` holds as text, to compare batches.
-pub(crate) fn seen(batch: &Batch) -> Vec<String> {
+pub(crate) fn seen(batch: &ChangeBatch) -> Vec<String> {
     let mut out = vec![format!(
         "{} {} {:?} {:?}",
         batch.partition,
@@ -114,38 +118,38 @@ pub(crate) fn seen(batch: &Batch) -> Vec<String> {
 }
 
 /// Everything that a reader returned, and how it ended.
-pub(crate) type Everything = (Vec<Vec<String>>, Result<Fetched, Error>);
+pub(crate) type Everything = (Vec<Vec<String>>, Result<ReadOutcome, Error>);
 
-pub(crate) fn all(faulty: &Faulty) -> Everything {
-    rest(Reader::at_beginning(disk(faulty), keys(None)).unwrap())
+pub(crate) fn all(faulty: &FaultyDisk) -> Everything {
+    rest(JournalReader::at_beginning(disk(faulty), keys(None)).unwrap())
 }
 
-pub(crate) fn rest(mut reader: Reader) -> Everything {
+pub(crate) fn rest(mut reader: JournalReader) -> Everything {
     let mut out = Vec::new();
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX) {
-            Ok(Fetched::Run) => out.push(seen(&batch)),
-            Ok(Fetched::Page(snapshot)) => {
+            Ok(ReadOutcome::Run) => out.push(seen(&batch)),
+            Ok(ReadOutcome::Page(snapshot)) => {
                 let mut page = seen(&batch);
                 page.insert(0, format!("page of {snapshot}"));
                 out.push(page);
             }
-            Ok(Fetched::Note(note)) => out.push(vec![format!("{note:?}")]),
+            Ok(ReadOutcome::Note(note)) => out.push(vec![format!("{note:?}")]),
             end => return (out, end),
         }
     }
 }
 
 /// Reads a whole journal, up to the frame `through`, and returns what is wrong with it.
-pub(crate) fn verify(faulty: &Faulty, through: u64) -> Verified {
+pub(crate) fn verify(faulty: &FaultyDisk, through: u64) -> JournalVerifyReport {
     inspect::verify_through(&disk(faulty), &keys(None), through, false).unwrap()
 }
 
 /// Appends `count` batches of one change each to the end of the journal, and returns them as text. Each is durable
 /// before the next.
-pub(crate) fn simple(faulty: &Faulty, count: u32, options: Options) -> Vec<Vec<String>> {
-    let (writer, found) = Writer::open(disk(faulty), options).unwrap();
+pub(crate) fn simple(faulty: &FaultyDisk, count: u32, options: JournalOptions) -> Vec<Vec<String>> {
+    let (writer, found) = JournalWriter::open(disk(faulty), options).unwrap();
     let from = found
         .reached
         .get(&partition())
@@ -185,18 +189,23 @@ pub(crate) fn plans() -> impl Strategy<Value = Plan> {
 }
 
 /// Builds the batch that `plan` describes. The positions of its marks count on from `number`.
-pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> Batch {
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), place(*number), Steps::Ordinal);
+pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), place(*number), PositionStepping::Ordinal);
     let name = |n: u8| {
-        Arc::new(Table {
+        Arc::new(SourceTable {
             name: format!("public.t{n}"),
             shape: vec![n; 3],
         })
     };
     let tables: Vec<_> = (0..3).map(name).collect();
     for (op, fresh, table, key, body, from, at, marked) in plan {
-        let op = [Op::Put, Op::Patch, Op::Delete, Op::Clear][usize::from(*op)];
+        let op = [
+            ChangeOp::Put,
+            ChangeOp::Patch,
+            ChangeOp::Delete,
+            ChangeOp::Clear,
+        ][usize::from(*op)];
         let table = batch.table(&tables[usize::from(*table)]);
         batch.push_moved(op, *fresh, table, key, body, from.as_deref(), *at);
         if *marked {
@@ -211,7 +220,7 @@ pub(crate) fn batch_of(plan: &Plan, number: &mut u32) -> Batch {
 
 #[test]
 fn one_fsync_makes_all_waiting_frames_durable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&one(0), 0).unwrap();
     writer.commit().unwrap();
@@ -233,7 +242,7 @@ fn one_fsync_makes_all_waiting_frames_durable() {
 /// Twenty threads wait until their changes are durable, while the first one is blocked at the disk.
 #[test]
 fn waiting_threads_share_the_next_fsync() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     let batch = |name: u32| {
         put(
@@ -275,17 +284,17 @@ fn waiting_threads_share_the_next_fsync() {
         "one fsync for the first thread, and one for all others"
     );
     let (read, end) = all(&faulty);
-    assert_eq!((read.len(), end.unwrap()), (21, Fetched::End));
+    assert_eq!((read.len(), end.unwrap()), (21, ReadOutcome::End));
 }
 
 #[test]
 fn append_is_refused_when_too_much_is_waiting() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(
         &faulty,
-        Options {
+        JournalOptions {
             waiting_bytes: 2000,
-            pack: Pack::Never,
+            pack: Compression::Never,
             ..options(1 << 20, None)
         },
     );
@@ -296,7 +305,7 @@ fn append_is_refused_when_too_much_is_waiting() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), Fault::Transient);
+    assert_eq!(error.fault(), ErrorKind::Transient);
     assert!((5..40).contains(&number), "{number}");
     assert_eq!(
         writer.reached().get(&partition()),
@@ -311,23 +320,23 @@ fn append_is_refused_when_too_much_is_waiting() {
 
 #[test]
 fn reader_beside_the_writer_sees_only_durable_data() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(700, Some(8)));
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     for number in 0..30 {
         let batch = one(number);
         let sequence = writer.append(&batch, 0).unwrap();
-        let mut given = Batch::unpooled();
+        let mut given = ChangeBatch::unpooled();
         assert_eq!(
             reader
                 .next(&mut given, usize::MAX, writer.durable())
                 .unwrap(),
-            Fetched::End
+            ReadOutcome::End
         );
         assert_eq!(reader.needs(), sequence);
         writer.commit().unwrap();
         assert_eq!(
-            Reader::settled(&faulty),
+            JournalReader::settled(&faulty),
             writer.durable(),
             "another process sees the same durable end"
         );
@@ -335,7 +344,7 @@ fn reader_beside_the_writer_sees_only_durable_data() {
             reader
                 .next(&mut given, usize::MAX, writer.durable())
                 .unwrap(),
-            Fetched::Run
+            ReadOutcome::Run
         );
         assert_eq!(seen(&given), seen(&batch));
     }
@@ -344,7 +353,7 @@ fn reader_beside_the_writer_sees_only_durable_data() {
 
 #[test]
 fn repeated_changes_are_written_once() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     let mut number = 0;
     let plan: Plan = (0..4)
@@ -364,35 +373,39 @@ fn repeated_changes_are_written_once() {
 
 #[test]
 fn change_after_the_end_of_its_partition_is_refused() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), Position::Start, Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), Position::Start, PositionStepping::Ordinal);
     batch.resume_at(Position::End);
     let table = batch.table(&Arc::default());
-    batch.push(Op::Put, false, table, b"k", b"", 0);
-    assert_eq!(writer.append(&batch, 0).unwrap_err().fault(), Fault::Bug);
+    batch.push(ChangeOp::Put, false, table, b"k", b"", 0);
+    assert_eq!(
+        writer.append(&batch, 0).unwrap_err().fault(),
+        ErrorKind::Bug
+    );
     assert_eq!(writer.reached(), Checkpoint::default());
 }
 
 #[test]
 fn other_lineage_missing_key_and_other_format_are_refused() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     simple(&faulty, 1, options(1 << 20, Some(7)));
-    let refused = |options: Options| Writer::open(disk(&faulty), options).err().unwrap();
-    let other = refused(Options {
+    let refused =
+        |options: JournalOptions| JournalWriter::open(disk(&faulty), options).err().unwrap();
+    let other = refused(JournalOptions {
         lineage: "state pg/8/1/s".into(),
         ..options(1, None)
     });
-    assert_eq!(other.fault(), Fault::Config);
+    assert_eq!(other.fault(), ErrorKind::Config);
     assert!(
         other
             .to_string()
             .contains("pg/7/1/s, not of state pg/8/1/s"),
         "{other}"
     );
-    let missing = refused(Options {
-        keys: Keys::new(key(8)),
+    let missing = refused(JournalOptions {
+        keys: JournalKeyring::new(key(8)),
         ..options(1, None)
     });
     assert!(
@@ -408,7 +421,7 @@ fn other_lineage_missing_key_and_other_format_are_refused() {
     faulty.put(&segment_name(1), bytes);
     let version = refused(options(1, None));
     assert!(
-        version.fault() == Fault::Config && version.to_string().contains("format 2"),
+        version.fault() == ErrorKind::Config && version.to_string().contains("format 2"),
         "{version}"
     );
 }
@@ -416,12 +429,12 @@ fn other_lineage_missing_key_and_other_format_are_refused() {
 #[test]
 fn encrypted_segment_reveals_no_row_key_or_body() {
     for (current, visible) in [(None, true), (Some(7), false)] {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         simple(
             &faulty,
             3,
-            Options {
-                pack: Pack::Never,
+            JournalOptions {
+                pack: Compression::Never,
                 ..options(1 << 20, current)
             },
         );
@@ -444,7 +457,7 @@ fn encrypted_segment_reveals_no_row_key_or_body() {
 
 #[test]
 fn new_key_starts_a_segment_and_old_ones_stay_readable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     let mut wrote = Vec::new();
     for (number, current) in [(0, None), (1, Some(7)), (2, Some(8)), (3, Some(8))] {
@@ -469,27 +482,29 @@ fn new_key_starts_a_segment_and_old_ones_stay_readable() {
         ]
     );
     assert_eq!(all(&faulty).0, wrote);
-    let reader = Reader::at_beginning(disk(&faulty), Keys::default().with_old(key(8))).unwrap();
+    let reader =
+        JournalReader::at_beginning(disk(&faulty), JournalKeyring::default().with_old(key(8)))
+            .unwrap();
     let (read, end) = rest(reader);
     assert_eq!(
         (read.len(), end.unwrap_err().fault()),
-        (1, Fault::Config),
+        (1, ErrorKind::Config),
         "the second segment needs key 7"
     );
 }
 
 #[test]
 fn each_segment_is_encrypted_under_its_own_key() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     // Write the same frames twice, with the same sequences, as after a damaged end was removed. The salts are random.
-    let random = || Options {
-        salt: Options::new("").salt,
-        pack: Pack::Never,
+    let random = || JournalOptions {
+        salt: JournalOptions::new("").salt,
+        pack: Compression::Never,
         ..options(1 << 20, Some(7))
     };
     simple(&faulty, 2, random());
     let first = faulty.bytes(&segment_name(1));
-    let again = Faulty::default();
+    let again = FaultyDisk::default();
     simple(&again, 2, random());
     let second = again.bytes(&segment_name(1));
     assert_eq!(first.len(), second.len());
@@ -503,14 +518,18 @@ fn each_segment_is_encrypted_under_its_own_key() {
 
 #[test]
 fn large_batch_is_written_in_frames_and_read_in_pieces() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 30, None));
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::Start,
+        PositionStepping::Ordinal,
+    );
     let table = batch.table(&Arc::default());
     for number in 0..5000u32 {
         batch.push(
-            Op::Put,
+            ChangeOp::Put,
             true,
             table,
             &number.to_be_bytes(),
@@ -529,10 +548,10 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
         "these bodies pack well"
     );
     for fill in [0, 3000, 100_000, usize::MAX] {
-        let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+        let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
         let (mut rows, mut points, mut base) = (Vec::new(), Vec::new(), Position::Start);
-        let mut piece = Batch::unpooled();
-        while reader.next(&mut piece, fill, u64::MAX).unwrap() == Fetched::Run {
+        let mut piece = ChangeBatch::unpooled();
+        while reader.next(&mut piece, fill, u64::MAX).unwrap() == ReadOutcome::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
             assert!(piece.bytes() <= fill.saturating_add(1004));
             base = if piece.is_open() {
@@ -542,7 +561,7 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
             };
             rows.extend(seen(&piece).split_off(1));
             points.extend(piece.resume_points().iter().map(|point| point.upto.clone()));
-            piece = Batch::unpooled();
+            piece = ChangeBatch::unpooled();
         }
         assert!(rows == seen(&batch)[1..], "fill {fill}");
         assert_eq!(
@@ -558,48 +577,48 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
 
 #[test]
 fn frames_are_packed_only_if_that_delays_nothing() {
-    let sizes = |pack: Pack, rows: usize| {
-        let faulty = Faulty::default();
+    let sizes = |pack: Compression, rows: usize| {
+        let faulty = FaultyDisk::default();
         let writer = open(
             &faulty,
-            Options {
+            JournalOptions {
                 pack,
                 frame_bytes: 4096,
                 ..options(1 << 20, None)
             },
         );
-        let mut batch = Batch::unpooled();
-        batch.begin(&partition(), place(0), Steps::Ordinal);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(&partition(), place(0), PositionStepping::Ordinal);
         let table = batch.table(&Arc::default());
         for _ in 0..rows {
-            batch.push(Op::Put, false, table, b"k", &[b'x'; 1000], 0);
+            batch.push(ChangeOp::Put, false, table, b"k", &[b'x'; 1000], 0);
         }
         batch.resume_at(place(1));
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
         faulty.bytes(&segment_name(1)).len()
     };
-    assert!(sizes(Pack::Never, 2) > 2000);
+    assert!(sizes(Compression::Never, 2) > 2000);
     assert!(
-        sizes(Pack::WherePays, 2) < 600,
+        sizes(Compression::WherePays, 2) < 600,
         "a frame that is not full is packed, which delays nothing"
     );
     assert!(
-        sizes(Pack::WherePays, 40) > 36_000,
+        sizes(Compression::WherePays, 40) > 36_000,
         "full frames follow each other while the disk is idle, so they are not packed"
     );
-    assert!(sizes(Pack::Always, 40) < 3000);
+    assert!(sizes(Compression::Always, 40) < 3000);
 }
 
 #[test]
 fn buffer_of_a_large_change_is_freed() {
     const LARGE: usize = 20 << 20;
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(
         &faulty,
-        Options {
+        JournalOptions {
             waiting_bytes: 1 << 20,
-            pack: Pack::Never,
+            pack: Compression::Never,
             ..options(1 << 30, Some(7))
         },
     );
@@ -625,20 +644,20 @@ fn buffer_of_a_large_change_is_freed() {
         + front.records.capacity()
         + front.waiting.bytes.capacity();
     assert!(held < 5 << 20, "{held}");
-    let held = |reader: &Reader| {
+    let held = |reader: &JournalReader| {
         reader.records.capacity()
             + reader
                 .segment
                 .as_ref()
                 .map_or(0, |segment| segment.window.capacity())
     };
-    let mut reader = Reader::at_beginning(disk(&faulty), keys(None)).unwrap();
+    let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
     for number in 0..4 {
         assert_eq!(
             reader
-                .next(&mut Batch::unpooled(), 1 << 20, u64::MAX)
+                .next(&mut ChangeBatch::unpooled(), 1 << 20, u64::MAX)
                 .unwrap(),
-            Fetched::Run
+            ReadOutcome::Run
         );
         assert_eq!(
             held(&reader) > LARGE,
@@ -657,10 +676,10 @@ fn reader_stays_correct_beside_an_active_writer() {
     const BATCHES: u32 = 600;
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("journal");
-    let folder: Arc<dyn Disk> = Arc::new(Folder::own(&path).unwrap());
-    let (writer, _) = Writer::open(folder, options(2000, Some(7))).unwrap();
-    let cursor = |sequence| Cursor::new("reader", sequence, 0);
-    cursor(1).write(&Folder::at(&path)).unwrap();
+    let folder: Arc<dyn JournalDisk> = Arc::new(LocalDisk::own(&path).unwrap());
+    let (writer, _) = JournalWriter::open(folder, options(2000, Some(7))).unwrap();
+    let cursor = |sequence| ReaderCursor::new("reader", sequence, 0);
+    cursor(1).write(&LocalDisk::at(&path)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in 0..BATCHES {
@@ -671,10 +690,10 @@ fn reader_stays_correct_beside_an_active_writer() {
                 if number % 50 == 49 {
                     writer
                         .retain(
-                            &Retention {
+                            &JournalRetention {
                                 bytes: 0,
                                 age: i64::MAX,
-                                outrun: Eviction::Nothing,
+                                outrun: EvictionPolicy::Nothing,
                             },
                             0,
                         )
@@ -684,52 +703,53 @@ fn reader_stays_correct_beside_an_active_writer() {
             writer.commit().unwrap();
         });
         // Read the journal as another process does.
-        let disk: Arc<dyn Disk> = Arc::new(Folder::at(&path));
-        let mut reader = Reader::at_sequence(Arc::clone(&disk), keys(None), 1).unwrap();
+        let disk: Arc<dyn JournalDisk> = Arc::new(LocalDisk::at(&path));
+        let mut reader = JournalReader::at_sequence(Arc::clone(&disk), keys(None), 1).unwrap();
         let mut number = 0;
         while number < BATCHES {
-            let mut batch = Batch::unpooled();
-            let settled = Some(Reader::settled(&*disk)).filter(|sequence| *sequence != u64::MAX);
+            let mut batch = ChangeBatch::unpooled();
+            let settled =
+                Some(JournalReader::settled(&*disk)).filter(|sequence| *sequence != u64::MAX);
             match reader
                 .next(&mut batch, usize::MAX, settled.unwrap_or(0))
                 .unwrap()
             {
-                Fetched::Run => {
+                ReadOutcome::Run => {
                     assert_eq!(seen(&batch), seen(&one(number)));
                     number += 1;
                     if number % 70 == 0 {
                         cursor(reader.needs()).write(&*disk).unwrap();
                     }
                 }
-                given => assert_eq!(given, Fetched::End),
+                given => assert_eq!(given, ReadOutcome::End),
             }
         }
     });
     assert!(
-        Reader::at_sequence(Arc::new(Folder::at(&path)), keys(None), 1).is_err(),
+        JournalReader::at_sequence(Arc::new(LocalDisk::at(&path)), keys(None), 1).is_err(),
         "retention must have removed the beginning"
     );
 }
 
 #[test]
 fn closing_makes_the_mark_durable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&one(0), 0).unwrap();
     assert_eq!(writer.close().unwrap(), 1);
     faulty.power_loss(|_| 0);
-    assert_eq!(Reader::settled(&faulty), 1);
+    assert_eq!(JournalReader::settled(&faulty), 1);
 }
 
 #[test]
 fn a_released_folder_has_room_for_another_writer_and_only_reads() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("journal");
-    let first = Folder::own(&path).unwrap();
+    let first = LocalDisk::own(&path).unwrap();
     first.create("a").unwrap();
     first.release();
 
-    let _second = Folder::own(&path).unwrap();
+    let _second = LocalDisk::own(&path).unwrap();
     assert!(first.open("a").unwrap().write(0, b"x").is_err());
     assert!(
         first.create("b").is_err() && first.rename("a", "b").is_err() && first.remove("a").is_err()
@@ -746,41 +766,41 @@ fn folder_is_private_and_has_one_writer() {
     let allow = |path: &std::path::Path, mode| {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     };
-    let folder: Arc<dyn Disk> = Arc::new(Folder::own(&path).unwrap());
-    let second = Folder::own(&path).err().unwrap();
-    assert_eq!(second.fault(), Fault::Config);
+    let folder: Arc<dyn JournalDisk> = Arc::new(LocalDisk::own(&path).unwrap());
+    let second = LocalDisk::own(&path).err().unwrap();
+    assert_eq!(second.fault(), ErrorKind::Config);
     assert!(
         second.to_string().contains("another process writes there"),
         "{second}"
     );
-    let (writer, _) = Writer::open(Arc::clone(&folder), options(700, None)).unwrap();
+    let (writer, _) = JournalWriter::open(Arc::clone(&folder), options(700, None)).unwrap();
     let mut wrote = Vec::new();
     for number in 0..20 {
         writer.append(&one(number), 0).unwrap();
         writer.commit().unwrap();
         wrote.push(seen(&one(number)));
     }
-    Cursor::new("a/b", 1, 0).write(&*folder).unwrap();
+    ReaderCursor::new("a/b", 1, 0).write(&*folder).unwrap();
     assert_eq!(mode(&path), 0o700);
     for entry in std::fs::read_dir(&path).unwrap() {
         assert_eq!(mode(&entry.unwrap().path()), 0o600);
     }
-    let reader = Reader::at_beginning(Arc::new(Folder::at(&path)), keys(None)).unwrap();
+    let reader = JournalReader::at_beginning(Arc::new(LocalDisk::at(&path)), keys(None)).unwrap();
     assert_eq!(rest(reader).0, wrote);
     drop((writer, folder));
     // A file that other users can read is refused, and the error says what to do.
     let first = path.join(segment_name(1));
     allow(&first, 0o640);
-    let error = Folder::own(&path).err().unwrap();
+    let error = LocalDisk::own(&path).err().unwrap();
     assert!(
         error.to_string().contains("chmod 600") && error.to_string().contains(&segment_name(1)),
         "{error}"
     );
     allow(&first, 0o600);
     allow(&path, 0o750);
-    let error = Folder::own(&path).err().unwrap();
+    let error = LocalDisk::own(&path).err().unwrap();
     assert!(
-        error.fault() == Fault::Config && error.to_string().contains("chmod 700"),
+        error.fault() == ErrorKind::Config && error.to_string().contains("chmod 700"),
         "{error}"
     );
     assert_eq!(
@@ -789,7 +809,7 @@ fn folder_is_private_and_has_one_writer() {
         "driftless changes no mode by itself: the folder may be the wrong one"
     );
     allow(&path, 0o700);
-    Folder::own(&path).unwrap();
+    LocalDisk::own(&path).unwrap();
 }
 
 proptest! {
@@ -798,8 +818,8 @@ proptest! {
         plans in proptest::collection::vec((plans(), any::<bool>(), any::<bool>()), 0..12),
         segment_bytes in 200u64..3000, current in proptest::option::of(7u8..9), frame_bytes in 1usize..400,
     ) {
-        let faulty = Faulty::default();
-        let options = || Options { frame_bytes, ..options(segment_bytes, current) };
+        let faulty = FaultyDisk::default();
+        let options = || JournalOptions { frame_bytes, ..options(segment_bytes, current) };
         let mut writer = open(&faulty, options());
         let (mut number, mut wrote) = (0, Vec::new());
         for (plan, commits, reopens) in &plans {
@@ -816,7 +836,7 @@ proptest! {
         }
         writer.commit().unwrap();
         let (read, end) = all(&faulty);
-        prop_assert_eq!(end.unwrap(), Fetched::End);
+        prop_assert_eq!(end.unwrap(), ReadOutcome::End);
         let rows: Vec<_> = read.into_iter().flat_map(|mut run| run.split_off(1)).collect();
         prop_assert_eq!(rows, wrote);
         prop_assert_eq!(verify(&faulty, u64::MAX).damage, Vec::<String>::new());

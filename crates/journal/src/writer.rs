@@ -1,6 +1,6 @@
 //! Appends to a journal. Many callers may append at once, and one fsync makes all waiting data durable.
 //!
-//! Invariant: every frame up to [`Writer::durable`] survives a power loss. To make its data durable, a caller writes to
+//! Invariant: every frame up to [`JournalWriter::durable`] survives a power loss. To make its data durable, a caller writes to
 //! the disk itself, or waits for the caller that is writing. Callers can append during a write, and the next write
 //! includes all of that data (group commit). A newly opened writer begins a new segment, and continues the journal's
 //! sequence numbers. The functions block: do not call them from an async task. They start no thread and read no clock.
@@ -9,41 +9,44 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, UnixMicros};
 
-use crate::back::Back;
-use crate::codec::Snapshot;
-use crate::files::Disk;
-use crate::front::Front;
-use crate::options::Options;
-use crate::records::Note;
-use crate::recover::{Recovered, recover};
+use crate::back::SegmentWriter;
+use crate::codec::JournalSnapshot;
+use crate::files::JournalDisk;
+use crate::front::WriteBuffer;
+use crate::options::JournalOptions;
+use crate::records::JournalNote;
+use crate::recover::{RecoveredJournal, recover};
 
 /// The writer of a journal. Cheap to clone; all clones share one writer. When the last clone is dropped, uncommitted
 /// data is lost.
 #[derive(Clone)]
-pub struct Writer(Arc<WriterState>);
+pub struct JournalWriter(Arc<WriterState>);
 
 /// Lock order: a caller that holds `back` may lock `front`, but never the other way round.
 struct WriterState {
-    front: Mutex<Front>,
-    back: Mutex<Back>,
+    front: Mutex<WriteBuffer>,
+    back: Mutex<SegmentWriter>,
     durable: AtomicU64,
 }
 
-impl Writer {
+impl JournalWriter {
     /// Opens a journal, or begins one in an empty folder. Makes the last writes durable, cuts off a write that a crash
     /// left incomplete, and returns what it found.
     ///
     /// # Errors
     /// Config, when the folder has another lineage, a key is missing, or the disk fails; Transient, when the disk is
     /// full; Corrupt, when the newest segment is damaged, or durable frames are missing at the end.
-    pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<(Self, Recovered)> {
+    pub fn open(
+        disk: Arc<dyn JournalDisk>,
+        options: JournalOptions,
+    ) -> Result<(Self, RecoveredJournal)> {
         let (found, state, salt) = recover(&disk, &options)?;
-        let back = Back::new(disk, options.waiting_bytes);
+        let back = SegmentWriter::new(disk, options.waiting_bytes);
         let shared = WriterState {
             durable: AtomicU64::new(found.last),
-            front: Mutex::new(Front::new(options, found.last, salt, state)),
+            front: Mutex::new(WriteBuffer::new(options, found.last, salt, state)),
             back: Mutex::new(back),
         };
         Ok((Self(Arc::new(shared)), found))
@@ -76,18 +79,18 @@ impl Writer {
     }
 
     /// Returns the complete snapshots, oldest first. Retention may have removed parts of them.
-    pub fn snapshots(&self) -> Vec<Snapshot> {
+    pub fn snapshots(&self) -> Vec<JournalSnapshot> {
         self.front().state.whole().copied().collect()
     }
 
     /// Appends the part of a tail's `batch` that is not in the journal yet. That part is durable once
-    /// [`Writer::durable`] reaches the returned sequence.
+    /// [`JournalWriter::durable`] reaches the returned sequence.
     ///
     /// # Errors
-    /// Transient, when the write buffer is full: nothing was appended; call [`Writer::commit`], then try again.
+    /// Transient, when the write buffer is full: nothing was appended; call [`JournalWriter::commit`], then try again.
     /// PositionLost, when the batch begins after the position that its partition has reached, so that changes are
-    /// missing: see [`Writer::gap`]. Rejected, for a change that fits into no frame. Config, after the disk failed.
-    pub fn append(&self, batch: &Batch, now: Micros) -> Result<u64> {
+    /// missing: see [`JournalWriter::gap`]. Rejected, for a change that fits into no frame. Config, after the disk failed.
+    pub fn append(&self, batch: &ChangeBatch, now: UnixMicros) -> Result<u64> {
         self.front().batch(batch, now)
     }
 
@@ -95,11 +98,11 @@ impl Writer {
     ///
     /// # Errors
     /// Transient, when the write buffer is full; Config, after the disk failed.
-    pub(crate) fn begin_snapshot(&self, head: &Checkpoint, now: Micros) -> Result<u64> {
+    pub(crate) fn begin_snapshot(&self, head: &Checkpoint, now: UnixMicros) -> Result<u64> {
         let mut front = self.front();
         let snapshot = front.state.last_snapshot + 1;
         front.note(
-            &Note::Began {
+            &JournalNote::Began {
                 snapshot,
                 at: now,
                 head: head.clone(),
@@ -112,8 +115,13 @@ impl Writer {
     /// Appends `batch`, which a scan has filled, as a page of `snapshot`.
     ///
     /// # Errors
-    /// As [`Writer::append`]. Also Transient, when this snapshot was given up: begin another one.
-    pub(crate) fn append_page(&self, snapshot: u64, batch: &Batch, now: Micros) -> Result<u64> {
+    /// As [`JournalWriter::append`]. Also Transient, when this snapshot was given up: begin another one.
+    pub(crate) fn append_page(
+        &self,
+        snapshot: u64,
+        batch: &ChangeBatch,
+        now: UnixMicros,
+    ) -> Result<u64> {
         self.front().page(snapshot, batch, now)
     }
 
@@ -121,13 +129,13 @@ impl Writer {
     /// `whole` is false, the writer abandons the snapshot.
     ///
     /// # Errors
-    /// As [`Writer::append_page`]. Also Transient, when the journal has not reached `head` yet.
+    /// As [`JournalWriter::append_page`]. Also Transient, when the journal has not reached `head` yet.
     pub(crate) fn end_snapshot(
         &self,
         snapshot: u64,
         head: &Checkpoint,
         whole: bool,
-        now: Micros,
+        now: UnixMicros,
     ) -> Result<u64> {
         let mut front = self.front();
         front.require_open_snapshot(snapshot)?;
@@ -137,7 +145,7 @@ impl Writer {
             return Err(Error::transient(text));
         }
         front.note(
-            &Note::Ended {
+            &JournalNote::Ended {
                 snapshot,
                 at: now,
                 whole,
@@ -158,11 +166,11 @@ impl Writer {
     ///
     /// # Errors
     /// Transient, when the write buffer is full; Config, after the disk failed.
-    pub fn gap(&self, partitions: &[PartitionId], why: &str, now: Micros) -> Result<u64> {
+    pub fn gap(&self, partitions: &[PartitionId], why: &str, now: UnixMicros) -> Result<u64> {
         let mut front = self.front();
         let lost = positions(&front, partitions);
         front.note(
-            &Note::Gap {
+            &JournalNote::Gap {
                 at: now,
                 why: why.to_owned(),
                 lost,
@@ -174,36 +182,37 @@ impl Writer {
     /// Records that the journal continues `at` the same positions after its last gap, `without` some tables.
     ///
     /// # Errors
-    /// As [`Writer::gap`].
+    /// As [`JournalWriter::gap`].
     pub(crate) fn continued(
         &self,
         at: Checkpoint,
         without: Vec<String>,
-        now: Micros,
+        now: UnixMicros,
     ) -> Result<u64> {
-        self.front().note(&Note::Continued { at, without }, now)
+        self.front()
+            .note(&JournalNote::Continued { at, without }, now)
     }
 
     /// Records that the journal stops tracking these `partitions`, which have ended.
     ///
     /// # Errors
     /// Transient, when the write buffer is full; Config, after the disk failed.
-    pub fn forget(&self, partitions: &[PartitionId], now: Micros) -> Result<u64> {
+    pub fn forget(&self, partitions: &[PartitionId], now: UnixMicros) -> Result<u64> {
         let mut front = self.front();
         let positions = positions(&front, partitions);
-        front.note(&Note::Forgot(positions), now)
+        front.note(&JournalNote::Forgot(positions), now)
     }
 
     /// Records that the source may discard its history up to `upto`. Readers must accept this record of
     /// the format, but the product does not write it.
     #[cfg(test)]
-    pub(crate) fn released(&self, upto: &Checkpoint, now: Micros) -> Result<u64> {
-        self.front().note(&Note::Released(upto.clone()), now)
+    pub(crate) fn released(&self, upto: &Checkpoint, now: UnixMicros) -> Result<u64> {
+        self.front().note(&JournalNote::Released(upto.clone()), now)
     }
 
     /// Replaces the keys. The next record begins a new segment, which is encrypted with the current key of `keys`.
     #[cfg(test)]
-    pub(crate) fn use_keys(&self, keys: crate::Keys) -> Result<()> {
+    pub(crate) fn use_keys(&self, keys: crate::JournalKeyring) -> Result<()> {
         self.front().use_keys(keys)
     }
 
@@ -221,7 +230,7 @@ impl Writer {
     /// last durable sequence.
     ///
     /// # Errors
-    /// As [`Writer::commit`].
+    /// As [`JournalWriter::commit`].
     pub fn settle(&self, sequence: u64) -> Result<u64> {
         if self.durable() >= sequence {
             return Ok(self.durable());
@@ -238,7 +247,7 @@ impl Writer {
         Ok(self.durable())
     }
 
-    /// Moves all waiting frames into a group for [`Writer::put`] to write. Callers can append more in the meantime.
+    /// Moves all waiting frames into a group for [`JournalWriter::put`] to write. Callers can append more in the meantime.
     /// Does nothing while an earlier group is not durable. Returns the last sequence that is in a group or durable.
     pub fn take(&self) -> u64 {
         let mut back = self.back();
@@ -248,10 +257,10 @@ impl Writer {
             .map_or_else(|| self.durable(), |group| group.last)
     }
 
-    /// Writes and syncs exactly the frames that [`Writer::take`] collected. Returns the last durable sequence.
+    /// Writes and syncs exactly the frames that [`JournalWriter::take`] collected. Returns the last durable sequence.
     ///
     /// # Errors
-    /// As [`Writer::commit`].
+    /// As [`JournalWriter::commit`].
     pub fn put(&self) -> Result<u64> {
         self.write(&mut self.back())?;
         Ok(self.durable())
@@ -261,20 +270,20 @@ impl Writer {
     /// process can detect missing frames even after a power loss. Returns the last durable sequence.
     ///
     /// # Errors
-    /// As [`Writer::commit`].
+    /// As [`JournalWriter::commit`].
     pub fn close(&self) -> Result<u64> {
         let last = self.commit()?;
         self.back().close();
         Ok(last)
     }
 
-    fn fetch(&self, back: &mut Back) {
+    fn fetch(&self, back: &mut SegmentWriter) {
         if back.group.is_none() {
             back.group = self.front().take(&mut back.spare);
         }
     }
 
-    fn write(&self, back: &mut Back) -> Result<()> {
+    fn write(&self, back: &mut SegmentWriter) -> Result<()> {
         let written = back.write();
         if let Some(fault) = back.dead {
             self.front().die(
@@ -290,14 +299,14 @@ impl Writer {
         Ok(())
     }
 
-    pub(crate) fn front(&self) -> MutexGuard<'_, Front> {
+    pub(crate) fn front(&self) -> MutexGuard<'_, WriteBuffer> {
         self.0
             .front
             .lock()
             .expect("no thread may panic while the waiting frames are locked")
     }
 
-    pub(crate) fn back(&self) -> MutexGuard<'_, Back> {
+    pub(crate) fn back(&self) -> MutexGuard<'_, SegmentWriter> {
         self.0
             .back
             .lock()
@@ -305,7 +314,7 @@ impl Writer {
     }
 }
 
-fn positions(front: &Front, partitions: &[PartitionId]) -> Checkpoint {
+fn positions(front: &WriteBuffer, partitions: &[PartitionId]) -> Checkpoint {
     let reached = &front.state.reached;
     partitions
         .iter()

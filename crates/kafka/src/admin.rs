@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
 
 use crate::client::{
-    Context, {self},
+    ClientCallbacks, {self},
 };
 use crate::state::CaptureState;
-use crate::topic::Topic;
+use crate::topic::KafkaTopic;
 
 /// LIMIT: bytes of the largest record in a topic that driftless creates. Kafka's default of 1 MiB is too small for the
 /// largest items of etcd in JSON.
@@ -33,18 +33,21 @@ pub(crate) struct TopicConfig {
 }
 
 /// Creates topics and reads their settings.
-pub(crate) struct Admin<'t> {
-    topic: &'t Topic,
-    client: AdminClient<Context>,
+pub(crate) struct TopicAdmin<'t> {
+    topic: &'t KafkaTopic,
+    client: AdminClient<ClientCallbacks>,
     runtime: Handle,
 }
 
-impl<'t> Admin<'t> {
+impl<'t> TopicAdmin<'t> {
     /// Creates the admin client. Its methods block on `runtime` while they wait for the brokers.
-    pub(crate) fn new(topic: &'t Topic, runtime: Handle) -> Result<Self> {
+    pub(crate) fn new(topic: &'t KafkaTopic, runtime: Handle) -> Result<Self> {
         Ok(Self {
             topic,
-            client: topic.options.connection.client(&[], Context::new(()))?,
+            client: topic
+                .options
+                .connection
+                .client(&[], ClientCallbacks::new(()))?,
             runtime,
         })
     }
@@ -194,7 +197,7 @@ impl<'t> Admin<'t> {
 }
 
 /// Fails if the configured number of partitions has changed since the capture began.
-pub(crate) fn refuse_other_partitions(topic: &Topic, state: &CaptureState) -> Result<()> {
+pub(crate) fn refuse_other_partitions(topic: &KafkaTopic, state: &CaptureState) -> Result<()> {
     let (began, configured) = (state.ends.len(), usize::from(topic.options.partitions));
     if began == configured {
         return Ok(());
@@ -208,12 +211,12 @@ pub(crate) fn refuse_other_partitions(topic: &Topic, state: &CaptureState) -> Re
 }
 
 /// Returns a warning if the topic has more `partitions` than the capture uses.
-pub(crate) fn unused_partitions(topic: &Topic, partitions: usize) -> Option<Finding> {
+pub(crate) fn unused_partitions(topic: &KafkaTopic, partitions: usize) -> Option<CheckFinding> {
     let (name, used) = (&topic.options.topic, usize::from(topic.options.partitions));
     let what = format!(
         "topic {name} has {partitions} partitions, but its capture began with {used}; driftless leaves the new ones \
          empty, so that each key keeps its order"
     );
     (partitions > used)
-        .then(|| Finding::warning(what, "to use more partitions, capture into a new topic"))
+        .then(|| CheckFinding::warning(what, "to use more partitions, capture into a new topic"))
 }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use rusqlite::{Connection, OptionalExtension as _, Params, params};
 
-use crate::crypt::{Address, Key};
-use crate::format::{Effect, Header};
-use crate::state::{Serial, TableId};
+use crate::crypt::{RecordAddress, TopicKeys};
+use crate::format::{RecordEffect, RecordHeader};
+use crate::state::{RecordSerial, TableId};
 use crate::temporary::{self, fault};
 
 /// The transaction stays open, because only this connection reads the file.
@@ -22,15 +22,15 @@ const SCHEMA: &str =
     without rowid; create index is_covered on census (covered) where covered; begin";
 
 /// The stamp of each row, by the hash of its address.
-pub(crate) struct Census {
-    key: Arc<Key>,
+pub(crate) struct RowStampIndex {
+    key: Arc<TopicKeys>,
     file: Connection,
     /// The digest of each partition.
     pub(crate) digests: Vec<u64>,
 }
 
-impl Census {
-    pub(crate) fn new(key: Arc<Key>, partitions: u16, folder: &Path) -> Result<Self> {
+impl RowStampIndex {
+    pub(crate) fn new(key: Arc<TopicKeys>, partitions: u16, folder: &Path) -> Result<Self> {
         Ok(Self {
             key,
             file: temporary::create(folder, SCHEMA)?,
@@ -38,7 +38,7 @@ impl Census {
         })
     }
 
-    fn hash(&self, (partition, key): Address<'_>) -> [u8; 16] {
+    fn hash(&self, (partition, key): RecordAddress<'_>) -> [u8; 16] {
         self.key.hash(&[b"address", &partition.to_be_bytes(), key])
     }
 
@@ -53,9 +53,9 @@ impl Census {
     /// Notes the next record of the capture. Returns the digest of its partition after it.
     pub(crate) fn accept(
         &mut self,
-        at: Address<'_>,
-        serial: Serial,
-        header: &Header<'_>,
+        at: RecordAddress<'_>,
+        serial: RecordSerial,
+        header: &RecordHeader<'_>,
     ) -> Result<u64> {
         let address = self.hash(at);
         let mut query = self
@@ -67,7 +67,10 @@ impl Census {
             .optional()
             .map_err(fault)?
             .unwrap_or(0);
-        if matches!(header.effect, Effect::Delete | Effect::Tombstone) {
+        if matches!(
+            header.effect,
+            RecordEffect::Delete | RecordEffect::Tombstone
+        ) {
             self.execute("delete from census where address = ?1", [address])?;
         } else {
             let stamp = i64::from_be_bytes(self.key.hash(&[b"stamp", &address, &serial.bytes()]));
@@ -85,7 +88,11 @@ impl Census {
 
     /// Notes a rejected record. `replayed` is its header, if its seal is valid. Such a record counts even where no row
     /// is: once compaction has removed the newer records before it, its serial no longer gives it away.
-    pub(crate) fn reject(&self, at: Address<'_>, replayed: Option<Header<'_>>) -> Result<()> {
+    pub(crate) fn reject(
+        &self,
+        at: RecordAddress<'_>,
+        replayed: Option<RecordHeader<'_>>,
+    ) -> Result<()> {
         let address = self.hash(at);
         if let Some(header) = replayed {
             let values = params![address, header.table.cast_signed(), header.key];

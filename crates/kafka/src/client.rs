@@ -1,12 +1,12 @@
 //! Creates the clients of librdkafka, runs their blocking calls, and translates their errors.
 //!
 //! librdkafka reconnects by itself, so a call to a broker that cannot be reached only times out. The cause arrives
-//! separately, as an event. [`Context`] keeps the last such event for the error message.
+//! separately, as an event. [`ClientCallbacks`] keeps the last such event for the error message.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::source::Fut;
-use driftless_core::timing::Timing;
-use driftless_core::yaml::Secret;
+use driftless_core::source::BoxedFuture;
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::SecretString;
 use parking_lot::Mutex;
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::{BaseConsumer, ConsumerContext};
@@ -15,16 +15,16 @@ use rdkafka::{ClientConfig, ClientContext};
 
 /// How to reach a cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection {
+pub(crate) struct KafkaConnectionSettings {
     /// The addresses of some brokers, separated by commas.
     pub(crate) brokers: String,
     /// librdkafka's properties for TLS and SASL.
-    pub(crate) properties: Vec<(&'static str, Secret)>,
+    pub(crate) properties: Vec<(&'static str, SecretString)>,
     /// The periods, and the limits for an answer.
-    pub(crate) timing: Timing,
+    pub(crate) timing: TimingSettings,
 }
 
-impl Connection {
+impl KafkaConnectionSettings {
     /// Creates a client with these `properties` of librdkafka. The client connects in the background.
     ///
     /// # Errors
@@ -86,13 +86,13 @@ impl Connection {
 }
 
 /// Receives the callbacks of a client, and keeps the last error that the client has reported as an event.
-pub(crate) struct Context<T = ()> {
+pub(crate) struct ClientCallbacks<T = ()> {
     last_error: Mutex<Option<(Code, String)>>,
     /// Data for the callbacks of a producer or of a consumer group's member.
     pub(crate) data: T,
 }
 
-impl<T: Send + Sync> ClientContext for Context<T> {
+impl<T: Send + Sync> ClientContext for ClientCallbacks<T> {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(facility, "librdkafka: {message}");
     }
@@ -110,9 +110,9 @@ impl<T: Send + Sync> ClientContext for Context<T> {
     }
 }
 
-impl ConsumerContext for Context {}
+impl ConsumerContext for ClientCallbacks {}
 
-impl<T> Context<T> {
+impl<T> ClientCallbacks<T> {
     pub(crate) fn new(data: T) -> Self {
         Self {
             last_error: Mutex::default(),
@@ -198,7 +198,7 @@ pub(crate) fn of_code(attempt: &str, code: Code, reason: &str) -> Error {
 /// the process while it waits for a broker.
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Fut<'static, T> {
+) -> BoxedFuture<'static, T> {
     let (done, result) = tokio::sync::oneshot::channel();
     let started = std::thread::Builder::new()
         .name("kafka".into())

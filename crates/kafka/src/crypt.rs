@@ -1,7 +1,7 @@
 //! Seals a record, so that a reader notices if it was forged, changed, or moved to another key, partition or topic.
 //! Pure. docs/reference/encodings.md has the bytes.
 //!
-//! With a [`Key`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's [`Serial`], which other partitions
+//! With a [`TopicKeys`], the seal is AES-256-GCM-SIV. Its nonce comes from the record's [`RecordSerial`], which other partitions
 //! use too; unlike plain GCM, this mode is made for nonces that repeat. Without a key, the seal is a checksum, which
 //! stops accidents but no attacker.
 //!
@@ -14,18 +14,18 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
 use driftless_core::error::{Error, Result};
 
-use crate::state::Serial;
+use crate::state::RecordSerial;
 
 const VERSION: u8 = 2;
 
 /// The keys that are derived from the setting `key`. `Debug` shows only their algorithms.
 #[derive(Debug)]
-pub(crate) struct Key {
+pub(crate) struct TopicKeys {
     cipher: LessSafeKey,
     hash: hmac::Key,
 }
 
-impl Key {
+impl TopicKeys {
     pub(crate) fn new(bytes: &[u8; 32]) -> Self {
         let extracted = Salt::new(HKDF_SHA256, b"driftless kafka 2").extract(bytes);
         let cipher = extracted
@@ -53,19 +53,19 @@ impl Key {
 }
 
 /// The partition and the key of a record. Compaction keeps the newest record of each address.
-pub(crate) type Address<'a> = (i32, &'a [u8]);
+pub(crate) type RecordAddress<'a> = (i32, &'a [u8]);
 
 /// The contents of a record whose seal is valid.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Opened<'a> {
-    pub(crate) serial: Serial,
+pub(crate) struct UnsealedRecord<'a> {
+    pub(crate) serial: RecordSerial,
     pub(crate) header: &'a [u8],
     pub(crate) value: &'a [u8],
 }
 
 /// Seals and opens the records of one topic.
-pub(crate) struct Seal {
-    key: Option<Arc<Key>>,
+pub(crate) struct RecordSealer {
+    key: Option<Arc<TopicKeys>>,
     /// Whether a key also encrypts the values. It always encrypts the header.
     is_secret: bool,
     /// What binds a record to its topic.
@@ -73,8 +73,13 @@ pub(crate) struct Seal {
     associated: Vec<u8>,
 }
 
-impl Seal {
-    pub(crate) fn new(key: Option<Arc<Key>>, is_secret: bool, topic: &str, identity: &str) -> Self {
+impl RecordSealer {
+    pub(crate) fn new(
+        key: Option<Arc<TopicKeys>>,
+        is_secret: bool,
+        topic: &str,
+        identity: &str,
+    ) -> Self {
         let is_secret = is_secret && key.is_some();
         Self {
             key,
@@ -92,7 +97,12 @@ impl Seal {
     }
 
     /// Collects what the seal covers but does not encrypt.
-    fn associate(&mut self, serial: Serial, (partition, key): Address<'_>, value: &[u8]) {
+    fn associate(
+        &mut self,
+        serial: RecordSerial,
+        (partition, key): RecordAddress<'_>,
+        value: &[u8],
+    ) {
         let [key_length, value_length] = [key, value].map(|part| (part.len() as u64).to_be_bytes());
         let (scope, clear) = (
             self.scope.as_bytes(),
@@ -119,8 +129,8 @@ impl Seal {
     /// Seals `header` and `value` in place.
     pub(crate) fn close(
         &mut self,
-        serial: Serial,
-        at: Address<'_>,
+        serial: RecordSerial,
+        at: RecordAddress<'_>,
         header: &mut Vec<u8>,
         value: &mut [u8],
     ) -> Result<()> {
@@ -142,24 +152,24 @@ impl Seal {
         Ok(())
     }
 
-    /// Returns what [`Seal::close`] was given; `None` if the seal is not valid. Decrypts into `plain`.
+    /// Returns what [`RecordSealer::close`] was given; `None` if the seal is not valid. Decrypts into `plain`.
     pub(crate) fn open<'a>(
         &mut self,
-        at: Address<'_>,
+        at: RecordAddress<'_>,
         header: &'a [u8],
         value: &'a [u8],
         plain: &'a mut Vec<u8>,
-    ) -> Option<Opened<'a>> {
+    ) -> Option<UnsealedRecord<'a>> {
         let (epoch, rest) = header.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (sequence, sealed) = rest.split_first_chunk()?;
-        let serial = Serial {
+        let serial = RecordSerial {
             epoch: u64::from_be_bytes(*epoch),
             sequence: u64::from_be_bytes(*sequence),
         };
         self.associate(serial, at, value);
         let Some(key) = &self.key else {
             let (header, checksum) = sealed.split_last_chunk()?;
-            return (*checksum == self.checksum(header)).then_some(Opened {
+            return (*checksum == self.checksum(header)).then_some(UnsealedRecord {
                 serial,
                 header,
                 value,
@@ -173,7 +183,7 @@ impl Seal {
             .open_in_place(nonce(serial), Aad::from(&self.associated), plain)
             .ok()?;
         let (header, secret) = plain.split_at(plain.len().checked_sub(secret.len())?);
-        Some(Opened {
+        Some(UnsealedRecord {
             serial,
             header,
             value: if self.is_secret { secret } else { value },
@@ -181,7 +191,7 @@ impl Seal {
     }
 }
 
-fn nonce(serial: Serial) -> Nonce {
+fn nonce(serial: RecordSerial) -> Nonce {
     let [_, _, _, _, nonce @ ..] = serial.bytes();
     Nonce::assume_unique_for_key(nonce)
 }
@@ -193,7 +203,7 @@ mod tests {
     #[test]
     fn a_record_opens_only_unchanged_at_its_address_and_with_its_key() {
         let (serial, at) = (
-            Serial {
+            RecordSerial {
                 epoch: 7,
                 sequence: 9,
             },
@@ -201,8 +211,8 @@ mod tests {
         );
         for (key, is_secret) in [(None, true), (Some(1), false), (Some(1), true)] {
             let seal = |key: Option<u8>, topic, identity| {
-                Seal::new(
-                    key.map(|byte| Arc::new(Key::new(&[byte; 32]))),
+                RecordSealer::new(
+                    key.map(|byte| Arc::new(TopicKeys::new(&[byte; 32]))),
                     is_secret,
                     topic,
                     identity,
@@ -214,7 +224,7 @@ mod tests {
             assert_eq!(value != *b"value", key.is_some() && is_secret);
             assert_eq!(
                 own.open(at, &header, &value, plain),
-                Some(Opened {
+                Some(UnsealedRecord {
                     serial,
                     header: b"header",
                     value: b"value"

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bincode::{BorrowDecode, Encode};
-use driftless_core::convert::columns::{Columns, Description, Type};
-use driftless_core::convert::envelope::{EnvelopeWriter, Span};
+use driftless_core::convert::columns::{ColumnReader, ColumnType, TableColumns};
+use driftless_core::convert::envelope::{EnvelopeWriter, OutputSpan};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Micros, Op, Row, shown};
+use driftless_core::model::{ChangeOp, RowChange, UnixMicros, shown};
 use memchr::memmem;
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ const LARGE: usize = 16 << 10;
 
 /// How keys and values are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Format {
+pub(crate) enum RecordFormat {
     /// JSON in the layout of Debezium's change events, the *envelope*.
     #[default]
     Json,
@@ -48,7 +48,7 @@ pub(crate) enum Format {
     Binary,
 }
 
-impl Format {
+impl RecordFormat {
     /// The values of `format` in the configuration.
     pub(crate) const NAMES: [(&str, Self); 3] = [
         ("json", Self::Json),
@@ -63,7 +63,7 @@ impl Format {
 
 /// What a record does to its key, and where its body is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub(crate) enum Effect<'a> {
+pub(crate) enum RecordEffect<'a> {
     /// A put. The row's body is the record's value.
     Value,
     /// A put. The row's body is here, in the header.
@@ -78,7 +78,7 @@ pub(crate) enum Effect<'a> {
     /// Removes the key.
     Delete,
     /// A record without a value, so that compaction removes the key. In the JSON formats, a tombstone follows each
-    /// [`Effect::Delete`].
+    /// [`RecordEffect::Delete`].
     Tombstone,
     /// A put of a large row. Its body is `before`, one column's value, and `after`. The bytes `start..end` of the
     /// record's value hold that column as a JSON string.
@@ -93,20 +93,20 @@ pub(crate) enum Effect<'a> {
 
 /// The header [`HEADER`] inside its seal: these fields in bincode's standard encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, BorrowDecode)]
-pub(crate) struct Header<'a> {
+pub(crate) struct RecordHeader<'a> {
     /// The digest of the partition after this record, see [`crate::census`]; 0 without a key.
     pub(crate) digest: u64,
     pub(crate) table: TableId,
-    /// See [`Row::at`].
-    pub(crate) at: Micros,
-    /// See [`Row::fresh`].
+    /// See [`RowChange::at`].
+    pub(crate) at: UnixMicros,
+    /// See [`RowChange::fresh`].
     pub(crate) fresh: bool,
-    /// See [`Row::key`].
+    /// See [`RowChange::key`].
     pub(crate) key: &'a [u8],
-    pub(crate) effect: Effect<'a>,
+    pub(crate) effect: RecordEffect<'a>,
 }
 
-impl<'a> Header<'a> {
+impl<'a> RecordHeader<'a> {
     /// Replaces the contents of `out` by the header's value.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.clear();
@@ -135,9 +135,9 @@ impl<'a> Header<'a> {
         'a: 'b,
     {
         Ok(match self.effect {
-            Effect::Value => Some(value),
-            Effect::Body(body) => Some(body),
-            Effect::Item { prefix, start, end } => {
+            RecordEffect::Value => Some(value),
+            RecordEffect::Body(body) => Some(body),
+            RecordEffect::Item { prefix, start, end } => {
                 scratch.clear();
                 scratch.extend_from_slice(prefix);
                 STANDARD
@@ -145,7 +145,7 @@ impl<'a> Header<'a> {
                     .map_err(|_| damaged())?;
                 Some(scratch)
             }
-            Effect::Split {
+            RecordEffect::Split {
                 before,
                 after,
                 start,
@@ -162,7 +162,7 @@ impl<'a> Header<'a> {
                 *scratch = [before, &middle, after].concat();
                 Some(scratch)
             }
-            Effect::Delete | Effect::Tombstone => None,
+            RecordEffect::Delete | RecordEffect::Tombstone => None,
         })
     }
 }
@@ -189,9 +189,9 @@ fn damaged() -> Error {
 }
 
 /// Writes the keys and values of one table.
-pub(crate) struct Encoder {
-    format: Format,
-    columns: Arc<dyn Columns>,
+pub(crate) struct TableRecordEncoder {
+    format: RecordFormat,
+    columns: Arc<dyn ColumnReader>,
     is_item: bool,
     envelope: EnvelopeWriter,
     /// The text before the key's first column, and the text after its last.
@@ -200,13 +200,13 @@ pub(crate) struct Encoder {
     around_value: [String; 2],
 }
 
-impl Encoder {
+impl TableRecordEncoder {
     /// Creates the encoder of a table. Set `is_item` if its bodies are Teleport's items. `connector` is the backend
     /// of the source, and `topic` the name of the topic.
     pub(crate) fn new(
-        format: Format,
-        columns: Arc<dyn Columns>,
-        table: &Description,
+        format: RecordFormat,
+        columns: Arc<dyn ColumnReader>,
+        table: &TableColumns,
         is_item: bool,
         (connector, topic): (&str, &str),
     ) -> Self {
@@ -223,11 +223,11 @@ impl Encoder {
             .unwrap_or_default();
         let (key_schema, value_schema) = schemas(table, identifier.as_deref(), topic);
         let around = |schema: Value| match format {
-            Format::JsonWithSchema => [
+            RecordFormat::JsonWithSchema => [
                 format!("{{\"schema\":{schema},\"payload\":"),
                 "}".to_owned(),
             ],
-            Format::Json | Format::Binary => [String::new(), String::new()],
+            RecordFormat::Json | RecordFormat::Binary => [String::new(), String::new()],
         };
         let [before_key, end_key] = around(key_schema);
         Self {
@@ -244,26 +244,26 @@ impl Encoder {
     /// `now` is the current time. For a delete in the binary format, the caller sends no value.
     pub(crate) fn encode<'r>(
         &self,
-        row: Row<'r>,
-        now: Micros,
+        row: RowChange<'r>,
+        now: UnixMicros,
         key: &mut Vec<u8>,
         value: &mut Vec<u8>,
-    ) -> Result<Effect<'r>> {
+    ) -> Result<RecordEffect<'r>> {
         key.clear();
         value.clear();
-        if self.format == Format::Binary {
+        if self.format == RecordFormat::Binary {
             [row.table.name.as_bytes(), &[0], row.key]
                 .iter()
                 .for_each(|part| key.extend_from_slice(part));
             value.extend_from_slice(row.body);
-            return Ok(if row.op == Op::Put {
-                Effect::Value
+            return Ok(if row.op == ChangeOp::Put {
+                RecordEffect::Value
             } else {
-                Effect::Delete
+                RecordEffect::Delete
             });
         }
         let keys = self.columns.key(row.table, row.key)?;
-        let mut values = if row.op == Op::Put {
+        let mut values = if row.op == ChangeOp::Put {
             self.columns.values(row)?
         } else {
             vec![Value::Null; self.envelope.fields().len()]
@@ -277,26 +277,31 @@ impl Encoder {
             .write_value(row, &values, now, value)
             .map_err(|_| Error::bug("cannot write the value of a record"))?;
         Ok(match row.op {
-            Op::Put if self.is_item => Effect::Item {
+            ChangeOp::Put if self.is_item => RecordEffect::Item {
                 prefix: &row.body[..convert::prefix(row.body)?.1],
                 start,
                 end,
             },
-            Op::Put => self
+            ChangeOp::Put => self
                 .split(row.body, &values, value)
-                .unwrap_or(Effect::Body(row.body)),
-            _ => Effect::Delete,
+                .unwrap_or(RecordEffect::Body(row.body)),
+            _ => RecordEffect::Delete,
         })
     }
 
-    /// Returns [`Effect::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
-    fn split<'r>(&self, body: &'r [u8], values: &[Value], envelope: &[u8]) -> Option<Effect<'r>> {
+    /// Returns [`RecordEffect::Split`] if `body` is large, and has the very bytes of the longest string in `envelope`.
+    fn split<'r>(
+        &self,
+        body: &'r [u8],
+        values: &[Value],
+        envelope: &[u8],
+    ) -> Option<RecordEffect<'r>> {
         let (column, text) = (body.len() >= LARGE).then(|| longest(values))??;
-        let is_base64 = self.envelope.fields()[column].1 == Type::Bytes;
+        let is_base64 = self.envelope.fields()[column].1 == ColumnType::Bytes;
         let (middle, json) = (bytes(text, is_base64)?, serde_json::to_vec(text).ok()?);
         let (at, start) = (memmem::find(body, &middle)?, memmem::find(envelope, &json)?);
         let (before, after) = (&body[..at], &body[at + middle.len()..]);
-        Some(Effect::Split {
+        Some(RecordEffect::Split {
             before,
             after,
             start,
@@ -307,7 +312,7 @@ impl Encoder {
 
     /// Names a row and its largest column for an error. Shows the key only if it has nothing but numbers: text may be a
     /// secret.
-    pub(crate) fn describe(&self, row: Row<'_>) -> String {
+    pub(crate) fn describe(&self, row: RowChange<'_>) -> String {
         let name = match self.columns.key(row.table, row.key) {
             Ok(key) if key.iter().all(Value::is_number) => {
                 format!("{} {}", row.table.name, Value::Array(key))
@@ -336,11 +341,11 @@ impl Encoder {
     /// See [`EnvelopeWriter::write`].
     fn write_value(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         values: &[Value],
-        now: Micros,
+        now: UnixMicros,
         out: &mut Vec<u8>,
-    ) -> std::io::Result<Span> {
+    ) -> std::io::Result<OutputSpan> {
         out.write_all(self.around_value[0].as_bytes())?;
         let span = self.envelope.write(row, values, now, out)?;
         out.write_all(self.around_value[1].as_bytes())?;
@@ -349,7 +354,7 @@ impl Encoder {
 }
 
 /// Returns Kafka Connect's schemas for the keys and the values of a table. `identifier` names the table in its keys.
-fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value, Value) {
+fn schemas(table: &TableColumns, identifier: Option<&str>, topic: &str) -> (Value, Value) {
     let name = identifier.unwrap_or(topic);
     let field = |name: &str, mut schema: Value, is_optional: bool| {
         (schema["field"], schema["optional"]) = (name.into(), is_optional.into());
@@ -364,7 +369,7 @@ fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value
             !table.key.contains(&at),
         )
     };
-    let table_field = identifier.map(|_| field(TABLE_FIELD, schema(Type::Text), false));
+    let table_field = identifier.map(|_| field(TABLE_FIELD, schema(ColumnType::Text), false));
     let key = group(
         format!("{name}.Key"),
         table
@@ -388,10 +393,10 @@ fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value
         "table",
         "snapshot",
     ];
-    let source = texts.map(|name| field(name, schema(Type::Text), false));
+    let source = texts.map(|name| field(name, schema(ColumnType::Text), false));
     let source = source
         .into_iter()
-        .chain([field("ts_ms", schema(Type::Int64), false)])
+        .chain([field("ts_ms", schema(ColumnType::Int64), false)])
         .collect();
     let envelope = vec![
         field("before", row.clone(), true),
@@ -401,30 +406,30 @@ fn schemas(table: &Description, identifier: Option<&str>, topic: &str) -> (Value
             group("io.debezium.connector.driftless.Source".into(), source),
             false,
         ),
-        field("op", schema(Type::Text), false),
-        field("ts_ms", schema(Type::Int64), true),
+        field("op", schema(ColumnType::Text), false),
+        field("ts_ms", schema(ColumnType::Int64), true),
     ];
     (key, group(format!("{name}.Envelope"), envelope))
 }
 
-fn schema(kind: Type) -> Value {
+fn schema(kind: ColumnType) -> Value {
     let named = |kind: &str, name: &str| json!({ "type": kind, "name": format!("io.debezium.{name}"), "version": 1 });
     match kind {
-        Type::Boolean => json!({ "type": "boolean" }),
-        Type::Int16 => json!({ "type": "int16" }),
-        Type::Int32 => json!({ "type": "int32" }),
-        Type::Int64 => json!({ "type": "int64" }),
-        Type::Float => json!({ "type": "float" }),
-        Type::Double => json!({ "type": "double" }),
-        Type::Text => json!({ "type": "string" }),
-        Type::Bytes => json!({ "type": "bytes" }),
-        Type::Json => named("string", "data.Json"),
-        Type::Uuid => named("string", "data.Uuid"),
-        Type::Date => named("int32", "time.Date"),
-        Type::Time => named("int64", "time.MicroTime"),
-        Type::Timestamp => named("int64", "time.MicroTimestamp"),
-        Type::ZonedTimestamp => named("string", "time.ZonedTimestamp"),
-        Type::List(element) => {
+        ColumnType::Boolean => json!({ "type": "boolean" }),
+        ColumnType::Int16 => json!({ "type": "int16" }),
+        ColumnType::Int32 => json!({ "type": "int32" }),
+        ColumnType::Int64 => json!({ "type": "int64" }),
+        ColumnType::Float => json!({ "type": "float" }),
+        ColumnType::Double => json!({ "type": "double" }),
+        ColumnType::Text => json!({ "type": "string" }),
+        ColumnType::Bytes => json!({ "type": "bytes" }),
+        ColumnType::Json => named("string", "data.Json"),
+        ColumnType::Uuid => named("string", "data.Uuid"),
+        ColumnType::Date => named("int32", "time.Date"),
+        ColumnType::Time => named("int64", "time.MicroTime"),
+        ColumnType::Timestamp => named("int64", "time.MicroTimestamp"),
+        ColumnType::ZonedTimestamp => named("string", "time.ZonedTimestamp"),
+        ColumnType::List(element) => {
             let mut items = schema(*element);
             items["optional"] = true.into();
             json!({ "type": "array", "items": items })
@@ -440,16 +445,17 @@ mod tests {
     use super::*;
 
     /// Returns the key, the value and the header of the record for an item without expiry and revision.
-    fn record(format: Format, op: Op, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
+    fn record(format: RecordFormat, op: ChangeOp, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
         let (table, columns) = (Arc::default(), Arc::new(ItemColumns(convert::item)));
         let described = columns.describe(&table).unwrap();
-        let encoder = Encoder::new(format, columns, &described, true, ("etcd", "teleport"));
-        let body = if op == Op::Put {
+        let encoder =
+            TableRecordEncoder::new(format, columns, &described, true, ("etcd", "teleport"));
+        let body = if op == ChangeOp::Put {
             [&[0, 0], value].concat()
         } else {
             Vec::new()
         };
-        let row = Row {
+        let row = RowChange {
             op,
             fresh: false,
             by_client: false,
@@ -461,7 +467,7 @@ mod tests {
         };
         let [mut keys, mut values, mut header] = [const { Vec::new() }; 3];
         let effect = encoder.encode(row, 7_000, &mut keys, &mut values).unwrap();
-        Header {
+        RecordHeader {
             digest: 300,
             table: 0,
             at: row.at,
@@ -476,7 +482,7 @@ mod tests {
 
     #[test]
     fn a_record_has_the_bytes_of_the_first_release() {
-        let [key, value, header] = record(Format::Json, Op::Put, b"/a", b"hi");
+        let [key, value, header] = record(RecordFormat::Json, ChangeOp::Put, b"/a", b"hi");
         assert_eq!(key, br#"{"key":"/a"}"#);
         assert_eq!(
             header,
@@ -493,17 +499,17 @@ mod tests {
     proptest! {
         #[test]
         fn every_format_restores_the_row(key: Vec<u8>, value: Vec<u8>) {
-            for ((_, format), op) in Format::NAMES.into_iter().flat_map(|format| [(format, Op::Put), (format, Op::Delete)]) {
+            for ((_, format), op) in RecordFormat::NAMES.into_iter().flat_map(|format| [(format, ChangeOp::Put), (format, ChangeOp::Delete)]) {
                 let [_, written, header] = record(format, op, &key, &value);
-                let (header, mut scratch) = (Header::decode(&header).unwrap(), Vec::new());
+                let (header, mut scratch) = (RecordHeader::decode(&header).unwrap(), Vec::new());
                 let read = header.body(&written, &mut scratch).unwrap().map(|body| convert::item(body).unwrap().value);
-                prop_assert_eq!((header.key, read), (&key[..], (op == Op::Put).then(|| value.clone())));
+                prop_assert_eq!((header.key, read), (&key[..], (op == ChangeOp::Put).then(|| value.clone())));
             }
         }
 
         #[test]
         fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
-            if let Ok(header) = Header::decode(&header) {
+            if let Ok(header) = RecordHeader::decode(&header) {
                 drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
             }
         }

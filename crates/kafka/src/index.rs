@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::Table;
+use driftless_core::model::SourceTable;
 use parking_lot::Mutex;
 use rdkafka::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 
-use crate::census::Census;
-use crate::format::Header;
-use crate::state::{CaptureState, LogPosition, Serial, TableId};
+use crate::census::RowStampIndex;
+use crate::format::RecordHeader;
+use crate::state::{CaptureState, PartitionPosition, RecordSerial, TableId};
 use crate::temporary::{self, fault};
 use crate::topic::reader::{
-    PartitionReader, Target, {self},
+    PartitionOffset, PartitionReader, {self},
 };
-use crate::topic::{Metadata, Topic};
+use crate::topic::{CaptureMetadata, KafkaTopic};
 
 /// LIMIT: how long an unused file is kept.
 const MAX_IDLE: Duration = Duration::from_secs(60);
@@ -32,45 +32,45 @@ const SCHEMA: &str =
     "create table rows (name text, key blob, id integer, body blob, primary key (name, key))";
 
 /// The rows of some partitions. Reads nothing before its first use.
-pub(crate) struct Index {
-    topic: Arc<Topic>,
+pub(crate) struct TopicRowIndex {
+    topic: Arc<KafkaTopic>,
     partitions: Vec<i32>,
     /// Whether reads fail if rows are missing. The capture must see such a topic as it is, to repair it.
     must_be_whole: bool,
     folder: PathBuf,
-    rows: Mutex<Option<Rows>>,
+    rows: Mutex<Option<IndexedRowFile>>,
     /// The end of each partition after this process's last commit. Before a read, the index catches up to these ends.
     /// That may mean a short wait, because Kafka acknowledges a commit before consumers can see it.
-    written: Mutex<Vec<LogPosition>>,
+    written: Mutex<Vec<PartitionPosition>>,
 }
 
 /// The file, and the reader that fills it.
-pub(crate) struct Rows {
-    topic: Arc<Topic>,
+pub(crate) struct IndexedRowFile {
+    topic: Arc<KafkaTopic>,
     file: Connection,
     /// The reader that fills the file; `None` while the topic does not exist.
     reader: Option<PartitionReader>,
-    metadata: Metadata,
+    metadata: CaptureMetadata,
     /// For each partition: the serial and the digest in the last record that was accepted.
-    pub(crate) last: Vec<(Serial, u64)>,
-    pub(crate) census: Option<Census>,
+    pub(crate) last: Vec<(RecordSerial, u64)>,
+    pub(crate) census: Option<RowStampIndex>,
     /// When the file was last used; `None` if it is kept for as long as the index lives.
     used: Option<Instant>,
 }
 
 /// The whole topic, as the capture finds it when it claims it.
-pub(crate) struct Survey {
-    pub(crate) rows: Rows,
+pub(crate) struct TopicSurvey {
+    pub(crate) rows: IndexedRowFile,
     /// How far each partition was read.
-    pub(crate) ends: Vec<Target>,
+    pub(crate) ends: Vec<PartitionOffset>,
 }
 
 /// A row without its key: the id of its table, the table, and the body.
-pub(crate) type IndexedRow = (TableId, Arc<Table>, Vec<u8>);
+pub(crate) type IndexedRow = (TableId, Arc<SourceTable>, Vec<u8>);
 
-impl Index {
+impl TopicRowIndex {
     /// Creates the index of an applier's `partition`, or with `None` the capture's index of all partitions.
-    pub(crate) fn new(topic: &Arc<Topic>, partition: Option<u16>, folder: PathBuf) -> Self {
+    pub(crate) fn new(topic: &Arc<KafkaTopic>, partition: Option<u16>, folder: PathBuf) -> Self {
         Self {
             topic: Arc::clone(topic),
             partitions: partition
@@ -85,22 +85,22 @@ impl Index {
     }
 
     /// Makes later reads wait for the records up to `ends`, which this process has committed.
-    pub(crate) fn note_committed(&self, ends: &[LogPosition]) {
+    pub(crate) fn note_committed(&self, ends: &[PartitionPosition]) {
         ends.clone_into(&mut self.written.lock());
     }
 
     /// Reads all records that are committed now, and then calls `read` with the rows.
-    pub(crate) fn with<T>(&self, read: impl FnOnce(&mut Rows) -> Result<T>) -> Result<T> {
+    pub(crate) fn with<T>(&self, read: impl FnOnce(&mut IndexedRowFile) -> Result<T>) -> Result<T> {
         let mut slot = self.rows.lock();
         let metadata = self.topic.read()?;
         let lineage =
-            |metadata: &Metadata| metadata.state.as_ref().map(|state| state.lineage.clone());
+            |metadata: &CaptureMetadata| metadata.state.as_ref().map(|state| state.lineage.clone());
         // After an error the file is dropped, because it may lack records that the reader has already consumed.
         let mut rows = match slot
             .take()
             .filter(|rows| lineage(&rows.metadata) == lineage(&metadata))
         {
-            Some(rows) => Rows {
+            Some(rows) => IndexedRowFile {
                 metadata,
                 used: rows.used.map(|_| Instant::now()),
                 ..rows
@@ -126,7 +126,7 @@ impl Index {
         read(slot.insert(rows))
     }
 
-    fn empty(&self, metadata: Metadata, has_census: bool) -> Result<Rows> {
+    fn empty(&self, metadata: CaptureMetadata, has_census: bool) -> Result<IndexedRowFile> {
         failpoint::reach("kafka-index-begun");
         let (topic, file) = (
             Arc::clone(&self.topic),
@@ -137,10 +137,10 @@ impl Index {
             topic.options.partitions,
         );
         let census = key
-            .map(|key| Census::new(key, count, &self.folder))
+            .map(|key| RowStampIndex::new(key, count, &self.folder))
             .transpose()?;
         let last = vec![Default::default(); count.into()];
-        Ok(Rows {
+        Ok(IndexedRowFile {
             topic,
             file,
             reader: None,
@@ -152,16 +152,16 @@ impl Index {
     }
 
     /// If the topic has a key, reads it as a new applier would find it, with a census. Continues an `earlier` survey.
-    pub(crate) fn survey(&self, earlier: Option<Survey>) -> Result<Option<Survey>> {
+    pub(crate) fn survey(&self, earlier: Option<TopicSurvey>) -> Result<Option<TopicSurvey>> {
         if self.topic.options.key.is_none() {
             return Ok(None);
         }
         let mut rows = earlier.map_or_else(
-            || self.empty(Metadata::default(), true),
+            || self.empty(CaptureMetadata::default(), true),
             |earlier| Ok(earlier.rows),
         )?;
         rows.metadata = self.topic.read()?;
-        Ok(Some(Survey {
+        Ok(Some(TopicSurvey {
             ends: rows.catch_up(&self.partitions, &[])?,
             rows,
         }))
@@ -175,9 +175,13 @@ impl Index {
     }
 }
 
-impl Rows {
+impl IndexedRowFile {
     /// Reads the `partitions` to their ends, and at least to the `known` ends. Returns how far it has read.
-    fn catch_up(&mut self, partitions: &[i32], known: &[&[LogPosition]]) -> Result<Vec<Target>> {
+    fn catch_up(
+        &mut self,
+        partitions: &[i32],
+        known: &[&[PartitionPosition]],
+    ) -> Result<Vec<PartitionOffset>> {
         let Self {
             topic,
             file,
@@ -233,7 +237,7 @@ impl Rows {
             let opened = reader::open(seal, record, &mut plain);
             let header = opened
                 .as_ref()
-                .map(|opened| Header::decode(opened.header))
+                .map(|opened| RecordHeader::decode(opened.header))
                 .transpose()?;
             let Some((opened, header)) = opened.filter(|opened| opened.serial > last.0).zip(header)
             else {

@@ -41,18 +41,18 @@ mod topic;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Registration;
-use driftless_core::model::Backend;
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::BackendName;
 
 /// The name of this backend.
-pub const BACKEND: Backend = Backend("kafka");
+pub const BACKEND: BackendName = BackendName("kafka");
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
     read: endpoint::settings::read,
-    codec: |_| Ok(Arc::new(convert::Kafka)),
+    codec: |_| Ok(Arc::new(convert::KafkaItemCodec)),
     // Raw bodies in a topic keep the encoding of the original source, so the converter of that backend applies.
     raw: None,
     events: None,

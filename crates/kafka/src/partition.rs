@@ -7,17 +7,17 @@ use driftless_core::model::Checkpoint;
 
 use crate::admin;
 use crate::state::CaptureState;
-use crate::topic::Topic;
+use crate::topic::KafkaTopic;
 
 /// One partition of a topic. All methods block.
-pub(crate) struct Partition {
-    pub(crate) topic: Arc<Topic>,
+pub(crate) struct PartitionHandle {
+    pub(crate) topic: Arc<KafkaTopic>,
     pub(crate) index: u16,
     /// What the topic must hold for this destination, such as `cluster`; see [`CaptureState::contents`].
     pub(crate) contents: String,
 }
 
-impl Partition {
+impl PartitionHandle {
     /// Reads the capture's state.
     ///
     /// # Errors

@@ -8,23 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::crypt::{Opened, Seal};
-use crate::format::{Effect, Header};
-use crate::index::Index;
-use crate::partition::Partition;
-use crate::state::{LogPosition, TableId};
+use crate::crypt::{RecordSealer, UnsealedRecord};
+use crate::format::{RecordEffect, RecordHeader};
+use crate::index::TopicRowIndex;
+use crate::partition::PartitionHandle;
+use crate::state::{PartitionPosition, TableId};
 use crate::topic::reader::{
-    PartitionReader, Step, {self},
+    PartitionReader, PollResult, {self},
 };
-use crate::topic::{Metadata, Topic};
+use crate::topic::{CaptureMetadata, KafkaTopic};
 use crate::{client, store};
 
 /// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
@@ -34,14 +36,14 @@ const MAX_CHANGES: usize = 4_096;
 
 /// Implements [`Source`] for one partition of a topic.
 pub(crate) struct KafkaSource {
-    pub(crate) partition: Arc<Partition>,
-    pub(crate) index: Arc<Index>,
+    pub(crate) partition: Arc<PartitionHandle>,
+    pub(crate) index: Arc<TopicRowIndex>,
     /// Bytes that the tail may read ahead.
     pub(crate) prefetch: usize,
 }
 
 impl Source for KafkaSource {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
         client::blocking(move || {
             index.drop_if_idle();
@@ -49,17 +51,22 @@ impl Source for KafkaSource {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         let partition = Arc::clone(&self.partition);
         client::blocking(move || Ok(partition.end(&*partition.complete_state()?)))
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         let (partition, from, prefetch) =
             (Arc::clone(&self.partition), from.clone(), self.prefetch);
         Box::pin(async move {
             let (mut follower, mut reader) =
-                client::blocking(move || Follower::open(partition, &from, prefetch)).await?;
+                client::blocking(move || PartitionFollower::open(partition, &from, prefetch))
+                    .await?;
             let (pool, runtime, (out, batches)) =
                 (pool.clone(), Handle::current(), mpsc::channel(1));
             let thread = client::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
@@ -67,7 +74,7 @@ impl Source for KafkaSource {
                 partition: Arc::clone(&self.partition),
                 batches,
                 thread,
-            }) as Box<dyn Tail>)
+            }) as Box<dyn ChangeStream>)
         })
     }
 
@@ -88,36 +95,36 @@ impl Source for KafkaSource {
 }
 
 /// Turns the records of a partition into batches. All methods block.
-struct Follower {
-    partition: Arc<Partition>,
+struct PartitionFollower {
+    partition: Arc<PartitionHandle>,
     id: PartitionId,
-    metadata: Metadata,
+    metadata: CaptureMetadata,
     /// The names of the tables that the destination is prepared for, or leaves out.
     prepared: HashSet<String>,
     /// The point after the last record that was read.
-    log_position: LogPosition,
+    log_position: PartitionPosition,
     /// The position after the last batch.
     sent: Position,
     /// How many of the next changes the destination already has.
     skip: u64,
-    /// Caches the last result of [`Follower::table`]: a table's id, and the table's index in the current batch.
+    /// Caches the last result of [`PartitionFollower::table`]: a table's id, and the table's index in the current batch.
     table: Option<(TableId, u16)>,
     scratch: Vec<u8>,
-    seal: Seal,
+    seal: RecordSealer,
     /// The buffer into which records are decrypted.
     plain: Vec<u8>,
 }
 
-impl Follower {
+impl PartitionFollower {
     fn open(
-        partition: Arc<Partition>,
+        partition: Arc<PartitionHandle>,
         from: &Checkpoint,
         prefetch: usize,
     ) -> Result<(Self, PartitionReader)> {
         let (topic, state) = (&partition.topic, partition.state()?);
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
-        let log_position = LogPosition::of(&sent).ok_or_else(|| replaced(topic))?;
+        let log_position = PartitionPosition::of(&sent).ok_or_else(|| replaced(topic))?;
         let mut metadata = topic.cached();
         let tables = store::tables(topic, &mut metadata)?;
         let prepared = tables
@@ -157,9 +164,9 @@ impl Follower {
     fn run(
         &mut self,
         reader: &mut PartitionReader,
-        pool: &Pool,
+        pool: &BatchPool,
         runtime: &Handle,
-        out: &mpsc::Sender<Batch>,
+        out: &mpsc::Sender<ChangeBatch>,
     ) -> Result<()> {
         loop {
             let take = async {
@@ -171,13 +178,13 @@ impl Follower {
             let Some(mut batch) = runtime.block_on(take) else {
                 return Ok(());
             };
-            batch.begin(&self.id, self.sent.clone(), Steps::Ordinal);
+            batch.begin(&self.id, self.sent.clone(), PositionStepping::Ordinal);
             self.table = None;
             while batch.resume_points().is_empty() && !out.is_closed() {
                 self.wait(reader, &mut batch)?;
             }
-            let mut step = Ok(Step::Record);
-            while matches!(step, Ok(Step::Record))
+            let mut step = Ok(PollResult::Record);
+            while matches!(step, Ok(PollResult::Record))
                 && batch.bytes() < pool.batch_bytes()
                 && batch.len() < MAX_CHANGES
             {
@@ -192,7 +199,7 @@ impl Follower {
     }
 
     /// Waits a moment for a record, and adds it to `batch`. Fails if Kafka has removed the next record.
-    fn wait(&mut self, reader: &mut PartitionReader, batch: &mut Batch) -> Result<()> {
+    fn wait(&mut self, reader: &mut PartitionReader, batch: &mut ChangeBatch) -> Result<()> {
         let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
         // The engine asks for the head every second, which keeps this state fresh.
         let state = topic.cached().state;
@@ -209,12 +216,14 @@ impl Follower {
         match reader.step(POLL_TIMEOUT, target.as_slice(), |record| {
             self.add(record, batch)
         })? {
-            Step::Passed if target.is_some() => Err(self.removed().during(topic.attempt("apply"))),
+            PollResult::Passed if target.is_some() => {
+                Err(self.removed().during(topic.attempt("apply")))
+            }
             _ => Ok(()),
         }
     }
 
-    fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut Batch) -> Result<()> {
+    fn add(&mut self, record: &BorrowedMessage<'_>, batch: &mut ChangeBatch) -> Result<()> {
         let mut plain = std::mem::take(&mut self.plain);
         match reader::open(&mut self.seal, record, &mut plain) {
             Some(opened) if opened.serial > self.log_position.serial => {
@@ -226,23 +235,35 @@ impl Follower {
         Ok(())
     }
 
-    fn accept(&mut self, record: &Opened<'_>, offset: i64, batch: &mut Batch) -> Result<()> {
-        let header = Header::decode(record.header)?;
+    fn accept(
+        &mut self,
+        record: &UnsealedRecord<'_>,
+        offset: i64,
+        batch: &mut ChangeBatch,
+    ) -> Result<()> {
+        let header = RecordHeader::decode(record.header)?;
         if record.serial.sequence != self.log_position.serial.sequence + 1 {
             return Err(self.removed());
         }
-        if header.effect == Effect::Tombstone {
+        if header.effect == RecordEffect::Tombstone {
             // Skip the tombstone: the previous record has already deleted the key.
         } else if self.skip > 0 {
             self.skip -= 1;
         } else {
             let table = self.table(header.table, batch)?;
             match header.body(record.value, &mut self.scratch)? {
-                Some(body) => batch.push(Op::Put, header.fresh, table, header.key, body, header.at),
-                None => batch.push(Op::Delete, false, table, header.key, &[], header.at),
+                Some(body) => batch.push(
+                    ChangeOp::Put,
+                    header.fresh,
+                    table,
+                    header.key,
+                    body,
+                    header.at,
+                ),
+                None => batch.push(ChangeOp::Delete, false, table, header.key, &[], header.at),
             }
         }
-        self.log_position = LogPosition {
+        self.log_position = PartitionPosition {
             serial: record.serial,
             offset: offset + 1,
         };
@@ -253,7 +274,7 @@ impl Follower {
     }
 
     /// Returns the number of the table `id` in `batch`.
-    fn table(&mut self, id: TableId, batch: &mut Batch) -> Result<u16> {
+    fn table(&mut self, id: TableId, batch: &mut ChangeBatch) -> Result<u16> {
         if let Some((_, number)) = self.table.filter(|(last, _)| *last == id) {
             return Ok(number);
         }
@@ -273,21 +294,21 @@ impl Follower {
     }
 }
 
-fn replaced(topic: &Topic) -> Error {
+fn replaced(topic: &KafkaTopic) -> Error {
     Error::position_lost("the topic has lost records, or was created again")
         .during(topic.attempt("apply"))
 }
 
-/// Receives the batches of a [`Follower`].
+/// Receives the batches of a [`PartitionFollower`].
 struct KafkaTail {
-    partition: Arc<Partition>,
-    batches: mpsc::Receiver<Batch>,
+    partition: Arc<PartitionHandle>,
+    batches: mpsc::Receiver<ChangeBatch>,
     /// The result of the follower's thread.
-    thread: Fut<'static, ()>,
+    thread: BoxedFuture<'static, ()>,
 }
 
-impl Tail for KafkaTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for KafkaTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             if let Some(batch) = self.batches.recv().await {
                 return Ok(batch);
@@ -301,10 +322,10 @@ impl Tail for KafkaTail {
 
     /// Reports the applied offset to the consumer group, so that monitoring tools can show the group's lag. driftless
     /// never reads that offset back.
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         let log_position = upto
             .iter()
-            .find_map(|(_, position)| LogPosition::of(position));
+            .find_map(|(_, position)| PartitionPosition::of(position));
         if let (Some(group), Some(log_position)) =
             (&*self.partition.topic.group.lock(), log_position)
         {

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, LaneRecord, Micros, PartitionId, PipelineId, PipelineRecord,
-    Position, Table, WalkId, document,
+    Checkpoint, CheckpointEntry, LaneRecord, PartitionId, PipelineId, PipelineRecord, Position,
+    SourceTable, UnixMicros, WalkId, document,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ pub(crate) const TABLE: &str = "table/";
 
 /// LIMIT: driftless counts the age of [`CaptureState::complete`] as lag only above this many microseconds. The margin
 /// keeps clock skew between machines from appearing as lag. A running capture updates `complete` every three seconds.
-const MAX_SILENCE: Micros = 10_000_000;
+const MAX_SILENCE: UnixMicros = 10_000_000;
 
 /// Identifies a table together with the layout of its bodies. Teleport's items have the id 0.
 pub(crate) type TableId = u64;
@@ -31,14 +31,14 @@ pub(crate) type TableId = u64;
 /// Orders the records of a partition. No two have the same serial, not even those of aborted transactions. So a record
 /// is a replay unless its serial is above that of the record before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Serial {
+pub(crate) struct RecordSerial {
     /// Rises with each producer that takes the topic.
     pub(crate) epoch: u64,
     /// Number of the record in its partition.
     pub(crate) sequence: u64,
 }
 
-impl Serial {
+impl RecordSerial {
     pub(crate) fn bytes(self) -> [u8; 16] {
         (u128::from(self.epoch) << 64 | u128::from(self.sequence)).to_be_bytes()
     }
@@ -46,14 +46,14 @@ impl Serial {
 
 /// A point between two records of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LogPosition {
+pub(crate) struct PartitionPosition {
     /// The serial of the last record before this point.
-    pub(crate) serial: Serial,
+    pub(crate) serial: RecordSerial,
     /// The offset that follows the last record before this point.
     pub(crate) offset: i64,
 }
 
-impl LogPosition {
+impl PartitionPosition {
     /// Encodes this point as a [`Position`].
     pub(crate) fn position(self) -> Position {
         Position::at(format!(
@@ -68,7 +68,7 @@ impl LogPosition {
             .ok()?
             .split_once('/')?;
         let (sequence, offset) = rest.split_once('/')?;
-        let serial = Serial {
+        let serial = RecordSerial {
             epoch: epoch.parse().ok()?,
             sequence: sequence.parse().ok()?,
         };
@@ -85,14 +85,14 @@ impl LogPosition {
 pub(crate) struct CaptureState {
     /// The identity of the topic, which the first claim chooses.
     pub(crate) identity: String,
-    /// Where the offsets below are valid, see [`crate::topic::Topic::home`].
+    /// Where the offsets below are valid, see [`crate::topic::KafkaTopic::home`].
     pub(crate) home: Option<String>,
     /// A random id that the capture replaces when the topic has lost records. A new id makes all appliers resync.
     pub(crate) lineage: String,
     /// What the records hold: `cluster`, or `raw <backend>`.
     pub(crate) contents: String,
     /// The end of each partition.
-    pub(crate) ends: Vec<LogPosition>,
+    pub(crate) ends: Vec<PartitionPosition>,
     /// The digest of each partition at its end, see [`crate::census`]. Empty without a key.
     pub(crate) digests: Vec<u64>,
     /// The first offset of each partition at the time when the capture chose `lineage`. If a partition begins at a
@@ -103,7 +103,7 @@ pub(crate) struct CaptureState {
     /// Whether the topic holds every row of the source.
     pub(crate) is_whole: bool,
     /// The time up to which the topic has every change of the source.
-    pub(crate) complete: Option<Micros>,
+    pub(crate) complete: Option<UnixMicros>,
     /// The capture's lag in milliseconds.
     pub(crate) lag_ms: u64,
     /// The newest heartbeat of each Teleport auth server: maps the row's key to the row's body, in base64.
@@ -124,7 +124,7 @@ impl CaptureState {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self = document::decode(bytes).map_err(|error| {
-            if error.fault() == Fault::Corrupt {
+            if error.fault() == ErrorKind::Corrupt {
                 broken()
             } else {
                 error
@@ -183,7 +183,7 @@ impl CaptureState {
     }
 
     /// Returns how far the topic is behind the capture's source at the time `now`.
-    pub(crate) fn delay(&self, now: Micros) -> Duration {
+    pub(crate) fn delay(&self, now: UnixMicros) -> Duration {
         let silence = self
             .complete
             .map(|complete| now.saturating_sub(complete))
@@ -204,18 +204,18 @@ pub(crate) fn table_id(name: &str, signature: &str) -> TableId {
 }
 
 /// Returns the value of the record that holds `table`.
-pub(crate) fn encode_table(table: &Table) -> String {
+pub(crate) fn encode_table(table: &SourceTable) -> String {
     serde_json::json!({ "name": table.name, "shape": STANDARD.encode(&table.shape) }).to_string()
 }
 
 /// Decodes what [`encode_table`] has returned.
-pub(crate) fn decode_table(bytes: &[u8]) -> Result<Arc<Table>> {
+pub(crate) fn decode_table(bytes: &[u8]) -> Result<Arc<SourceTable>> {
     let value: serde_json::Value = serde_json::from_slice(bytes).map_err(|_| broken())?;
     let shape = value["shape"]
         .as_str()
         .and_then(|shape| STANDARD.decode(shape).ok());
     let (name, shape) = value["name"].as_str().zip(shape).ok_or_else(broken)?;
-    Ok(Arc::new(Table {
+    Ok(Arc::new(SourceTable {
         name: name.to_owned(),
         shape,
     }))
@@ -239,16 +239,16 @@ mod tests {
             (9, 10, 21),
             (10, 10_000_000_000, 30_000_000_000),
         ];
-        let places = places.map(|(epoch, sequence, offset)| LogPosition {
-            serial: Serial { epoch, sequence },
+        let places = places.map(|(epoch, sequence, offset)| PartitionPosition {
+            serial: RecordSerial { epoch, sequence },
             offset,
         });
-        assert!(places.map(LogPosition::position).is_sorted());
+        assert!(places.map(PartitionPosition::position).is_sorted());
         assert_eq!(
-            places.map(|place| LogPosition::of(&place.position().plus(3))),
+            places.map(|place| PartitionPosition::of(&place.position().plus(3))),
             places.map(Some)
         );
-        assert_eq!(LogPosition::of(&Position::Start), None);
+        assert_eq!(PartitionPosition::of(&Position::Start), None);
     }
 
     #[test]

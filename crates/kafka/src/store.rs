@@ -5,15 +5,15 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Layout, Op, Position, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Stamp, Store};
+use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, Position, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 
-use crate::index::Index;
-use crate::partition::Partition;
-use crate::sink::Catalog;
+use crate::index::TopicRowIndex;
+use crate::partition::PartitionHandle;
+use crate::sink::CapturedSourceCatalog;
 use crate::state::{CaptureState, TableId};
-use crate::topic::{Metadata, Topic};
+use crate::topic::{CaptureMetadata, KafkaTopic};
 
 /// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all
 /// rows.
@@ -21,25 +21,28 @@ const RANGE_SUFFIX: &str = "..";
 
 /// Whether a pipeline reads the topic or writes it.
 #[derive(Clone)]
-pub(crate) enum Role {
+pub(crate) enum TopicRole {
     /// An applier, which reads one partition.
-    Applier(Arc<Partition>),
+    Applier(Arc<PartitionHandle>),
     /// The capture, which compares the topic with its source.
-    Capture(Arc<Catalog>),
+    Capture(Arc<CapturedSourceCatalog>),
 }
 
 /// Reads the rows of a topic.
 pub(crate) struct KafkaStore {
-    pub(crate) topic: Arc<Topic>,
-    pub(crate) index: Arc<Index>,
-    pub(crate) role: Role,
+    pub(crate) topic: Arc<KafkaTopic>,
+    pub(crate) index: Arc<TopicRowIndex>,
+    pub(crate) role: TopicRole,
 }
 
 /// Returns the tables that the capture covers.
-pub(crate) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<Table>>> {
+pub(crate) fn tables(
+    topic: &KafkaTopic,
+    metadata: &mut CaptureMetadata,
+) -> Result<Vec<Arc<SourceTable>>> {
     let ids: Vec<TableId> = match (topic.options.layout, &metadata.state) {
-        (Layout::Cluster, _) => vec![0],
-        (Layout::Raw, state) => state
+        (DataLayout::Cluster, _) => vec![0],
+        (DataLayout::Raw, state) => state
             .iter()
             .flat_map(|state| state.tables.values().copied())
             .collect(),
@@ -49,9 +52,9 @@ pub(crate) fn tables(topic: &Topic, metadata: &mut Metadata) -> Result<Vec<Arc<T
         .collect()
 }
 
-impl Role {
-    /// Reads the capture's state. For an applier, fails like [`Partition::state`].
-    pub(crate) fn state(&self, topic: &Topic) -> Result<Option<Arc<CaptureState>>> {
+impl TopicRole {
+    /// Reads the capture's state. For an applier, fails like [`PartitionHandle::state`].
+    pub(crate) fn state(&self, topic: &KafkaTopic) -> Result<Option<Arc<CaptureState>>> {
         if let Self::Applier(partition) = self {
             partition.state().map(Some)
         } else {
@@ -60,10 +63,10 @@ impl Role {
     }
 
     /// Returns the current id of `table`. A row with another id was written before the table was altered.
-    fn id(&self, topic: &Topic, table: &Arc<Table>) -> Result<TableId> {
+    fn id(&self, topic: &KafkaTopic, table: &Arc<SourceTable>) -> Result<TableId> {
         match self {
             Self::Capture(catalog) => catalog.id(table),
-            Self::Applier(_) if topic.options.layout == Layout::Cluster => Ok(0),
+            Self::Applier(_) if topic.options.layout == DataLayout::Cluster => Ok(0),
             Self::Applier(_) => {
                 let tables = topic.cached().tables;
                 tables
@@ -86,7 +89,7 @@ impl Role {
     }
 
     /// Call this for a row that was written before `table` was altered. Fails for an applier, but not for the capture.
-    fn refuse_other_shape(&self, table: &Table) -> Result<()> {
+    fn refuse_other_shape(&self, table: &SourceTable) -> Result<()> {
         if matches!(self, Self::Applier(_)) {
             Err(altered(table))
         } else {
@@ -95,20 +98,20 @@ impl Role {
     }
 }
 
-fn altered(table: &Table) -> Error {
+fn altered(table: &SourceTable) -> Error {
     let name = &table.name;
     Error::transient(format!(
         "cannot read table {name}: it was altered, and the capture is still rewriting the table's rows to the topic"
     ))
 }
 
-impl Store for KafkaStore {
-    fn begin(&self) -> Fut<'_, ()> {
+impl RowStore for KafkaStore {
+    fn begin(&self) -> BoxedFuture<'_, ()> {
         let role = self.role.clone();
         self.topic.run(move |_| role.refuse_incomplete())
     }
 
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         let role = self.role.clone();
         self.topic.run(move |topic| {
             role.state(topic)
@@ -117,25 +120,25 @@ impl Store for KafkaStore {
     }
 
     /// Gives each raw table a stamp, so that the engine notices when the topic has a new table.
-    fn stamp(&self, table: &Table) -> Option<Stamp> {
-        let stamp = || Stamp {
+    fn stamp(&self, table: &SourceTable) -> Option<TableFingerprint> {
+        let stamp = || TableFingerprint {
             id: format!("kafka/{}", table.name),
             fingerprint: String::new(),
             is_continuous: |_, _| true,
             definition: None,
         };
-        (self.topic.options.layout == Layout::Raw).then(stamp)
+        (self.topic.options.layout == DataLayout::Raw).then(stamp)
     }
 
-    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async {
-            let range = |table: Arc<Table>| Range {
+            let range = |table: Arc<SourceTable>| ScanRange {
                 name: format!("{}{RANGE_SUFFIX}", table.name),
                 table,
             };
             let mut tables = self.tables().await?;
             // The topic may still have rows of an earlier table of the same name.
-            if let Role::Capture(catalog) = &self.role {
+            if let TopicRole::Capture(catalog) = &self.role {
                 let mut new = catalog.resynced.lock().clone();
                 new.retain(|new| tables.iter().all(|known| known.name != new.name));
                 tables.extend(new);
@@ -144,7 +147,7 @@ impl Store for KafkaStore {
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
             let what = "the topic no longer has this table";
             let gone =
@@ -159,11 +162,11 @@ impl Store for KafkaStore {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (index, role, table) = (
             Arc::clone(&self.index),
             self.role.clone(),
@@ -182,7 +185,7 @@ impl Store for KafkaStore {
                         role.refuse_other_shape(&table)?;
                     }
                     let number = batch.table(if id == current_id { &table } else { &own });
-                    batch.push(Op::Put, false, number, key, &body, 0);
+                    batch.push(ChangeOp::Put, false, number, key, &body, 0);
                     Ok(batch.bytes() < fill_bytes)
                 })
             })?;
@@ -199,10 +202,10 @@ impl Store for KafkaStore {
     /// so a resync writes it again.
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (index, role, table) = (
             Arc::clone(&self.index),
             self.role.clone(),
@@ -217,7 +220,7 @@ impl Store for KafkaStore {
                     match rows.get(&table.name, key)? {
                         Some((id, own, body)) if id == current_id => {
                             let number = batch.table(&own);
-                            batch.push(Op::Put, false, number, key, &body, 0);
+                            batch.push(ChangeOp::Put, false, number, key, &body, 0);
                         }
                         Some(_) => role.refuse_other_shape(&table)?,
                         None => {}
@@ -233,16 +236,16 @@ impl Store for KafkaStore {
 /// The heartbeats of the source's Teleport auth servers, read from the capture's state. An applier uses them to tell
 /// copied heartbeats from those of a Teleport cluster that runs on the destination. For this it needs the heartbeats of
 /// all partitions, not only of the partition that it applies.
-pub(crate) struct Heartbeats(pub(crate) Arc<Topic>);
+pub(crate) struct CapturedHeartbeats(pub(crate) Arc<KafkaTopic>);
 
-impl Heartbeats {
+impl CapturedHeartbeats {
     /// Fills `batch` with the heartbeats whose keys `is_wanted` accepts.
     async fn read(
         &self,
-        table: &Arc<Table>,
-        mut batch: Batch,
+        table: &Arc<SourceTable>,
+        mut batch: ChangeBatch,
         is_wanted: impl Fn(&[u8]) -> bool,
-    ) -> Result<Batch> {
+    ) -> Result<ChangeBatch> {
         let (state, number) = (
             self.0.run(|topic| topic.read()).await?.state,
             batch.table(table),
@@ -252,24 +255,24 @@ impl Heartbeats {
             let body = STANDARD
                 .decode(body)
                 .map_err(|_| Error::corrupt("cannot decode a heartbeat of the topic"))?;
-            batch.push(Op::Put, false, number, key.as_bytes(), &body, 0);
+            batch.push(ChangeOp::Put, false, number, key.as_bytes(), &body, 0);
         }
         Ok(batch)
     }
 }
 
-impl Store for Heartbeats {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for CapturedHeartbeats {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { Ok(vec![Arc::default()]) })
     }
 
-    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async { Ok(vec![self.range(RANGE_SUFFIX).await?]) })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async {
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::default(),
             })
@@ -278,11 +281,11 @@ impl Store for Heartbeats {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         _: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async {
             let mut page = self
                 .read(&range.table, batch, |key| Position::at(key) > *after)
@@ -294,10 +297,10 @@ impl Store for Heartbeats {
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        batch: Batch,
-    ) -> Fut<'a, Batch> {
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.read(table, batch, |key| keys.contains(&key)))
     }
 }

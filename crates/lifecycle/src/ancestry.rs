@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::timeline::{Timeline, TimelineId};
 
-/// The part of a [`crate::Fork`] that later timelines remember. Ordered by number.
+/// The part of a [`crate::TimelineFork`] that later timelines remember. Ordered by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ForkPoint {
     pub number: u64,
@@ -54,7 +54,7 @@ pub struct TimelineSpan {
 
 /// Why a request leads to no timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Unresolved {
+enum UnresolvedTimeline {
     /// The cluster has gone back to before that time.
     Abandoned {
         /// The timeline on which it ran then.
@@ -100,7 +100,7 @@ impl TimelineTree {
         if tree.tips.is_empty() {
             // Without a choice, only forged timelines can all supersede each other.
             return Err(chosen
-                .map_or_else(|| tree.ambiguous(tree.ids()), Unresolved::Unknown)
+                .map_or_else(|| tree.ambiguous(tree.ids()), UnresolvedTimeline::Unknown)
                 .into_error());
         }
         Ok(tree)
@@ -130,7 +130,7 @@ impl TimelineTree {
         };
 
         if self.tips[1..].iter().all(agrees) {
-            found.map_err(Unresolved::into_error)
+            found.map_err(UnresolvedTimeline::into_error)
         } else {
             Err(self.ambiguous(self.tips.iter().copied()).into_error())
         }
@@ -156,7 +156,11 @@ impl TimelineTree {
         }
     }
 
-    fn span_of(&self, tip: TimelineId, time: Timestamp) -> Result<TimelineSpan, Unresolved> {
+    fn span_of(
+        &self,
+        tip: TimelineId,
+        time: Timestamp,
+    ) -> Result<TimelineSpan, UnresolvedTimeline> {
         let mut spans = self.ancestry_of(tip).into_iter();
         let span = spans
             .rfind(|span| span.from <= Some(time))
@@ -165,7 +169,7 @@ impl TimelineTree {
         match span.until.zip(span.abandoned_until) {
             // A history has whole microseconds.
             Some((rewound_to, began)) if time.as_microsecond() > rewound_to.as_microsecond() => {
-                Err(Unresolved::Abandoned {
+                Err(UnresolvedTimeline::Abandoned {
                     branch: self.newest_at(time),
                     rewound_to,
                     began,
@@ -232,8 +236,8 @@ impl TimelineTree {
             .map_or(Timeline::INITIAL.number(), |fork| fork.number)
     }
 
-    fn ambiguous(&self, ids: impl Iterator<Item = TimelineId>) -> Unresolved {
-        Unresolved::Ambiguous(ids.map(|id| self.name(id)).collect())
+    fn ambiguous(&self, ids: impl Iterator<Item = TimelineId>) -> UnresolvedTimeline {
+        UnresolvedTimeline::Ambiguous(ids.map(|id| self.name(id)).collect())
     }
 }
 
@@ -258,7 +262,7 @@ impl FromStr for TimelineName {
     }
 }
 
-impl Unresolved {
+impl UnresolvedTimeline {
     /// Returns the error for an operator.
     fn into_error(self) -> Error {
         match self {
@@ -290,7 +294,7 @@ impl Unresolved {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{BySite, Fork, ForkCause, Site, SitePair};
+    use crate::{BySite, ForkCause, SiteName, SitePair, TimelineFork};
 
     fn second(n: i64) -> Timestamp {
         Timestamp::from_second(n).unwrap()
@@ -302,12 +306,12 @@ mod tests {
             pipeline: "state".into(),
             addresses: BySite::from_fn(|site| site.to_string()),
         };
-        let fork = Fork {
+        let fork = TimelineFork {
             parent: TimelineId(parent),
             rewound_to: rewound_to.map(second),
             began: second(began),
             cause: ForkCause::Restore,
-            location: pair.location(Site::Dst),
+            location: pair.location(SiteName::Dst),
             cluster: None,
         };
         Timeline::after([known].into_iter(), TimelineId(began.unsigned_abs()), fork)

@@ -16,9 +16,15 @@ mod topology;
 mod transition;
 
 pub use self::ancestry::{TimelineName, TimelineSpan, TimelineTree};
-pub use self::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
-pub use self::refusal::{Advice, Refusal};
-pub use self::site::{BySite, Site, SiteLocation, SitePair};
-pub use self::timeline::{Fork, ForkCause, Timeline, TimelineId};
-pub use self::topology::{Certainty, Direction, Observation, SiteReading, Topology, resolve};
-pub use self::transition::{Action, Command, Evidence, Overrides, SiteContent, decide};
+pub use self::record::{EnrollmentKind, PrimaryClaim, SiteRecord, SiteRole};
+pub use self::refusal::{AdvisedCommand, Refusal};
+pub use self::site::{BySite, SiteLocation, SiteName, SitePair};
+pub use self::timeline::{ForkCause, Timeline, TimelineFork, TimelineId};
+pub use self::topology::{
+    ClusterObservation, ClusterTopology, ReplicationDirection, SiteReading, TopologyCertainty,
+    resolve,
+};
+pub use self::transition::{
+    LifecycleCommand, SiteContent, TransitionAction, TransitionEvidence, TransitionOverrides,
+    decide,
+};

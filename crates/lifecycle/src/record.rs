@@ -24,7 +24,7 @@ pub struct PrimaryClaim {
 /// The record of a site: the field `site` of its [`ControlRecord`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SiteRecord {
-    pub(crate) role: Role,
+    pub(crate) role: SiteRole,
     /// Whether a primary has lost its record while it had no replica. A dump from before the
     /// timeline does that, so the other site may have newer items.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -36,14 +36,14 @@ pub struct SiteRecord {
 /// What a site is on its timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Role {
+pub enum SiteRole {
     /// The cluster runs here, so driftless writes no item here.
     Primary {
         /// Whether `failback` has made the other site its replica.
         has_replica: bool,
     },
     /// Follows the primary, unless the brake holds it.
-    Replica(Enrollment),
+    Replica(EnrollmentKind),
     /// Holds the state of an earlier timeline, and keeps it until `failback`.
     Demoted,
     /// A restore has begun to write here, so the items are no state that the cluster ever had.
@@ -56,7 +56,7 @@ pub enum Role {
 /// How a site became a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Enrollment {
+pub enum EnrollmentKind {
     /// By `run` or `clone`, which overwrite only what the file allows.
     Copy,
     /// By `failback`, which gives up what the site held.
@@ -79,7 +79,7 @@ impl SiteRecord {
     }
 
     /// Returns the site's role.
-    pub fn role(&self) -> Role {
+    pub fn role(&self) -> SiteRole {
         self.role
     }
 
@@ -90,6 +90,6 @@ impl SiteRecord {
 
     /// Whether the site takes itself for the primary.
     pub fn is_primary(&self) -> bool {
-        matches!(self.role, Role::Primary { .. })
+        matches!(self.role, SiteRole::Primary { .. })
     }
 }

@@ -2,56 +2,56 @@
 
 use std::fmt;
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::Hold;
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::BrakeHold;
 use jiff::Timestamp;
 
-use crate::site::{Site, SitePair};
+use crate::site::{SiteName, SitePair};
 
 /// The reason for which [`crate::decide`] refuses a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The command needs the record of this site.
-    Unreachable(Site),
+    Unreachable(SiteName),
     /// Both sites are primary.
     SplitBrain,
     /// The primary is a third site, at this address.
     MovedAway(String),
     /// The site is the primary since this time.
-    Primary(Site, Timestamp),
+    Primary(SiteName, Timestamp),
     /// Another pipeline has made `dst` a primary at this time.
     ForeignPrimary(Timestamp),
     /// The site is neither the primary nor its replica.
-    NoReplica(Site),
+    NoReplica(SiteName),
     /// The same for a site that is to be promoted: it lacks all changes of the current timeline.
-    Outdated(Site),
+    Outdated(SiteName),
     /// The site is the replica, and not the primary.
-    StillReplica(Site),
+    StillReplica(SiteName),
     /// There was no promotion from which the cluster could go back.
     NeverPromoted,
     /// The primary no longer holds the cluster.
-    PrimaryLost(Site),
+    PrimaryLost(SiteName),
     /// The primary has had damage that nobody has accepted, and that the other site may still be free of.
-    PrimaryDamaged(Site, Box<Hold>),
+    PrimaryDamaged(SiteName, Box<BrakeHold>),
     /// The primary has got a dump from before its timeline, so the other site may be newer.
-    PrimarySetBack(Site),
+    PrimarySetBack(SiteName),
     /// A restore of the site to this time is not finished.
-    Restoring(Site, Option<Timestamp>),
+    Restoring(SiteName, Option<Timestamp>),
     /// The site is the primary already, with the state of another time than this one.
-    TooLateToRewind(Site, Timestamp),
+    TooLateToRewind(SiteName, Timestamp),
     /// The state of this time has the damage that the brake holds.
-    AfterDamage(Timestamp, Box<Hold>),
+    AfterDamage(Timestamp, Box<BrakeHold>),
     /// The brake holds changes, and nobody has decided on them.
-    Held(Box<Hold>),
+    Held(Box<BrakeHold>),
 }
 
 /// A command that leads on from a [`Refusal`]. It is displayed as a command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Advice {
+pub enum AdvisedCommand {
     /// Promote the replica.
     Promote,
     /// Make this site the primary as it is.
-    PromoteSite(Site),
+    PromoteSite(SiteName),
     /// Promote the replica with the state of this time, or else as the brake has kept it.
     PromoteBeforeDamage(Option<Timestamp>),
     /// Promote the replica with the state of this time, although that has held changes.
@@ -63,47 +63,52 @@ pub enum Advice {
     /// Accept the held changes, or a primary that was set back.
     Resume,
     /// Restore this site in place, to this time or to the end of the history.
-    Restore(Site, Option<Timestamp>),
+    Restore(SiteName, Option<Timestamp>),
 }
 
 impl Refusal {
     /// Returns the commands that help, the safest first. None does while a site must come back, or
     /// if the file names the wrong sites.
-    pub fn advice(&self) -> Vec<Advice> {
+    pub fn advice(&self) -> Vec<AdvisedCommand> {
         match self {
             Self::Unreachable(_)
             | Self::MovedAway(_)
             | Self::ForeignPrimary(_)
             | Self::NeverPromoted => Vec::new(),
-            Self::SplitBrain => Site::BOTH.map(Advice::PromoteSite).into(),
-            Self::Primary(..) | Self::NoReplica(_) => vec![Advice::Failback],
-            Self::Outdated(site) => vec![Advice::Failback, Advice::PromoteSite(*site)],
-            Self::StillReplica(_) => vec![Advice::Promote],
+            Self::SplitBrain => SiteName::BOTH.map(AdvisedCommand::PromoteSite).into(),
+            Self::Primary(..) | Self::NoReplica(_) => vec![AdvisedCommand::Failback],
+            Self::Outdated(site) => {
+                vec![AdvisedCommand::Failback, AdvisedCommand::PromoteSite(*site)]
+            }
+            Self::StillReplica(_) => vec![AdvisedCommand::Promote],
             Self::PrimaryLost(site) => vec![
-                Advice::Restore(*site, None),
-                Advice::Restore(site.other(), None),
-                Advice::PromoteSite(site.other()),
+                AdvisedCommand::Restore(*site, None),
+                AdvisedCommand::Restore(site.other(), None),
+                AdvisedCommand::PromoteSite(site.other()),
             ],
             Self::PrimaryDamaged(site, hold) => vec![
-                Advice::Restore(*site, hold.before),
-                Advice::PromoteSite(site.other()),
-                Advice::FailbackWithDamage,
+                AdvisedCommand::Restore(*site, hold.before),
+                AdvisedCommand::PromoteSite(site.other()),
+                AdvisedCommand::FailbackWithDamage,
             ],
             Self::PrimarySetBack(site) => vec![
-                Advice::Restore(*site, None),
-                Advice::PromoteSite(site.other()),
-                Advice::Resume,
+                AdvisedCommand::Restore(*site, None),
+                AdvisedCommand::PromoteSite(site.other()),
+                AdvisedCommand::Resume,
             ],
             Self::Restoring(site, to) => vec![
-                Advice::Restore(*site, *to),
-                Advice::PromoteSite(site.other()),
+                AdvisedCommand::Restore(*site, *to),
+                AdvisedCommand::PromoteSite(site.other()),
             ],
-            Self::TooLateToRewind(site, at) => vec![Advice::Restore(*site, Some(*at))],
+            Self::TooLateToRewind(site, at) => vec![AdvisedCommand::Restore(*site, Some(*at))],
             Self::AfterDamage(at, hold) => vec![
-                Advice::PromoteBeforeDamage(hold.before),
-                Advice::PromoteWithDamage(*at),
+                AdvisedCommand::PromoteBeforeDamage(hold.before),
+                AdvisedCommand::PromoteWithDamage(*at),
             ],
-            Self::Held(_) => vec![Advice::PromoteBeforeDamage(None), Advice::Resume],
+            Self::Held(_) => vec![
+                AdvisedCommand::PromoteBeforeDamage(None),
+                AdvisedCommand::Resume,
+            ],
         }
     }
 
@@ -111,14 +116,14 @@ impl Refusal {
     /// advised command, and is empty or begins with a space.
     pub fn to_error(&self, pair: &SitePair, options: &str) -> Error {
         let fault = match self {
-            Self::Unreachable(_) => Fault::Transient,
+            Self::Unreachable(_) => ErrorKind::Transient,
             Self::SplitBrain
             | Self::MovedAway(_)
             | Self::Primary(..)
             | Self::ForeignPrimary(_)
             | Self::NoReplica(_)
-            | Self::Restoring(..) => Fault::Live,
-            _ => Fault::Config,
+            | Self::Restoring(..) => ErrorKind::Live,
+            _ => ErrorKind::Config,
         };
 
         let mut error = Error::new(fault, self.fact(pair));
@@ -129,14 +134,14 @@ impl Refusal {
     }
 
     fn fact(&self, pair: &SitePair) -> String {
-        let named = |site: Site| format!("{site} ({})", pair.addresses[site]);
+        let named = |site: SiteName| format!("{site} ({})", pair.addresses[site]);
 
         match self {
             Self::Unreachable(site) => format!("{} does not answer", named(*site)),
             Self::SplitBrain => format!(
                 "split brain: {} and {} are on timelines that do not know of each other, so neither is overwritten",
-                named(Site::Src),
-                named(Site::Dst)
+                named(SiteName::Src),
+                named(SiteName::Dst)
             ),
             Self::MovedAway(address) => {
                 format!("the cluster has moved on to {address}; use a file that names it")
@@ -147,7 +152,7 @@ impl Refusal {
             ),
             Self::ForeignPrimary(since) => format!(
                 "{} is the primary of another pipeline: it was promoted at {since:.0}; choose another `dst`",
-                named(Site::Dst)
+                named(SiteName::Dst)
             ),
             Self::NoReplica(site) | Self::Outdated(site) => format!(
                 "{} is the primary, and {} does not follow it",
@@ -186,7 +191,7 @@ impl Refusal {
     }
 }
 
-impl Advice {
+impl AdvisedCommand {
     fn purpose(self) -> String {
         match self {
             Self::Promote => "Fail over".to_owned(),
@@ -201,7 +206,7 @@ impl Advice {
     }
 }
 
-impl fmt::Display for Advice {
+impl fmt::Display for AdvisedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("driftless ")?;
         match self {

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 /// A side of the configuration as it is written, whichever way the data flows now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Site {
+pub enum SiteName {
     /// The backend under `src`.
     Src,
     /// The backend under `dst`.
     Dst,
 }
 
-impl Site {
+impl SiteName {
     /// Both sites.
     pub const BOTH: [Self; 2] = [Self::Src, Self::Dst];
 
@@ -30,47 +30,47 @@ impl Site {
 }
 
 /// Writes the site's key in the configuration, which is also its value for `--to`.
-impl fmt::Display for Site {
+impl fmt::Display for SiteName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
 }
 
-/// One value for each [`Site`], which indexes it.
+/// One value for each [`SiteName`], which indexes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct BySite<T> {
-    /// That of [`Site::Src`].
+    /// That of [`SiteName::Src`].
     pub src: T,
-    /// That of [`Site::Dst`].
+    /// That of [`SiteName::Dst`].
     pub dst: T,
 }
 
 impl<T> BySite<T> {
     /// Calls `value` for each site.
-    pub fn from_fn(mut value: impl FnMut(Site) -> T) -> Self {
+    pub fn from_fn(mut value: impl FnMut(SiteName) -> T) -> Self {
         Self {
-            src: value(Site::Src),
-            dst: value(Site::Dst),
+            src: value(SiteName::Src),
+            dst: value(SiteName::Dst),
         }
     }
 }
 
-impl<T> Index<Site> for BySite<T> {
+impl<T> Index<SiteName> for BySite<T> {
     type Output = T;
 
-    fn index(&self, site: Site) -> &T {
+    fn index(&self, site: SiteName) -> &T {
         match site {
-            Site::Src => &self.src,
-            Site::Dst => &self.dst,
+            SiteName::Src => &self.src,
+            SiteName::Dst => &self.dst,
         }
     }
 }
 
-impl<T> IndexMut<Site> for BySite<T> {
-    fn index_mut(&mut self, site: Site) -> &mut T {
+impl<T> IndexMut<SiteName> for BySite<T> {
+    fn index_mut(&mut self, site: SiteName) -> &mut T {
         match site {
-            Site::Src => &mut self.src,
-            Site::Dst => &mut self.dst,
+            SiteName::Src => &mut self.src,
+            SiteName::Dst => &mut self.dst,
         }
     }
 }
@@ -91,7 +91,7 @@ pub struct SiteLocation {
     #[serde(flatten)]
     pub pair: SitePair,
     /// The one that is meant.
-    pub site: Site,
+    pub site: SiteName,
 }
 
 impl SiteLocation {
@@ -107,7 +107,7 @@ impl SiteLocation {
 
 impl SitePair {
     /// Returns the location of one of these sites.
-    pub fn location(&self, site: Site) -> SiteLocation {
+    pub fn location(&self, site: SiteName) -> SiteLocation {
         SiteLocation {
             pair: self.clone(),
             site,
@@ -125,8 +125,8 @@ impl SitePair {
     }
 
     /// Returns the only site that has this address.
-    pub fn site_at(&self, address: &str) -> Option<Site> {
-        Site::BOTH
+    pub fn site_at(&self, address: &str) -> Option<SiteName> {
+        SiteName::BOTH
             .into_iter()
             .find(|site| self.addresses[*site] == address)
             .filter(|_| !self.is_ambiguous(address))
@@ -137,7 +137,7 @@ impl SitePair {
     /// The address decides, because an operator may swap `src` and `dst`. A site may also get a
     /// new address, so the same key of a pipeline of the same name counts too, unless the former
     /// peer stands there now.
-    pub fn find(&self, location: &SiteLocation) -> Option<Site> {
+    pub fn find(&self, location: &SiteLocation) -> Option<SiteName> {
         let same_key = &self.addresses[location.site];
         if same_key == location.address() {
             return Some(location.site);
@@ -151,7 +151,7 @@ impl SitePair {
 
     /// Whether `other` is this pair, perhaps under another name or with other addresses.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        let is_ours = |site: &Site| self.contains(&other.addresses[*site]);
-        self.pipeline == other.pipeline || Site::BOTH.iter().all(is_ours)
+        let is_ours = |site: &SiteName| self.contains(&other.addresses[*site]);
+        self.pipeline == other.pipeline || SiteName::BOTH.iter().all(is_ours)
     }
 }

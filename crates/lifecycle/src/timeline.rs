@@ -36,7 +36,7 @@ impl fmt::Display for TimelineId {
 pub struct Timeline {
     id: TimelineId,
     number: u64,
-    fork: Option<Fork>,
+    fork: Option<TimelineFork>,
     /// Transitive. Grows by about 20 bytes with each promotion.
     supersedes: BTreeSet<TimelineId>,
     /// How the last of those began, as in a history file of PostgreSQL. No decision reads it, and it
@@ -59,7 +59,7 @@ impl Hash for Timeline {
 
 /// How a timeline began.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Fork {
+pub struct TimelineFork {
     /// The timeline from which its first state came.
     pub parent: TimelineId,
     /// The time of that state, if it was not the newest one to be had.
@@ -100,7 +100,7 @@ impl Timeline {
     pub(crate) fn after<'t>(
         known: impl Iterator<Item = &'t Self>,
         id: TimelineId,
-        fork: Fork,
+        fork: TimelineFork,
     ) -> Self {
         let mut number = Self::INITIAL.number;
         let mut supersedes = BTreeSet::from([TimelineId::INITIAL]);
@@ -133,7 +133,7 @@ impl Timeline {
     }
 
     /// Returns how it began; `None` for [`Timeline::INITIAL`].
-    pub fn fork(&self) -> Option<&Fork> {
+    pub fn fork(&self) -> Option<&TimelineFork> {
         self.fork.as_ref()
     }
 

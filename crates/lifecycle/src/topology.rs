@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
-use crate::site::{BySite, Site, SitePair};
+use crate::record::{EnrollmentKind, PrimaryClaim, SiteRecord, SiteRole};
+use crate::site::{BySite, SiteName, SitePair};
 use crate::timeline::{ForkCause, Timeline, TimelineId};
 
 /// What a site has answered when it was asked for its record.
@@ -43,7 +43,7 @@ impl From<Option<SiteRecord>> for SiteReading {
 
 /// All that one process has learned of a cluster's sites.
 #[derive(Clone, Debug)]
-pub struct Observation {
+pub struct ClusterObservation {
     /// The sites, as its file names them.
     pub pair: SitePair,
     /// Their answers.
@@ -52,9 +52,9 @@ pub struct Observation {
     pub witnesses: Vec<PrimaryClaim>,
 }
 
-/// How sure a [`Topology`] is.
+/// How sure a [`ClusterTopology`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Certainty {
+pub enum TopologyCertainty {
     /// Both sites have answered.
     Known,
     /// A site has not, and may know a newer timeline. Two sites are no quorum.
@@ -66,19 +66,19 @@ pub enum Certainty {
 /// Which way a cluster's pipelines point. From a promotion until its failback they still point
 /// at the primary, and write nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Direction {
+pub struct ReplicationDirection {
     /// The site that they read.
-    pub source: Site,
+    pub source: SiteName,
     /// The current timeline.
     pub timeline: TimelineId,
     /// Whether the destination began with an older state of the cluster, and not empty.
     pub is_seeded: bool,
 }
 
-impl Direction {
+impl ReplicationDirection {
     /// The direction of a file as it is written.
     pub const INITIAL: Self = Self {
-        source: Site::Src,
+        source: SiteName::Src,
         timeline: TimelineId::INITIAL,
         is_seeded: false,
     };
@@ -86,7 +86,7 @@ impl Direction {
 
 /// The result of [`resolve`].
 #[derive(Clone, Debug)]
-pub struct Topology {
+pub struct ClusterTopology {
     pair: SitePair,
     readings: BySite<SiteReading>,
     /// One claim for each timeline that counts.
@@ -95,13 +95,13 @@ pub struct Topology {
     dismissed: Vec<PrimaryClaim>,
     /// The index of the current one. In a split brain, of any that is not superseded.
     current: usize,
-    primary: Option<Site>,
-    certainty: Certainty,
+    primary: Option<SiteName>,
+    certainty: TopologyCertainty,
 }
 
 /// Finds the timelines that no other supersedes, and their primaries.
-pub fn resolve(observation: Observation) -> Topology {
-    let Observation {
+pub fn resolve(observation: ClusterObservation) -> ClusterTopology {
+    let ClusterObservation {
         pair,
         readings,
         mut witnesses,
@@ -119,7 +119,7 @@ pub fn resolve(observation: Observation) -> Topology {
     }
 
     // In the order of their weight: a primary knows best where it is.
-    let mut records: Vec<_> = Site::BOTH
+    let mut records: Vec<_> = SiteName::BOTH
         .iter()
         .filter_map(|site| readings[*site].record())
         .collect();
@@ -127,7 +127,7 @@ pub fn resolve(observation: Observation) -> Topology {
     let mut claims: Vec<_> = records.iter().map(|record| record.claim.clone()).collect();
     claims.push(PrimaryClaim {
         timeline: Timeline::INITIAL,
-        primary: pair.location(Site::Src),
+        primary: pair.location(SiteName::Src),
     });
     claims.extend(witnesses);
 
@@ -157,7 +157,7 @@ pub fn resolve(observation: Observation) -> Topology {
     // Only forged records leave no leader.
     let (current, primary) = leaders.first().copied().unwrap_or_default();
     // A dump of the primary has its record, too.
-    let is_cloned = Site::BOTH.iter().all(|site| {
+    let is_cloned = SiteName::BOTH.iter().all(|site| {
         let record = readings[*site].record();
         record.is_some_and(|record| {
             record.is_primary() && *record.timeline() == known[current].timeline
@@ -166,15 +166,15 @@ pub fn resolve(observation: Observation) -> Topology {
 
     let certainty =
         if is_cloned || leaders.is_empty() || leaders.iter().any(|(_, site)| *site != primary) {
-            Certainty::SplitBrain
+            TopologyCertainty::SplitBrain
         } else if readings.src.is_answer() && readings.dst.is_answer() {
-            Certainty::Known
+            TopologyCertainty::Known
         } else {
-            Certainty::Unconfirmed
+            TopologyCertainty::Unconfirmed
         };
 
-    let primary = primary.filter(|_| certainty != Certainty::SplitBrain);
-    Topology {
+    let primary = primary.filter(|_| certainty != TopologyCertainty::SplitBrain);
+    ClusterTopology {
         pair,
         readings,
         known,
@@ -191,20 +191,20 @@ fn locate(
     readings: &BySite<SiteReading>,
     claims: &[PrimaryClaim],
     timeline: TimelineId,
-) -> Option<Site> {
-    let role = |site: Site| {
+) -> Option<SiteName> {
+    let role = |site: SiteName| {
         let record = readings[site].record()?;
         (record.timeline().id() == timeline).then_some(record.role)
     };
     let named = |claim: &PrimaryClaim| {
         let site = pair.find(&claim.primary)?;
-        let denies = matches!(role(site), Some(Role::Replica(_) | Role::Demoted));
+        let denies = matches!(role(site), Some(SiteRole::Replica(_) | SiteRole::Demoted));
         (!denies || pair.site_at(claim.primary.address()) == Some(site)).then_some(site)
     };
 
-    let by_itself = Site::BOTH
+    let by_itself = SiteName::BOTH
         .into_iter()
-        .find(|site| matches!(role(*site), Some(Role::Primary { .. })));
+        .find(|site| matches!(role(*site), Some(SiteRole::Primary { .. })));
     by_itself.or_else(|| {
         claims
             .iter()
@@ -213,14 +213,14 @@ fn locate(
     })
 }
 
-impl Topology {
+impl ClusterTopology {
     /// Returns how sure it is.
-    pub fn certainty(&self) -> Certainty {
+    pub fn certainty(&self) -> TopologyCertainty {
         self.certainty
     }
 
     /// Returns the primary; `None` in a split brain, and if the cluster has moved to a third site.
-    pub fn primary(&self) -> Option<Site> {
+    pub fn primary(&self) -> Option<SiteName> {
         self.primary
     }
 
@@ -253,16 +253,16 @@ impl Topology {
     }
 
     /// Returns what a site has answered.
-    pub fn reading(&self, site: Site) -> &SiteReading {
+    pub fn reading(&self, site: SiteName) -> &SiteReading {
         &self.readings[site]
     }
 
     /// Returns the topology in which `site` answers with `reading` instead.
     #[must_use]
-    pub fn with(&self, site: Site, reading: SiteReading) -> Self {
+    pub fn with(&self, site: SiteName, reading: SiteReading) -> Self {
         let mut readings = self.readings.clone();
         readings[site] = reading;
-        resolve(Observation {
+        resolve(ClusterObservation {
             pair: self.pair.clone(),
             readings,
             witnesses: [&self.known[..], &self.dismissed].concat(),
@@ -270,42 +270,43 @@ impl Topology {
     }
 
     /// Returns the role that the record of `site` gives it on the current timeline.
-    pub fn role(&self, site: Site) -> Option<Role> {
+    pub fn role(&self, site: SiteName) -> Option<SiteRole> {
         let record = self.readings[site].record()?;
         (record.timeline().id() == self.timeline().id()).then_some(record.role)
     }
 
     /// Whether a command has made `site` the primary, and it still is.
-    pub fn is_promoted(&self, site: Site) -> bool {
+    pub fn is_promoted(&self, site: SiteName) -> bool {
         self.primary == Some(site) && self.timeline().fork().is_some()
     }
 
     /// Whether a pipeline may write to `site` without a `failback`.
-    pub fn is_replica(&self, site: Site) -> bool {
+    pub fn is_replica(&self, site: SiteName) -> bool {
         let own = self.readings[site].record().map(SiteRecord::role);
-        if matches!(own, Some(Role::Restoring { .. })) {
+        if matches!(own, Some(SiteRole::Restoring { .. })) {
             return false;
         }
         if self.primary != Some(site.other()) {
-            return site == Site::Dst && self.is_cascade();
+            return site == SiteName::Dst && self.is_cascade();
         }
 
         match (site, self.role(site), self.timeline().fork()) {
-            (_, Some(Role::Replica(Enrollment::Failback)), _) => true,
-            (Site::Src, ..) => false,
-            (Site::Dst, Some(Role::Replica(Enrollment::Copy)), _) | (Site::Dst, _, None) => true,
+            (_, Some(SiteRole::Replica(EnrollmentKind::Failback)), _) => true,
+            (SiteName::Src, ..) => false,
+            (SiteName::Dst, Some(SiteRole::Replica(EnrollmentKind::Copy)), _)
+            | (SiteName::Dst, _, None) => true,
             // The operator has written the file since, to copy the new primary.
-            (Site::Dst, _, Some(fork)) => {
+            (SiteName::Dst, _, Some(fork)) => {
                 let is_new_site = fork.location.peer_address() != self.pair.addresses.dst
-                    && !matches!(own, Some(Role::Primary { .. } | Role::Demoted));
-                fork.location.site == Site::Dst || is_new_site
+                    && !matches!(own, Some(SiteRole::Primary { .. } | SiteRole::Demoted));
+                fork.location.site == SiteName::Dst || is_new_site
             }
         }
     }
 
     /// Returns the time to which the cluster went back when it left `site`, if `site` has followed no
     /// timeline since. Then it still has what the operator wanted to be rid of.
-    pub fn rewound_from(&self, site: Site) -> Option<Timestamp> {
+    pub fn rewound_from(&self, site: SiteName) -> Option<Timestamp> {
         let mut known: Vec<_> = self.known.iter().collect();
         known.sort_by_key(|claim| claim.timeline.number());
         let elsewhere = known
@@ -323,17 +324,17 @@ impl Topology {
 
     /// Whether `site` is a primary that has got a dump from before its timeline. It has no replica
     /// whose brake would notice, and nobody has accepted that.
-    pub fn is_set_back(&self, site: Site) -> bool {
+    pub fn is_set_back(&self, site: SiteName) -> bool {
         let own = self.readings[site].record();
 
         self.is_promoted(site)
-            && !matches!(self.role(site.other()), Some(Role::Replica(_)))
+            && !matches!(self.role(site.other()), Some(SiteRole::Replica(_)))
             && (self.has_lost_record(site) || own.is_some_and(|own| own.set_back))
     }
 
-    pub(crate) fn has_lost_record(&self, primary: Site) -> bool {
+    pub(crate) fn has_lost_record(&self, primary: SiteName) -> bool {
         match self.readings[primary] {
-            SiteReading::Record(_) => !matches!(self.role(primary), Some(Role::Primary { .. })),
+            SiteReading::Record(_) => !matches!(self.role(primary), Some(SiteRole::Primary { .. })),
             // A source that was never promoted gets no record (P8).
             SiteReading::Absent => self
                 .timeline()
@@ -346,20 +347,20 @@ impl Topology {
     /// Whether `src` is itself the replica of a third site, and `dst` may follow it.
     pub(crate) fn is_cascade(&self) -> bool {
         self.primary.is_none()
-            && self.certainty != Certainty::SplitBrain
+            && self.certainty != TopologyCertainty::SplitBrain
             && self.readings.dst.record().is_none()
-            && (matches!(self.role(Site::Src), Some(Role::Replica(_)))
+            && (matches!(self.role(SiteName::Src), Some(SiteRole::Replica(_)))
                 || self.readings.src == SiteReading::Unreachable)
     }
 
     /// Returns which way the pipelines point. Their destination is what plain `promote` promotes.
-    pub fn direction(&self) -> Direction {
+    pub fn direction(&self) -> ReplicationDirection {
         let source = match self.primary {
-            None => Site::Src,
+            None => SiteName::Src,
             Some(primary) => {
                 let has_replica = self.timeline().fork().is_none()
                     || self.is_replica(primary.other())
-                    || self.role(primary) == Some(Role::Primary { has_replica: true });
+                    || self.role(primary) == Some(SiteRole::Primary { has_replica: true });
                 if has_replica {
                     primary
                 } else {
@@ -371,10 +372,11 @@ impl Topology {
     }
 
     /// Returns the direction in which `source` is read.
-    pub fn direction_from(&self, source: Site) -> Direction {
-        let is_seeded = self.role(source.other()) == Some(Role::Replica(Enrollment::Failback))
+    pub fn direction_from(&self, source: SiteName) -> ReplicationDirection {
+        let is_seeded = self.role(source.other())
+            == Some(SiteRole::Replica(EnrollmentKind::Failback))
             || !self.is_replica(source.other());
-        Direction {
+        ReplicationDirection {
             source,
             timeline: self.timeline().id(),
             is_seeded,
@@ -385,7 +387,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::timeline::Fork;
+    use crate::timeline::TimelineFork;
 
     /// The reader's file may have the sites swapped, and their addresses do not show that.
     #[test]
@@ -394,20 +396,20 @@ mod tests {
             pipeline: "state".into(),
             addresses: BySite::from_fn(|_| "dynamodb teleport".into()),
         };
-        let fork = Fork {
+        let fork = TimelineFork {
             parent: TimelineId::INITIAL,
             rewound_to: None,
             began: Timestamp::UNIX_EPOCH,
             cause: ForkCause::Promotion,
-            location: pair.location(Site::Dst),
+            location: pair.location(SiteName::Dst),
             cluster: None,
         };
         let claim = PrimaryClaim {
             timeline: Timeline::after([Timeline::INITIAL].iter(), TimelineId(7), fork),
-            primary: pair.location(Site::Dst),
+            primary: pair.location(SiteName::Dst),
         };
         let replica = SiteRecord {
-            role: Role::Replica(Enrollment::Failback),
+            role: SiteRole::Replica(EnrollmentKind::Failback),
             set_back: false,
             claim,
         };
@@ -416,7 +418,7 @@ mod tests {
             src: SiteReading::Unreachable,
             dst: Some(replica).into(),
         };
-        let topology = resolve(Observation {
+        let topology = resolve(ClusterObservation {
             pair,
             readings,
             witnesses: Vec::new(),

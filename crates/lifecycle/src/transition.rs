@@ -1,34 +1,34 @@
 //! Decides what each command does.
 //!
 //! Invariant: a process may die after any action, and the same command then finishes the work. One
-//! [`Action::Record`] is the commit point of each transition.
+//! [`TransitionAction::Record`] is the commit point of each transition.
 
 use std::fmt;
 
-use driftless_core::model::{Damage, Hold};
+use driftless_core::model::{BrakeHold, DetectedDamage};
 use jiff::Timestamp;
 
-use crate::record::{Enrollment, PrimaryClaim, Role, SiteRecord};
+use crate::record::{EnrollmentKind, PrimaryClaim, SiteRecord, SiteRole};
 use crate::refusal::Refusal;
-use crate::site::{BySite, Site};
-use crate::timeline::{Fork, ForkCause, Timeline, TimelineId};
-use crate::topology::{Certainty, SiteReading, Topology};
+use crate::site::{BySite, SiteName};
+use crate::timeline::{ForkCause, Timeline, TimelineFork, TimelineId};
+use crate::topology::{ClusterTopology, SiteReading, TopologyCertainty};
 
 /// What an operator, or a running pipeline, asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Command {
+pub enum LifecycleCommand {
     /// `run` asks what there is to do.
     Run,
     /// A pipeline is about to open a change stream, and asks which site has the cluster's state.
     Capture,
     /// A pipeline goes on writing to this site, from its checkpoint.
-    Follow(Site),
+    Follow(SiteName),
     /// A pipeline is about to make this site equal to the other: a first copy, a resync or a repair.
-    Copy(Site),
+    Copy(SiteName),
     /// `promote`.
     Promote {
         /// The new primary.
-        to: Site,
+        to: SiteName,
         /// The time whose state it gets; `None` for the newest good one.
         at: Option<Timestamp>,
     },
@@ -39,7 +39,7 @@ pub enum Command {
     /// `restore` into one of the two sites.
     Restore {
         /// The new primary.
-        to: Site,
+        to: SiteName,
         /// The time whose state it gets; `None` for the end of the history.
         at: Option<Timestamp>,
         /// The timeline whose history is read.
@@ -48,7 +48,7 @@ pub enum Command {
     /// `forget`.
     Forget,
     /// `gate`, for the auth servers of this site.
-    Gate(Site),
+    Gate(SiteName),
     /// `backup`.
     Backup,
 }
@@ -67,15 +67,15 @@ pub enum SiteContent {
 
 /// What a decision needs beside the topology.
 #[derive(Clone, Debug)]
-pub struct Evidence {
+pub struct TransitionEvidence {
     /// What each site holds.
     pub content: BySite<SiteContent>,
     /// The id of the Teleport cluster that would become the primary.
     pub cluster: Option<String>,
     /// The replica's hold, whether or not it is accepted.
-    pub hold: Option<Hold>,
+    pub hold: Option<BrakeHold>,
     /// What has struck a primary that has no replica, unless it is accepted.
-    pub primary_damage: Option<Hold>,
+    pub primary_damage: Option<BrakeHold>,
     /// Whether a promotion can give the replica an earlier state: only that of a cluster, without a topic.
     pub can_rewind: bool,
     /// A random id for a timeline that may begin.
@@ -86,7 +86,7 @@ pub struct Evidence {
 
 /// The options that override a refusal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Overrides {
+pub struct TransitionOverrides {
     /// `--source-lost`.
     pub source_lost: bool,
     /// `--accept-held`; for `failback`, `--replace-copy`.
@@ -97,41 +97,41 @@ pub struct Overrides {
 
 /// One step of a command. The steps are carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Action {
+pub enum TransitionAction {
     /// Write the site's record, if it still has the one that was read. Otherwise the command fails.
-    Record(Site, Box<SiteRecord>),
+    Record(SiteName, Box<SiteRecord>),
     /// The same for a site that only learns what is decided. The command goes on if that fails.
-    Inform(Site, Box<SiteRecord>),
+    Inform(SiteName, Box<SiteRecord>),
     /// Claim the pipelines that write to the site, so that no earlier process can.
-    Fence(Site),
+    Fence(SiteName),
     /// Fence them, and remove their checkpoints and holds from the site.
-    Release(Site),
+    Release(SiteName),
     /// Accept the damage that the site's hold names.
-    AcceptHold(Site),
+    AcceptHold(SiteName),
     /// Give the site the state that the primary had at this time.
-    Rewind(Site, Timestamp),
+    Rewind(SiteName, Timestamp),
     /// Give the site the last changes that can be had, through the brake.
-    CatchUp(Site),
+    CatchUp(SiteName),
     /// Give the site the state from the history.
-    Restore(Site),
+    Restore(SiteName),
     /// Replicate to the site.
-    ReplicateTo(Site),
+    ReplicateTo(SiteName),
     /// Back up the site, and keep its history.
-    Protect(Site),
+    Protect(SiteName),
     /// Let auth servers start on the site.
-    OpenGate(Site),
+    OpenGate(SiteName),
 }
 
 /// Writes the step for a dry run.
-impl fmt::Display for Action {
+impl fmt::Display for TransitionAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Record(site, record) | Self::Inform(site, record) => {
                 let role = match record.role {
-                    Role::Primary { .. } => "primary",
-                    Role::Replica(_) => "replica",
-                    Role::Demoted => "demoted",
-                    Role::Restoring { .. } => "restoring",
+                    SiteRole::Primary { .. } => "primary",
+                    SiteRole::Replica(_) => "replica",
+                    SiteRole::Demoted => "demoted",
+                    SiteRole::Restoring { .. } => "restoring",
                 };
                 write!(
                     f,
@@ -157,69 +157,69 @@ impl fmt::Display for Action {
 /// # Errors
 /// Why it does nothing at all.
 pub fn decide(
-    topology: &Topology,
-    evidence: &Evidence,
-    command: Command,
-    overrides: Overrides,
-) -> Result<Vec<Action>, Refusal> {
-    let decision = Decision {
+    topology: &ClusterTopology,
+    evidence: &TransitionEvidence,
+    command: LifecycleCommand,
+    overrides: TransitionOverrides,
+) -> Result<Vec<TransitionAction>, Refusal> {
+    let decision = TransitionInput {
         topology,
         evidence,
         overrides,
     };
 
     match command {
-        Command::Run => decision.run(),
-        Command::Capture => Ok(vec![Action::Protect(decision.source()?)]),
-        Command::Follow(to) => decision.follow(to),
-        Command::Copy(to) => decision.copy(to),
-        Command::Promote { to, at } => decision.promote(to, at),
-        Command::Failback => decision.failback(),
-        Command::Resume => decision.resume(),
-        Command::Restore { to, at, from } => decision.restore(to, at, from),
-        Command::Forget => decision.forget(),
-        Command::Gate(site) => decision.gate(site),
-        Command::Backup => decision.backup(),
+        LifecycleCommand::Run => decision.run(),
+        LifecycleCommand::Capture => Ok(vec![TransitionAction::Protect(decision.source()?)]),
+        LifecycleCommand::Follow(to) => decision.follow(to),
+        LifecycleCommand::Copy(to) => decision.copy(to),
+        LifecycleCommand::Promote { to, at } => decision.promote(to, at),
+        LifecycleCommand::Failback => decision.failback(),
+        LifecycleCommand::Resume => decision.resume(),
+        LifecycleCommand::Restore { to, at, from } => decision.restore(to, at, from),
+        LifecycleCommand::Forget => decision.forget(),
+        LifecycleCommand::Gate(site) => decision.gate(site),
+        LifecycleCommand::Backup => decision.backup(),
     }
 }
 
-struct Decision<'a> {
-    topology: &'a Topology,
-    evidence: &'a Evidence,
-    overrides: Overrides,
+struct TransitionInput<'a> {
+    topology: &'a ClusterTopology,
+    evidence: &'a TransitionEvidence,
+    overrides: TransitionOverrides,
 }
 
-type Decided = Result<Vec<Action>, Refusal>;
+type TransitionResult = Result<Vec<TransitionAction>, Refusal>;
 
-impl Decision<'_> {
+impl TransitionInput<'_> {
     /// Never promotes, and overwrites nothing but a replica.
-    fn run(&self) -> Decided {
+    fn run(&self) -> TransitionResult {
         self.refuse_foreign_primary()?;
         let source = self.source()?;
 
         let mut actions = self.repairs();
         actions.push(match self.topology.is_replica(source.other()) {
-            true => Action::ReplicateTo(source.other()),
-            false => Action::Protect(source),
+            true => TransitionAction::ReplicateTo(source.other()),
+            false => TransitionAction::Protect(source),
         });
         Ok(actions)
     }
 
-    fn follow(&self, to: Site) -> Decided {
+    fn follow(&self, to: SiteName) -> TransitionResult {
         self.require_answer(to)?;
         self.refuse_foreign_primary()?;
         self.refuse_restoring(to)?;
         let source = self.source()?;
 
         match self.topology.timeline().fork() {
-            _ if self.topology.is_replica(to) => Ok(vec![Action::ReplicateTo(to)]),
+            _ if self.topology.is_replica(to) => Ok(vec![TransitionAction::ReplicateTo(to)]),
             Some(fork) if source == to => Err(Refusal::Primary(to, fork.began)),
             None => Err(Refusal::NeverPromoted),
             Some(_) => Err(Refusal::NoReplica(to)),
         }
     }
 
-    fn copy(&self, to: Site) -> Decided {
+    fn copy(&self, to: SiteName) -> TransitionResult {
         self.require_answer(to)?;
         let claim = match self.follow(to) {
             Ok(_) => self.topology.current().clone(),
@@ -241,28 +241,30 @@ impl Decision<'_> {
         }
 
         let is_recorded = match self.topology.reading(to).record() {
-            Some(own) => *own.timeline() == claim.timeline && matches!(own.role, Role::Replica(_)),
+            Some(own) => {
+                *own.timeline() == claim.timeline && matches!(own.role, SiteRole::Replica(_))
+            }
             None => claim.timeline.fork().is_none() || self.topology.is_cascade(),
         };
         let enrollment = match to {
-            Site::Src => Enrollment::Failback,
-            Site::Dst => Enrollment::Copy,
+            SiteName::Src => EnrollmentKind::Failback,
+            SiteName::Dst => EnrollmentKind::Copy,
         };
 
         let mut actions = Vec::new();
         if !is_recorded {
-            actions.push(Action::Record(
+            actions.push(TransitionAction::Record(
                 to,
-                record(&claim, Role::Replica(enrollment)),
+                record(&claim, SiteRole::Replica(enrollment)),
             ));
         }
-        actions.push(Action::ReplicateTo(to));
+        actions.push(TransitionAction::ReplicateTo(to));
         Ok(actions)
     }
 
     /// Returns the timeline that `to` follows once it is overwritten: that of its source, or a
     /// new one if that was superseded.
-    fn claim_for_overwrite(&self, to: Site) -> Result<PrimaryClaim, Refusal> {
+    fn claim_for_overwrite(&self, to: SiteName) -> Result<PrimaryClaim, Refusal> {
         let source = to.other();
         self.refuse_restoring(source)?;
 
@@ -280,7 +282,7 @@ impl Decision<'_> {
         })
     }
 
-    fn promote(&self, to: Site, at: Option<Timestamp>) -> Decided {
+    fn promote(&self, to: SiteName, at: Option<Timestamp>) -> TransitionResult {
         self.require_answer(to)?;
         self.refuse_restoring(to)?;
 
@@ -308,33 +310,34 @@ impl Decision<'_> {
         let mut actions = Vec::new();
         let rewound_to = self.recovery_point(at)?;
         match (rewound_to, self.hold()) {
-            (Some(at), _) => actions.push(Action::Rewind(to, at)),
+            (Some(at), _) => actions.push(TransitionAction::Rewind(to, at)),
             (None, _) if follows.is_err() => {}
-            (None, None) => actions.push(Action::CatchUp(to)),
-            (None, Some(_)) if self.overrides.accept_held => {
-                actions.extend([Action::AcceptHold(to), Action::CatchUp(to)])
-            }
+            (None, None) => actions.push(TransitionAction::CatchUp(to)),
+            (None, Some(_)) if self.overrides.accept_held => actions.extend([
+                TransitionAction::AcceptHold(to),
+                TransitionAction::CatchUp(to),
+            ]),
             (None, Some(_)) => {}
         }
 
         // A chosen time comes from the history of the current timeline, however old the site's own items are.
         let is_before_own_damage = self
             .hold()
-            .is_some_and(|hold| hold.damage != Damage::Rewind && hold.before == rewound_to);
+            .is_some_and(|hold| hold.damage != DetectedDamage::Rewind && hold.before == rewound_to);
         let parent = if rewound_to.is_some() && !is_before_own_damage {
             self.topology.timeline().id()
         } else {
             self.timeline_in(to)
         };
 
-        actions.push(Action::Fence(to));
+        actions.push(TransitionAction::Fence(to));
         actions.extend(self.make_primary(&self.begin_timeline(
             to,
             ForkCause::Promotion,
             parent,
             rewound_to,
         )));
-        actions.push(Action::Release(to));
+        actions.push(TransitionAction::Release(to));
         Ok(actions)
     }
 
@@ -346,7 +349,7 @@ impl Decision<'_> {
 
         match at {
             // The replica is half rewound, so it has no newest state.
-            None if hold.damage == Damage::Rewind => Ok(hold.before),
+            None if hold.damage == DetectedDamage::Rewind => Ok(hold.before),
             _ if self.overrides.accept_held => Ok(at),
             None => Ok(hold.before.filter(|_| self.evidence.can_rewind)),
             Some(at) if at > hold.before.unwrap_or(hold.since) => {
@@ -357,7 +360,12 @@ impl Decision<'_> {
     }
 
     /// Repeats what follows the commit point. The gate could have opened, so no item changes.
-    fn finish_promotion(&self, to: Site, fork: &Fork, at: Option<Timestamp>) -> Decided {
+    fn finish_promotion(
+        &self,
+        to: SiteName,
+        fork: &TimelineFork,
+        at: Option<Timestamp>,
+    ) -> TransitionResult {
         if let Some(at) = at.filter(|at| fork.rewound_to != Some(*at)) {
             return Err(Refusal::TooLateToRewind(to, at));
         }
@@ -365,12 +373,12 @@ impl Decision<'_> {
         self.refuse_damaged(to)?;
 
         let mut actions = self.repairs();
-        actions.push(Action::Release(to));
+        actions.push(TransitionAction::Release(to));
         Ok(actions)
     }
 
-    fn failback(&self) -> Decided {
-        Site::BOTH
+    fn failback(&self) -> TransitionResult {
+        SiteName::BOTH
             .into_iter()
             .try_for_each(|site| self.require_answer(site))?;
         let primary = self.primary()?;
@@ -383,35 +391,38 @@ impl Decision<'_> {
 
         let current = self.topology.current();
         let mut actions = Vec::new();
-        let is_enrolled = matches!(self.topology.role(replica), Some(Role::Replica(_)));
+        let is_enrolled = matches!(self.topology.role(replica), Some(SiteRole::Replica(_)));
         if !(is_enrolled && self.topology.is_replica(replica)) {
             if !self.overrides.accept_held {
                 self.refuse_damaged(primary)?;
             }
 
             // A checkpoint of another timeline says nothing about this one.
-            actions.push(Action::Release(replica));
-            actions.push(Action::Record(
+            actions.push(TransitionAction::Release(replica));
+            actions.push(TransitionAction::Record(
                 replica,
-                record(current, Role::Replica(Enrollment::Failback)),
+                record(current, SiteRole::Replica(EnrollmentKind::Failback)),
             ));
         }
 
-        let protected = Role::Primary { has_replica: true };
+        let protected = SiteRole::Primary { has_replica: true };
         if self.topology.role(primary) != Some(protected) {
-            actions.push(Action::Record(primary, record(current, protected)));
+            actions.push(TransitionAction::Record(
+                primary,
+                record(current, protected),
+            ));
         }
-        actions.push(Action::ReplicateTo(replica));
+        actions.push(TransitionAction::ReplicateTo(replica));
         Ok(actions)
     }
 
-    fn resume(&self) -> Decided {
+    fn resume(&self) -> TransitionResult {
         if let Ok(primary) = self.primary()
             && self.topology.is_set_back(primary)
         {
             self.refuse_lost(primary)?;
-            let role = Role::Primary { has_replica: false };
-            return Ok(vec![Action::Record(
+            let role = SiteRole::Primary { has_replica: false };
+            return Ok(vec![TransitionAction::Record(
                 primary,
                 record(self.topology.current(), role),
             )]);
@@ -425,33 +436,33 @@ impl Decision<'_> {
             return Ok(Vec::new());
         }
         self.follow(replica)?;
-        Ok(vec![Action::AcceptHold(replica)])
+        Ok(vec![TransitionAction::AcceptHold(replica)])
     }
 
-    fn restore(&self, to: Site, at: Option<Timestamp>, from: TimelineId) -> Decided {
+    fn restore(&self, to: SiteName, at: Option<Timestamp>, from: TimelineId) -> TransitionResult {
         self.require_answer(to)?;
 
         let mut actions = vec![
-            Action::Record(
+            TransitionAction::Record(
                 to,
-                record(self.topology.current(), Role::Restoring { to: at }),
+                record(self.topology.current(), SiteRole::Restoring { to: at }),
             ),
-            Action::Release(to),
+            TransitionAction::Release(to),
         ];
         // The other site may be the last good copy, and must not follow a half-written one.
         if self.topology.reading(to.other()).is_answer() {
-            actions.push(Action::Fence(to.other()));
+            actions.push(TransitionAction::Fence(to.other()));
         }
-        actions.push(Action::Restore(to));
+        actions.push(TransitionAction::Restore(to));
         actions.extend(self.make_primary(&self.begin_timeline(to, ForkCause::Restore, from, at)));
         Ok(actions)
     }
 
     /// The sites keep their records: these protect the primary from any later file.
-    fn forget(&self) -> Decided {
+    fn forget(&self) -> TransitionResult {
         let site = self.destination();
         self.require_answer(site)?;
-        Site::BOTH
+        SiteName::BOTH
             .into_iter()
             .try_for_each(|site| self.refuse_restoring(site))?;
 
@@ -460,22 +471,24 @@ impl Decision<'_> {
                 Err(Refusal::Held(hold.clone().into()))
             }
             // A dump has brought it back, and nothing else shows that the items are half written.
-            Some(hold) if hold.damage == Damage::Rewind && self.topology.role(site).is_none() => {
+            Some(hold)
+                if hold.damage == DetectedDamage::Rewind && self.topology.role(site).is_none() =>
+            {
                 Err(Refusal::PrimaryLost(site))
             }
-            _ => Ok(vec![Action::Release(site)]),
+            _ => Ok(vec![TransitionAction::Release(site)]),
         }
     }
 
     /// Its snapshot becomes the state that a restore gives.
-    fn backup(&self) -> Decided {
+    fn backup(&self) -> TransitionResult {
         let source = self.source()?;
         self.refuse_set_back(source)?;
-        Ok(vec![Action::Protect(source)])
+        Ok(vec![TransitionAction::Protect(source)])
     }
 
     /// Opens without the other site: a lost region must never keep the primary from restarting.
-    fn gate(&self, site: Site) -> Decided {
+    fn gate(&self, site: SiteName) -> TransitionResult {
         self.require_answer(site)?;
         self.refuse_restoring(site)?;
 
@@ -486,11 +499,11 @@ impl Decision<'_> {
             return Err(Refusal::NoReplica(site));
         }
         self.refuse_lost(site)?;
-        Ok(vec![Action::OpenGate(site)])
+        Ok(vec![TransitionAction::OpenGate(site)])
     }
 
     /// Brings lost and outdated records up to date. Changes no role.
-    fn repairs(&self) -> Vec<Action> {
+    fn repairs(&self) -> Vec<TransitionAction> {
         let topology = self.topology;
         let Some(primary) = topology
             .primary()
@@ -504,10 +517,10 @@ impl Decision<'_> {
             && self.evidence.content[primary] == SiteContent::Intact
         {
             let has_replica =
-                topology.role(primary.other()) == Some(Role::Replica(Enrollment::Failback));
-            let mut repaired = record(topology.current(), Role::Primary { has_replica });
+                topology.role(primary.other()) == Some(SiteRole::Replica(EnrollmentKind::Failback));
+            let mut repaired = record(topology.current(), SiteRole::Primary { has_replica });
             repaired.set_back = !has_replica;
-            actions.push(Action::Inform(primary, repaired));
+            actions.push(TransitionAction::Inform(primary, repaired));
         }
 
         if topology
@@ -515,9 +528,9 @@ impl Decision<'_> {
             .record()
             .is_some_and(SiteRecord::is_primary)
         {
-            actions.push(Action::Inform(
+            actions.push(TransitionAction::Inform(
                 primary.other(),
-                record(topology.current(), Role::Demoted),
+                record(topology.current(), SiteRole::Demoted),
             ));
         }
         actions
@@ -525,13 +538,13 @@ impl Decision<'_> {
 
     fn begin_timeline(
         &self,
-        site: Site,
+        site: SiteName,
         cause: ForkCause,
         parent: TimelineId,
         rewound_to: Option<Timestamp>,
     ) -> PrimaryClaim {
         let primary = self.topology.pair().location(site);
-        let fork = Fork {
+        let fork = TimelineFork {
             parent,
             rewound_to,
             began: self.evidence.now,
@@ -547,29 +560,29 @@ impl Decision<'_> {
     }
 
     /// Commits a new timeline at its primary, and then shuts the gate of the other site.
-    fn make_primary(&self, claim: &PrimaryClaim) -> Vec<Action> {
+    fn make_primary(&self, claim: &PrimaryClaim) -> Vec<TransitionAction> {
         let site = claim.primary.site;
         let other = site.other();
-        let mut actions = vec![Action::Record(
+        let mut actions = vec![TransitionAction::Record(
             site,
-            record(claim, Role::Primary { has_replica: false }),
+            record(claim, SiteRole::Primary { has_replica: false }),
         )];
 
         let role = match self.topology.reading(other) {
             // A file may name the primary of another cluster by mistake.
             SiteReading::Record(own) if self.is_foreign(own) => None,
-            SiteReading::Record(own) if matches!(own.role, Role::Restoring { .. }) => {
+            SiteReading::Record(own) if matches!(own.role, SiteRole::Restoring { .. }) => {
                 Some(own.role)
             }
-            SiteReading::Record(_) => Some(Role::Demoted),
+            SiteReading::Record(_) => Some(SiteRole::Demoted),
             SiteReading::Absent
-                if other == Site::Dst && self.evidence.content.dst == SiteContent::Intact =>
+                if other == SiteName::Dst && self.evidence.content.dst == SiteContent::Intact =>
             {
-                Some(Role::Demoted)
+                Some(SiteRole::Demoted)
             }
             _ => None,
         };
-        actions.extend(role.map(|role| Action::Inform(other, record(claim, role))));
+        actions.extend(role.map(|role| TransitionAction::Inform(other, record(claim, role))));
         actions
     }
 
@@ -584,61 +597,63 @@ impl Decision<'_> {
     }
 
     /// Returns the timeline whose items a site holds.
-    fn timeline_in(&self, site: Site) -> TimelineId {
+    fn timeline_in(&self, site: SiteName) -> TimelineId {
         let Some(own) = self.topology.reading(site).record() else {
             return TimelineId::INITIAL;
         };
         match own.timeline().fork() {
-            Some(fork) if own.role == Role::Demoted => fork.parent,
+            Some(fork) if own.role == SiteRole::Demoted => fork.parent,
             _ => own.timeline().id(),
         }
     }
 
     /// Returns the hold that stands in the way. A rewind does until its replica is whole again.
-    fn hold(&self) -> Option<&Hold> {
+    fn hold(&self) -> Option<&BrakeHold> {
         self.evidence
             .hold
             .as_ref()
-            .filter(|hold| hold.accepted.is_none() || hold.damage == Damage::Rewind)
+            .filter(|hold| hold.accepted.is_none() || hold.damage == DetectedDamage::Rewind)
     }
 
-    fn destination(&self) -> Site {
+    fn destination(&self) -> SiteName {
         self.topology.direction().source.other()
     }
 
     /// Returns the site that has the cluster's current state.
-    fn source(&self) -> Result<Site, Refusal> {
+    fn source(&self) -> Result<SiteName, Refusal> {
         if self.topology.is_cascade() {
-            return Ok(Site::Src);
+            return Ok(SiteName::Src);
         }
         self.primary()
     }
 
-    fn primary(&self) -> Result<Site, Refusal> {
+    fn primary(&self) -> Result<SiteName, Refusal> {
         match self.topology.primary() {
             Some(site) => self.refuse_restoring(site).map(|()| site),
-            None if self.topology.certainty() == Certainty::SplitBrain => Err(Refusal::SplitBrain),
+            None if self.topology.certainty() == TopologyCertainty::SplitBrain => {
+                Err(Refusal::SplitBrain)
+            }
             None => Err(Refusal::MovedAway(
                 self.topology.current().primary.address().to_owned(),
             )),
         }
     }
 
-    fn require_answer(&self, site: Site) -> Result<(), Refusal> {
+    fn require_answer(&self, site: SiteName) -> Result<(), Refusal> {
         match self.topology.reading(site).is_answer() {
             true => Ok(()),
             false => Err(Refusal::Unreachable(site)),
         }
     }
 
-    fn refuse_restoring(&self, site: Site) -> Result<(), Refusal> {
+    fn refuse_restoring(&self, site: SiteName) -> Result<(), Refusal> {
         match self.topology.reading(site).record().map(SiteRecord::role) {
-            Some(Role::Restoring { to }) => Err(Refusal::Restoring(site, to)),
+            Some(SiteRole::Restoring { to }) => Err(Refusal::Restoring(site, to)),
             _ => Ok(()),
         }
     }
 
-    fn refuse_lost(&self, primary: Site) -> Result<(), Refusal> {
+    fn refuse_lost(&self, primary: SiteName) -> Result<(), Refusal> {
         match self.evidence.content[primary] {
             SiteContent::Lost => Err(Refusal::PrimaryLost(primary)),
             SiteContent::Intact | SiteContent::Unknown => Ok(()),
@@ -646,7 +661,7 @@ impl Decision<'_> {
     }
 
     /// Fails if the primary has come to harm while no replica's brake watched it.
-    fn refuse_damaged(&self, primary: Site) -> Result<(), Refusal> {
+    fn refuse_damaged(&self, primary: SiteName) -> Result<(), Refusal> {
         if let Some(hold) = &self.evidence.primary_damage {
             return Err(Refusal::PrimaryDamaged(primary, hold.clone().into()));
         }
@@ -654,7 +669,7 @@ impl Decision<'_> {
         self.refuse_set_back(primary)
     }
 
-    fn refuse_set_back(&self, primary: Site) -> Result<(), Refusal> {
+    fn refuse_set_back(&self, primary: SiteName) -> Result<(), Refusal> {
         if self.topology.is_set_back(primary) {
             self.refuse_lost(primary)?;
             return Err(Refusal::PrimarySetBack(primary));
@@ -665,12 +680,12 @@ impl Decision<'_> {
     /// Fails if `dst` is a primary that has nothing to do with `src`: the file is a mistake.
     fn refuse_foreign_primary(&self) -> Result<(), Refusal> {
         let topology = self.topology;
-        if let Some(own) = topology.reading(Site::Dst).record()
+        if let Some(own) = topology.reading(SiteName::Dst).record()
             && let Some(fork) = own.timeline().fork()
             && own.is_primary()
             && !topology.pair().is_same(&own.claim.primary.pair)
-            && topology.primary() != Some(Site::Src)
-            && !topology.is_replica(Site::Src)
+            && topology.primary() != Some(SiteName::Src)
+            && !topology.is_replica(SiteName::Src)
         {
             return Err(Refusal::ForeignPrimary(fork.began));
         }
@@ -678,7 +693,7 @@ impl Decision<'_> {
     }
 }
 
-fn record(claim: &PrimaryClaim, role: Role) -> Box<SiteRecord> {
+fn record(claim: &PrimaryClaim, role: SiteRole) -> Box<SiteRecord> {
     Box::new(SiteRecord {
         role,
         set_back: false,

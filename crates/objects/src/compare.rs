@@ -6,43 +6,44 @@ use driftless_core::error::Result;
 use futures_util::stream::{BoxStream, Fuse};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use crate::layout::Layout;
-use crate::store::Object;
+use crate::layout::ObjectLayout;
+use crate::store::ListedObject;
 
 /// An object of the source, with the destination's object of the same name.
-pub type Pair = (Object, Option<Object>);
+pub type ObjectPair = (ListedObject, Option<ListedObject>);
 
 /// Returns each object of the listing `source`, with the object of the same name in the listing `sink`. Skips objects
 /// that only `sink` has: the source's lifecycle rules may have removed them, or a promoted cluster has written them.
 pub fn pairs<'a>(
-    layout: Layout,
-    source: Listing<'a>,
-    sink: Listing<'a>,
-) -> BoxStream<'a, Result<Pair>> {
-    let pairs = Pairs {
+    layout: ObjectLayout,
+    source: ObjectStream<'a>,
+    sink: ObjectStream<'a>,
+) -> BoxStream<'a, Result<ObjectPair>> {
+    let pairs = ListingMerger {
         layout,
         source,
         sink: sink.fuse(),
         read_ahead: VecDeque::new(),
     };
-    let next =
-        |mut pairs: Pairs<'a>| async move { Ok(pairs.next().await?.map(|pair| (pair, pairs))) };
+    let next = |mut pairs: ListingMerger<'a>| async move {
+        Ok(pairs.next().await?.map(|pair| (pair, pairs)))
+    };
     futures_util::stream::try_unfold(pairs, next).boxed()
 }
 
-type Listing<'a> = BoxStream<'a, Result<Object>>;
+type ObjectStream<'a> = BoxStream<'a, Result<ListedObject>>;
 
 /// Reads two listings side by side.
-struct Pairs<'a> {
-    layout: Layout,
-    source: Listing<'a>,
-    sink: Fuse<Listing<'a>>,
-    /// The destination's objects in the current [`Layout::group`], and the first object of a later group.
-    read_ahead: VecDeque<Object>,
+struct ListingMerger<'a> {
+    layout: ObjectLayout,
+    source: ObjectStream<'a>,
+    sink: Fuse<ObjectStream<'a>>,
+    /// The destination's objects in the current [`ObjectLayout::group`], and the first object of a later group.
+    read_ahead: VecDeque<ListedObject>,
 }
 
-impl Pairs<'_> {
-    async fn next(&mut self) -> Result<Option<Pair>> {
+impl ListingMerger<'_> {
+    async fn next(&mut self) -> Result<Option<ObjectPair>> {
         let Some(object) = self.source.try_next().await? else {
             return Ok(None);
         };
@@ -77,15 +78,15 @@ mod tests {
     async fn missing(source: &[&str], sink: &[&str]) -> Vec<String> {
         let listing = |names: &[&str]| {
             let objects = names.iter().map(|name| {
-                Ok(Object {
+                Ok(ListedObject {
                     name: (*name).to_owned(),
-                    ..Object::default()
+                    ..ListedObject::default()
                 })
             });
             futures_util::stream::iter(objects.collect::<Vec<_>>()).boxed()
         };
-        let pairs = pairs(Layout::Recordings, listing(source), listing(sink));
-        let pairs: Vec<Pair> = pairs.try_collect().await.unwrap();
+        let pairs = pairs(ObjectLayout::Recordings, listing(source), listing(sink));
+        let pairs: Vec<ObjectPair> = pairs.try_collect().await.unwrap();
         assert_eq!(pairs.len(), source.len());
         pairs
             .into_iter()

@@ -6,24 +6,26 @@
 
 use std::collections::{BinaryHeap, HashMap};
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use driftless_core::entry::Entry;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Finding;
-use driftless_core::source::Fut;
+use driftless_core::entry::FolderEntry;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::CheckFinding;
+use driftless_core::source::BoxedFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use rustix::fs::{Access, OFlags, XattrFlags};
 use uuid::Uuid;
 
-use crate::layout::{Layout, OVERWRITABLE, SUMMARY, UNFINISHED};
-use crate::store::{Attributes, CONFLICT, Object, Objects, Obstacle, Upload};
+use crate::layout::{OVERWRITABLE, ObjectLayout, SUMMARY, UNFINISHED};
+use crate::store::{
+    CONFLICT, ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, PartedUpload,
+};
 
 /// LIMIT: file names in one page of a listing; only one page is in memory. driftless scans the folder once for each
 /// page.
@@ -35,22 +37,22 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 const ASSEMBLING: Duration = Duration::from_secs(600);
 /// The subfolder with pending summaries. One is listed under its final name, until that exists.
 const PENDING: &str = "pending/";
-/// The extended attribute that holds an object's [`Attributes`] as JSON, if the file system has room for them.
+/// The extended attribute that holds an object's [`ObjectAttributes`] as JSON, if the file system has room for them.
 const ATTRIBUTES: &str = "user.driftless.attributes";
 
 /// A folder with objects.
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct FolderStore {
     /// The folder's path.
     root: PathBuf,
-    layout: Layout,
+    layout: ObjectLayout,
     /// How long a file must be unchanged before it counts as finished.
     settle: Duration,
 }
 
-impl Folder {
+impl FolderStore {
     /// Returns the folder at `root`, which need not exist.
-    pub fn new(root: &Path, layout: Layout, settle: Duration) -> Self {
+    pub fn new(root: &Path, layout: ObjectLayout, settle: Duration) -> Self {
         Self {
             root: root.to_owned(),
             layout,
@@ -64,7 +66,7 @@ impl Folder {
         verb: &str,
         name: &str,
         work: impl FnOnce(&Self, &str) -> io::Result<T> + Send + 'static,
-    ) -> Fut<'static, T> {
+    ) -> BoxedFuture<'static, T> {
         let path = if name.is_empty() {
             self.root.clone()
         } else {
@@ -80,19 +82,19 @@ impl Folder {
             done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
                 .map_err(|error| {
                     let (fault, advice) = match error.kind() {
-                        ErrorKind::NotFound | ErrorKind::NotADirectory => {
-                            (Fault::Refused, "; check `uri`")
+                        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+                            (ErrorKind::Refused, "; check `uri`")
                         }
-                        ErrorKind::PermissionDenied => (
-                            Fault::Refused,
+                        io::ErrorKind::PermissionDenied => (
+                            ErrorKind::Refused,
                             "; run driftless as a user with this permission",
                         ),
-                        ErrorKind::StaleNetworkFileHandle => (Fault::PositionLost, ""),
-                        _ => (Fault::Transient, ""),
+                        io::ErrorKind::StaleNetworkFileHandle => (ErrorKind::PositionLost, ""),
+                        _ => (ErrorKind::Transient, ""),
                     };
                     let is_conflict = matches!(
                         error.kind(),
-                        ErrorKind::NotADirectory | ErrorKind::IsADirectory
+                        io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory
                     );
                     let error = Error::new(fault, format!("cannot {attempt}: {error}{advice}"));
                     if is_conflict {
@@ -149,11 +151,11 @@ impl Folder {
     }
 
     /// Returns one page of a listing. If more pages may follow, also returns the `after` for the next call.
-    fn page(&self, prefix: &str, after: &str) -> io::Result<(Vec<Object>, Option<String>)> {
+    fn page(&self, prefix: &str, after: &str) -> io::Result<(Vec<ListedObject>, Option<String>)> {
         let mut names = self.names(prefix, after)?;
         let more = names.last().filter(|_| names.len() == PAGE).cloned();
         names.dedup_by(|one, other| one == other && self.layout.is_summary(one));
-        let mut objects: Vec<Object> = names
+        let mut objects: Vec<ListedObject> = names
             .into_iter()
             .filter_map(|name| self.object(name).transpose())
             .collect::<io::Result<_>>()?;
@@ -167,20 +169,20 @@ impl Folder {
         }
         for object in objects
             .iter_mut()
-            .filter(|object| self.layout == Layout::Recordings && object.obstacle.is_none())
+            .filter(|object| self.layout == ObjectLayout::Recordings && object.obstacle.is_none())
         {
             let is_unfinished = uploads
                 .get(&object.name)
                 .into_iter()
                 .flatten()
                 .any(|parts| self.lacks_parts(object, parts));
-            object.obstacle = is_unfinished.then_some(Obstacle::Unfinished);
+            object.obstacle = is_unfinished.then_some(ObjectSkipReason::Unfinished);
         }
         Ok((objects, more))
     }
 
     /// Describes a name of a listing; `None` if it is gone.
-    fn object(&self, name: String) -> io::Result<Option<Object>> {
+    fn object(&self, name: String) -> io::Result<Option<ListedObject>> {
         let is_pending =
             self.layout.is_summary(&name) && self.root.join(&name).symlink_metadata().is_err();
         let version = is_pending.then(|| format!("{PENDING}{name}"));
@@ -192,38 +194,40 @@ impl Folder {
             Ok(file) if file.is_file() => {
                 let (size, tag, modified) =
                     (file.len(), tag(&file), file.modified()?.try_into().ok());
-                return Ok(Some(Object {
+                return Ok(Some(ListedObject {
                     name,
                     size,
                     tag,
                     version,
                     modified,
-                    ..Object::default()
+                    ..ListedObject::default()
                 }));
             }
-            Ok(file) if file.is_dir() => Obstacle::Denied,
-            Ok(_) => Obstacle::Special,
+            Ok(file) if file.is_dir() => ObjectSkipReason::Denied,
+            Ok(_) => ObjectSkipReason::Special,
             Err(error) if !is_about_file(&error) => return Err(error),
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Obstacle::Denied,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                ObjectSkipReason::Denied
+            }
             // A name that was not UTF-8 is not found either.
             Err(error)
-                if error.kind() == ErrorKind::NotFound
+                if error.kind() == io::ErrorKind::NotFound
                     && !name.contains(char::REPLACEMENT_CHARACTER) =>
             {
                 return Ok(None);
             }
-            Err(_) => Obstacle::Name,
+            Err(_) => ObjectSkipReason::Name,
         };
-        Ok(Some(Object {
+        Ok(Some(ListedObject {
             name,
             obstacle: Some(obstacle),
-            ..Object::default()
+            ..ListedObject::default()
         }))
     }
 
     /// Whether a recording is only the beginning of the parts in `folder`, from which Teleport assembles it under its
     /// final name. An abandoned upload of the same session may stay there for ever.
-    fn lacks_parts(&self, recording: &Object, folder: &Path) -> bool {
+    fn lacks_parts(&self, recording: &ListedObject, folder: &Path) -> bool {
         let part = |entry: fs::DirEntry| {
             let number: u64 = entry
                 .file_name()
@@ -264,7 +268,11 @@ impl Folder {
     }
 
     /// Reads a range of a listed object, and its attributes.
-    fn fetch(&self, object: &Object, range: Range<u64>) -> Fut<'static, (Bytes, Attributes)> {
+    fn fetch(
+        &self,
+        object: &ListedObject,
+        range: Range<u64>,
+    ) -> BoxedFuture<'static, (Bytes, ObjectAttributes)> {
         let (listed, is_pending) = (object.tag.clone(), object.version.is_some());
         self.blocking(
             "read",
@@ -287,7 +295,7 @@ impl Folder {
                 }
                 let mut json = [0; 16 << 10];
                 let length = rustix::fs::fgetxattr(&file, ATTRIBUTES, &mut json).unwrap_or(0);
-                let mut attributes: Attributes =
+                let mut attributes: ObjectAttributes =
                     serde_json::from_slice(&json[..length]).unwrap_or_default();
                 attributes
                     .metadata
@@ -302,9 +310,9 @@ impl Folder {
         &self,
         name: &str,
         bytes: Bytes,
-        attributes: &Attributes,
+        attributes: &ObjectAttributes,
         replaces: bool,
-    ) -> Fut<'static, bool> {
+    ) -> BoxedFuture<'static, bool> {
         let attributes = attributes.clone();
         self.blocking("create", name, move |folder, name| {
             let mut pending = folder
@@ -321,7 +329,7 @@ impl Folder {
                 .and_then(|()| match replaces {
                     true => folder
                         .unfinished(&id)?
-                        .replace(&Entry::make(&folder.root, &name)?)
+                        .replace(&FolderEntry::make(&folder.root, &name)?)
                         .map(|()| true),
                     false => folder.publish(&id, &name),
                 });
@@ -330,17 +338,17 @@ impl Folder {
             } else {
                 Some(format!("{UNFINISHED}/{id}"))
             };
-            drop(needless.map(|name| Entry::find(&folder.root, &name)?.remove()));
+            drop(needless.map(|name| FolderEntry::find(&folder.root, &name)?.remove()));
             published
         })
     }
 
     /// Finds an unfinished file.
-    fn unfinished(&self, id: &str) -> io::Result<Entry> {
-        Entry::find(&self.root, &format!("{UNFINISHED}/{id}"))
+    fn unfinished(&self, id: &str) -> io::Result<FolderEntry> {
+        FolderEntry::find(&self.root, &format!("{UNFINISHED}/{id}"))
     }
 
-    /// Fails if the subfolder [`UNFINISHED`] has vanished since [`Objects::make`], probably because of an unmount.
+    /// Fails if the subfolder [`UNFINISHED`] has vanished since [`ObjectStorage::make`], probably because of an unmount.
     fn require_made(&self) -> io::Result<()> {
         let gone = "the destination folder was unmounted or replaced during the run; mount it again, or restart driftless";
         self.root
@@ -351,11 +359,11 @@ impl Folder {
     }
 
     /// Creates an empty unfinished file, and returns its id.
-    fn begin_file(&self, attributes: &Attributes) -> io::Result<(String, File)> {
+    fn begin_file(&self, attributes: &ObjectAttributes) -> io::Result<(String, File)> {
         self.require_made()?;
         let id = Uuid::new_v4().to_string();
         let file = self.unfinished(&id)?.create(OFlags::WRONLY)?;
-        if *attributes != Attributes::default() {
+        if *attributes != ObjectAttributes::default() {
             rustix::fs::fsetxattr(
                 &file,
                 ATTRIBUTES,
@@ -370,18 +378,18 @@ impl Folder {
     /// Renames an unfinished file to `name`, unless that exists. Returns whether it renamed the file.
     fn publish(&self, id: &str, name: &str) -> io::Result<bool> {
         let unfinished = self.unfinished(id)?;
-        let named = unfinished.publish(&Entry::make(&self.root, name)?);
+        let named = unfinished.publish(&FolderEntry::make(&self.root, name)?);
         drop(unfinished.remove());
         match named {
-            Err(_) if self.root.join(name).is_dir() => Err(ErrorKind::IsADirectory.into()),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            Err(_) if self.root.join(name).is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             named => named.map(|()| true),
         }
     }
 }
 
 fn open(root: &Path, name: &str) -> io::Result<File> {
-    Entry::find(root, name)?.open(OFlags::RDONLY)
+    FolderEntry::find(root, name)?.open(OFlags::RDONLY)
 }
 
 /// Lists a folder that need not exist.
@@ -393,7 +401,7 @@ fn entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
 fn is_about_file(error: &io::Error) -> bool {
     matches!(
         error.kind(),
-        ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidFilename
+        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidFilename
     )
 }
 
@@ -407,10 +415,10 @@ fn read_range(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     file.read_exact_at(&mut bytes, range.start).map(|()| bytes)
 }
 
-/// Converts a `NotFound` error into an error that [`Folder::blocking`] reports as [`Fault::PositionLost`].
+/// Converts a `NotFound` error into an error that [`FolderStore::blocking`] reports as [`ErrorKind::PositionLost`].
 fn gone(error: io::Error, what: &str) -> io::Error {
-    if error.kind() == ErrorKind::NotFound {
-        io::Error::new(ErrorKind::StaleNetworkFileHandle, what)
+    if error.kind() == io::ErrorKind::NotFound {
+        io::Error::new(io::ErrorKind::StaleNetworkFileHandle, what)
     } else {
         error
     }
@@ -425,8 +433,8 @@ fn is_abandoned(entry: &fs::DirEntry) -> bool {
     modified.is_ok_and(|at| is_older(at, ABANDONED_AFTER))
 }
 
-impl Objects for Folder {
-    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>> {
+impl ObjectStorage for FolderStore {
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<ListedObject>> {
         let next = move |after: Option<String>| async move {
             let Some(after) = after else { return Ok(None) };
             let prefix = prefix.to_owned();
@@ -440,11 +448,15 @@ impl Objects for Folder {
             .boxed()
     }
 
-    fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
+    fn read<'a>(&'a self, object: &'a ListedObject, range: Range<u64>) -> BoxedFuture<'a, Bytes> {
         Box::pin(async { Ok(self.fetch(object, range).await?.0) })
     }
 
-    fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)> {
+    fn open<'a>(
+        &'a self,
+        object: &'a ListedObject,
+        length: u64,
+    ) -> BoxedFuture<'a, (Bytes, ObjectAttributes)> {
         self.fetch(object, 0..length)
     }
 
@@ -452,13 +464,13 @@ impl Objects for Folder {
         &'a self,
         name: &'a str,
         bytes: Bytes,
-        attributes: &'a Attributes,
-    ) -> Fut<'a, bool> {
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, bool> {
         self.write(name, bytes, attributes, false)
     }
 
     fn is_mutable(&self, name: &str) -> bool {
-        self.layout == Layout::Recordings
+        self.layout == ObjectLayout::Recordings
             && [SUMMARY, ".metadata", ".thumbnail"]
                 .iter()
                 .any(|end| name.ends_with(end))
@@ -466,10 +478,10 @@ impl Objects for Folder {
 
     fn replace<'a>(
         &'a self,
-        old: &'a Object,
+        old: &'a ListedObject,
         bytes: Bytes,
-        attributes: &'a Attributes,
-    ) -> Fut<'a, ()> {
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             self.write(&old.name, bytes, attributes, true)
                 .await
@@ -477,7 +489,11 @@ impl Objects for Folder {
         })
     }
 
-    fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String> {
+    fn begin<'a>(
+        &'a self,
+        name: &'a str,
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, String> {
         let attributes = attributes.clone();
         self.blocking("create", name, move |folder, _| {
             Ok(folder.begin_file(&attributes)?.0)
@@ -486,11 +502,11 @@ impl Objects for Folder {
 
     fn put_part<'a>(
         &'a self,
-        upload: &'a Upload,
+        upload: &'a PartedUpload,
         _: usize,
         offset: u64,
         bytes: Bytes,
-    ) -> Fut<'a, String> {
+    ) -> BoxedFuture<'a, String> {
         let id = upload.id.clone();
         self.blocking("write", &upload.name, move |folder, _| {
             let file = folder
@@ -503,14 +519,14 @@ impl Objects for Folder {
         })
     }
 
-    fn complete<'a>(&'a self, upload: &'a Upload, _: Vec<String>) -> Fut<'a, bool> {
+    fn complete<'a>(&'a self, upload: &'a PartedUpload, _: Vec<String>) -> BoxedFuture<'a, bool> {
         let id = upload.id.clone();
         self.blocking("create", &upload.name, move |folder, name| {
             folder.publish(&id, name)
         })
     }
 
-    fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
+    fn abort<'a>(&'a self, upload: &'a PartedUpload) -> BoxedFuture<'a, ()> {
         let id = upload.id.clone();
         self.blocking("remove the parts of", &upload.name, move |folder, _| {
             folder.unfinished(&id)?.remove()
@@ -521,9 +537,9 @@ impl Objects for Folder {
         true
     }
 
-    fn remove<'a>(&'a self, object: &'a Object) -> Fut<'a, ()> {
+    fn remove<'a>(&'a self, object: &'a ListedObject) -> BoxedFuture<'a, ()> {
         self.blocking("remove", &object.name, |folder, name| {
-            Entry::find(&folder.root, name)?.remove()?;
+            FolderEntry::find(&folder.root, name)?.remove()?;
 
             // As in a bucket, a folder ends with its last object. This fails for any other.
             if let Some((parent, _)) = name.rsplit_once('/') {
@@ -533,13 +549,13 @@ impl Objects for Folder {
         })
     }
 
-    fn exists(&self) -> Fut<'_, bool> {
+    fn exists(&self) -> BoxedFuture<'_, bool> {
         self.blocking("open", "", |folder, _| folder.root.try_exists())
     }
 
-    fn make(&self) -> Fut<'_, ()> {
+    fn make(&self) -> BoxedFuture<'_, ()> {
         self.blocking("create", UNFINISHED, |folder, name| {
-            Entry::make(&folder.root, &format!("{name}/"))?;
+            FolderEntry::make(&folder.root, &format!("{name}/"))?;
             let mut abandoned = fs::read_dir(folder.root.join(name))?
                 .flatten()
                 .filter(is_abandoned);
@@ -551,7 +567,7 @@ impl Objects for Folder {
         })
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         self.blocking("write to", "", |folder, _| {
             let path = folder.root.as_path();
             let nearest = path
@@ -560,7 +576,7 @@ impl Objects for Folder {
                 .unwrap_or(path);
             rustix::fs::access(nearest.join("."), Access::WRITE_OK | Access::EXEC_OK)?;
             Ok(Vec::from_iter((nearest != path).then(|| {
-                Finding::note(format!("`run` creates {}", path.display()))
+                CheckFinding::note(format!("`run` creates {}", path.display()))
             })))
         })
     }
@@ -581,9 +597,11 @@ mod tests {
             File::create(dir.path().join(name)).unwrap();
         }
         std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();
-        let folder = Folder::new(dir.path(), Layout::Raw, Duration::ZERO);
-        let mut listed: Vec<Object> = folder.list("", "").try_collect().await.unwrap();
-        assert!(listed.pop().is_some_and(|link| link.name == "link" && link.obstacle == Some(Obstacle::Special)));
+        let folder = FolderStore::new(dir.path(), ObjectLayout::Raw, Duration::ZERO);
+        let mut listed: Vec<ListedObject> = folder.list("", "").try_collect().await.unwrap();
+        assert!(listed.pop().is_some_and(
+            |link| link.name == "link" && link.obstacle == Some(ObjectSkipReason::Special)
+        ));
         names.sort();
         assert!(listed.into_iter().map(|object| object.name).eq(names));
     }

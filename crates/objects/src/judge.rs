@@ -3,17 +3,17 @@
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::layout::is_portable;
-use crate::store::{ARCHIVED, CONFLICT, Object, Obstacle, find};
-use crate::transfer::{Copier, Failure};
+use crate::store::{ARCHIVED, CONFLICT, ListedObject, ObjectSkipReason, find};
+use crate::transfer::{ObjectCopier, TransferFailure};
 
 /// LIMIT: by how much the times of two stores may mislead: their clocks differ, and a copy is written after it was read.
-/// Also how long [`Verdicts`] are kept.
+/// Also how long [`ObjectVerdictCache`] are kept.
 const RECENT: SignedDuration = SignedDuration::from_hours(1);
-/// LIMIT: entries in [`Verdicts`], about 2 MB.
+/// LIMIT: entries in [`ObjectVerdictCache`], about 2 MB.
 const MAX_VERDICTS: usize = 100_000;
 /// LIMIT: after this many archived objects have refused a read, only those that a listing shows as restored are tried.
 const MAX_ARCHIVED: usize = 100;
@@ -22,14 +22,14 @@ const MAX_REPLACED: u64 = 16 << 20;
 
 /// What a pass does.
 #[derive(Clone, Copy, Debug)]
-pub struct Task {
+pub struct SyncTask {
     /// Whether it writes what the destination lacks, or only counts it.
     pub writes: bool,
     /// Whether it reads all bytes of objects that both sides have.
     pub contents: bool,
 }
 
-impl Task {
+impl SyncTask {
     /// Brings the destination up to date.
     pub const COPY: Self = Self {
         writes: true,
@@ -39,7 +39,7 @@ impl Task {
 
 /// What a pass has found out about an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ObjectVerdict {
     /// The destination has it, or the final version of a pending one.
     Present,
     /// The destination has its name and size, but one side cannot be read.
@@ -48,19 +48,19 @@ pub(crate) enum Verdict {
     Outdated,
     /// The copy differs, and must not be replaced.
     Different,
-    LeftOut(Obstacle),
+    LeftOut(ObjectSkipReason),
 }
 
 /// The verdicts that have cost requests, so that the next listing need not repeat these.
 #[derive(Default)]
-pub struct Verdicts {
+pub struct ObjectVerdictCache {
     since: Timestamp,
-    known: HashMap<u64, Verdict>,
+    known: HashMap<u64, ObjectVerdict>,
     archived: usize,
 }
 
-impl Verdicts {
-    fn key(&self, object: &Object, copy: Option<&Object>) -> u64 {
+impl ObjectVerdictCache {
+    fn key(&self, object: &ListedObject, copy: Option<&ListedObject>) -> u64 {
         self.known.hasher().hash_one((
             &object.name,
             &object.tag,
@@ -70,64 +70,64 @@ impl Verdicts {
     }
 }
 
-fn is_recent(object: &Object, now: Timestamp) -> bool {
+fn is_recent(object: &ListedObject, now: Timestamp) -> bool {
     object
         .modified
         .is_none_or(|at| now.duration_since(at) < RECENT)
 }
 
-impl Copier {
+impl ObjectCopier {
     /// Returns the verdict, unless it needs requests.
     pub(crate) fn judge(
         &self,
-        object: &Object,
-        copy: Option<&Object>,
-        task: Task,
+        object: &ListedObject,
+        copy: Option<&ListedObject>,
+        task: SyncTask,
         now: Timestamp,
-    ) -> Option<Verdict> {
+    ) -> Option<ObjectVerdict> {
         let mut verdicts = self.verdicts.lock();
         if now.duration_since(verdicts.since).abs() > RECENT || verdicts.known.len() > MAX_VERDICTS
         {
-            *verdicts = Verdicts {
+            *verdicts = ObjectVerdictCache {
                 since: now,
-                ..Verdicts::default()
+                ..ObjectVerdictCache::default()
             };
         }
         let obstacle = if is_portable(&object.name) {
             object.obstacle
         } else {
-            Some(Obstacle::Name)
+            Some(ObjectSkipReason::Name)
         };
-        let blocking =
-            obstacle.filter(|one| *one != Obstacle::Archived || verdicts.archived >= MAX_ARCHIVED);
+        let blocking = obstacle
+            .filter(|one| *one != ObjectSkipReason::Archived || verdicts.archived >= MAX_ARCHIVED);
         let listed = match (copy, blocking) {
-            (Some(copy), Some(Obstacle::Archived)) if copy.size == object.size => {
+            (Some(copy), Some(ObjectSkipReason::Archived)) if copy.size == object.size => {
                 Some(if task.contents {
-                    Verdict::Uncompared
+                    ObjectVerdict::Uncompared
                 } else {
-                    Verdict::Present
+                    ObjectVerdict::Present
                 })
             }
-            (_, Some(obstacle)) => Some(Verdict::LeftOut(obstacle)),
+            (_, Some(obstacle)) => Some(ObjectVerdict::LeftOut(obstacle)),
             (None, None) => {
                 let is_new = object
                     .modified
                     .is_some_and(|at| now.duration_since(at).as_secs() < 5);
-                (!task.writes && obstacle.is_none() && !is_new).then_some(Verdict::Missing)
+                (!task.writes && obstacle.is_none() && !is_new).then_some(ObjectVerdict::Missing)
             }
             (Some(copy), None) if self.may_change(object, copy) => {
                 let is_settled = copy.size == object.size
                     && object.modified < copy.modified
                     && !is_recent(object, now);
-                (is_settled && !task.contents).then_some(Verdict::Present)
+                (is_settled && !task.contents).then_some(ObjectVerdict::Present)
             }
-            (Some(copy), None) if copy.size != object.size => Some(Verdict::Different),
-            (Some(_), None) => (task.writes || !task.contents).then_some(Verdict::Present),
+            (Some(copy), None) if copy.size != object.size => Some(ObjectVerdict::Different),
+            (Some(_), None) => (task.writes || !task.contents).then_some(ObjectVerdict::Present),
         };
         listed.or_else(|| verdicts.known.get(&verdicts.key(object, copy)).copied())
     }
 
-    fn may_change(&self, object: &Object, copy: &Object) -> bool {
+    fn may_change(&self, object: &ListedObject, copy: &ListedObject) -> bool {
         let is_mutable = self.source.is_mutable(&object.name) || self.sink.is_mutable(&object.name);
         is_mutable && object.size.max(copy.size) <= MAX_REPLACED
     }
@@ -135,10 +135,10 @@ impl Copier {
     /// Finds the verdict with requests. If `task` writes, an object that was missing or outdated no longer is.
     pub(crate) async fn examine(
         &self,
-        object: &Object,
-        copy: Option<&Object>,
-        task: Task,
-    ) -> Result<Verdict> {
+        object: &ListedObject,
+        copy: Option<&ListedObject>,
+        task: SyncTask,
+    ) -> Result<ObjectVerdict> {
         let _turn = self.turn(&object.name).await;
         let found = match copy {
             None if task.writes => self.copy(object).await,
@@ -148,61 +148,70 @@ impl Copier {
         };
         let has = |error: &Error, code| error.code() == Some(code);
         let verdict = match found {
-            Ok(verdict) if copy.is_none() || verdict == Verdict::Outdated => return Ok(verdict),
+            Ok(verdict) if copy.is_none() || verdict == ObjectVerdict::Outdated => {
+                return Ok(verdict);
+            }
             Ok(verdict) => verdict,
-            Err(Failure::Source(error) | Failure::Sink(error))
+            Err(TransferFailure::Source(error) | TransferFailure::Sink(error))
                 if has(&error, ARCHIVED) && copy.is_some_and(|copy| copy.size == object.size) =>
             {
-                Verdict::Uncompared
+                ObjectVerdict::Uncompared
             }
-            Err(Failure::Source(error)) if has(&error, ARCHIVED) => {
-                Verdict::LeftOut(Obstacle::Archived)
+            Err(TransferFailure::Source(error)) if has(&error, ARCHIVED) => {
+                ObjectVerdict::LeftOut(ObjectSkipReason::Archived)
             }
             // Not remembered: an operator who has granted the permission is waiting.
-            Err(Failure::Source(error)) if error.fault() == Fault::Refused => {
-                return Ok(Verdict::LeftOut(Obstacle::Denied));
+            Err(TransferFailure::Source(error)) if error.fault() == ErrorKind::Refused => {
+                return Ok(ObjectVerdict::LeftOut(ObjectSkipReason::Denied));
             }
-            Err(Failure::Sink(error)) if has(&error, CONFLICT) => {
-                Verdict::LeftOut(Obstacle::Conflict)
+            Err(TransferFailure::Sink(error)) if has(&error, CONFLICT) => {
+                ObjectVerdict::LeftOut(ObjectSkipReason::Conflict)
             }
-            Err(Failure::Source(error) | Failure::Sink(error)) => return Err(error),
+            Err(TransferFailure::Source(error) | TransferFailure::Sink(error)) => {
+                return Err(error);
+            }
         };
         let mut verdicts = self.verdicts.lock();
         let key = verdicts.key(object, copy);
         verdicts.known.insert(key, verdict);
-        verdicts.archived += usize::from(verdict == Verdict::LeftOut(Obstacle::Archived));
+        verdicts.archived +=
+            usize::from(verdict == ObjectVerdict::LeftOut(ObjectSkipReason::Archived));
         Ok(verdict)
     }
 
     /// The object may be archived, or so new that a running pipeline has copied it since the listing.
-    async fn confirm_missing(&self, object: &Object) -> Result<Verdict, Failure> {
+    async fn confirm_missing(
+        &self,
+        object: &ListedObject,
+    ) -> Result<ObjectVerdict, TransferFailure> {
         if object.obstacle.is_some() {
             self.source
                 .read(object, 0..object.size.min(1))
                 .await
-                .map_err(Failure::Source)?;
+                .map_err(TransferFailure::Source)?;
         }
         let has_arrived = matches!(find(&*self.sink, &object.name).await, Ok(Some(copy)) if copy.size == object.size);
         Ok(if has_arrived {
-            Verdict::Present
+            ObjectVerdict::Present
         } else {
-            Verdict::Missing
+            ObjectVerdict::Missing
         })
     }
 
     /// Compares an object that Teleport overwrites, and replaces an outdated copy.
     async fn refresh(
         &self,
-        object: &Object,
-        copy: &Object,
-        task: Task,
-    ) -> Result<Verdict, Failure> {
+        object: &ListedObject,
+        copy: &ListedObject,
+        task: SyncTask,
+    ) -> Result<ObjectVerdict, TransferFailure> {
         let _memory = self.budget.take(object.size + copy.size).await;
         let (ours, theirs) = tokio::join!(
             self.source.open(object, object.size),
             self.sink.open(copy, copy.size)
         );
-        let ((bytes, attributes), (old_bytes, old)) = (ours.map_err(Failure::Source)?, theirs?);
+        let ((bytes, attributes), (old_bytes, old)) =
+            (ours.map_err(TransferFailure::Source)?, theirs?);
         // A promoted cluster may have written the copy.
         let is_superseded =
             copy.modified.map(Timestamp::as_second) > object.modified.map(Timestamp::as_second);
@@ -210,19 +219,19 @@ impl Copier {
             .map(|one| bytes != old_bytes && self.layout.is_truncated(&object.name, one));
         let loses_more = is_truncated && (!was_truncated || bytes.len() < old_bytes.len());
         let verdict = match (attributes.is_pending(), old.is_pending()) {
-            (true, false) => Verdict::Present,
-            _ if loses_more => Verdict::LeftOut(Obstacle::Superseded),
-            (false, true) if self.layout.is_summary(&object.name) => Verdict::Outdated,
-            _ if bytes == old_bytes => Verdict::Present,
+            (true, false) => ObjectVerdict::Present,
+            _ if loses_more => ObjectVerdict::LeftOut(ObjectSkipReason::Superseded),
+            (false, true) if self.layout.is_summary(&object.name) => ObjectVerdict::Outdated,
+            _ if bytes == old_bytes => ObjectVerdict::Present,
             _ if self.source.is_mutable(&object.name) != self.sink.is_mutable(&object.name) => {
-                Verdict::LeftOut(Obstacle::Overwritten)
+                ObjectVerdict::LeftOut(ObjectSkipReason::Overwritten)
             }
             (false, false) if is_superseded && !was_truncated => {
-                Verdict::LeftOut(Obstacle::Superseded)
+                ObjectVerdict::LeftOut(ObjectSkipReason::Superseded)
             }
-            _ => Verdict::Outdated,
+            _ => ObjectVerdict::Outdated,
         };
-        if verdict == Verdict::Outdated && task.writes {
+        if verdict == ObjectVerdict::Outdated && task.writes {
             self.sink.replace(copy, bytes, &attributes).await?;
             (self.created)(object);
         }

@@ -13,7 +13,7 @@ pub(crate) const OVERWRITABLE: &str = "teleport-internal-overwritable";
 /// What a bucket or folder holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Layout {
+pub enum ObjectLayout {
     /// Session recordings: `<session>.tar`, and other files whose names begin with `<session>.`.
     #[default]
     Recordings,
@@ -25,7 +25,7 @@ pub enum Layout {
     Backup,
 }
 
-impl Layout {
+impl ObjectLayout {
     /// The values of the key `layout`.
     pub const WORDS: [(&str, Self); 3] = [
         ("recordings", Self::Recordings),
@@ -99,7 +99,7 @@ pub fn is_session(text: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Returns the name in Azure of an object of [`Layout::Recordings`]: a recording has no `.tar` there.
+/// Returns the name in Azure of an object of [`ObjectLayout::Recordings`]: a recording has no `.tar` there.
 #[cfg(any(feature = "buckets", test))]
 pub(crate) fn in_azure(name: &str) -> &str {
     name.strip_suffix(".tar")
@@ -124,16 +124,16 @@ mod tests {
     #[test]
     fn unfinished_uploads_belong_to_no_layout() {
         for (layout, name, has) in [
-            (Layout::Recordings, "0b5d.tar", true),
-            (Layout::Recordings, "0b5d.summary.json", true),
-            (Layout::Recordings, "multi/7/0b5d/1.part", false),
-            (Layout::Recordings, "uploads/7/0b5d.upload", false),
-            (Layout::Recordings, "0b5d.tar.lock", false),
-            (Layout::Athena, "2026-04-01/019.parquet", true),
-            (Layout::Athena, "results/7.csv", false),
-            (Layout::Raw, "a/b/c", true),
-            (Layout::Raw, "a/b/", true),
-            (Layout::Raw, ".driftless/7", false),
+            (ObjectLayout::Recordings, "0b5d.tar", true),
+            (ObjectLayout::Recordings, "0b5d.summary.json", true),
+            (ObjectLayout::Recordings, "multi/7/0b5d/1.part", false),
+            (ObjectLayout::Recordings, "uploads/7/0b5d.upload", false),
+            (ObjectLayout::Recordings, "0b5d.tar.lock", false),
+            (ObjectLayout::Athena, "2026-04-01/019.parquet", true),
+            (ObjectLayout::Athena, "results/7.csv", false),
+            (ObjectLayout::Raw, "a/b/c", true),
+            (ObjectLayout::Raw, "a/b/", true),
+            (ObjectLayout::Raw, ".driftless/7", false),
         ] {
             assert_eq!(layout.has(name), has, "{layout:?} {name}");
         }

@@ -27,22 +27,22 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 
-use self::settings::{Location, Settings};
-use self::store::Objects;
+use self::settings::{ObjectLocation, ObjectSideSettings};
+use self::store::ObjectStorage;
 
 /// Opens one side of a pipeline. Connects to nothing.
 ///
 /// # Errors
 /// Config, if the side is a bucket and this build lacks the feature `buckets`.
-pub fn open(settings: &Settings) -> Result<Arc<dyn Objects>> {
+pub fn open(settings: &ObjectSideSettings) -> Result<Arc<dyn ObjectStorage>> {
     match &settings.location {
-        Location::Folder(path) => Ok(Arc::new(folder::Folder::new(
+        ObjectLocation::Folder(path) => Ok(Arc::new(folder::FolderStore::new(
             path,
             settings.layout,
             settings.timing.periods.settle,
         ))),
         #[cfg(feature = "buckets")]
-        _ => Ok(Arc::new(bucket::Bucket::new(settings))),
+        _ => Ok(Arc::new(bucket::BucketStore::new(settings))),
         #[cfg(not(feature = "buckets"))]
         _ => Err(driftless_core::error::Error::config(format!(
             "cannot open {settings}: this build of driftless lacks the feature `buckets`"

@@ -11,20 +11,20 @@ use jiff::Timestamp;
 use tokio::task::JoinSet;
 
 use crate::compare::pairs;
-use crate::judge::{Task, Verdict};
-use crate::store::{Object, Obstacle};
-use crate::transfer::Copier;
+use crate::judge::{ObjectVerdict, SyncTask};
+use crate::store::{ListedObject, ObjectSkipReason};
+use crate::transfer::ObjectCopier;
 
 /// LIMIT: after this many failures in a row, a pass asks whether a side is down.
 const MAX_FAILURES: u64 = 32;
 /// LIMIT: it also ends if they have this many bytes. A full destination would waste a download of the whole source.
 const MAX_FAILED_BYTES: u64 = 4 << 30;
-/// LIMIT: how many objects a [`Count`] names.
+/// LIMIT: how many objects an [`ObjectCount`] names.
 const MAX_NAMES: usize = 20;
 
 /// Counts objects and their bytes, and keeps the first names as examples.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct ObjectCount {
     /// Number of objects.
     pub objects: u64,
     /// Total size of the objects in bytes.
@@ -33,9 +33,9 @@ pub struct Count {
     pub names: Vec<String>,
 }
 
-impl Count {
+impl ObjectCount {
     /// Counts one object.
-    fn add(&mut self, object: &Object) {
+    fn add(&mut self, object: &ListedObject) {
         (self.objects, self.bytes) = (self.objects + 1, self.bytes.saturating_add(object.size));
         if self.names.len() < MAX_NAMES {
             self.names.push(object.name.escape_debug().to_string());
@@ -51,42 +51,42 @@ impl Count {
 
 /// What a pass has found so far.
 #[derive(Debug, Default)]
-pub struct Tally {
+pub struct SyncTally {
     /// The objects of the source.
-    pub listed: Count,
+    pub listed: ObjectCount,
     /// Objects that the destination lacked. A pass that writes counts them after it has copied them.
-    pub missing: Count,
+    pub missing: ObjectCount,
     /// The same for objects that Teleport has overwritten since they were copied.
-    pub outdated: Count,
+    pub outdated: ObjectCount,
     /// Objects whose copy differs. driftless does not replace these copies.
-    pub different: Count,
+    pub different: ObjectCount,
     /// Objects of which only name and size could be compared.
-    pub uncompared: Count,
+    pub uncompared: ObjectCount,
     /// Objects that cannot be copied.
-    pub left_out: BTreeMap<Obstacle, Count>,
+    pub left_out: BTreeMap<ObjectSkipReason, ObjectCount>,
     /// Objects whose requests have failed.
-    pub failed: Count,
+    pub failed: ObjectCount,
     /// The error of the last of them.
     pub error: Option<Error>,
     /// Objects that have several versions at the source, although Teleport writes them once.
-    pub rewritten: Count,
+    pub rewritten: ObjectCount,
     /// The pass has finished with every object up to this name.
     pub done: String,
 }
 
-impl Tally {
-    fn add(&mut self, object: &Object, verdict: Result<Verdict>) {
+impl SyncTally {
+    fn add(&mut self, object: &ListedObject, verdict: Result<ObjectVerdict>) {
         self.listed.add(object);
         if object.has_later_versions {
             self.rewritten.add(object);
         }
         match verdict {
-            Ok(Verdict::Present) => {}
-            Ok(Verdict::Uncompared) => self.uncompared.add(object),
-            Ok(Verdict::Missing) => self.missing.add(object),
-            Ok(Verdict::Outdated) => self.outdated.add(object),
-            Ok(Verdict::Different) => self.different.add(object),
-            Ok(Verdict::LeftOut(obstacle)) => {
+            Ok(ObjectVerdict::Present) => {}
+            Ok(ObjectVerdict::Uncompared) => self.uncompared.add(object),
+            Ok(ObjectVerdict::Missing) => self.missing.add(object),
+            Ok(ObjectVerdict::Outdated) => self.outdated.add(object),
+            Ok(ObjectVerdict::Different) => self.different.add(object),
+            Ok(ObjectVerdict::LeftOut(obstacle)) => {
                 self.left_out.entry(obstacle).or_default().add(object)
             }
             Err(error) => {
@@ -111,13 +111,13 @@ impl Tally {
 /// # Errors
 /// If a side is down. A later pass with the same tally goes on after the objects that have failed.
 pub async fn pass(
-    copier: &Arc<Copier>,
-    task: Task,
+    copier: &Arc<ObjectCopier>,
+    task: SyncTask,
     prefix: &str,
-    tally: &mut Tally,
-    progress: &(dyn Fn(&Tally) + Sync),
+    tally: &mut SyncTally,
+    progress: &(dyn Fn(&SyncTally) + Sync),
 ) -> Result<()> {
-    let (Copier { source, sink, .. }, after, now) =
+    let (ObjectCopier { source, sink, .. }, after, now) =
         (&**copier, tally.done.clone(), Timestamp::now());
     let copies = if task.writes || sink.exists().await? {
         sink.list(prefix, &after)
@@ -127,11 +127,11 @@ pub async fn pass(
     let mut pairs = pairs(copier.layout, source.list(prefix, &after), copies);
     // `open` maps the number of each running object to the name that was listed before it.
     let (mut running, mut open) = (
-        JoinSet::<(u64, Object, Result<Verdict>)>::new(),
+        JoinSet::<(u64, ListedObject, Result<ObjectVerdict>)>::new(),
         BTreeMap::new(),
     );
     let (mut last, mut number, mut is_listed, mut failures) =
-        (after.clone(), 0, false, Count::default());
+        (after.clone(), 0, false, ObjectCount::default());
     while !(is_listed && running.is_empty()) {
         tokio::select! {
             biased;
@@ -139,7 +139,7 @@ pub async fn pass(
                 let panicked = |_| Error::bug("cannot copy an object: its task has panicked");
                 let (number, object, verdict) = ended.map_err(panicked)?;
                 open.remove(&number);
-                if verdict.is_ok() { failures = Count::default() } else { failures.add(&object) }
+                if verdict.is_ok() { failures = ObjectCount::default() } else { failures.add(&object) }
                 if let Err(error) = &verdict && failures.objects.is_multiple_of(MAX_FAILURES) {
                     let exist = tokio::try_join!(source.exists(), sink.exists())?;
                     if exist != (true, true) || failures.bytes > MAX_FAILED_BYTES {

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use driftless_core::error::Result;
 use driftless_core::model::is_loopback;
-use driftless_core::timing::Timing;
-use driftless_core::yaml::{Secret, Section, tree};
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::{ConfigSection, SecretString, tree};
 use percent_encoding::percent_decode_str;
 
-use crate::layout::{Layout, is_portable};
+use crate::layout::{ObjectLayout, is_portable};
 
 /// The `type` of a side that holds objects.
 pub const TYPE: &str = "objects";
@@ -38,26 +38,26 @@ const OPTIONS: [&str; 15] = [
 
 /// The settings of one side.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct ObjectSideSettings {
     /// What the side holds.
-    pub layout: Layout,
+    pub layout: ObjectLayout,
     /// The bucket or the folder.
-    pub location: Location,
+    pub location: ObjectLocation,
     /// The prefix of all names in a bucket. Empty, or ends with a slash.
     pub prefix: String,
     /// The URI, as the configuration has it. It holds no secret.
     pub uri: String,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
 /// A bucket or a folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Location {
+pub enum ObjectLocation {
     /// A folder of this machine.
     Folder(PathBuf),
     /// A bucket of Amazon S3, or of a store with the same protocol.
-    S3(S3),
+    S3(S3Location),
     /// A bucket of Google Cloud Storage.
     Gcs {
         /// The bucket's name.
@@ -80,7 +80,7 @@ pub enum Location {
 
 /// A bucket of S3.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct S3 {
+pub struct S3Location {
     /// The bucket's name.
     pub bucket: String,
     /// The region. If `None`, it comes from the environment, the profile or the machine.
@@ -100,32 +100,32 @@ pub struct S3 {
     /// The ARN of a role to assume.
     pub role_arn: Option<String>,
     /// An access key and its secret, for example of a store outside AWS.
-    pub keys: Option<(Secret, Secret)>,
+    pub keys: Option<(SecretString, SecretString)>,
     /// The id of the account that must own the bucket. `None`: at AWS, that of the credentials.
     pub owner: Option<String>,
     /// Whether it holds a backup, which proves its own origin, and so may be read in any account.
     pub is_backup: bool,
 }
 
-impl fmt::Display for Settings {
+impl fmt::Display for ObjectSideSettings {
     /// Writes the side's name in messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = format!("/{}", self.prefix);
         let path = path.trim_end_matches('/');
         match &self.location {
-            Location::Folder(folder) => write!(f, "file://{}", folder.display()),
-            Location::S3(S3 { bucket, .. }) => write!(f, "s3://{bucket}{path}"),
-            Location::Gcs { bucket, .. } => write!(f, "gs://{bucket}{path}"),
-            Location::Azure {
+            ObjectLocation::Folder(folder) => write!(f, "file://{}", folder.display()),
+            ObjectLocation::S3(S3Location { bucket, .. }) => write!(f, "s3://{bucket}{path}"),
+            ObjectLocation::Gcs { bucket, .. } => write!(f, "gs://{bucket}{path}"),
+            ObjectLocation::Azure {
                 account, container, ..
             } => write!(f, "azblob://{account}/{container}{path}"),
         }
     }
 }
 
-impl Settings {
+impl ObjectSideSettings {
     /// Reads the keys of `src` or `dst`.
-    pub fn read(keys: Section<'_>) -> Result<Self> {
+    pub fn read(keys: ConfigSection<'_>) -> Result<Self> {
         keys.accept(&["type"]);
         if keys.own("layout").is_some_and(|node| {
             node.value
@@ -138,16 +138,18 @@ impl Settings {
                 "must be `files` for an audit log, with `layout: audit` and `data_dir` or `path`",
             ));
         }
-        let layout = keys.choice("layout", &Layout::WORDS)?.unwrap_or_default();
+        let layout = keys
+            .choice("layout", &ObjectLayout::WORDS)?
+            .unwrap_or_default();
         Self::read_location(keys, layout)
     }
 
     /// Reads `uri` and the credentials, and refuses all keys that are still unread.
-    pub fn read_location(keys: Section<'_>, layout: Layout) -> Result<Self> {
+    pub fn read_location(keys: ConfigSection<'_>, layout: ObjectLayout) -> Result<Self> {
         let mut settings = Self::parse(&keys.required("uri", EXPECTED)?, layout)
             .map_err(|why| keys.wrong("uri", why))?;
         settings.timing = keys.context.timing;
-        let options = Uri::split(&settings.uri).map_or("", |uri| uri.options);
+        let options = BucketUri::split(&settings.uri).map_or("", |uri| uri.options);
         let names = options
             .split(['&', '#'])
             .filter_map(|pair| Some(tree::shown(pair.split_once('=')?.0)));
@@ -157,7 +159,7 @@ impl Settings {
                 format!("driftless ignores the option `{name}` in `uri`"),
             );
         }
-        if let Location::S3(s3) = &mut settings.location {
+        if let ObjectLocation::S3(s3) = &mut settings.location {
             (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
             s3.keys = match keys.secret("access_key")? {
                 Some(id) => Some((
@@ -176,8 +178,8 @@ impl Settings {
     /// # Errors
     /// A phrase such as "must have an absolute path", which the caller puts after the name of the configuration key.
     /// The phrase never quotes the URI.
-    pub fn parse(uri: &str, layout: Layout) -> Result<Self, String> {
-        let mut parts = Uri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
+    pub fn parse(uri: &str, layout: ObjectLayout) -> Result<Self, String> {
+        let mut parts = BucketUri::split(uri).ok_or_else(|| format!("must be {EXPECTED}"))?;
         // The start of a password can look like a port.
         let has_password = parts.host.contains(':') && uri.contains('@');
         if parts.scheme != "file" && (has_password || !is_host(parts.host)) {
@@ -187,7 +189,7 @@ impl Settings {
         }
         let (location, prefix) = match parts.scheme {
             "file" if parts.host.is_empty() && parts.path.len() > 1 => {
-                (Location::Folder(parts.path.into()), String::new())
+                (ObjectLocation::Folder(parts.path.into()), String::new())
             }
             "file" => {
                 return Err(
@@ -196,11 +198,11 @@ impl Settings {
             }
             "s3" => (parts.s3(layout)?, parts.path),
             // Teleport has no URI for a backup, so these take the usual forms.
-            "gs" if layout == Layout::Backup && parts.path.len() > 1 => {
+            "gs" if layout == ObjectLayout::Backup && parts.path.len() > 1 => {
                 let prefix = std::mem::take(&mut parts.path);
                 (parts.gcs()?, prefix)
             }
-            "azblob" | "azblob-http" if layout == Layout::Backup => {
+            "azblob" | "azblob-http" if layout == ObjectLayout::Backup => {
                 let container = parts
                     .option("container")
                     .or(parts.option("session_container"));
@@ -235,19 +237,19 @@ impl Settings {
             location,
             prefix,
             uri: uri.to_owned(),
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         })
     }
 
     /// Returns the subfolder `name` of a backup, which needs no escaping in a URI.
     #[must_use]
-    pub fn child(&self, name: &str, layout: Layout) -> Self {
+    pub fn child(&self, name: &str, layout: ObjectLayout) -> Self {
         let mut child = Self {
             layout,
             ..self.clone()
         };
         match &mut child.location {
-            Location::Folder(path) => path.push(name),
+            ObjectLocation::Folder(path) => path.push(name),
             _ => child.prefix += &format!("{name}/"),
         }
 
@@ -260,7 +262,7 @@ impl Settings {
         child.uri = base.to_owned();
         match options.iter_mut().find(|pair| pair.starts_with("path=")) {
             Some(path) => *path = format!("{}/{name}", path.trim_end_matches('/')),
-            None if matches!(self.location, Location::Azure { .. }) => {
+            None if matches!(self.location, ObjectLocation::Azure { .. }) => {
                 options.push(format!("path={name}"))
             }
             None => child.uri = format!("{}/{name}", base.trim_end_matches('/')),
@@ -278,10 +280,10 @@ impl Settings {
 
     fn contains(&self, other: &Self) -> bool {
         let rest = match (&self.location, &other.location) {
-            (Location::Folder(ours), Location::Folder(theirs)) => {
+            (ObjectLocation::Folder(ours), ObjectLocation::Folder(theirs)) => {
                 theirs.strip_prefix(ours).ok().and_then(Path::to_str)
             }
-            (Location::S3(a), Location::S3(b))
+            (ObjectLocation::S3(a), ObjectLocation::S3(b))
                 if (&a.bucket, &a.endpoint) == (&b.bucket, &b.endpoint) =>
             {
                 other.prefix.strip_prefix(&self.prefix)
@@ -298,7 +300,7 @@ impl Settings {
 }
 
 /// The parts of a URI.
-struct Uri<'a> {
+struct BucketUri<'a> {
     scheme: &'a str,
     host: &'a str,
     path: String,
@@ -306,7 +308,7 @@ struct Uri<'a> {
     options: &'a str,
 }
 
-impl<'a> Uri<'a> {
+impl<'a> BucketUri<'a> {
     fn split(uri: &'a str) -> Option<Self> {
         let (scheme, rest) = uri.split_once("://")?;
         let (rest, options) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
@@ -361,7 +363,7 @@ impl<'a> Uri<'a> {
         }
     }
 
-    fn s3(&self, layout: Layout) -> Result<Location, String> {
+    fn s3(&self, layout: ObjectLayout) -> Result<ObjectLocation, String> {
         let region = self.option("region");
         if !region
             .iter()
@@ -381,9 +383,9 @@ impl<'a> Uri<'a> {
         {
             return Err("must have 12 digits in `expected_bucket_owner`".to_owned());
         }
-        Ok(Location::S3(S3 {
+        Ok(ObjectLocation::S3(S3Location {
             owner,
-            is_backup: layout == Layout::Backup,
+            is_backup: layout == ObjectLayout::Backup,
             bucket: self.host.to_owned(),
             region,
             endpoint: self.endpoint()?,
@@ -393,11 +395,11 @@ impl<'a> Uri<'a> {
             kms_key: self
                 .option("sse_kms_key")
                 .filter(|_| !self.is_set("disablesse")),
-            ..S3::default()
+            ..S3Location::default()
         }))
     }
 
-    fn gcs(&self) -> Result<Location, String> {
+    fn gcs(&self) -> Result<ObjectLocation, String> {
         if self.path.len() > 1 {
             return Err(
                 "has a path, but Teleport takes paths only from an option; use gs://bucket?path=…"
@@ -405,14 +407,14 @@ impl<'a> Uri<'a> {
             );
         }
         let (bucket, credentials) = (self.host.to_owned(), self.option("credentialsPath"));
-        Ok(Location::Gcs {
+        Ok(ObjectLocation::Gcs {
             bucket,
             credentials,
             endpoint: self.endpoint()?,
         })
     }
 
-    fn azure(&self, container: String) -> Result<Location, String> {
+    fn azure(&self, container: String) -> Result<ObjectLocation, String> {
         let address = self.address(
             if self.scheme == "azblob" {
                 "https"
@@ -434,7 +436,7 @@ impl<'a> Uri<'a> {
                 "must name an account, such as azblob://account.blob.core.windows.net".to_owned(),
             );
         }
-        Ok(Location::Azure {
+        Ok(ObjectLocation::Azure {
             account: account.to_owned(),
             endpoint,
             container,
@@ -461,8 +463,8 @@ fn is_host(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parsed(uri: &str) -> Settings {
-        Settings::parse(uri, Layout::Recordings).unwrap()
+    fn parsed(uri: &str) -> ObjectSideSettings {
+        ObjectSideSettings::parse(uri, ObjectLayout::Recordings).unwrap()
     }
 
     #[test]
@@ -492,7 +494,9 @@ mod tests {
             assert_eq!(parsed(uri).to_string(), name);
         }
         let location = parsed("s3://b?endpoint=minio:9000&insecure=true&sse_kms_key=k").location;
-        let Location::S3(s3) = location else { panic!() };
+        let ObjectLocation::S3(s3) = location else {
+            panic!()
+        };
         assert_eq!(
             (s3.endpoint.as_deref(), s3.kms_key.as_deref()),
             (Some("http://minio:9000"), Some("k"))
@@ -515,7 +519,7 @@ mod tests {
             ("gs://bucket/records", "only from an option"),
             ("file://var/lib", "absolute path"),
         ] {
-            let said = Settings::parse(uri, Layout::Recordings).unwrap_err();
+            let said = ObjectSideSettings::parse(uri, ObjectLayout::Recordings).unwrap_err();
             assert!(
                 said.contains(why) && !said.contains("planted"),
                 "{uri}: {said}"
@@ -525,7 +529,7 @@ mod tests {
 
     #[test]
     fn side_contains_the_folders_that_its_layout_lists() {
-        let raw = |uri| Settings::parse(uri, Layout::Raw).unwrap();
+        let raw = |uri| ObjectSideSettings::parse(uri, ObjectLayout::Raw).unwrap();
         assert!(raw("s3://b/a").contains(&raw("s3://b/a/copy?region=eu-west-1")));
         assert!(raw("file:///a").contains(&raw("file:///a/")));
         assert!(!raw("s3://b/a").contains(&raw("s3://b/ab")));

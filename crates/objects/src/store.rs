@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
-use driftless_core::source::Fut;
+use driftless_core::model::CheckFinding;
+use driftless_core::source::BoxedFuture;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::layout::OVERWRITABLE;
 
 /// An object, as a listing shows it. If the store keeps versions, this is the one that Teleport reads: the oldest,
-/// unless [`Objects::is_mutable`].
+/// unless [`ObjectStorage::is_mutable`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Object {
+pub struct ListedObject {
     /// The name, without the side's prefix.
     pub name: String,
     /// Size in bytes.
@@ -32,12 +32,12 @@ pub struct Object {
     /// When the object was written, by the store's clock.
     pub modified: Option<Timestamp>,
     /// What the listing shows to be in the way of a copy.
-    pub obstacle: Option<Obstacle>,
+    pub obstacle: Option<ObjectSkipReason>,
 }
 
 /// Why an object is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Obstacle {
+pub enum ObjectSkipReason {
     /// It is in an archive such as S3 Glacier, and was not restored.
     Archived,
     /// It is no ordinary file.
@@ -57,7 +57,7 @@ pub enum Obstacle {
 }
 
 /// Writes a clause about several objects, which follows "because".
-impl std::fmt::Display for Obstacle {
+impl std::fmt::Display for ObjectSkipReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Archived => "they are archived, and not restored",
@@ -72,14 +72,14 @@ impl std::fmt::Display for Obstacle {
     }
 }
 
-/// The [`driftless_core::error::Error::code`] for [`Obstacle::Archived`].
+/// The [`driftless_core::error::Error::code`] for [`ObjectSkipReason::Archived`].
 pub(crate) const ARCHIVED: &str = "InvalidObjectState";
-/// The same for [`Obstacle::Conflict`].
+/// The same for [`ObjectSkipReason::Conflict`].
 pub(crate) const CONFLICT: &str = "FileOrFolder";
 
 /// What a store keeps beside an object's bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attributes {
+pub struct ObjectAttributes {
     /// `cache-control`, and `content-` with `type`, `encoding`, `language` or `disposition`.
     pub headers: BTreeMap<String, String>,
     /// The user's own metadata, with names in lower case.
@@ -88,7 +88,7 @@ pub struct Attributes {
     pub tags: BTreeMap<String, String>,
 }
 
-impl Attributes {
+impl ObjectAttributes {
     /// Whether these belong to a summary that Teleport will still overwrite.
     pub fn is_pending(&self) -> bool {
         self.metadata
@@ -99,18 +99,18 @@ impl Attributes {
 
 /// An upload of one object in parts. It outlives the process that began it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Upload {
+pub struct PartedUpload {
     /// The name of the object.
     pub name: String,
-    /// The id that [`Objects::begin`] returned.
+    /// The id that [`ObjectStorage::begin`] returned.
     pub id: String,
-    /// What [`Objects::begin`] was given. Azure takes it only at the end.
-    pub attributes: Attributes,
+    /// What [`ObjectStorage::begin`] was given. Azure takes it only at the end.
+    pub attributes: ObjectAttributes,
 }
 
 /// A setting of a bucket that guards its objects. Each one can be set after those before it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protection {
+pub enum BucketProtection {
     /// Earlier versions are kept.
     Versioning,
     /// No policy or ACL can make an object public.
@@ -127,88 +127,100 @@ pub enum Protection {
 }
 
 /// The objects of one side.
-pub trait Objects: Send + Sync {
+pub trait ObjectStorage: Send + Sync {
     /// Lists the objects whose names fit the layout, begin with `prefix` and come after `after`. The listing is sorted
-    /// by [`crate::layout::Layout::group`]. It may also include earlier names from the same group as `after`.
-    /// Fails with [`driftless_core::error::Fault::Refused`] if the store does not exist.
-    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>>;
+    /// by [`crate::layout::ObjectLayout::group`]. It may also include earlier names from the same group as `after`.
+    /// Fails with [`driftless_core::error::ErrorKind::Refused`] if the store does not exist.
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<ListedObject>>;
 
     /// Reads exactly these bytes of a listed object. Fails if the object has changed since the listing.
-    fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes>;
+    fn read<'a>(&'a self, object: &'a ListedObject, range: Range<u64>) -> BoxedFuture<'a, Bytes>;
 
-    /// Reads the first `length` bytes like [`Objects::read`], and the object's attributes.
-    fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)>;
+    /// Reads the first `length` bytes like [`ObjectStorage::read`], and the object's attributes.
+    fn open<'a>(
+        &'a self,
+        object: &'a ListedObject,
+        length: u64,
+    ) -> BoxedFuture<'a, (Bytes, ObjectAttributes)>;
 
     /// Creates an object, unless its name exists. Returns whether it was created.
     fn create<'a>(
         &'a self,
         name: &'a str,
         bytes: Bytes,
-        attributes: &'a Attributes,
-    ) -> Fut<'a, bool>;
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, bool>;
 
     /// Whether Teleport may overwrite the object `name` in this store, and reads its newest version.
     fn is_mutable(&self, name: &str) -> bool;
 
-    /// Overwrites a listed object that [`Objects::is_mutable`].
+    /// Overwrites a listed object that [`ObjectStorage::is_mutable`].
     fn replace<'a>(
         &'a self,
-        old: &'a Object,
+        old: &'a ListedObject,
         bytes: Bytes,
-        attributes: &'a Attributes,
-    ) -> Fut<'a, ()>;
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, ()>;
 
     /// Begins an upload in parts, and returns its id.
-    fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String>;
+    fn begin<'a>(
+        &'a self,
+        name: &'a str,
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, String>;
 
     /// Writes part number `index` (from 0), which begins at byte `offset`, and returns its id. Idempotent. The error is
-    /// [`driftless_core::error::Fault::PositionLost`] if the store no longer has the upload.
+    /// [`driftless_core::error::ErrorKind::PositionLost`] if the store no longer has the upload.
     fn put_part<'a>(
         &'a self,
-        upload: &'a Upload,
+        upload: &'a PartedUpload,
         index: usize,
         offset: u64,
         bytes: Bytes,
-    ) -> Fut<'a, String>;
+    ) -> BoxedFuture<'a, String>;
 
     /// Creates the object from the parts with these ids, unless its name exists. Returns whether it was created.
-    fn complete<'a>(&'a self, upload: &'a Upload, parts: Vec<String>) -> Fut<'a, bool>;
+    fn complete<'a>(
+        &'a self,
+        upload: &'a PartedUpload,
+        parts: Vec<String>,
+    ) -> BoxedFuture<'a, bool>;
 
     /// Removes the parts of an upload.
-    fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()>;
+    fn abort<'a>(&'a self, upload: &'a PartedUpload) -> BoxedFuture<'a, ()>;
 
     /// Returns whether the store itself refuses an upload that was damaged in transit.
     fn verifies_uploads(&self) -> bool;
 
     /// Removes a listed object for good. In a bucket with versions, that is the listed version, unless it is locked.
-    fn remove<'a>(&'a self, object: &'a Object) -> Fut<'a, ()>;
+    fn remove<'a>(&'a self, object: &'a ListedObject) -> BoxedFuture<'a, ()>;
 
     /// Returns whether the bucket or folder exists.
-    fn exists(&self) -> Fut<'_, bool>;
+    fn exists(&self) -> BoxedFuture<'_, bool>;
 
     /// Creates the bucket or folder of a destination, if it is missing.
-    fn make(&self) -> Fut<'_, ()>;
+    fn make(&self) -> BoxedFuture<'_, ()>;
 
     /// Checks whether this side can be a destination. Changes nothing.
-    fn findings(&self) -> Fut<'_, Vec<Finding>>;
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>>;
 
     /// The same for a source.
-    fn source_findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn source_findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Returns what guards the objects, as far as driftless may read that.
-    fn protections(&self) -> Fut<'_, BTreeSet<Protection>> {
+    fn protections(&self) -> BoxedFuture<'_, BTreeSet<BucketProtection>> {
         Box::pin(async { Ok(BTreeSet::new()) })
     }
 
     /// Returns a warning for each protection of `source` that this side lacks, and could have.
-    fn lacking<'a>(&'a self, _source: &'a dyn Objects) -> Fut<'a, Vec<Finding>> {
+    fn lacking<'a>(&'a self, _source: &'a dyn ObjectStorage) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Gives a bucket versioning and the protections of `source`, as long as it is empty. Call it before the first write.
-    fn protect_like<'a>(&'a self, _source: &'a dyn Objects) -> Fut<'a, ()> {
+    fn protect_like<'a>(&'a self, _source: &'a dyn ObjectStorage) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }
@@ -217,7 +229,7 @@ pub trait Objects: Send + Sync {
 ///
 /// # Errors
 /// If the store cannot be listed.
-pub async fn find(store: &dyn Objects, name: &str) -> Result<Option<Object>> {
+pub async fn find(store: &dyn ObjectStorage, name: &str) -> Result<Option<ListedObject>> {
     let mut listing = store.list(name, "");
     while let Some(object) = listing.try_next().await? {
         if object.name == name {

@@ -14,16 +14,16 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::judge::{Verdict, Verdicts};
-use crate::layout::Layout;
-use crate::store::{Attributes, Object, Objects, Upload, find};
+use crate::judge::{ObjectVerdict, ObjectVerdictCache};
+use crate::layout::ObjectLayout;
+use crate::store::{ListedObject, ObjectAttributes, ObjectStorage, PartedUpload, find};
 
 /// Size of a part in bytes. S3 and GCS need at least 5 MiB.
 const PART_SIZE: u64 = 8 << 20;
@@ -35,20 +35,20 @@ const PARTS_AT_ONCE: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error, with the side that it came from.
-pub(crate) enum Failure {
+pub(crate) enum TransferFailure {
     Source(Error),
     Sink(Error),
 }
 
 /// Most requests go to the destination.
-impl From<Error> for Failure {
+impl From<Error> for TransferFailure {
     fn from(error: Error) -> Self {
         Self::Sink(error)
     }
 }
 
 /// Limits the memory and the rate of all copies of one pipeline.
-pub struct Budget {
+pub struct TransferBudget {
     /// The free memory, as one permit for each KiB.
     memory: Semaphore,
     kibibytes: u32,
@@ -58,7 +58,7 @@ pub struct Budget {
     next_read: Mutex<Instant>,
 }
 
-impl Budget {
+impl TransferBudget {
     /// Allows `memory` bytes in flight, and `rate` bytes a second.
     pub fn new(memory: u64, rate: Option<u64>) -> Self {
         let kibibytes = u32::try_from(memory >> 10).unwrap_or(u32::MAX).max(1);
@@ -94,25 +94,25 @@ impl Budget {
 }
 
 /// Copies objects from one side to the other.
-pub struct Copier {
+pub struct ObjectCopier {
     /// What both sides hold.
-    pub layout: Layout,
+    pub layout: ObjectLayout,
     /// The source.
-    pub source: Arc<dyn Objects>,
+    pub source: Arc<dyn ObjectStorage>,
     /// The destination.
-    pub sink: Arc<dyn Objects>,
+    pub sink: Arc<dyn ObjectStorage>,
     /// Number of objects that one pass copies at a time.
     pub parallel: usize,
     /// The limits of memory and rate.
-    pub budget: Budget,
+    pub budget: TransferBudget,
     /// The folder for the files that record the progress of multipart uploads.
     pub uploads: PathBuf,
     /// A callback for each object that the copier has written.
-    pub created: Box<dyn Fn(&Object) + Send + Sync>,
+    pub created: Box<dyn Fn(&ListedObject) + Send + Sync>,
     /// The names of the objects that are being copied.
     pub busy: Mutex<HashSet<String>>,
     /// What earlier passes have found out.
-    pub verdicts: Mutex<Verdicts>,
+    pub verdicts: Mutex<ObjectVerdictCache>,
 }
 
 /// The first line of the local file that records a multipart upload.
@@ -125,32 +125,35 @@ struct UploadHeader {
 
 /// A part that the destination has.
 #[derive(Serialize, Deserialize)]
-struct Part {
+struct UploadedPart {
     id: String,
     /// SHA-256 of the part's bytes. Empty if the destination verifies uploads itself.
     checksum: String,
 }
 
-/// A guard that removes a name from [`Copier::busy`] when it is dropped.
-pub(crate) struct Busy<'a>(&'a Copier, &'a str);
+/// A guard that removes a name from [`ObjectCopier::busy`] when it is dropped.
+pub(crate) struct CopyInProgressGuard<'a>(&'a ObjectCopier, &'a str);
 
-impl Drop for Busy<'_> {
+impl Drop for CopyInProgressGuard<'_> {
     fn drop(&mut self) {
         self.0.busy.lock().remove(self.1);
     }
 }
 
-impl Copier {
+impl ObjectCopier {
     /// Waits until no other pass works on this object. A listing and an audit event may both find it.
-    pub(crate) async fn turn<'a>(&'a self, name: &'a str) -> Busy<'a> {
+    pub(crate) async fn turn<'a>(&'a self, name: &'a str) -> CopyInProgressGuard<'a> {
         while !self.busy.lock().insert(name.to_owned()) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Busy(self, name)
+        CopyInProgressGuard(self, name)
     }
 
     /// Copies an object of the source, unless the destination already has an object of that name.
-    pub(crate) async fn copy(&self, object: &Object) -> Result<Verdict, Failure> {
+    pub(crate) async fn copy(
+        &self,
+        object: &ListedObject,
+    ) -> Result<ObjectVerdict, TransferFailure> {
         let created = if object.size <= PART_SIZE {
             self.whole(object).await
         } else {
@@ -159,14 +162,14 @@ impl Copier {
         if let Some(checksums) = created? {
             self.read_back(object, &checksums).await?;
             (self.created)(object);
-            return Ok(Verdict::Missing);
+            return Ok(ObjectVerdict::Missing);
         }
         match find(&*self.sink, &object.name).await? {
-            Some(copy) if copy.size == object.size => Ok(Verdict::Present),
+            Some(copy) if copy.size == object.size => Ok(ObjectVerdict::Present),
             Some(_) if self.sink.is_mutable(&object.name) => {
                 Err(Error::transient(format!("cannot create {}: another version has just arrived", object.name)).into())
             }
-            Some(_) => Ok(Verdict::Different),
+            Some(_) => Ok(ObjectVerdict::Different),
             None => Err(Error::transient(format!(
                 "cannot create {}: the destination says that this name is in use, but lists no such object",
                 object.name
@@ -176,19 +179,25 @@ impl Copier {
     }
 
     /// Compares all bytes of two objects of the same size.
-    pub(crate) async fn compare(&self, object: &Object, copy: &Object) -> Result<Verdict, Failure> {
+    pub(crate) async fn compare(
+        &self,
+        object: &ListedObject,
+        copy: &ListedObject,
+    ) -> Result<ObjectVerdict, TransferFailure> {
         for range in parts(object.size) {
             let _memory = self.budget.take(2 * (range.end - range.start)).await;
             match tokio::try_join!(
                 self.source.read(object, range.clone()),
                 self.sink.read(copy, range)
             ) {
-                Err(error) if error.fault() == Fault::Refused => return Ok(Verdict::Uncompared),
-                Ok((ours, theirs)) if ours != theirs => return Ok(Verdict::Different),
+                Err(error) if error.fault() == ErrorKind::Refused => {
+                    return Ok(ObjectVerdict::Uncompared);
+                }
+                Ok((ours, theirs)) if ours != theirs => return Ok(ObjectVerdict::Different),
                 read => drop(read?),
             }
         }
-        Ok(Verdict::Present)
+        Ok(ObjectVerdict::Present)
     }
 
     fn checksum(&self, bytes: &Bytes) -> String {
@@ -200,13 +209,13 @@ impl Copier {
     }
 
     /// Copies a small object. Returns its checksum, or `None` if the name exists already.
-    async fn whole(&self, object: &Object) -> Result<Option<Vec<String>>, Failure> {
+    async fn whole(&self, object: &ListedObject) -> Result<Option<Vec<String>>, TransferFailure> {
         let _memory = self.budget.take(object.size).await;
         let (bytes, attributes) = self
             .source
             .open(object, object.size)
             .await
-            .map_err(Failure::Source)?;
+            .map_err(TransferFailure::Source)?;
         let checksum = self.checksum(&bytes);
         Ok(self
             .sink
@@ -216,16 +225,23 @@ impl Copier {
     }
 
     /// Copies a large object. Returns the checksums of its parts, or `None` if the name exists already.
-    async fn in_parts(&self, object: &Object) -> Result<Option<Vec<String>>, Failure> {
+    async fn in_parts(
+        &self,
+        object: &ListedObject,
+    ) -> Result<Option<Vec<String>>, TransferFailure> {
         if find(&*self.sink, &object.name).await?.is_some() {
             return Ok(None);
         }
         let record = self.uploads.join(sha256(object.name.as_bytes()));
-        let (_, attributes) = self.source.open(object, 1).await.map_err(Failure::Source)?;
+        let (_, attributes) = self
+            .source
+            .open(object, 1)
+            .await
+            .map_err(TransferFailure::Source)?;
         let (upload, mut done) = self.resume(object, &attributes, &record).await?;
         let completed = match self.put_parts(object, &upload, &record, &mut done).await {
             // The next attempt continues after the recorded parts.
-            Err(error) if error.fault() != Fault::PositionLost => return Err(error.into()),
+            Err(error) if error.fault() != ErrorKind::PositionLost => return Err(error.into()),
             Err(error) => Err(error),
             Ok(()) => {
                 self.sink
@@ -244,11 +260,11 @@ impl Copier {
     /// Resumes the upload that the file `record` describes, or begins a new upload. Also returns the finished parts.
     async fn resume(
         &self,
-        object: &Object,
-        attributes: &Attributes,
+        object: &ListedObject,
+        attributes: &ObjectAttributes,
         record: &Path,
-    ) -> Result<(Upload, Vec<Part>)> {
-        let upload = |id| Upload {
+    ) -> Result<(PartedUpload, Vec<UploadedPart>)> {
+        let upload = |id| PartedUpload {
             name: object.name.clone(),
             id,
             attributes: attributes.clone(),
@@ -256,7 +272,7 @@ impl Copier {
         let text = std::fs::read_to_string(record).unwrap_or_default();
         // A crash may have cut the last line.
         let (first, rest) = text.split_once('\n').unwrap_or_default();
-        let mut done: Vec<Part> = rest
+        let mut done: Vec<UploadedPart> = rest
             .lines()
             .map_while(|line| serde_json::from_str(line).ok())
             .collect();
@@ -293,16 +309,16 @@ impl Copier {
 
     async fn put_parts(
         &self,
-        object: &Object,
-        upload: &Upload,
+        object: &ListedObject,
+        upload: &PartedUpload,
         record: &Path,
-        done: &mut Vec<Part>,
+        done: &mut Vec<UploadedPart>,
     ) -> Result<()> {
         let put = |(index, range): (usize, Range<u64>)| async move {
             let _memory = self.budget.take(range.end - range.start).await;
             let bytes = self.source.read(object, range.clone()).await?;
             let checksum = self.checksum(&bytes);
-            Ok::<_, Error>(Part {
+            Ok::<_, Error>(UploadedPart {
                 id: self
                     .sink
                     .put_part(upload, index, range.start, bytes)
@@ -320,14 +336,14 @@ impl Copier {
     }
 
     /// Reads a new object back and compares it with `checksums`. Does nothing if the destination verifies uploads.
-    async fn read_back(&self, object: &Object, checksums: &[String]) -> Result<()> {
+    async fn read_back(&self, object: &ListedObject, checksums: &[String]) -> Result<()> {
         if self.sink.verifies_uploads() {
             return Ok(());
         }
-        let copy = Object {
+        let copy = ListedObject {
             name: object.name.clone(),
             size: object.size,
-            ..Object::default()
+            ..ListedObject::default()
         };
         for (range, checksum) in parts(object.size).zip(checksums) {
             let _memory = self.budget.take(range.end - range.start).await;

@@ -4,14 +4,14 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Events, LeftOut};
+use driftless_core::convert::{AuditEventCodec, UnstorableReason};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Event, Micros, Row, Table};
+use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use jiff::Timestamp;
 use uuid::Uuid;
 
-use crate::rowcodec::{self, Columns, Value};
-use crate::shape::{Column, Constraint, Index, Shape, Shapes};
+use crate::rowcodec::{self, ColumnValue, ColumnValueIter};
+use crate::shape::{ColumnShape, IndexShape, TableConstraint, TableShape, TableShapeCache};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// The name of the table in which Teleport stores audit events.
@@ -23,7 +23,7 @@ pub(crate) const VERSIONS: &str = "public.audit_version";
 /// Teleport's UUID namespace for hashing a session id that is not itself a UUID.
 const SESSION_NAMESPACE: Uuid = Uuid::from_u128(0xe481_e221_77b0_4b9e_be98_bc2e_486b_751b);
 /// LIMIT: the earliest event time that driftless writes: the year 1, Go's zero time. In microseconds since 1970.
-const EARLIEST: Micros = -62_135_596_800_000_000;
+const EARLIEST: UnixMicros = -62_135_596_800_000_000;
 
 /// The name, the type's object id, the type's name and the output function of each column.
 const COLUMNS: [(&str, u32, &str, &str); 6] = [
@@ -46,14 +46,15 @@ const COLUMNS: [(&str, u32, &str, &str); 6] = [
 ];
 
 /// Returns the definition of table `events` as Teleport creates it in schema version 1.
-pub(crate) fn shape() -> Shape {
-    let columns = (1..)
-        .zip(COLUMNS)
-        .map(|(number, (name, type_oid, type_name, output))| Column {
-            default: (name == "creation_time").then(|| "now()".into()),
-            ..Column::built_in(number, name, type_oid, type_name, output)
-        });
-    let index = |name: &str, rest: &str| Index {
+pub(crate) fn shape() -> TableShape {
+    let columns =
+        (1..).zip(COLUMNS).map(
+            |(number, (name, type_oid, type_name, output))| ColumnShape {
+                default: (name == "creation_time").then(|| "now()".into()),
+                ..ColumnShape::built_in(number, name, type_oid, type_name, output)
+            },
+        );
+    let index = |name: &str, rest: &str| IndexShape {
         name: name.into(),
         unique: false,
         definition: format!("CREATE INDEX {name} ON {EVENTS} USING {rest}"),
@@ -63,7 +64,7 @@ pub(crate) fn shape() -> Shape {
         Uuid::nil()
     );
     let definition = "PRIMARY KEY (event_time, event_id)".into();
-    Shape {
+    TableShape {
         schema: "public".into(),
         name: "events".into(),
         binary: true,
@@ -71,7 +72,7 @@ pub(crate) fn shape() -> Shape {
         columns: columns.collect(),
         key: vec![0, 1],
         key_index: "events_pkey".into(),
-        constraints: vec![Constraint {
+        constraints: vec![TableConstraint {
             name: "events_pkey".into(),
             kind: 'p',
             definition,
@@ -80,32 +81,32 @@ pub(crate) fn shape() -> Shape {
             index("events_creation_time_idx", "brin (creation_time)"),
             index("events_search_session_events_idx", &of_sessions),
         ],
-        ..Shape::default()
+        ..TableShape::default()
     }
 }
 
 /// Reads and writes events as Teleport stores them in PostgreSQL.
-pub(crate) struct AuditTable {
-    table: Arc<Table>,
-    shapes: Shapes,
+pub(crate) struct PostgresAuditCodec {
+    table: Arc<SourceTable>,
+    shapes: TableShapeCache,
 }
 
-impl AuditTable {
+impl PostgresAuditCodec {
     pub(crate) fn new() -> Self {
         Self {
             table: shape().table(),
-            shapes: Shapes::default(),
+            shapes: TableShapeCache::default(),
         }
     }
 
     /// Returns the values of a row in the order of [`COLUMNS`].
-    fn values<'a>(&self, row: Row<'a>) -> Option<[Value<'a>; 6]> {
+    fn values<'a>(&self, row: RowChange<'a>) -> Option<[ColumnValue<'a>; 6]> {
         let shape = self.shapes.get(row.table).ok()?;
-        let mut values = [Value::Null; 6];
+        let mut values = [ColumnValue::Null; 6];
         for (column, value) in shape
             .columns
             .iter()
-            .zip(Columns::expect(row.body, shape.columns.len()).ok()?)
+            .zip(ColumnValueIter::expect(row.body, shape.columns.len()).ok()?)
         {
             if let Some(index) = COLUMNS.iter().position(|(name, ..)| *name == column.name) {
                 values[index] = value.ok()?;
@@ -115,13 +116,13 @@ impl AuditTable {
     }
 }
 
-impl Events for AuditTable {
-    fn table(&self) -> &Arc<Table> {
+impl AuditEventCodec for PostgresAuditCodec {
+    fn table(&self) -> &Arc<SourceTable> {
         &self.table
     }
 
-    fn refuse_other(&self, table: &Table) -> Result<()> {
-        let shape = Shape::of(table)?;
+    fn refuse_other(&self, table: &SourceTable) -> Result<()> {
+        let shape = TableShape::of(table)?;
         let has = |name: &str, oid| {
             shape
                 .columns
@@ -137,19 +138,19 @@ impl Events for AuditTable {
         }
     }
 
-    fn has_kind(&self, row: Row<'_>, kinds: &[&str]) -> bool {
+    fn has_kind(&self, row: RowChange<'_>, kinds: &[&str]) -> bool {
         self.values(row)
             .is_some_and(|[_, _, found, ..]| text(found).is_some_and(|kind| kinds.contains(&kind)))
     }
 
-    fn decode(&self, row: Row<'_>) -> Option<Event> {
+    fn decode(&self, row: RowChange<'_>) -> Option<AuditEvent> {
         let [time, id, kind, session, data, created] = self.values(row)?;
         let fields = serde_json::from_str(text(data)?).ok()?;
-        let session = match (uuid(session)?, Event::sid(&fields)) {
+        let session = match (uuid(session)?, AuditEvent::sid(&fields)) {
             (stored, Some(sid)) if session_id(sid) == stored => Some(sid.to_owned()),
             (stored, _) => (!stored.is_nil()).then(|| stored.to_string()),
         };
-        Some(Event {
+        Some(AuditEvent {
             time: instant(time)?,
             id: uuid(id)?,
             kind: text(kind)?.to_owned(),
@@ -162,37 +163,37 @@ impl Events for AuditTable {
     }
 
     /// The key has the event's time.
-    fn is_early_delete(&self, delete: Row<'_>, kept_since: Micros) -> bool {
+    fn is_early_delete(&self, delete: RowChange<'_>, kept_since: UnixMicros) -> bool {
         let time = || {
             let shape = self.shapes.get(delete.table).ok()?;
             let column = rowcodec::key_columns(&shape, delete.key).next()?.ok()?;
             instant(if shape.binary {
-                Value::Binary(column)
+                ColumnValue::Binary(column)
             } else {
-                Value::Text(column)
+                ColumnValue::Text(column)
             })
         };
         time().is_some_and(|time| time > kept_since)
     }
 
-    fn encode(&self, event: &Event) -> Result<(Vec<u8>, Vec<u8>), LeftOut> {
-        let stored = |at: Micros| {
+    fn encode(&self, event: &AuditEvent) -> Result<(Vec<u8>, Vec<u8>), UnstorableReason> {
+        let stored = |at: UnixMicros| {
             let is_valid = at >= EARLIEST && Timestamp::from_microsecond(at).is_ok();
             is_valid
                 .then(|| (at - EPOCH_MICROS).to_be_bytes())
-                .ok_or(LeftOut::Malformed)
+                .ok_or(UnstorableReason::Malformed)
         };
         let (time, created) = (stored(event.time)?, stored(event.created)?);
         // A text column cannot hold a zero byte. Only `kind` can have one, because JSON escapes it in the event's data.
         if event.kind.contains('\0') {
-            return Err(LeftOut::Malformed);
+            return Err(UnstorableReason::Malformed);
         }
         let session = event.session.as_deref().map_or(Uuid::nil(), session_id);
         let data = event
             .text
             .clone()
             .map_or_else(|| serde_json::to_string(&event.fields), Ok);
-        let data = data.map_err(|_| LeftOut::Malformed)?;
+        let data = data.map_err(|_| UnstorableReason::Malformed)?;
         let values: [&[u8]; 6] = [
             &time,
             event.id.as_bytes(),
@@ -208,7 +209,7 @@ impl Events for AuditTable {
         rowcodec::begin(&mut body, values.len());
         values
             .iter()
-            .for_each(|value| rowcodec::push(&mut body, Value::Binary(value)));
+            .for_each(|value| rowcodec::push(&mut body, ColumnValue::Binary(value)));
         Ok((key, body))
     }
 }
@@ -220,20 +221,20 @@ fn session_id(session: &str) -> Uuid {
 }
 
 /// Reads a `text` or `json` value. For both types, the binary form equals the text form.
-fn text(value: Value<'_>) -> Option<&str> {
+fn text(value: ColumnValue<'_>) -> Option<&str> {
     std::str::from_utf8(value.bytes()?).ok()
 }
 
-fn uuid(value: Value<'_>) -> Option<Uuid> {
+fn uuid(value: ColumnValue<'_>) -> Option<Uuid> {
     match value {
-        Value::Binary(bytes) => Uuid::from_slice(bytes).ok(),
+        ColumnValue::Binary(bytes) => Uuid::from_slice(bytes).ok(),
         _ => text(value)?.parse().ok(),
     }
 }
 
-fn instant(value: Value<'_>) -> Option<Micros> {
+fn instant(value: ColumnValue<'_>) -> Option<UnixMicros> {
     match value {
-        Value::Binary(bytes) => {
+        ColumnValue::Binary(bytes) => {
             i64::from_be_bytes(bytes.try_into().ok()?).checked_add(EPOCH_MICROS)
         }
         _ => text(value)?.parse().ok().map(Timestamp::as_microsecond),
@@ -242,17 +243,17 @@ fn instant(value: Value<'_>) -> Option<Micros> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::Op;
+    use driftless_core::model::ChangeOp;
 
     use super::*;
 
     const ID: &str = "7d0f3c52-9a41-4b6e-8c27-5e1d0a9b3f64";
     const DERIVED: &str = "87f20dda-7812-5734-a290-6dde4a972643";
 
-    fn decode(body: &[u8]) -> Option<Event> {
-        let codec = AuditTable::new();
-        codec.decode(Row {
-            op: Op::Put,
+    fn decode(body: &[u8]) -> Option<AuditEvent> {
+        let codec = PostgresAuditCodec::new();
+        codec.decode(RowChange {
+            op: ChangeOp::Put,
             fresh: false,
             by_client: false,
             table: codec.table(),
@@ -264,7 +265,7 @@ mod tests {
     }
 
     /// Reads a row as a server before version 14 streams it.
-    fn streamed(time: &str, session: &str, data: &str) -> Option<Event> {
+    fn streamed(time: &str, session: &str, data: &str) -> Option<AuditEvent> {
         let mut body = Vec::new();
         rowcodec::begin(&mut body, 6);
         for text in [
@@ -275,7 +276,7 @@ mod tests {
             data,
             "2026-04-01 12:00:01+00",
         ] {
-            rowcodec::push(&mut body, Value::Text(text.as_bytes()));
+            rowcodec::push(&mut body, ColumnValue::Text(text.as_bytes()));
         }
         decode(&body)
     }
@@ -300,7 +301,7 @@ mod tests {
                 (event.time, event.session.as_deref()),
                 (1_775_044_800_123_456, session)
             );
-            let again = decode(&AuditTable::new().encode(&event).unwrap().1).unwrap();
+            let again = decode(&PostgresAuditCodec::new().encode(&event).unwrap().1).unwrap();
             assert!(again.is_same(&event));
             assert_eq!(
                 (again.text.as_deref(), again.created),
@@ -320,16 +321,19 @@ mod tests {
         );
         let event = streamed(time, ID, "{}").unwrap();
         for wrong in [
-            Event {
+            AuditEvent {
                 time: i64::MIN,
                 ..event.clone()
             },
-            Event {
+            AuditEvent {
                 kind: "a\0".into(),
                 ..event
             },
         ] {
-            assert_eq!(AuditTable::new().encode(&wrong), Err(LeftOut::Malformed));
+            assert_eq!(
+                PostgresAuditCodec::new().encode(&wrong),
+                Err(UnstorableReason::Malformed)
+            );
         }
     }
 }

@@ -7,40 +7,40 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use driftless_core::convert::columns::{Columns, Description, Type, bytes, text};
+use driftless_core::convert::columns::{ColumnReader, ColumnType, TableColumns, bytes, text};
 use driftless_core::error::Result;
-use driftless_core::model::{Row, Table};
+use driftless_core::model::{RowChange, SourceTable};
 use fallible_iterator::FallibleIterator as _;
 use serde_json::Value as Json;
 
-use crate::rowcodec::{self, Value};
-use crate::shape::{Column, Shapes};
+use crate::rowcodec::{self, ColumnValue};
+use crate::shape::{ColumnShape, TableShapeCache};
 
 const JSONB: u32 = 3802;
 const NUMERIC: u32 = 1700;
 
 /// The object ids of a type and of its array type, and how its values are shown.
-const TYPES: &[(u32, u32, Type)] = &[
-    (16, 1000, Type::Boolean),
-    (17, 1001, Type::Bytes),
-    (19, 1003, Type::Text),
-    (20, 1016, Type::Int64),
-    (21, 1005, Type::Int16),
-    (23, 1007, Type::Int32),
-    (25, 1009, Type::Text),
-    (114, 199, Type::Json),
-    (142, 143, Type::Text),
-    (700, 1021, Type::Float),
-    (701, 1022, Type::Double),
-    (1042, 1014, Type::Text),
-    (1043, 1015, Type::Text),
-    (1082, 1182, Type::Date),
-    (1083, 1183, Type::Time),
-    (1114, 1115, Type::Timestamp),
-    (1184, 1185, Type::ZonedTimestamp),
-    (NUMERIC, 1231, Type::Text),
-    (2950, 2951, Type::Uuid),
-    (JSONB, 3807, Type::Json),
+const TYPES: &[(u32, u32, ColumnType)] = &[
+    (16, 1000, ColumnType::Boolean),
+    (17, 1001, ColumnType::Bytes),
+    (19, 1003, ColumnType::Text),
+    (20, 1016, ColumnType::Int64),
+    (21, 1005, ColumnType::Int16),
+    (23, 1007, ColumnType::Int32),
+    (25, 1009, ColumnType::Text),
+    (114, 199, ColumnType::Json),
+    (142, 143, ColumnType::Text),
+    (700, 1021, ColumnType::Float),
+    (701, 1022, ColumnType::Double),
+    (1042, 1014, ColumnType::Text),
+    (1043, 1015, ColumnType::Text),
+    (1082, 1182, ColumnType::Date),
+    (1083, 1183, ColumnType::Time),
+    (1114, 1115, ColumnType::Timestamp),
+    (1184, 1185, ColumnType::ZonedTimestamp),
+    (NUMERIC, 1231, ColumnType::Text),
+    (2950, 2951, ColumnType::Uuid),
+    (JSONB, 3807, ColumnType::Json),
 ];
 
 /// PostgreSQL counts time from the year 2000, which is this many days after 1970.
@@ -51,20 +51,20 @@ const ERA: i64 = 146_097 * DAY;
 
 /// Decodes the rows of any PostgreSQL table into JSON columns.
 #[derive(Default)]
-pub(crate) struct PgColumns(Shapes);
+pub(crate) struct PgColumns(TableShapeCache);
 
-impl Columns for PgColumns {
-    fn describe(&self, table: &Arc<Table>) -> Result<Description> {
+impl ColumnReader for PgColumns {
+    fn describe(&self, table: &Arc<SourceTable>) -> Result<TableColumns> {
         if table.is_pseudo() {
             let columns = vec![
-                ("name".into(), Type::Text),
-                ("last_value".into(), Type::Text),
+                ("name".into(), ColumnType::Text),
+                ("last_value".into(), ColumnType::Text),
             ];
-            return Ok(Description {
+            return Ok(TableColumns {
                 name: table.name.clone(),
                 columns,
                 key: vec![0],
-                ..Description::default()
+                ..TableColumns::default()
             });
         }
         let shape = self.0.get(table)?;
@@ -73,7 +73,7 @@ impl Columns for PgColumns {
             .iter()
             .map(|one| (&one.name, one.type_oid, one.binary))
             .collect();
-        Ok(Description {
+        Ok(TableColumns {
             schema: shape.schema.clone(),
             name: shape.name.clone(),
             columns: shape
@@ -86,14 +86,14 @@ impl Columns for PgColumns {
         })
     }
 
-    fn key(&self, table: &Arc<Table>, key: &[u8]) -> Result<Vec<Json>> {
+    fn key(&self, table: &Arc<SourceTable>, key: &[u8]) -> Result<Vec<Json>> {
         if table.is_pseudo() {
             return Ok(vec![text(key)]);
         }
         let shape = self.0.get(table)?;
         let columns = rowcodec::key_columns(&shape, key).zip(&shape.key);
         // Two keys that cannot be decoded must still differ.
-        let exact = |column: &Column, value| {
+        let exact = |column: &ColumnShape, value| {
             json(column, value, column.binary).unwrap_or_else(|| text(value))
         };
         columns
@@ -101,27 +101,32 @@ impl Columns for PgColumns {
             .collect()
     }
 
-    fn values(&self, row: Row<'_>) -> Result<Vec<Json>> {
+    fn values(&self, row: RowChange<'_>) -> Result<Vec<Json>> {
         if row.table.is_pseudo() {
             return Ok(vec![text(row.key), text(row.body)]);
         }
         let shape = self.0.get(row.table)?;
-        let shown = |column, value: Value<'_>| {
-            json(column, value.bytes()?, matches!(value, Value::Binary(_)))
+        let shown = |column, value: ColumnValue<'_>| {
+            json(
+                column,
+                value.bytes()?,
+                matches!(value, ColumnValue::Binary(_)),
+            )
         };
-        let values = rowcodec::Columns::expect(row.body, shape.columns.len())?.zip(&shape.columns);
+        let values =
+            rowcodec::ColumnValueIter::expect(row.body, shape.columns.len())?.zip(&shape.columns);
         values
             .map(|(value, column)| Ok(shown(column, value?).unwrap_or_default()))
             .collect()
     }
 
-    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {
         super::convert::fill(&self.0, older, patch, out)
     }
 }
 
 /// Returns the object id of the column's type, or of its base type if it is a domain.
-fn oid(column: &Column) -> u32 {
+fn oid(column: &ColumnShape) -> u32 {
     if column.base_oid == 0 {
         column.type_oid
     } else {
@@ -129,21 +134,21 @@ fn oid(column: &Column) -> u32 {
     }
 }
 
-fn type_of(column: &Column) -> Type {
+fn type_of(column: &ColumnShape) -> ColumnType {
     let oid = oid(column);
     match TYPES
         .iter()
         .find(|(own, array, _)| *own == oid || (*array == oid && column.binary))
     {
         Some((own, _, kind)) if *own == oid => *kind,
-        Some((_, _, element)) => Type::List(element),
+        Some((_, _, element)) => ColumnType::List(element),
         // The binary form of enums and string types is their text.
-        None if !column.binary || matches!(column.category, 'E' | 'S') => Type::Text,
-        None => Type::Bytes,
+        None if !column.binary || matches!(column.category, 'E' | 'S') => ColumnType::Text,
+        None => ColumnType::Bytes,
     }
 }
 
-fn json(column: &Column, value: &[u8], is_binary: bool) -> Option<Json> {
+fn json(column: &ColumnShape, value: &[u8], is_binary: bool) -> Option<Json> {
     if is_binary {
         of_binary(type_of(column), oid(column), value)
     } else {
@@ -151,16 +156,16 @@ fn json(column: &Column, value: &[u8], is_binary: bool) -> Option<Json> {
     }
 }
 
-fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
+fn of_binary(kind: ColumnType, oid: u32, value: &[u8]) -> Option<Json> {
     let int32 = || value.try_into().ok().map(i32::from_be_bytes);
     let int64 = || value.try_into().ok().map(i64::from_be_bytes);
     Some(match kind {
-        Type::Boolean => (value == [1]).into(),
-        Type::Int16 => i16::from_be_bytes(value.try_into().ok()?).into(),
-        Type::Int32 => int32()?.into(),
-        Type::Int64 | Type::Time => int64()?.into(),
+        ColumnType::Boolean => (value == [1]).into(),
+        ColumnType::Int16 => i16::from_be_bytes(value.try_into().ok()?).into(),
+        ColumnType::Int32 => int32()?.into(),
+        ColumnType::Int64 | ColumnType::Time => int64()?.into(),
         // Go through the shortest text, so that 0.1 does not become 0.10000000149.
-        Type::Float => {
+        ColumnType::Float => {
             return of_text(
                 kind,
                 f32::from_be_bytes(value.try_into().ok()?)
@@ -168,17 +173,17 @@ fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
                     .as_bytes(),
             );
         }
-        Type::Double => float(f64::from_be_bytes(value.try_into().ok()?)),
-        Type::Text if oid == NUMERIC => numeric(value)?.into(),
+        ColumnType::Double => float(f64::from_be_bytes(value.try_into().ok()?)),
+        ColumnType::Text if oid == NUMERIC => numeric(value)?.into(),
         // Skip the version byte of `jsonb`.
-        Type::Json if oid == JSONB => text(value.get(1..)?),
-        Type::Text | Type::Json => text(value),
-        Type::Bytes => bytes(value),
-        Type::Uuid => uuid::Uuid::from_slice(value).ok()?.to_string().into(),
-        Type::Date => date(int32()?),
-        Type::Timestamp => timestamp(int64()?)?,
-        Type::ZonedTimestamp => zoned(int64()?)?.into(),
-        Type::List(element) => {
+        ColumnType::Json if oid == JSONB => text(value.get(1..)?),
+        ColumnType::Text | ColumnType::Json => text(value),
+        ColumnType::Bytes => bytes(value),
+        ColumnType::Uuid => uuid::Uuid::from_slice(value).ok()?.to_string().into(),
+        ColumnType::Date => date(int32()?),
+        ColumnType::Timestamp => timestamp(int64()?)?,
+        ColumnType::ZonedTimestamp => zoned(int64()?)?.into(),
+        ColumnType::List(element) => {
             let array = postgres_protocol::types::array_from_sql(value).ok()?;
             let one = |value: Option<&[u8]>| {
                 Ok(value.and_then(|value| of_binary(*element, array.element_type(), value)))
@@ -207,31 +212,33 @@ fn of_binary(kind: Type, oid: u32, value: &[u8]) -> Option<Json> {
     })
 }
 
-fn of_text(kind: Type, value: &[u8]) -> Option<Json> {
+fn of_text(kind: ColumnType, value: &[u8]) -> Option<Json> {
     let Ok(form) = std::str::from_utf8(value) else {
         return Some(text(value));
     };
     let micros =
         |zone| Some(since_2000(form, zone)?.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
     Some(match kind {
-        Type::Boolean => (form == "t").into(),
-        Type::Int16 | Type::Int32 | Type::Int64 => form.parse::<i64>().ok()?.into(),
-        Type::Float | Type::Double => float(form.parse().ok()?),
-        Type::Bytes => bytes(&hex::decode(form.strip_prefix("\\x")?).ok()?),
-        Type::Date => date(
+        ColumnType::Boolean => (form == "t").into(),
+        ColumnType::Int16 | ColumnType::Int32 | ColumnType::Int64 => {
+            form.parse::<i64>().ok()?.into()
+        }
+        ColumnType::Float | ColumnType::Double => float(form.parse().ok()?),
+        ColumnType::Bytes => bytes(&hex::decode(form.strip_prefix("\\x")?).ok()?),
+        ColumnType::Date => date(
             since_2000(form, " 00:00Z")?
                 .div_euclid(DAY.into())
                 .clamp(i32::MIN.into(), i32::MAX.into()) as i32,
         ),
-        Type::Time if form == "24:00:00" => DAY.into(),
-        Type::Time => format!("1970-01-01 {form}Z")
+        ColumnType::Time if form == "24:00:00" => DAY.into(),
+        ColumnType::Time => format!("1970-01-01 {form}Z")
             .parse::<jiff::Timestamp>()
             .ok()?
             .as_microsecond()
             .into(),
-        Type::Timestamp => timestamp(micros("Z")?)?,
-        Type::ZonedTimestamp => zoned(micros("")?)?.into(),
-        Type::Text | Type::Json | Type::Uuid | Type::List(_) => text(value),
+        ColumnType::Timestamp => timestamp(micros("Z")?)?,
+        ColumnType::ZonedTimestamp => zoned(micros("")?)?.into(),
+        ColumnType::Text | ColumnType::Json | ColumnType::Uuid | ColumnType::List(_) => text(value),
     })
 }
 
@@ -377,16 +384,16 @@ mod tests {
     #[test]
     fn text_and_binary_forms_give_the_same_value() {
         let second_day = (DAY + 1_500_000).to_be_bytes();
-        let cases: [(Type, &str, &[u8]); 8] = [
-            (Type::Boolean, "t", &[1]),
-            (Type::Int16, "-2", &[0xff, 0xfe]),
-            (Type::Float, "0.1", &0.1_f32.to_be_bytes()),
-            (Type::Bytes, "\\x00ff", &[0, 0xff]),
-            (Type::Date, "1999-12-31", &(-1_i32).to_be_bytes()),
-            (Type::Time, "00:00:01.5", &1_500_000_i64.to_be_bytes()),
-            (Type::Timestamp, "2000-01-02 00:00:01.5", &second_day),
+        let cases: [(ColumnType, &str, &[u8]); 8] = [
+            (ColumnType::Boolean, "t", &[1]),
+            (ColumnType::Int16, "-2", &[0xff, 0xfe]),
+            (ColumnType::Float, "0.1", &0.1_f32.to_be_bytes()),
+            (ColumnType::Bytes, "\\x00ff", &[0, 0xff]),
+            (ColumnType::Date, "1999-12-31", &(-1_i32).to_be_bytes()),
+            (ColumnType::Time, "00:00:01.5", &1_500_000_i64.to_be_bytes()),
+            (ColumnType::Timestamp, "2000-01-02 00:00:01.5", &second_day),
             (
-                Type::ZonedTimestamp,
+                ColumnType::ZonedTimestamp,
                 "2000-01-02 01:00:01.5+01",
                 &second_day,
             ),

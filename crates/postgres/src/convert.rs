@@ -5,48 +5,56 @@
 
 use std::borrow::Cow;
 
-use driftless_core::convert::{Bodies, Codec, Converter, Verdict, same_item};
+use driftless_core::convert::{
+    ConversionResult, ItemBodyEditor, ItemCodec, RowConverter, same_item,
+};
 use driftless_core::error::Result;
-use driftless_core::model::{Item, Micros, Row};
+use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
-use crate::kvrow::{self, Kv};
-use crate::shape::Shapes;
+use crate::kvrow::{self, KvColumnIndexes};
+use crate::shape::TableShapeCache;
 use crate::{rowcodec, sequence};
 
-pub(crate) struct Postgresql {
-    shapes: Shapes,
+pub(crate) struct PostgresItemCodec {
+    shapes: TableShapeCache,
     /// The column order of Teleport's `kv`, used to encode items that come from another backend.
-    teleport_kv: Kv,
+    teleport_kv: KvColumnIndexes,
 }
 
-impl Postgresql {
+impl PostgresItemCodec {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
-            shapes: Shapes::default(),
-            teleport_kv: Kv::of(&kvrow::shape("public"))?,
+            shapes: TableShapeCache::default(),
+            teleport_kv: KvColumnIndexes::of(&kvrow::shape("public"))?,
         })
     }
 
-    fn columns(&self, row: Row<'_>) -> Result<Kv> {
-        Kv::of(&*self.shapes.get(row.table)?)
+    fn columns(&self, row: RowChange<'_>) -> Result<KvColumnIndexes> {
+        KvColumnIndexes::of(&*self.shapes.get(row.table)?)
     }
 }
 
-impl Codec for Postgresql {
-    fn item(&self, row: Row<'_>) -> Result<Item> {
+impl ItemCodec for PostgresItemCodec {
+    fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
         self.columns(row)?.to_item(row.body)
     }
 
-    fn encode(&self, row: Row<'_>, item: &Item, _: Micros, out: &mut Vec<u8>) -> Result<()> {
+    fn encode(
+        &self,
+        row: RowChange<'_>,
+        item: &BackendItem,
+        _: UnixMicros,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         self.teleport_kv.from_item(row.key, item, out);
         Ok(())
     }
 
-    fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
         self.columns(row)?.expired(row.body, now)
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         // Compare the rows as items, because one side may hold text and the other binary: old servers stream text.
         Ok(same_item(
             &self.item(source)?,
@@ -56,7 +64,7 @@ impl Codec for Postgresql {
         ))
     }
 
-    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {
         fill(&self.shapes, older, patch, out)
     }
 
@@ -73,18 +81,18 @@ impl Codec for Postgresql {
     }
 }
 
-impl Bodies for Postgresql {
-    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
+impl ItemBodyEditor for PostgresItemCodec {
+    fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
         self.columns(row)?.expires(row.body)
     }
 
-    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+    fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
         self.columns(row)?.value(row.body)
     }
 
     fn rewrite(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         key: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
@@ -96,9 +104,9 @@ impl Bodies for Postgresql {
 }
 
 pub(crate) fn fill(
-    shapes: &Shapes,
-    older: Row<'_>,
-    patch: Row<'_>,
+    shapes: &TableShapeCache,
+    older: RowChange<'_>,
+    patch: RowChange<'_>,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let (old, new) = (shapes.get(older.table)?, shapes.get(patch.table)?);
@@ -107,20 +115,25 @@ pub(crate) fn fill(
 
 /// The converter of the raw layout: copies the rows of any PostgreSQL table unchanged. No row expires.
 #[derive(Default)]
-pub(crate) struct Raw {
-    shapes: Shapes,
+pub(crate) struct RawPostgresConverter {
+    shapes: TableShapeCache,
 }
 
-impl Converter for Raw {
-    fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        Ok(Verdict::AsIs)
+impl RowConverter for RawPostgresConverter {
+    fn translate(
+        &self,
+        _: RowChange<'_>,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
+        Ok(ConversionResult::AsIs)
     }
 
-    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {
         fill(&self.shapes, older, patch, out)
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         if source.table.is_pseudo() {
             return sequence::is_covered(source.body, sink.body);
         }
@@ -128,7 +141,7 @@ impl Converter for Raw {
         rowcodec::same((&ours, source.body), (&theirs, sink.body))
     }
 
-    fn expired(&self, _: Row<'_>, _: bool, _: Micros) -> Result<bool> {
+    fn expired(&self, _: RowChange<'_>, _: bool, _: UnixMicros) -> Result<bool> {
         Ok(false)
     }
 }

@@ -3,29 +3,34 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    Alignment, Database, Facts, FreshLogin, Inspect, PipelineOptions, Side, SinkEndpoint, Slot,
-    SourceEndpoint, settings_of,
+    BackendInspector, DatabaseAdmin, FreshLogin, PipelineOptions, PipelineSide,
+    ReplicationSlotAdmin, SchemaAlignment, SideSummary, SinkEndpoint, SourceEndpoint, settings_of,
 };
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Finding, Layout, Level, Table, Unseen};
-use driftless_core::source::Fut;
-use driftless_core::store::Store;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{
+    CheckFinding, Checkpoint, DataLayout, FindingSeverity, SourceTable, UncomparedData,
+};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::RowStore;
 
 use crate::admin::switchover::ServerWatch;
 use crate::admin::{check, unseen};
-use crate::catalog::{Need, Scope};
+use crate::catalog::{CatalogPurpose, TableScope};
 use crate::conn::conninfo::{ConnInfo, Host};
-use crate::schema::{self, Schema};
-use crate::shape::Shape;
+use crate::schema::{self, SchemaSync};
+use crate::shape::TableShape;
 use crate::sink::ledger;
 use crate::store::PgStore;
-use crate::writer::destination::Destination;
-use crate::{self as postgres, Options, PgSink, PostgresSource, Session, admin, audit};
+use crate::writer::destination::DestinationDatabase;
+use crate::{
+    self as postgres, PgSink, PostgresOptions, PostgresSource, SessionSettings, admin, audit,
+};
 
-fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
+fn options(settings: &PostgresOptions, pipeline: &PipelineOptions<'_>) -> PostgresOptions {
     // Only `src` has the key `tables`. The sink creates and compares the same tables.
-    let source = settings_of::<Options>(pipeline.source).or(settings.is_audit.then_some(settings));
-    Options {
+    let source =
+        settings_of::<PostgresOptions>(pipeline.source).or(settings.is_audit.then_some(settings));
+    PostgresOptions {
         pipeline: pipeline.name.to_owned(),
         tables: source
             .map(|source| source.tables.clone())
@@ -44,8 +49,11 @@ fn options(settings: &Options, pipeline: &PipelineOptions<'_>) -> Options {
     }
 }
 
-pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
-    let (place, server) = open(settings, pipeline, Side::Source)?;
+pub(crate) fn source(
+    settings: &PostgresOptions,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<SourceEndpoint> {
+    let (place, server) = open(settings, pipeline, PipelineSide::Source)?;
     let (source, [store, followed]) = (
         Arc::new(PostgresSource::new(&server.options)?),
         server.stores()?,
@@ -59,30 +67,31 @@ pub(crate) fn source(settings: &Options, pipeline: &PipelineOptions<'_>) -> Resu
     let (store, followed) = (Arc::new(store), Arc::new(followed.with_scripts_of(&source)));
     Ok(SourceEndpoint {
         followed,
-        inspector: Arc::<Server>::clone(&server),
+        inspector: Arc::<PostgresInspector>::clone(&server),
         slot: Some(server),
         ..SourceEndpoint::new(place, source, store)
     })
 }
 
-pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result<SinkEndpoint> {
-    let (place, server) = open(settings, pipeline, Side::Sink)?;
-    let schema = match (&server.raw_source, Scope::of(&server.options)?) {
-        (Some(source), Scope::Raw(patterns)) if !server.options.is_audit => Some(Schema::new(
-            source.clone(),
-            server.endpoint.clone(),
-            patterns,
-        )),
+pub(crate) fn sink(
+    settings: &PostgresOptions,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<SinkEndpoint> {
+    let (place, server) = open(settings, pipeline, PipelineSide::Sink)?;
+    let schema = match (&server.raw_source, TableScope::of(&server.options)?) {
+        (Some(source), TableScope::Raw(patterns)) if !server.options.is_audit => Some(
+            SchemaSync::new(source.clone(), server.endpoint.clone(), patterns),
+        ),
         _ => None,
     };
-    let destination = Arc::new(Destination::new(&server.options, schema)?);
+    let destination = Arc::new(DestinationDatabase::new(&server.options, schema)?);
     let (sink, [store, followed]) = (
         Arc::new(PgSink::of(Arc::clone(&destination))),
         server.stores()?,
     );
     Ok(SinkEndpoint {
         followed: Arc::new(followed),
-        inspector: Arc::<Server>::clone(&server),
+        inspector: Arc::<PostgresInspector>::clone(&server),
         database: Some(Arc::new(SinkDatabase {
             options: server.options.clone(),
             destination,
@@ -97,16 +106,16 @@ pub(crate) fn sink(settings: &Options, pipeline: &PipelineOptions<'_>) -> Result
 
 /// Returns the side's name in messages, and its server.
 fn open(
-    settings: &Options,
+    settings: &PostgresOptions,
     pipeline: &PipelineOptions<'_>,
-    side: Side,
-) -> Result<(String, Arc<Server>)> {
+    side: PipelineSide,
+) -> Result<(String, Arc<PostgresInspector>)> {
     let (options, endpoint) = (
         options(settings, pipeline),
         parse_endpoint(settings, pipeline, side)?,
     );
     let place = describe(endpoint.info());
-    if side == Side::Sink
+    if side == PipelineSide::Sink
         && settings_of(pipeline.source).is_some_and(|source| is_same_database(source, settings))
     {
         let what =
@@ -114,14 +123,14 @@ fn open(
         return Err(Error::config(what));
     }
     // In the raw layout, the destination also reads the table definitions of the source.
-    let raw_source = settings_of::<Options>(pipeline.source)
-        .filter(|_| side == Side::Sink && options.layout == Layout::Raw);
+    let raw_source = settings_of::<PostgresOptions>(pipeline.source)
+        .filter(|_| side == PipelineSide::Sink && options.layout == DataLayout::Raw);
     let raw_source = raw_source
-        .map(|source| parse_endpoint(source, pipeline, Side::Source))
+        .map(|source| parse_endpoint(source, pipeline, PipelineSide::Source))
         .transpose()?;
     Ok((
         place,
-        Arc::new(Server {
+        Arc::new(PostgresInspector {
             endpoint,
             options,
             side,
@@ -134,35 +143,35 @@ fn open(
 /// Returns a store that reads the current rows of one side. For a destination in the raw layout, the store also
 /// connects to `raw_source`. From the source it learns each table's key and row format (text or binary).
 fn store(
-    endpoint: &postgres::Endpoint,
-    raw_source: Option<&postgres::Endpoint>,
-    options: &Options,
-    side: Side,
+    endpoint: &postgres::PostgresConnector,
+    raw_source: Option<&postgres::PostgresConnector>,
+    options: &PostgresOptions,
+    side: PipelineSide,
 ) -> Result<PgStore> {
-    let scope = Scope::of(options)?;
+    let scope = TableScope::of(options)?;
     Ok(match (side, raw_source) {
-        (Side::Source, _) => PgStore::source(endpoint, scope, Need::Scan),
-        (Side::Sink, Some(source)) => PgStore::raw_sink(endpoint, source, scope),
-        (Side::Sink, None) if options.is_audit => {
+        (PipelineSide::Source, _) => PgStore::source(endpoint, scope, CatalogPurpose::Scan),
+        (PipelineSide::Sink, Some(source)) => PgStore::raw_sink(endpoint, source, scope),
+        (PipelineSide::Sink, None) if options.is_audit => {
             PgStore::copy_of(endpoint, &[audit::shape().table()])?
         }
-        (Side::Sink, None) => PgStore::teleport_sink(endpoint),
+        (PipelineSide::Sink, None) => PgStore::teleport_sink(endpoint),
     })
 }
 
 /// Implements the capabilities of one PostgreSQL database.
-struct Server {
-    endpoint: postgres::Endpoint,
-    options: Options,
-    side: Side,
+struct PostgresInspector {
+    endpoint: postgres::PostgresConnector,
+    options: PostgresOptions,
+    side: PipelineSide,
     /// The source database, if this side is a destination in the raw layout. Otherwise `None`.
-    raw_source: Option<postgres::Endpoint>,
+    raw_source: Option<postgres::PostgresConnector>,
     watch: ServerWatch,
 }
 
-impl Inspect for Server {
-    fn log_in(&self) -> Fut<'_, FreshLogin> {
-        let source = (self.side == Side::Source).then_some(&self.options);
+impl BackendInspector for PostgresInspector {
+    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
+        let source = (self.side == PipelineSide::Source).then_some(&self.options);
         Box::pin(self.watch.log_in(&self.endpoint, source))
     }
 
@@ -170,11 +179,11 @@ impl Inspect for Server {
         self.endpoint.open_ahead(requests);
     }
 
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(self.read_identity())
     }
 
-    fn lineage(&self) -> Fut<'_, Option<String>> {
+    fn lineage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             admin::rollback::lineage(&self.endpoint, &self.options)
                 .await
@@ -182,7 +191,7 @@ impl Inspect for Server {
         })
     }
 
-    fn next_lineage<'a>(&'a self, known: &'a str) -> Fut<'a, Option<(String, Checkpoint)>> {
+    fn next_lineage<'a>(&'a self, known: &'a str) -> BoxedFuture<'a, Option<(String, Checkpoint)>> {
         Box::pin(admin::rollback::next_lineage(
             &self.endpoint,
             &self.options,
@@ -194,7 +203,7 @@ impl Inspect for Server {
         &'a self,
         lineage: Option<&'a str>,
         reached: &'a Checkpoint,
-    ) -> Fut<'a, Option<String>> {
+    ) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async move {
             let Some((known, now)) = lineage.zip(self.lineage().await?) else {
                 return Ok(None);
@@ -203,7 +212,10 @@ impl Inspect for Server {
         })
     }
 
-    fn server_findings<'a>(&'a self, storage: &'a serde_json::Value) -> Fut<'a, Vec<Finding>> {
+    fn server_findings<'a>(
+        &'a self,
+        storage: &'a serde_json::Value,
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
             let endpoint = admin::database::or_maintenance(&self.endpoint).await?;
             let mut findings =
@@ -215,37 +227,37 @@ impl Inspect for Server {
         })
     }
 
-    fn missing_change_feed(&self) -> Fut<'_, Option<String>> {
+    fn missing_change_feed(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(admin::change_feed::missing(self.endpoint.for_change_feed()))
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
             Ok(match self.side {
-                Side::Source => check::source(&self.options).await,
-                Side::Sink => check::destination(&self.options).await,
+                PipelineSide::Source => check::source(&self.options).await,
+                PipelineSide::Sink => check::destination(&self.options).await,
             })
         })
     }
 
-    fn unseen(&self, count: bool) -> Fut<'_, Vec<Unseen>> {
+    fn unseen(&self, count: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
         Box::pin(async move {
-            let Scope::Raw(patterns) = Scope::of(&self.options)? else {
+            let TableScope::Raw(patterns) = TableScope::of(&self.options)? else {
                 return Ok(Vec::new());
             };
-            let own = self.endpoint.session(&Session::READ).await?;
+            let own = self.endpoint.session(&SessionSettings::READ).await?;
             match (self.side, &self.raw_source) {
-                (Side::Source, _) => unseen::of_source(&own, &patterns, count).await,
-                (Side::Sink, None) => Ok(Vec::new()),
-                (Side::Sink, Some(source)) => {
-                    let source = source.session(&Session::READ).await?;
-                    unseen::of_destination(&source, &own, &Scope::Raw(patterns), count).await
+                (PipelineSide::Source, _) => unseen::of_source(&own, &patterns, count).await,
+                (PipelineSide::Sink, None) => Ok(Vec::new()),
+                (PipelineSide::Sink, Some(source)) => {
+                    let source = source.session(&SessionSettings::READ).await?;
+                    unseen::of_destination(&source, &own, &TableScope::Raw(patterns), count).await
                 }
             }
         })
     }
 
-    fn facts<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
+    fn facts<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
         Box::pin(async {
             let client = self.endpoint.borrow().await?;
             let (clock, encoding) = admin::facts::clock_and_encoding(&client).await?;
@@ -253,16 +265,17 @@ impl Inspect for Server {
             // The encoding, and objects such as triggers, matter only in the raw layout: Teleport's items are bytes,
             // and driftless creates all of Teleport's tables. Audit events from another backend have no tables to
             // compare.
-            if self.options.layout == Layout::Cluster
-                || (self.side == Side::Sink && self.raw_source.is_none())
+            if self.options.layout == DataLayout::Cluster
+                || (self.side == PipelineSide::Sink && self.raw_source.is_none())
             {
                 client.give_back();
-                return Ok(Facts {
+                return Ok(SideSummary {
                     clock_ahead,
-                    ..Facts::default()
+                    ..SideSummary::default()
                 });
             }
-            let name = |table: &Arc<Table>| Shape::of(table).map(|shape| shape.table_name());
+            let name =
+                |table: &Arc<SourceTable>| TableShape::of(table).map(|shape| shape.table_name());
             let tables = tables
                 .iter()
                 .filter(|table| !table.is_pseudo())
@@ -270,7 +283,7 @@ impl Inspect for Server {
                 .collect::<Result<Vec<_>>>()?;
             let objects = admin::facts::objects(&client, &tables).await?;
             client.give_back();
-            Ok(Facts {
+            Ok(SideSummary {
                 clock_ahead,
                 encoding: Some(encoding),
                 objects,
@@ -280,8 +293,8 @@ impl Inspect for Server {
     }
 }
 
-impl Slot for Server {
-    fn inbound_pipeline<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>> {
+impl ReplicationSlotAdmin for PostgresInspector {
+    fn inbound_pipeline<'a>(&'a self, place: &'a str) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async move {
             let client = self.endpoint.borrow().await?;
             ledger::feeder(&client, place)
@@ -290,7 +303,7 @@ impl Slot for Server {
         })
     }
 
-    fn leave(&self) -> Fut<'_, ()> {
+    fn leave(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let client = self.endpoint.borrow().await?;
             let publication = self.options.publication();
@@ -304,18 +317,18 @@ impl Slot for Server {
         })
     }
 
-    fn remove(&self) -> Fut<'_, Vec<Finding>> {
+    fn remove(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(self.drop_slot_and_publication())
     }
 }
 
 struct SinkDatabase {
-    options: Options,
-    destination: Arc<Destination>,
+    options: PostgresOptions,
+    destination: Arc<DestinationDatabase>,
 }
 
-impl Database for SinkDatabase {
-    fn exists(&self) -> Fut<'_, bool> {
+impl DatabaseAdmin for SinkDatabase {
+    fn exists(&self) -> BoxedFuture<'_, bool> {
         Box::pin(async {
             Ok(
                 admin::database::missing(
@@ -328,14 +341,14 @@ impl Database for SinkDatabase {
         })
     }
 
-    fn create(&self) -> Fut<'_, ()> {
+    fn create(&self) -> BoxedFuture<'_, ()> {
         Box::pin(admin::database::create_if_missing(
             &self.destination.endpoint,
             self.options.database_layout(),
         ))
     }
 
-    fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>> {
+    fn store_of(&self, tables: &[Arc<SourceTable>]) -> Result<Arc<dyn RowStore>> {
         Ok(Arc::new(PgStore::copy_of(
             &self.destination.endpoint,
             tables,
@@ -350,17 +363,25 @@ impl Database for SinkDatabase {
         self.destination.schema().is_some()
     }
 
-    fn align<'a>(&'a self, tables: &'a [Arc<Table>], how: Alignment) -> Fut<'a, Vec<Finding>> {
+    fn align<'a>(
+        &'a self,
+        tables: &'a [Arc<SourceTable>],
+        how: SchemaAlignment,
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(crate::sink::align::align(&self.destination, tables, how))
     }
 
-    fn refresh_views(&self) -> Fut<'_, Vec<Finding>> {
+    fn refresh_views(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
-            let Scope::Raw(patterns) = Scope::of(&self.options)? else {
+            let TableScope::Raw(patterns) = TableScope::of(&self.options)? else {
                 return Ok(Vec::new());
             };
             schema::refresh_views(
-                &self.destination.endpoint.session(&Session::WRITE).await?,
+                &self
+                    .destination
+                    .endpoint
+                    .session(&SessionSettings::WRITE)
+                    .await?,
                 &patterns,
             )
             .await
@@ -368,7 +389,7 @@ impl Database for SinkDatabase {
     }
 }
 
-impl Server {
+impl PostgresInspector {
     /// Returns a store of all selected tables, and one of the published tables.
     fn stores(&self) -> Result<[PgStore; 2]> {
         let store = || {
@@ -391,18 +412,18 @@ impl Server {
 
     /// Drops the replication slot and the publication, and returns a finding for each. If driftless may not drop one of
     /// them, the finding contains the statement that the operator must run.
-    async fn drop_slot_and_publication(&self) -> Result<Vec<Finding>> {
+    async fn drop_slot_and_publication(&self) -> Result<Vec<CheckFinding>> {
         let client = self.endpoint.borrow().await?;
         let (slot, publication) = (self.options.slot(), self.options.publication());
         let outcome = |what: &str, existed: bool| {
-            Finding::note(if existed {
+            CheckFinding::note(if existed {
                 format!("{what} is removed")
             } else {
                 format!("there is no {what}")
             })
         };
         let unmanaged = |level, what: &str, statement: String| {
-            Finding::new(
+            CheckFinding::new(
                 level,
                 format!("`manage` does not let driftless remove {what}; remove it yourself"),
                 statement,
@@ -414,7 +435,7 @@ impl Server {
         } else if admin::slot::inspect(&client, &slot).await?.is_some() {
             // This is an error, because a slot that remains keeps the server from removing WAL.
             unmanaged(
-                Level::Error,
+                FindingSeverity::Error,
                 &what,
                 format!("select pg_drop_replication_slot('{slot}')"),
             )
@@ -426,8 +447,8 @@ impl Server {
         let second = if self.options.manage_publication {
             match admin::publication::drop(&client, &publication).await {
                 // This is only a note, because a publication does not keep WAL.
-                Err(error) if error.fault() == Fault::Refused => {
-                    Finding::new(Level::Note, error.to_string(), statement)
+                Err(error) if error.fault() == ErrorKind::Refused => {
+                    CheckFinding::new(FindingSeverity::Note, error.to_string(), statement)
                 }
                 dropped => outcome(&what, dropped?),
             }
@@ -435,7 +456,7 @@ impl Server {
             .await?
             .is_some()
         {
-            unmanaged(Level::Note, &what, statement)
+            unmanaged(FindingSeverity::Note, &what, statement)
         } else {
             outcome(&what, false)
         };
@@ -445,8 +466,15 @@ impl Server {
 }
 
 /// Whether both connection strings name the same database, and have a host and port in common.
-fn is_same_database(one: &Options, other: &Options) -> bool {
-    let info = |options: &Options| Some(postgres::Endpoint::new(options).ok()?.info().clone());
+fn is_same_database(one: &PostgresOptions, other: &PostgresOptions) -> bool {
+    let info = |options: &PostgresOptions| {
+        Some(
+            postgres::PostgresConnector::new(options)
+                .ok()?
+                .info()
+                .clone(),
+        )
+    };
     let Some((one, other)) = info(one).zip(info(other)) else {
         return false;
     };
@@ -460,11 +488,11 @@ fn is_same_database(one: &Options, other: &Options) -> bool {
 }
 
 fn parse_endpoint(
-    settings: &Options,
+    settings: &PostgresOptions,
     pipeline: &PipelineOptions<'_>,
-    side: Side,
-) -> Result<postgres::Endpoint> {
-    let endpoint = postgres::Endpoint::new(&options(settings, pipeline));
+    side: PipelineSide,
+) -> Result<postgres::PostgresConnector> {
+    let endpoint = postgres::PostgresConnector::new(&options(settings, pipeline));
     endpoint.map_err(|error| error.about(format!("`conn_string` of `{side}`")))
 }
 

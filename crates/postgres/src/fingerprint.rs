@@ -28,7 +28,7 @@
 //! | `n` | the table's name, and the `attnum` of each column of its key, separated by dots |
 //! | `c` | columns by `attnum`, separated by commas: name and type, `+` if the catalog holds its value for older rows |
 //! | `h` | object id of the table or its first partition, number of its file, object id of its TOAST table |
-//! | `l` | [`Shape::partitions`], each followed by a comma, or `,` for none |
+//! | `l` | [`TableShape::partitions`], each followed by a comma, or `,` for none |
 //! | `a` | the last transaction that altered a column |
 //! | `e` | its enums and composite types, separated by commas: `<type>=` and their parts in order, separated by dots |
 
@@ -36,10 +36,10 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::shape::{Shape, UserType, UserTypeKind};
+use crate::shape::{TableShape, UserType, UserTypeKind};
 
 /// Returns the fingerprint of a table. `shape` must have just been read from the table's server.
-pub(crate) fn of(shape: &Shape) -> String {
+pub(crate) fn of(shape: &TableShape) -> String {
     let mut columns: Vec<String> = Vec::new();
     for column in &shape.columns {
         let attnum = usize::try_from(column.number).unwrap_or_default();
@@ -95,11 +95,11 @@ pub(crate) fn of(shape: &Shape) -> String {
 }
 
 /// Returns a digest of what creates the table again; `None` if it has no script. Rewrites do not change it.
-pub(crate) fn definition(shape: &Shape) -> Option<String> {
+pub(crate) fn definition(shape: &TableShape) -> Option<String> {
     if shape.script.table.is_empty() {
         return None;
     }
-    let Shape {
+    let TableShape {
         script,
         constraints,
         indexes,
@@ -122,7 +122,7 @@ fn precedes(first: u32, second: u32) -> bool {
 }
 
 /// Whether the stream contains every row change made between the fingerprints `before` and `now`, see
-/// [`driftless_core::store::Stamp::is_continuous`].
+/// [`driftless_core::store::TableFingerprint::is_continuous`].
 pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
     let differs = |letter: &str, differs: fn(&str, &str) -> bool| match (
         part(before, letter),
@@ -132,8 +132,8 @@ pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
         _ => false,
     };
     let rewrite = match (part(before, "h"), part(now, "h")) {
-        (Some(before), Some(now)) => Rewrite::between(before, now),
-        _ => Rewrite::None,
+        (Some(before), Some(now)) => TableRewriteKind::between(before, now),
+        _ => TableRewriteKind::None,
     };
     let is_gap = differs("p", |before, now| before != now)
         || differs("n", |before, now| before != now)
@@ -142,8 +142,8 @@ pub(crate) fn is_gapless(before: &str, now: &str) -> bool {
         || differs("c", |before, now| columns(now).len() > columns(before).len() + 1)
         || differs("l", has_regrouped_rows)
         || differs("e", has_renamed_label)
-        || rewrite == Rewrite::Alter && differs("a", is_newer)
-        || rewrite != Rewrite::None && differs("c", has_backfilled_column);
+        || rewrite == TableRewriteKind::Alter && differs("a", is_newer)
+        || rewrite != TableRewriteKind::None && differs("c", has_backfilled_column);
     !is_gap
 }
 
@@ -154,7 +154,7 @@ fn part<'t>(text: &'t str, letter: &str) -> Option<&'t str> {
 
 /// The kind of statement that has rewritten all rows of a table between two fingerprints.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rewrite {
+enum TableRewriteKind {
     None,
     /// `VACUUM FULL`, `CLUSTER` or `TRUNCATE`, which keep the TOAST table.
     Keep,
@@ -163,7 +163,7 @@ enum Rewrite {
     Alter,
 }
 
-impl Rewrite {
+impl TableRewriteKind {
     fn between(before: &str, now: &str) -> Self {
         let numbers = |text: &str| {
             <[u32; 3]>::try_from(
@@ -260,35 +260,35 @@ fn has_renamed_label(before: &str, now: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::Column;
+    use crate::shape::ColumnShape;
 
     /// Builds a table of text columns, each with its `attnum` and the transaction that altered it.
-    fn table(columns: &[(&str, i16, u32)]) -> Shape {
+    fn table(columns: &[(&str, i16, u32)]) -> TableShape {
         let column = |&(name, number, altered): &(&str, i16, u32)| {
             let older = name.ends_with('+').then(|| "5".to_owned());
-            Column {
+            ColumnShape {
                 name: name.trim_end_matches('+').into(),
                 number,
                 altered,
                 older,
-                ..Column::default()
+                ..ColumnShape::default()
             }
         };
-        Shape {
+        TableShape {
             published: "1.2.3".into(),
             columns: columns.iter().map(column).collect(),
             heap: [10, 11, 12],
-            ..Shape::default()
+            ..TableShape::default()
         }
     }
 
-    fn with_heap(shape: Shape, heap: [u32; 3]) -> Shape {
-        Shape { heap, ..shape }
+    fn with_heap(shape: TableShape, heap: [u32; 3]) -> TableShape {
+        TableShape { heap, ..shape }
     }
 
-    fn with_labels(labels: &[&str]) -> Shape {
+    fn with_labels(labels: &[&str]) -> TableShape {
         let kind = UserTypeKind::Enum(labels.iter().map(|label| (*label).to_owned()).collect());
-        Shape {
+        TableShape {
             types: vec![UserType {
                 name: "mood".into(),
                 kind,
@@ -310,7 +310,7 @@ mod tests {
             (
                 "removed from the publication and added again",
                 plain(),
-                Shape {
+                TableShape {
                     published: "1.2.4".into(),
                     ..plain()
                 },
@@ -338,7 +338,7 @@ mod tests {
             (
                 "another name",
                 plain(),
-                Shape {
+                TableShape {
                     name: "u".into(),
                     ..plain()
                 },
@@ -347,7 +347,7 @@ mod tests {
             (
                 "another key",
                 plain(),
-                Shape {
+                TableShape {
                     key: vec![1],
                     ..plain()
                 },

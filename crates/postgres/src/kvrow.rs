@@ -13,12 +13,12 @@
 use std::borrow::Cow;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros};
+use driftless_core::model::{BackendItem, UnixMicros};
 use uuid::Uuid;
 
 use crate::name::qualified;
-use crate::rowcodec::{self, Columns, Value};
-use crate::shape::{Column, Constraint, Identity, Index, Shape};
+use crate::rowcodec::{self, ColumnValue, ColumnValueIter};
+use crate::shape::{ColumnShape, IndexShape, ReplicaIdentity, TableConstraint, TableShape};
 use crate::wire::frames::EPOCH_MICROS;
 
 /// Namespace of the UUIDs that replace revisions in another form, such as etcd's numbers.
@@ -34,7 +34,7 @@ const UUID: u32 = 2950;
 
 /// The index of each column of `kv` within a row, from 0 to 3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kv {
+pub struct KvColumnIndexes {
     key: usize,
     value: usize,
     expires: usize,
@@ -42,7 +42,7 @@ pub struct Kv {
 }
 
 /// Returns the definition of table `kv` as Teleport creates it in schema version 2.
-pub fn shape(schema: &str) -> Shape {
+pub fn shape(schema: &str) -> TableShape {
     let columns = [
         ("key", BYTEA, "bytea", "byteaout", true),
         ("value", BYTEA, "bytea", "byteaout", true),
@@ -55,13 +55,16 @@ pub fn shape(schema: &str) -> Shape {
         ),
         ("revision", UUID, "uuid", "uuid_out", true),
     ];
-    let columns = (1..).zip(columns).map(
-        |(number, (name, type_oid, type_name, output, not_null))| Column {
-            not_null,
-            ..Column::built_in(number, name, type_oid, type_name, output)
-        },
-    );
-    Shape {
+    let columns =
+        (1..)
+            .zip(columns)
+            .map(
+                |(number, (name, type_oid, type_name, output, not_null))| ColumnShape {
+                    not_null,
+                    ..ColumnShape::built_in(number, name, type_oid, type_name, output)
+                },
+            );
+    TableShape {
         schema: schema.into(),
         name: "kv".into(),
         binary: true,
@@ -70,13 +73,13 @@ pub fn shape(schema: &str) -> Shape {
         key: vec![0],
         key_index: "kv_pkey".into(),
         portable: true,
-        identity: Identity::Full,
-        constraints: vec![Constraint {
+        identity: ReplicaIdentity::Full,
+        constraints: vec![TableConstraint {
             name: "kv_pkey".into(),
             kind: 'p',
             definition: "PRIMARY KEY (key)".into(),
         }],
-        indexes: vec![Index {
+        indexes: vec![IndexShape {
             name: "kv_expires_idx".into(),
             unique: false,
             definition: format!(
@@ -84,16 +87,16 @@ pub fn shape(schema: &str) -> Shape {
                 qualified(schema, "kv")
             ),
         }],
-        ..Shape::default()
+        ..TableShape::default()
     }
 }
 
-impl Kv {
+impl KvColumnIndexes {
     /// Finds the columns of `kv` in a shape.
     ///
     /// # Errors
     /// Config if the table is not Teleport's: a column is missing or has another type, or there are more columns.
-    pub fn of(shape: &Shape) -> Result<Self> {
+    pub fn of(shape: &TableShape) -> Result<Self> {
         let find = |name: &str, oid: u32| {
             let index = shape
                 .columns
@@ -125,10 +128,10 @@ impl Kv {
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
-    pub fn to_item(&self, body: &[u8]) -> Result<Item> {
+    pub fn to_item(&self, body: &[u8]) -> Result<BackendItem> {
         let columns = columns_of(body)?;
         let revision = revision_of(columns[self.revision])?;
-        Ok(Item {
+        Ok(BackendItem {
             value: bytea(columns[self.value])?.into_owned(),
             expires: expires_of(columns[self.expires])?
                 .map(|at| (i128::from(at) + i128::from(EPOCH_MICROS)) * 1_000),
@@ -141,14 +144,16 @@ impl Kv {
     }
 
     /// Appends the body of the row for `key` and `item` to `out`.
-    pub fn from_item(&self, key: &[u8], item: &Item, out: &mut Vec<u8>) {
+    pub fn from_item(&self, key: &[u8], item: &BackendItem, out: &mut Vec<u8>) {
         let expires = item.expires.map(|nanos| to_postgres(nanos).to_be_bytes());
         let revision = parse_revision(&item.revision);
-        let mut columns = [Value::Null; 4];
-        columns[self.key] = Value::Binary(key);
-        columns[self.value] = Value::Binary(&item.value);
-        columns[self.expires] = expires.as_ref().map_or(Value::Null, |at| Value::Binary(at));
-        columns[self.revision] = Value::Binary(revision.as_bytes());
+        let mut columns = [ColumnValue::Null; 4];
+        columns[self.key] = ColumnValue::Binary(key);
+        columns[self.value] = ColumnValue::Binary(&item.value);
+        columns[self.expires] = expires
+            .as_ref()
+            .map_or(ColumnValue::Null, |at| ColumnValue::Binary(at));
+        columns[self.revision] = ColumnValue::Binary(revision.as_bytes());
         rowcodec::begin(out, 4);
         columns
             .into_iter()
@@ -162,17 +167,17 @@ impl Kv {
     /// Corrupt if `body` is not a row of `kv`.
     pub(crate) fn to_binary(self, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
         rowcodec::begin(out, 4);
-        for (index, value) in Columns::expect(body, 4)?.enumerate() {
+        for (index, value) in ColumnValueIter::expect(body, 4)?.enumerate() {
             let value = value?;
             match value {
-                Value::Text(_) if index == self.expires => {
+                ColumnValue::Text(_) if index == self.expires => {
                     let at = expires_of(value)?.unwrap_or(i64::MAX);
-                    rowcodec::push(out, Value::Binary(&at.to_be_bytes()));
+                    rowcodec::push(out, ColumnValue::Binary(&at.to_be_bytes()));
                 }
-                Value::Text(_) if index == self.revision => {
-                    rowcodec::push(out, Value::Binary(revision_of(value)?.as_bytes()));
+                ColumnValue::Text(_) if index == self.revision => {
+                    rowcodec::push(out, ColumnValue::Binary(revision_of(value)?.as_bytes()));
                 }
-                Value::Text(_) => rowcodec::push(out, Value::Binary(&bytea(value)?)),
+                ColumnValue::Text(_) => rowcodec::push(out, ColumnValue::Binary(&bytea(value)?)),
                 _ => rowcodec::push(out, value),
             }
         }
@@ -191,9 +196,9 @@ impl Kv {
     ///
     /// # Errors
     /// Corrupt if `body` is not a row of `kv`.
-    pub fn expired(&self, body: &[u8], now: Micros) -> Result<bool> {
+    pub fn expired(&self, body: &[u8], now: UnixMicros) -> Result<bool> {
         let expires = columns_of(body)?[self.expires];
-        Ok(expires != Value::Unchanged
+        Ok(expires != ColumnValue::Unchanged
             && expires_of(expires)?.is_some_and(|at| at <= now.saturating_sub(EPOCH_MICROS)))
     }
 
@@ -203,7 +208,7 @@ impl Kv {
     /// Corrupt if `body` is not a row of `kv`.
     pub fn expires(&self, body: &[u8]) -> Result<Option<bool>> {
         match columns_of(body)?[self.expires] {
-            Value::Unchanged => Ok(None),
+            ColumnValue::Unchanged => Ok(None),
             value => Ok(Some(expires_of(value)?.is_some())),
         }
     }
@@ -214,7 +219,7 @@ impl Kv {
     /// Corrupt if `body` is not a row of `kv`.
     pub fn value<'a>(&self, body: &'a [u8]) -> Result<Option<Cow<'a, [u8]>>> {
         match columns_of(body)?[self.value] {
-            Value::Unchanged => Ok(None),
+            ColumnValue::Unchanged => Ok(None),
             value => bytea(value).map(Some),
         }
     }
@@ -232,16 +237,18 @@ impl Kv {
         out: &mut Vec<u8>,
     ) -> Result<()> {
         rowcodec::begin(out, 4);
-        for (index, column) in Columns::expect(body, 4)?.enumerate() {
+        for (index, column) in ColumnValueIter::expect(body, 4)?.enumerate() {
             let other = if index == self.key {
                 key
             } else {
                 value.filter(|_| index == self.value)
             };
             match (column?, other) {
-                (Value::Text(_), Some(bytes)) => rowcodec::push(out, Value::Text(&hex(bytes))),
-                (Value::Binary(_) | Value::Null, Some(bytes)) => {
-                    rowcodec::push(out, Value::Binary(bytes))
+                (ColumnValue::Text(_), Some(bytes)) => {
+                    rowcodec::push(out, ColumnValue::Text(&hex(bytes)))
+                }
+                (ColumnValue::Binary(_) | ColumnValue::Null, Some(bytes)) => {
+                    rowcodec::push(out, ColumnValue::Binary(bytes))
                 }
                 (column, _) => rowcodec::push(out, column),
             }
@@ -251,7 +258,7 @@ impl Kv {
 }
 
 /// Returns the error for a table that differs from Teleport's `kv`.
-pub(crate) fn not_teleports(shape: &Shape, why: &str) -> Error {
+pub(crate) fn not_teleports(shape: &TableShape, why: &str) -> Error {
     Error::config(format!(
         "cannot read table {:?} as a Teleport backend of schema version 2: {why}; for other tables use layout: raw",
         shape.full_name()
@@ -259,9 +266,9 @@ pub(crate) fn not_teleports(shape: &Shape, why: &str) -> Error {
 }
 
 /// Reads the columns of the row `body`, in the order of the table.
-fn columns_of(body: &[u8]) -> Result<[Value<'_>; 4]> {
-    let mut columns = [Value::Null; 4];
-    for (slot, value) in columns.iter_mut().zip(Columns::expect(body, 4)?) {
+fn columns_of(body: &[u8]) -> Result<[ColumnValue<'_>; 4]> {
+    let mut columns = [ColumnValue::Null; 4];
+    for (slot, value) in columns.iter_mut().zip(ColumnValueIter::expect(body, 4)?) {
         *slot = value?;
     }
     Ok(columns)
@@ -271,15 +278,15 @@ fn broken(what: &str) -> Error {
     Error::corrupt(format!("cannot read a row of kv: {what}"))
 }
 
-fn bytea(value: Value<'_>) -> Result<Cow<'_, [u8]>> {
+fn bytea(value: ColumnValue<'_>) -> Result<Cow<'_, [u8]>> {
     match value {
-        Value::Binary(bytes) => Ok(Cow::Borrowed(bytes)),
-        Value::Text(text) => text
+        ColumnValue::Binary(bytes) => Ok(Cow::Borrowed(bytes)),
+        ColumnValue::Text(text) => text
             .strip_prefix(b"\\x")
             .and_then(|digits| hex::decode(digits).ok())
             .map(Cow::Owned)
             .ok_or_else(|| broken("a bytea is not in hex")),
-        Value::Null | Value::Unchanged => Err(broken("key or value is missing")),
+        ColumnValue::Null | ColumnValue::Unchanged => Err(broken("key or value is missing")),
     }
 }
 
@@ -293,15 +300,15 @@ fn hex(bytes: &[u8]) -> Vec<u8> {
     b"\\x".iter().copied().chain(digits).collect()
 }
 
-fn revision_of(value: Value<'_>) -> Result<Uuid> {
+fn revision_of(value: ColumnValue<'_>) -> Result<Uuid> {
     match value {
-        Value::Binary(bytes) => {
+        ColumnValue::Binary(bytes) => {
             Uuid::from_slice(bytes).map_err(|_| broken("its revision does not have 16 bytes"))
         }
-        Value::Text(text) => {
+        ColumnValue::Text(text) => {
             Uuid::try_parse_ascii(text).map_err(|_| broken("its revision is not a UUID"))
         }
-        Value::Null | Value::Unchanged => Err(broken("its revision is missing")),
+        ColumnValue::Null | ColumnValue::Unchanged => Err(broken("its revision is missing")),
     }
 }
 
@@ -317,18 +324,18 @@ fn parse_revision(revision: &[u8]) -> Uuid {
 
 /// Reads an expiry, in microseconds since 2000. `None` means never: NULL or `infinity`. `-infinity` becomes the
 /// earliest instant that PostgreSQL can hold.
-fn expires_of(value: Value<'_>) -> Result<Option<i64>> {
+fn expires_of(value: ColumnValue<'_>) -> Result<Option<i64>> {
     let at = match value {
-        Value::Null => return Ok(None),
-        Value::Unchanged => return Err(broken("its expiry is missing")),
-        Value::Binary(bytes) => i64::from_be_bytes(
+        ColumnValue::Null => return Ok(None),
+        ColumnValue::Unchanged => return Err(broken("its expiry is missing")),
+        ColumnValue::Binary(bytes) => i64::from_be_bytes(
             bytes
                 .try_into()
                 .map_err(|_| broken("its expiry does not have 8 bytes"))?,
         ),
-        Value::Text(b"infinity") => i64::MAX,
-        Value::Text(b"-infinity") => i64::MIN,
-        Value::Text(text) => std::str::from_utf8(text)
+        ColumnValue::Text(b"infinity") => i64::MAX,
+        ColumnValue::Text(b"-infinity") => i64::MIN,
+        ColumnValue::Text(text) => std::str::from_utf8(text)
             .ok()
             .and_then(|text| text.parse::<jiff::Timestamp>().ok())
             .map(|at| at.as_microsecond() - EPOCH_MICROS)
@@ -359,26 +366,26 @@ mod tests {
     /// 2026-04-01T12:10:30Z.
     const E: i128 = 1_775_045_430_000_000_000;
 
-    fn kv() -> Kv {
-        Kv::of(&shape("public")).unwrap()
+    fn kv() -> KvColumnIndexes {
+        KvColumnIndexes::of(&shape("public")).unwrap()
     }
 
-    fn body(key: &[u8], item: &Item) -> Vec<u8> {
+    fn body(key: &[u8], item: &BackendItem) -> Vec<u8> {
         let mut out = Vec::new();
         kv().from_item(key, item, &mut out);
         rowcodec::check(&shape("public"), &out).unwrap();
         out
     }
 
-    fn item(expires: Option<i128>, revision: &str) -> Item {
-        Item {
+    fn item(expires: Option<i128>, revision: &str) -> BackendItem {
+        BackendItem {
             value: b"{}".to_vec(),
             expires,
             revision: revision.as_bytes().to_vec(),
         }
     }
 
-    fn text(values: [Value<'_>; 4]) -> Vec<u8> {
+    fn text(values: [ColumnValue<'_>; 4]) -> Vec<u8> {
         let mut out = Vec::new();
         rowcodec::begin(&mut out, 4);
         values
@@ -421,7 +428,7 @@ mod tests {
             ),
         ];
         for (key, value, expires, key_hex, value_hex) in cases {
-            let item = Item {
+            let item = BackendItem {
                 value: value.to_vec(),
                 expires,
                 revision: REVISION.into(),
@@ -429,10 +436,12 @@ mod tests {
             let made = body(key, &item);
             let (key_text, value_text) = (format!("\\x{key_hex}"), format!("\\x{value_hex}"));
             let streamed = text([
-                Value::Text(key_text.as_bytes()),
-                Value::Text(value_text.as_bytes()),
-                expires.map_or(Value::Null, |_| Value::Text(b"2026-04-01 12:10:30+00")),
-                Value::Text(REVISION.as_bytes()),
+                ColumnValue::Text(key_text.as_bytes()),
+                ColumnValue::Text(value_text.as_bytes()),
+                expires.map_or(ColumnValue::Null, |_| {
+                    ColumnValue::Text(b"2026-04-01 12:10:30+00")
+                }),
+                ColumnValue::Text(REVISION.as_bytes()),
             ]);
             assert_eq!(kv().to_item(&made).unwrap(), item);
             assert_eq!(kv().to_item(&streamed).unwrap(), item);
@@ -472,10 +481,10 @@ mod tests {
             .unwrap();
         assert!(early < -200_000_000_000_000_000_000);
         let infinite = text([
-            Value::Text(b"\\x6b"),
-            Value::Text(b"\\x"),
-            Value::Text(b"infinity"),
-            Value::Binary(&[0; 16]),
+            ColumnValue::Text(b"\\x6b"),
+            ColumnValue::Text(b"\\x"),
+            ColumnValue::Text(b"infinity"),
+            ColumnValue::Binary(&[0; 16]),
         ]);
         assert_eq!(kv().to_item(&infinite).unwrap().expires, None);
     }
@@ -520,8 +529,8 @@ mod tests {
     fn table_with_other_column_types_is_refused() {
         let mut other = shape("public");
         other.columns[3].type_oid = 25;
-        let error = Kv::of(&other).unwrap_err();
-        assert_eq!(error.fault(), driftless_core::error::Fault::Config);
+        let error = KvColumnIndexes::of(&other).unwrap_err();
+        assert_eq!(error.fault(), driftless_core::error::ErrorKind::Config);
         assert!(error.to_string().contains("revision"), "{error}");
     }
 
@@ -529,7 +538,7 @@ mod tests {
         #[test]
         fn items_survive_a_round_trip(key: Vec<u8>, value: Vec<u8>, expires: Option<i32>, uuid: u128) {
             let revision = Uuid::from_u128(uuid | 1).hyphenated().to_string();
-            let item = Item { value, expires: expires.map(|s| i128::from(s) * 1_000_000_000), revision: revision.into() };
+            let item = BackendItem { value, expires: expires.map(|s| i128::from(s) * 1_000_000_000), revision: revision.into() };
             let body = body(&key, &item);
             prop_assert_eq!(kv().to_item(&body).unwrap(), item);
             let mut cut = Vec::new();
@@ -539,7 +548,7 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, texts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..20), 4)) {
-            let row = text([Value::Text(&texts[0]), Value::Text(&texts[1]), Value::Text(&texts[2]), Value::Text(&texts[3])]);
+            let row = text([ColumnValue::Text(&texts[0]), ColumnValue::Text(&texts[1]), ColumnValue::Text(&texts[2]), ColumnValue::Text(&texts[3])]);
             for body in [&bytes[..], &row] {
                 drop((kv().to_item(body), kv().expired(body, 0), kv().to_binary(body, &mut Vec::new())));
             }

@@ -38,22 +38,22 @@ mod writer;
 
 use std::sync::Arc;
 
-pub use conn::{Endpoint, ReplicationConn, Session};
-use driftless_core::endpoint::Registration;
-use driftless_core::model::Backend;
-pub use options::{AuthMode, Options};
+pub use conn::{PostgresConnector, ReplicationConn, SessionSettings};
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::BackendName;
+pub use options::{AuthMode, PostgresOptions};
 pub use sink::PgSink;
 pub use stream::PostgresSource;
 
 /// The name of this backend.
-pub const BACKEND: Backend = Backend("postgresql");
+pub const BACKEND: BackendName = BackendName("postgresql");
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &["postgres"],
     read: settings::read,
-    codec: |_| Ok(Arc::new(convert::Postgresql::new()?)),
-    raw: Some(|_| Arc::new(convert::Raw::default())),
-    events: Some(|| Ok(Arc::new(audit::AuditTable::new()))),
+    codec: |_| Ok(Arc::new(convert::PostgresItemCodec::new()?)),
+    raw: Some(|_| Arc::new(convert::RawPostgresConverter::default())),
+    events: Some(|| Ok(Arc::new(audit::PostgresAuditCodec::new()))),
 };

@@ -6,12 +6,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use driftless_core::model::{Layout, Retention};
-use driftless_core::timing::Timing;
-use driftless_core::yaml::Secret;
+use driftless_core::model::{DataLayout, EventRetention};
+use driftless_core::timing::TimingSettings;
+use driftless_core::yaml::SecretString;
 use sha2::{Digest, Sha256};
 
-use crate::conn::Pool;
+use crate::conn::SessionPool;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;
@@ -35,24 +35,24 @@ pub enum AuthMode {
 
 /// The settings of one PostgreSQL endpoint.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Options {
+pub struct PostgresOptions {
     /// Connection string, as libpq and pgx read it.
     pub conn_string: String,
     /// Connection string of the change feed, if the feed has its own (Teleport's `change_feed_conn_string`).
     pub change_feed_conn_string: Option<String>,
     /// `conn_string` and `change_feed_conn_string` as configured, with their `${file:…}` references. driftless rereads
     /// the referenced files, because a password may change while a pipeline runs.
-    pub secrets: Vec<Secret>,
+    pub secrets: Vec<SecretString>,
     /// How connections authenticate.
     pub auth_mode: AuthMode,
     /// The layout of the items in the database.
-    pub layout: Layout,
+    pub layout: DataLayout,
     /// Whether the database holds Teleport's audit events. If so, `layout` is raw and `tables` names the audit tables.
     pub is_audit: bool,
     /// How long Teleport keeps audit events there, if that is configured.
-    pub retention: Option<Retention>,
+    pub retention: Option<EventRetention>,
     /// Whether other pipelines write to the same tables, each with its own share of the keys. See
-    /// [`driftless_core::model::Slice`].
+    /// [`driftless_core::model::TopicPartition`].
     pub has_siblings: bool,
     /// Patterns of tables in the raw layout, `schema.name` with `*` and `?`; empty in the Teleport layout.
     pub tables: Vec<String>,
@@ -75,15 +75,15 @@ pub struct Options {
     /// Whether driftless reads this source into a local journal. If so, the slot may retain up to twice
     /// `max_retained`, as long as the slot's confirmed position keeps advancing.
     pub is_journaled: bool,
-    /// Whether this source's definitions have their [`crate::shape::Script`].
+    /// Whether this source's definitions have their [`crate::shape::CreateTableScript`].
     pub records_schema: bool,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
     /// The idle sessions, which all clones of these options share.
-    pub pool: Pool,
+    pub pool: SessionPool,
 }
 
-impl Options {
+impl PostgresOptions {
     /// Creates options for a pipeline and a connection string, with the documented defaults.
     pub fn new(pipeline: impl Into<String>, conn_string: impl Into<String>) -> Self {
         Self {
@@ -91,7 +91,7 @@ impl Options {
             change_feed_conn_string: None,
             secrets: Vec::new(),
             auth_mode: AuthMode::Password,
-            layout: Layout::Cluster,
+            layout: DataLayout::Cluster,
             is_audit: false,
             retention: None,
             has_siblings: false,
@@ -106,16 +106,16 @@ impl Options {
             max_retained: 20 << 30,
             is_journaled: false,
             records_schema: false,
-            timing: Timing::default(),
-            pool: Pool::default(),
+            timing: TimingSettings::default(),
+            pool: SessionPool::default(),
         }
     }
 
     /// Returns the layout that decides the settings for creating a missing database. For an audit database, returns the
     /// Teleport layout: Teleport creates its audit database with the same settings as its backend database.
-    pub fn database_layout(&self) -> Layout {
+    pub fn database_layout(&self) -> DataLayout {
         if self.is_audit {
-            Layout::Cluster
+            DataLayout::Cluster
         } else {
             self.layout
         }
@@ -123,7 +123,7 @@ impl Options {
 
     /// Whether the rows are Teleport's, so that they must stay out of the server's log.
     pub(crate) fn has_secrets(&self) -> bool {
-        self.database_layout() == Layout::Cluster
+        self.database_layout() == DataLayout::Cluster
     }
 
     /// Returns the name of this pipeline's replication slot: `driftless_<name>`. If PostgreSQL would not accept that
@@ -157,7 +157,7 @@ fn object_name(pipeline: &str) -> String {
     name
 }
 
-impl fmt::Debug for Options {
+impl fmt::Debug for PostgresOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
             .field("pipeline", &self.pipeline)
@@ -182,21 +182,27 @@ mod tests {
 
     #[test]
     fn unsuitable_pipeline_name_adds_a_hash_to_the_slot_name() {
-        assert_eq!(Options::new("cluster_1", "").slot(), "driftless_cluster_1");
         assert_eq!(
-            Options::new("postgresql-to-sqlite", "").slot(),
+            PostgresOptions::new("cluster_1", "").slot(),
+            "driftless_cluster_1"
+        );
+        assert_eq!(
+            PostgresOptions::new("postgresql-to-sqlite", "").slot(),
             "driftless_postgresql_to_sqlite_e6a27856"
         );
         assert_ne!(
-            Options::new("a-b", "").slot(),
-            Options::new("a.b", "").slot()
+            PostgresOptions::new("a-b", "").slot(),
+            PostgresOptions::new("a.b", "").slot()
         );
-        assert_ne!(Options::new("A", "").slot(), Options::new("a", "").slot());
+        assert_ne!(
+            PostgresOptions::new("A", "").slot(),
+            PostgresOptions::new("a", "").slot()
+        );
     }
 
     #[test]
     fn debug_shows_no_connection_string() {
-        let mut options = Options::new("s", "postgresql://u:planted-1@h/d");
+        let mut options = PostgresOptions::new("s", "postgresql://u:planted-1@h/d");
         options.change_feed_conn_string = Some("host=h password=planted-2".into());
         assert!(!format!("{options:?}").contains("planted"));
     }
@@ -204,7 +210,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_pipeline_name_gives_a_legal_slot_name(pipeline in ".{0,120}") {
-            let slot = Options::new(pipeline, "").slot();
+            let slot = PostgresOptions::new(pipeline, "").slot();
             prop_assert!(slot.len() <= NAME_MAX);
             prop_assert!(slot.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_'));
         }

@@ -15,11 +15,11 @@
 
 use driftless_core::error::{Error, Result};
 
-use crate::shape::Shape;
+use crate::shape::TableShape;
 
 /// The value of one column of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Value<'a> {
+pub enum ColumnValue<'a> {
     /// NULL.
     Null,
     /// Omitted from the stream, because the update did not change the value.
@@ -30,7 +30,7 @@ pub enum Value<'a> {
     Binary(&'a [u8]),
 }
 
-impl<'a> Value<'a> {
+impl<'a> ColumnValue<'a> {
     /// Returns the value's bytes, in either form. `None` if the value is NULL or omitted.
     pub fn bytes(self) -> Option<&'a [u8]> {
         match self {
@@ -46,12 +46,12 @@ fn broken(what: &str) -> Error {
 
 /// Iterates over the columns of a body, in order. Ends after the first error.
 #[derive(Clone, Debug)]
-pub struct Columns<'a> {
+pub struct ColumnValueIter<'a> {
     left: u16,
     rest: &'a [u8],
 }
 
-impl<'a> Columns<'a> {
+impl<'a> ColumnValueIter<'a> {
     /// Begins to read the columns of `body`.
     ///
     /// # Errors
@@ -81,24 +81,24 @@ impl<'a> Columns<'a> {
         )))
     }
 
-    fn step(&mut self) -> Result<Value<'a>> {
+    fn step(&mut self) -> Result<ColumnValue<'a>> {
         let (&tag, rest) = self
             .rest
             .split_first()
             .ok_or_else(|| broken("it ends within its columns"))?;
         self.rest = rest;
         match tag {
-            b'n' => Ok(Value::Null),
-            b'u' => Ok(Value::Unchanged),
-            b't' => take(&mut self.rest).map(Value::Text),
-            b'b' => take(&mut self.rest).map(Value::Binary),
+            b'n' => Ok(ColumnValue::Null),
+            b'u' => Ok(ColumnValue::Unchanged),
+            b't' => take(&mut self.rest).map(ColumnValue::Text),
+            b'b' => take(&mut self.rest).map(ColumnValue::Binary),
             _ => Err(broken("a column has an unknown tag")),
         }
     }
 }
 
-impl<'a> Iterator for Columns<'a> {
-    type Item = Result<Value<'a>>;
+impl<'a> Iterator for ColumnValueIter<'a> {
+    type Item = Result<ColumnValue<'a>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.left = self.left.checked_sub(1)?;
@@ -114,7 +114,7 @@ impl<'a> Iterator for Columns<'a> {
     }
 }
 
-impl ExactSizeIterator for Columns<'_> {}
+impl ExactSizeIterator for ColumnValueIter<'_> {}
 
 /// Removes a length, and then that many bytes, from the start of `rest`. Returns these bytes.
 fn take<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
@@ -138,12 +138,12 @@ pub fn begin(out: &mut Vec<u8>, count: usize) {
 }
 
 /// Appends the value of the next column to the body in `out`.
-pub fn push(out: &mut Vec<u8>, value: Value<'_>) {
+pub fn push(out: &mut Vec<u8>, value: ColumnValue<'_>) {
     out.push(match value {
-        Value::Null => b'n',
-        Value::Unchanged => b'u',
-        Value::Text(_) => b't',
-        Value::Binary(_) => b'b',
+        ColumnValue::Null => b'n',
+        ColumnValue::Unchanged => b'u',
+        ColumnValue::Text(_) => b't',
+        ColumnValue::Binary(_) => b'b',
     });
     if let Some(bytes) = value.bytes() {
         push_bytes(out, bytes);
@@ -162,8 +162,8 @@ pub(crate) fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 ///
 /// # Errors
 /// Corrupt if `body` is not a body of the table, or if a key column is null or omitted.
-pub fn key_of(shape: &Shape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let columns = Columns::expect(body, shape.columns.len())?;
+pub fn key_of(shape: &TableShape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
+    let columns = ColumnValueIter::expect(body, shape.columns.len())?;
     // Nearly all keys have their columns in table order, which takes one pass over the body. Other keys take one pass
     // per key column.
     if shape.key.is_sorted() {
@@ -189,8 +189,8 @@ pub fn key_of(shape: &Shape, body: &[u8], out: &mut Vec<u8>) -> Result<()> {
     Ok(())
 }
 
-fn push_key(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Result<()> {
-    let why = if value == Value::Null {
+fn push_key(shape: &TableShape, value: ColumnValue<'_>, out: &mut Vec<u8>) -> Result<()> {
+    let why = if value == ColumnValue::Null {
         "a key column is null"
     } else {
         "a key column is missing"
@@ -209,7 +209,7 @@ fn push_key(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Result<()> {
 /// # Errors
 /// The iterator yields Corrupt if `key` is not a key of a table with this `shape`.
 pub fn key_columns<'a>(
-    shape: &Shape,
+    shape: &TableShape,
     key: &'a [u8],
 ) -> impl Iterator<Item = Result<&'a [u8]>> + use<'a> {
     let (flat, mut left, mut rest) = (shape.flat_key, shape.key.len(), key);
@@ -237,29 +237,33 @@ pub fn key_columns<'a>(
 ///
 /// # Errors
 /// Corrupt if `older` or `patch` is not a body of its shape.
-pub fn fill(older: (&Shape, &[u8]), patch: (&Shape, &[u8]), out: &mut Vec<u8>) -> Result<bool> {
+pub fn fill(
+    older: (&TableShape, &[u8]),
+    patch: (&TableShape, &[u8]),
+    out: &mut Vec<u8>,
+) -> Result<bool> {
     let (older_shape, older_body) = older;
     let (shape, body) = patch;
-    let columns = Columns::expect(body, shape.columns.len())?;
-    let older_columns = Columns::expect(older_body, older_shape.columns.len())?;
+    let columns = ColumnValueIter::expect(body, shape.columns.len())?;
+    let older_columns = ColumnValueIter::expect(older_body, older_shape.columns.len())?;
     let mut whole = true;
     begin(out, shape.columns.len());
     if std::ptr::eq(shape, older_shape) || shape.aligned(older_shape) {
         for (value, older) in columns.zip(older_columns) {
             let (value, older) = (value?, older?);
-            let value = if value == Value::Unchanged {
+            let value = if value == ColumnValue::Unchanged {
                 older
             } else {
                 value
             };
-            whole &= value != Value::Unchanged;
+            whole &= value != ColumnValue::Unchanged;
             push(out, value);
         }
         return Ok(whole);
     }
     for (value, column) in columns.zip(&shape.columns) {
         let mut value = value?;
-        if value == Value::Unchanged
+        if value == ColumnValue::Unchanged
             && let Some(index) = older_shape.column(&column.name)
         {
             value = older_columns
@@ -267,7 +271,7 @@ pub fn fill(older: (&Shape, &[u8]), patch: (&Shape, &[u8]), out: &mut Vec<u8>) -
                 .nth(index)
                 .ok_or_else(|| broken("it ends within its columns"))??;
         }
-        whole &= value != Value::Unchanged;
+        whole &= value != ColumnValue::Unchanged;
         push(out, value);
     }
     Ok(whole)
@@ -279,11 +283,11 @@ pub fn fill(older: (&Shape, &[u8]), patch: (&Shape, &[u8]), out: &mut Vec<u8>) -
 /// # Errors
 /// Corrupt if a row does not match its shape or has an omitted value. Also if a column is text in one row and binary in
 /// the other.
-pub fn same(source: (&Shape, &[u8]), sink: (&Shape, &[u8])) -> Result<bool> {
+pub fn same(source: (&TableShape, &[u8]), sink: (&TableShape, &[u8])) -> Result<bool> {
     let (shape, body) = source;
     let (other_shape, other_body) = sink;
-    let columns = Columns::expect(body, shape.columns.len())?;
-    let others = Columns::expect(other_body, other_shape.columns.len())?;
+    let columns = ColumnValueIter::expect(body, shape.columns.len())?;
+    let others = ColumnValueIter::expect(other_body, other_shape.columns.len())?;
     if std::ptr::eq(shape, other_shape) || shape.aligned(other_shape) {
         if body == other_body {
             return Ok(true);
@@ -310,15 +314,17 @@ pub fn same(source: (&Shape, &[u8]), sink: (&Shape, &[u8])) -> Result<bool> {
     Ok(true)
 }
 
-fn same_value(value: Value<'_>, other: Value<'_>) -> Result<bool> {
+fn same_value(value: ColumnValue<'_>, other: ColumnValue<'_>) -> Result<bool> {
     match (value, other) {
-        (Value::Null, Value::Null) => Ok(true),
-        (Value::Unchanged, _) | (_, Value::Unchanged) => {
+        (ColumnValue::Null, ColumnValue::Null) => Ok(true),
+        (ColumnValue::Unchanged, _) | (_, ColumnValue::Unchanged) => {
             Err(broken("a row to compare lacks a value"))
         }
-        (Value::Null, _) | (_, Value::Null) => Ok(false),
-        (Value::Text(a), Value::Text(b)) | (Value::Binary(a), Value::Binary(b)) => Ok(a == b),
-        (Value::Text(_), Value::Binary(_)) | (Value::Binary(_), Value::Text(_)) => Err(broken(
+        (ColumnValue::Null, _) | (_, ColumnValue::Null) => Ok(false),
+        (ColumnValue::Text(a), ColumnValue::Text(b))
+        | (ColumnValue::Binary(a), ColumnValue::Binary(b)) => Ok(a == b),
+        (ColumnValue::Text(_), ColumnValue::Binary(_))
+        | (ColumnValue::Binary(_), ColumnValue::Text(_)) => Err(broken(
             "a column is text on one side and binary on the other",
         )),
     }
@@ -326,8 +332,8 @@ fn same_value(value: Value<'_>, other: Value<'_>) -> Result<bool> {
 
 /// Fails unless `body` is one complete body of a table with this `shape`.
 #[cfg(test)]
-pub(crate) fn check(shape: &Shape, body: &[u8]) -> Result<()> {
-    let mut columns = Columns::expect(body, shape.columns.len())?;
+pub(crate) fn check(shape: &TableShape, body: &[u8]) -> Result<()> {
+    let mut columns = ColumnValueIter::expect(body, shape.columns.len())?;
     for value in columns.by_ref() {
         value?;
     }
@@ -340,33 +346,33 @@ pub(crate) fn check(shape: &Shape, body: &[u8]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::shape::Column;
+    use crate::shape::ColumnShape;
 
-    fn shape(names: &[&str], key: &[usize]) -> Shape {
-        let column = |name: &&str| Column {
+    fn shape(names: &[&str], key: &[usize]) -> TableShape {
+        let column = |name: &&str| ColumnShape {
             name: (*name).to_owned(),
-            ..Column::default()
+            ..ColumnShape::default()
         };
-        Shape {
+        TableShape {
             columns: names.iter().map(column).collect(),
             key: key.to_vec(),
             binary: true,
-            ..Shape::default()
+            ..TableShape::default()
         }
     }
 
-    fn body(values: &[Value<'_>]) -> Vec<u8> {
+    fn body(values: &[ColumnValue<'_>]) -> Vec<u8> {
         let mut out = Vec::new();
         begin(&mut out, values.len());
         values.iter().for_each(|value| push(&mut out, *value));
         out
     }
 
-    fn key(shape: &Shape, body: &[u8]) -> Result<Vec<u8>> {
+    fn key(shape: &TableShape, body: &[u8]) -> Result<Vec<u8>> {
         let mut out = Vec::new();
         key_of(shape, body, &mut out).map(|()| out)
     }
@@ -380,12 +386,12 @@ mod tests {
     }
 
     impl Owned {
-        fn value(&self) -> Value<'_> {
+        fn value(&self) -> ColumnValue<'_> {
             match self {
-                Self::Null => Value::Null,
-                Self::Unchanged => Value::Unchanged,
-                Self::Text(bytes) => Value::Text(bytes),
-                Self::Binary(bytes) => Value::Binary(bytes),
+                Self::Null => ColumnValue::Null,
+                Self::Unchanged => ColumnValue::Unchanged,
+                Self::Text(bytes) => ColumnValue::Text(bytes),
+                Self::Binary(bytes) => ColumnValue::Binary(bytes),
             }
         }
     }
@@ -407,7 +413,7 @@ mod tests {
             let values: Vec<_> = values.iter().map(Owned::value).collect();
             let mut bytes = body(&values);
             bytes.extend_from_slice(&trailer);
-            let mut columns = Columns::of(&bytes).unwrap();
+            let mut columns = ColumnValueIter::of(&bytes).unwrap();
             let read: Vec<_> = columns.by_ref().map(Result::unwrap).collect();
             prop_assert_eq!(read, values);
             prop_assert_eq!(columns.rest, trailer);
@@ -423,7 +429,7 @@ mod tests {
             for bytes in bodies {
                 let mut out = Vec::new();
                 drop((check(&shape, &bytes), key_of(&shape, &bytes, &mut out)));
-                drop(Columns::of(&bytes).map(Iterator::count));
+                drop(ColumnValueIter::of(&bytes).map(Iterator::count));
                 drop(key_columns(&shape, &bytes).take(9).collect::<Vec<_>>());
                 drop((fill((&shape, &bytes), (&shape, &bytes), &mut out), same((&shape, &bytes), (&shape, &bytes))));
             }
@@ -432,7 +438,7 @@ mod tests {
         #[test]
         fn key_splits_into_its_columns(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..9), 3), order in Just(vec![0usize, 1, 2]).prop_shuffle()) {
             let shape = shape(&["a", "b", "c"], &order);
-            let values: Vec<_> = parts.iter().map(|part| Value::Binary(part)).collect();
+            let values: Vec<_> = parts.iter().map(|part| ColumnValue::Binary(part)).collect();
             let key = key(&shape, &body(&values)).unwrap();
             let columns: Vec<_> = key_columns(&shape, &key).map(Result::unwrap).collect();
             prop_assert_eq!(columns, order.iter().map(|&i| &parts[i][..]).collect::<Vec<_>>());
@@ -445,10 +451,10 @@ mod tests {
             let shape = shape(&names.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
             let patch: Vec<_> = patch[..count].iter().map(Owned::value).collect();
             let older: Vec<_> = older[..count].iter().map(Owned::value).collect();
-            let expected: Vec<_> = patch.iter().zip(&older).map(|(p, o)| if *p == Value::Unchanged { *o } else { *p }).collect();
+            let expected: Vec<_> = patch.iter().zip(&older).map(|(p, o)| if *p == ColumnValue::Unchanged { *o } else { *p }).collect();
             let mut out = Vec::new();
             let whole = fill((&shape, &body(&older)), (&shape, &body(&patch)), &mut out).unwrap();
-            prop_assert_eq!(whole, !expected.contains(&Value::Unchanged));
+            prop_assert_eq!(whole, !expected.contains(&ColumnValue::Unchanged));
             prop_assert_eq!(out, body(&expected));
         }
     }
@@ -457,7 +463,11 @@ mod tests {
     fn a_flat_key_is_the_bytes_of_its_column() {
         let mut shape = shape(&["value", "key"], &[1]);
         shape.flat_key = true;
-        let key = key(&shape, &body(&[Value::Null, Value::Binary(b"/a")])).unwrap();
+        let key = key(
+            &shape,
+            &body(&[ColumnValue::Null, ColumnValue::Binary(b"/a")]),
+        )
+        .unwrap();
         assert_eq!(key, b"/a");
         assert_eq!(
             key_columns(&shape, &key)
@@ -470,30 +480,40 @@ mod tests {
     #[test]
     fn a_key_that_is_null_or_missing_is_corrupt() {
         let shape = shape(&["a", "b"], &[1]);
-        for value in [Value::Null, Value::Unchanged] {
+        for value in [ColumnValue::Null, ColumnValue::Unchanged] {
             assert_eq!(
-                key(&shape, &body(&[Value::Null, value]))
+                key(&shape, &body(&[ColumnValue::Null, value]))
                     .unwrap_err()
                     .fault(),
-                Fault::Corrupt
+                ErrorKind::Corrupt
             );
         }
         assert_eq!(
-            key(&shape, &body(&[Value::Null])).unwrap_err().fault(),
-            Fault::Corrupt
+            key(&shape, &body(&[ColumnValue::Null]))
+                .unwrap_err()
+                .fault(),
+            ErrorKind::Corrupt
         );
     }
 
     #[test]
     fn a_new_column_is_filled_and_compared_by_name() {
         let (old, new) = (shape(&["b", "a"], &[1]), shape(&["a", "b", "c"], &[0]));
-        let older = body(&[Value::Binary(b"B"), Value::Binary(b"A")]);
-        let patch = body(&[Value::Binary(b"A"), Value::Unchanged, Value::Null]);
+        let older = body(&[ColumnValue::Binary(b"B"), ColumnValue::Binary(b"A")]);
+        let patch = body(&[
+            ColumnValue::Binary(b"A"),
+            ColumnValue::Unchanged,
+            ColumnValue::Null,
+        ]);
         let mut out = Vec::new();
         assert!(fill((&old, &older), (&new, &patch), &mut out).unwrap());
         assert_eq!(
             out,
-            body(&[Value::Binary(b"A"), Value::Binary(b"B"), Value::Null])
+            body(&[
+                ColumnValue::Binary(b"A"),
+                ColumnValue::Binary(b"B"),
+                ColumnValue::Null
+            ])
         );
         assert!(
             same((&old, &older), (&new, &out)).unwrap(),
@@ -504,7 +524,11 @@ mod tests {
             "the sink lacks a column of the source"
         );
 
-        let hole = body(&[Value::Binary(b"A"), Value::Null, Value::Unchanged]);
+        let hole = body(&[
+            ColumnValue::Binary(b"A"),
+            ColumnValue::Null,
+            ColumnValue::Unchanged,
+        ]);
         assert!(
             !fill((&old, &older), (&new, &hole), &mut Vec::new()).unwrap(),
             "the older row does not have this column"
@@ -514,15 +538,18 @@ mod tests {
     #[test]
     fn text_and_binary_are_never_compared() {
         let shape = shape(&["a"], &[0]);
-        let (text, binary) = (body(&[Value::Text(b"1")]), body(&[Value::Binary(b"1")]));
+        let (text, binary) = (
+            body(&[ColumnValue::Text(b"1")]),
+            body(&[ColumnValue::Binary(b"1")]),
+        );
         assert_eq!(
             same((&shape, &text), (&shape, &binary))
                 .unwrap_err()
                 .fault(),
-            Fault::Corrupt
+            ErrorKind::Corrupt
         );
         assert!(same((&shape, &text), (&shape, &text)).unwrap());
-        assert!(!same((&shape, &text), (&shape, &body(&[Value::Null]))).unwrap());
-        assert!(!same((&shape, &text), (&shape, &body(&[Value::Text(b"2")]))).unwrap());
+        assert!(!same((&shape, &text), (&shape, &body(&[ColumnValue::Null]))).unwrap());
+        assert!(!same((&shape, &text), (&shape, &body(&[ColumnValue::Text(b"2")]))).unwrap());
     }
 }

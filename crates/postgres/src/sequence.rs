@@ -8,21 +8,21 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Table;
+use driftless_core::model::SourceTable;
 use futures_util::future::try_join_all;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 use crate::name::TableName;
 
-/// Name of the virtual table of sequences. The `!` marks a virtual table, see [`Table::is_pseudo`].
+/// Name of the virtual table of sequences. The `!` marks a virtual table, see [`SourceTable::is_pseudo`].
 pub(crate) const TABLE: &str = "!sequences";
 
 /// Returns the table of sequences.
-pub(crate) fn table() -> Arc<Table> {
-    Arc::new(Table {
+pub(crate) fn table() -> Arc<SourceTable> {
+    Arc::new(SourceTable {
         name: TABLE.to_owned(),
         shape: Vec::new(),
     })

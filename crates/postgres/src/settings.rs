@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::columns::Columns;
+use driftless_core::convert::columns::ColumnReader;
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
-    settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Layout, Retention};
-use driftless_core::yaml::Section;
+use driftless_core::model::{DataLayout, DatasetKind, EventRetention};
+use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
 use crate::columns::PgColumns;
 use crate::conn::text;
-use crate::{AuthMode, Options, audit, endpoint};
+use crate::{AuthMode, PostgresOptions, audit, endpoint};
 
 /// The values of `auth_mode`.
 const AUTH_MODES: [(&str, AuthMode); 4] = [
@@ -24,7 +24,11 @@ const AUTH_MODES: [(&str, AuthMode); 4] = [
     ("gcp-cloudsql", AuthMode::GcpCloudSql),
 ];
 
-pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    side: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
     keys.accept(&[
         "change_feed_poll_interval",
         "change_feed_batch_size",
@@ -38,13 +42,13 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
         "changefeed_cert_reload_interval",
     ]);
     let auth_mode = keys.choice("auth_mode", &AUTH_MODES)?.unwrap_or_default();
-    let (layout, is_audit) = (dataset.layout(), dataset == Dataset::Audit);
+    let (layout, is_audit) = (dataset.layout(), dataset == DatasetKind::Audit);
     const MEANING: &str = "a PostgreSQL connection string such as postgresql://user@host/database";
     let own = keys.required_secret("conn_string", MEANING)?;
     let feed = keys
         .secret("change_feed_conn_string")?
         .filter(|feed| !feed.reveal().is_empty());
-    let mut options = Options::new("", text::escaped(own.first()));
+    let mut options = PostgresOptions::new("", text::escaped(own.first()));
     options.timing = keys.context.timing;
     options.change_feed_conn_string = feed.as_ref().map(|feed| text::escaped(feed.first()));
     options.secrets = [own].into_iter().chain(feed).collect();
@@ -70,12 +74,12 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     Ok(Arc::new(options))
 }
 
-impl Settings for Options {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for PostgresOptions {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.layout
     }
 
@@ -83,11 +87,11 @@ impl Settings for Options {
         self.is_audit
     }
 
-    fn audit_retention(&self) -> Option<Retention> {
+    fn audit_retention(&self) -> Option<EventRetention> {
         self.retention
     }
 
-    fn as_source(&self, source: &dyn Settings) -> Option<Arc<dyn Settings>> {
+    fn as_source(&self, source: &dyn EndpointSettings) -> Option<Arc<dyn EndpointSettings>> {
         Some(Arc::new(Self {
             tables: settings_of::<Self>(source)?.tables.clone(),
             ..self.clone()
@@ -103,11 +107,11 @@ impl Settings for Options {
             .map(|url| url + &mode)
     }
 
-    fn columns(&self) -> Option<Arc<dyn Columns>> {
+    fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
         Some(Arc::new(PgColumns::default()))
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         // The pool is no setting.
         settings_of::<Self>(other).is_some_and(|other| {
             *self
@@ -118,7 +122,7 @@ impl Settings for Options {
         })
     }
 
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         (self.conn_string == settings_of::<Self>(other)?.conn_string).then_some("database")
     }
 
@@ -175,7 +179,7 @@ fn mode_name(auth_mode: AuthMode) -> Option<&'static str> {
         .map(|(name, _)| *name)
 }
 
-fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
+fn audit_tables(keys: &ConfigSection<'_>) -> Result<Vec<String>> {
     if keys
         .texts("tables")?
         .is_some_and(|tables| !tables.is_empty())
@@ -188,17 +192,17 @@ fn audit_tables(keys: &Section<'_>) -> Result<Vec<String>> {
     Ok(vec![audit::EVENTS.to_owned(), audit::VERSIONS.to_owned()])
 }
 
-fn tables(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Vec<String>> {
+fn tables(keys: &ConfigSection<'_>, layout: DataLayout, side: PipelineSide) -> Result<Vec<String>> {
     let tables = keys.texts("tables")?.unwrap_or_default();
     match (layout, side) {
-        (Layout::Cluster, _) if !tables.is_empty() => {
+        (DataLayout::Cluster, _) if !tables.is_empty() => {
             return Err(keys.wrong("tables", "works only with `layout: raw`"));
         }
-        (Layout::Raw, Side::Source) if tables.is_empty() => {
+        (DataLayout::Raw, PipelineSide::Source) if tables.is_empty() => {
             let what = "`layout: raw` in `src` needs `tables`, such as [\"public.*\"]";
             return Err(keys.context.error(keys.line_of("layout"), what));
         }
-        (Layout::Raw, Side::Sink) if !tables.is_empty() => {
+        (DataLayout::Raw, PipelineSide::Sink) if !tables.is_empty() => {
             return Err(keys.wrong(
                 "tables",
                 "belongs in `src`; driftless uses the same tables in the destination",

@@ -1,18 +1,18 @@
-//! The definition of a table: the contents of [`Table::shape`] for PostgreSQL.
+//! The definition of a table: the contents of [`SourceTable::shape`] for PostgreSQL.
 //!
 //! A shape says how to read the rows of a table (columns, key). It also holds defaults, constraints and more, as
-//! the source's server prints them, and may hold a [`Script`] that creates the table elsewhere. It is encoded as versioned
+//! the source's server prints them, and may hold a [`CreateTableScript`] that creates the table elsewhere. It is encoded as versioned
 //! JSON, so new fields do not break older records. Speed does not matter, because a shape is decoded once per table,
 //! not once per row.
 //!
 //! Invariant: a body of the table (an encoded row, see `rowcodec`) has exactly one entry per element of
-//! [`Shape::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
+//! [`TableShape::columns`], in that order. Generated columns are not in bodies, because the stream does not carry them. They
 //! are listed separately.
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Table;
+use driftless_core::model::SourceTable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ const VERSION: u32 = 1;
 /// A table's definition: how to read its rows and how to create it again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Shape {
+pub struct TableShape {
     /// Schema, not quoted.
     pub schema: String,
     /// Name, not quoted.
@@ -38,26 +38,26 @@ pub struct Shape {
     /// Whether an encoded key is just the bytes of the one key column, without a length prefix (the Teleport layout).
     pub flat_key: bool,
     /// The replicated columns, in the order in which an encoded row has them. Generated columns are left out.
-    pub columns: Vec<Column>,
+    pub columns: Vec<ColumnShape>,
     /// The key that identifies rows: indexes into `columns`, in key order.
     pub key: Vec<usize>,
     /// Name of the index to which `key` belongs.
     pub key_index: String,
     /// Columns that the server computes.
-    pub generated: Vec<Generated>,
+    pub generated: Vec<GeneratedColumn>,
     /// The partitions on all levels, each as `<object id>.<file number>.<transaction that attached it>`. A `+` follows
     /// if all its rows were written after it was attached. Not serialized.
     #[serde(skip)]
     pub partitions: Vec<String>,
     /// Which columns of the old row the stream carries (`pg_class.relreplident`).
-    pub identity: Identity,
+    pub identity: ReplicaIdentity,
     /// The index that `REPLICA IDENTITY USING INDEX` names.
     pub identity_index: Option<String>,
     /// Whether the table is unlogged (`CREATE UNLOGGED TABLE`).
     pub unlogged: bool,
     /// The table's file numbers (`relfilenode`), which change when the server rewrites the table. Empty if the table
     /// was never rewritten; `None` if that is unknown. Rewrites matter because they
-    /// move the value of [`Column::older`] from the catalog into the rows.
+    /// move the value of [`ColumnShape::older`] from the catalog into the rows.
     pub rewritten: Option<String>,
     /// Fingerprint of the table's entry in the publication, see
     /// [`super::admin::publication::PublicationState::fingerprint`]. Set only if a store reads the table for a stream
@@ -72,23 +72,23 @@ pub struct Shape {
     /// through the partitioned table, not through its partitions.
     pub partition_key: Option<String>,
     /// Primary key, unique, check and exclusion constraints; no foreign keys.
-    pub constraints: Vec<Constraint>,
+    pub constraints: Vec<TableConstraint>,
     /// Indexes that belong to no constraint.
-    pub indexes: Vec<Index>,
+    pub indexes: Vec<IndexShape>,
     /// Indexes whose build has failed (`pg_index.indisvalid`). They are not copied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub invalid: Vec<String>,
     /// Sequences that columns own or use in their defaults, including those of identity columns.
-    pub sequences: Vec<Sequence>,
+    pub sequences: Vec<ColumnSequence>,
     /// The enums and composite types that the columns need. Each type comes after the types that it needs.
     pub types: Vec<UserType>,
     /// Empty unless the source is read into a topic or a journal.
-    pub script: Script,
+    pub script: CreateTableScript,
 }
 
 /// The statements of `pg_dump` that create a table without its keys and indexes, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Script {
+pub struct CreateTableScript {
     /// What the table needs, and may share with others: schemas, extensions, types, functions and parent tables.
     pub needs: Vec<String>,
     /// The table, its sequences and its defaults.
@@ -98,7 +98,7 @@ pub struct Script {
 /// A replicated column.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Column {
+pub struct ColumnShape {
     /// Name, not quoted.
     pub name: String,
     /// `pg_attribute.attnum`, which gives the order of replicated and generated columns together. 0 if unknown.
@@ -153,9 +153,9 @@ pub struct Column {
 /// A column that the server computes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Generated {
+pub struct GeneratedColumn {
     /// The column's name, type and other properties. `column.default` is the expression that computes the value.
-    pub column: Column,
+    pub column: ColumnShape,
     /// Whether the value is computed when the row is read, not when it is written (`VIRTUAL`, since version 18).
     pub is_virtual: bool,
 }
@@ -163,7 +163,7 @@ pub struct Generated {
 /// The replica identity of a table (`pg_class.relreplident`): which columns of the old row the server logs for each
 /// UPDATE and DELETE.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Identity {
+pub enum ReplicaIdentity {
     /// The primary key, if there is one.
     #[default]
     Default,
@@ -178,7 +178,7 @@ pub enum Identity {
 /// A table constraint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Constraint {
+pub struct TableConstraint {
     /// Name, not quoted.
     pub name: String,
     /// `pg_constraint.contype`: `p` (primary key), `u` (unique), `c` (check) or `x` (exclusion).
@@ -190,7 +190,7 @@ pub struct Constraint {
 /// An index that belongs to no constraint.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Index {
+pub struct IndexShape {
     /// Name, not quoted.
     pub name: String,
     /// Whether the index is unique.
@@ -202,7 +202,7 @@ pub struct Index {
 /// A sequence that a column uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Sequence {
+pub struct ColumnSequence {
     /// Schema, not quoted.
     pub schema: String,
     /// Name, not quoted.
@@ -249,7 +249,7 @@ impl Default for UserTypeKind {
     }
 }
 
-impl Constraint {
+impl TableConstraint {
     /// Returns the statement that adds the constraint to `table`.
     pub(crate) fn addition(&self, table: &TableName) -> String {
         format!(
@@ -260,7 +260,7 @@ impl Constraint {
     }
 }
 
-impl Column {
+impl ColumnShape {
     /// Creates a NOT NULL column of a built-in type, in binary form. `output` is the type's output function.
     pub(crate) fn built_in(
         number: i16,
@@ -303,22 +303,22 @@ impl Column {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Versioned<S> {
+struct VersionedShape<S> {
     v: u32,
     shape: S,
 }
 
-impl Shape {
-    /// Encodes the shape as the contents of [`Table::shape`].
+impl TableShape {
+    /// Encodes the shape as the contents of [`SourceTable::shape`].
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(&Versioned {
+        serde_json::to_vec(&VersionedShape {
             v: VERSION,
             shape: self,
         })
         .expect("a shape must have only text keys and finite numbers")
     }
 
-    /// Decodes the contents of [`Table::shape`].
+    /// Decodes the contents of [`SourceTable::shape`].
     ///
     /// # Errors
     /// Corrupt for invalid bytes, an unknown version, or a key that names a missing column.
@@ -329,7 +329,7 @@ impl Shape {
                 "cannot read the stored definition of a table: {what}"
             ))
         };
-        let Versioned { v, shape } = serde_json::from_slice::<Versioned<Self>>(bytes)
+        let VersionedShape { v, shape } = serde_json::from_slice::<VersionedShape<Self>>(bytes)
             .map_err(|_| broken("it is malformed"))?;
         if v != VERSION {
             return Err(broken(&format!(
@@ -350,25 +350,25 @@ impl Shape {
         Ok(shape)
     }
 
-    /// Decodes the shape of `table`. Each call decodes it again, so keep the result, or use [`Shapes`].
+    /// Decodes the shape of `table`. Each call decodes it again, so keep the result, or use [`TableShapeCache`].
     ///
     /// # Errors
-    /// The errors of [`Shape::decode`].
-    pub fn of(table: &Table) -> Result<Arc<Self>> {
+    /// The errors of [`TableShape::decode`].
+    pub fn of(table: &SourceTable) -> Result<Arc<Self>> {
         Self::decode(&table.shape)
             .map(Arc::new)
             .map_err(|error| error.about(format!("table {:?}", table.name)))
     }
 
-    /// Returns the [`Table`] that has this shape. Its name is empty in the Teleport layout, otherwise
-    /// `Shape::full_name`.
-    pub fn table(&self) -> Arc<Table> {
+    /// Returns the [`SourceTable`] that has this shape. Its name is empty in the Teleport layout, otherwise
+    /// `TableShape::full_name`.
+    pub fn table(&self) -> Arc<SourceTable> {
         let name = if self.flat_key {
             String::new()
         } else {
             self.full_name()
         };
-        Arc::new(Table {
+        Arc::new(SourceTable {
             name,
             shape: self.encode(),
         })
@@ -385,20 +385,20 @@ impl Shape {
     }
 
     /// Iterates over the replicated columns, and then over the generated ones.
-    pub(crate) fn all_columns(&self) -> impl Iterator<Item = &Column> {
+    pub(crate) fn all_columns(&self) -> impl Iterator<Item = &ColumnShape> {
         self.columns
             .iter()
             .chain(self.generated.iter().map(|generated| &generated.column))
     }
 
     /// Returns the generated column `name`, if the table has one.
-    pub(crate) fn generated_column(&self, name: &str) -> Option<&Generated> {
+    pub(crate) fn generated_column(&self, name: &str) -> Option<&GeneratedColumn> {
         self.generated
             .iter()
             .find(|generated| generated.column.name == name)
     }
 
-    /// Returns the index of the column `name` in [`Shape::columns`].
+    /// Returns the index of the column `name` in [`TableShape::columns`].
     pub fn column(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|column| column.name == name)
     }
@@ -417,17 +417,17 @@ impl Shape {
 
 /// A cache of decoded shapes. Its key is the address of the table's `Arc`, not the table's name.
 #[derive(Debug, Default)]
-pub struct Shapes(Mutex<Vec<(Arc<Table>, Arc<Shape>)>>);
+pub struct TableShapeCache(Mutex<Vec<(Arc<SourceTable>, Arc<TableShape>)>>);
 
-impl Shapes {
+impl TableShapeCache {
     /// LIMIT: number of cached shapes. A full cache drops its oldest shape, and decodes that shape again if needed.
     const KEPT: usize = 1024;
 
     /// Returns the shape of `table`. Cheap if the last call was for the same table.
     ///
     /// # Errors
-    /// The errors of [`Shape::decode`].
-    pub fn get(&self, table: &Arc<Table>) -> Result<Arc<Shape>> {
+    /// The errors of [`TableShape::decode`].
+    pub fn get(&self, table: &Arc<SourceTable>) -> Result<Arc<TableShape>> {
         let mut cache = self.0.lock();
         if let Some(found) = cache.iter().rposition(|(held, _)| Arc::ptr_eq(held, table)) {
             let shape = Arc::clone(&cache[found].1);
@@ -435,7 +435,7 @@ impl Shapes {
             cache.swap(found, last);
             return Ok(shape);
         }
-        let shape = Shape::of(table)?;
+        let shape = TableShape::of(table)?;
         if cache.len() == Self::KEPT {
             cache.remove(0);
         }
@@ -448,24 +448,24 @@ impl Shapes {
 mod tests {
     use super::*;
 
-    fn shape() -> Shape {
-        Shape {
+    fn shape() -> TableShape {
+        TableShape {
             schema: "public".into(),
             name: "kv".into(),
             columns: vec![
-                Column {
+                ColumnShape {
                     name: "key".into(),
                     type_oid: 17,
                     typmod: -1,
                     category: 'U',
-                    ..Column::default()
+                    ..ColumnShape::default()
                 },
-                Column {
+                ColumnShape {
                     name: "value".into(),
                     type_oid: 17,
                     identity: Some('a'),
                     category: 'U',
-                    ..Column::default()
+                    ..ColumnShape::default()
                 },
             ],
             key: vec![0],
@@ -475,13 +475,13 @@ mod tests {
                 kind: UserTypeKind::Enum(vec!["sad".into()]),
                 ..UserType::default()
             }],
-            ..Shape::default()
+            ..TableShape::default()
         }
     }
 
     #[test]
     fn shape_survives_a_round_trip() {
-        assert_eq!(Shape::decode(&shape().encode()).unwrap(), shape());
+        assert_eq!(TableShape::decode(&shape().encode()).unwrap(), shape());
     }
 
     #[test]
@@ -493,10 +493,10 @@ mod tests {
             r#"{"v":1,"shape":{"key":[3]}}"#,
             r#"{"v":1,"shape":{"flat_key":true}}"#,
         ] {
-            let error = Shape::decode(text.as_bytes()).unwrap_err();
+            let error = TableShape::decode(text.as_bytes()).unwrap_err();
             assert_eq!(
                 error.fault(),
-                driftless_core::error::Fault::Corrupt,
+                driftless_core::error::ErrorKind::Corrupt,
                 "{error}"
             );
         }
@@ -504,7 +504,7 @@ mod tests {
 
     #[test]
     fn shape_cache_compares_tables_by_identity() {
-        let shapes = Shapes::default();
+        let shapes = TableShapeCache::default();
         let (one, two) = (shape().table(), shape().table());
         let first = shapes.get(&one).unwrap();
         let second = shapes.get(&two).unwrap();

@@ -22,14 +22,16 @@ use std::sync::Arc;
 
 use driftless_core::control::ControlStore;
 use driftless_core::error::Result;
-use driftless_core::model::{Claim, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::Fut;
-use driftless_core::store::Store;
+use driftless_core::model::{
+    CheckFinding, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
+};
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::RowStore;
 
-use self::survey::Next;
-use crate::Options;
-use crate::writer::destination::Destination;
+use self::survey::UpcomingRowOrigin;
+use crate::PostgresOptions;
+use crate::writer::destination::DestinationDatabase;
 use crate::writer::session::refuse_standby;
 use crate::writer::{PgWriter, flights, locks};
 
@@ -45,8 +47,8 @@ const MEMORY_SHARE: usize = 8;
 
 /// A PostgreSQL database that receives a pipeline.
 pub struct PgSink {
-    destination: Arc<Destination>,
-    keepalives: keepalive::Keepalives,
+    destination: Arc<DestinationDatabase>,
+    keepalives: keepalive::KeepaliveSession,
 }
 
 impl PgSink {
@@ -54,14 +56,14 @@ impl PgSink {
     ///
     /// # Errors
     /// Config if the connection string cannot be read.
-    pub fn new(options: &Options) -> Result<Self> {
-        Ok(Self::of(Arc::new(Destination::new(options, None)?)))
+    pub fn new(options: &PostgresOptions) -> Result<Self> {
+        Ok(Self::of(Arc::new(DestinationDatabase::new(options, None)?)))
     }
 
-    pub(crate) fn of(destination: Arc<Destination>) -> Self {
+    pub(crate) fn of(destination: Arc<DestinationDatabase>) -> Self {
         Self {
             destination,
-            keepalives: keepalive::Keepalives::default(),
+            keepalives: keepalive::KeepaliveSession::default(),
         }
     }
 
@@ -70,15 +72,15 @@ impl PgSink {
         &'a self,
         what: &'static str,
         work: impl Future<Output = Result<T>> + Send + 'a,
-    ) -> Fut<'a, T> {
+    ) -> BoxedFuture<'a, T> {
         Box::pin(locks::watched(&self.destination, what, work))
     }
 }
 
 impl Sink for PgSink {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         let bytes = (self.destination.memory / MEMORY_SHARE).clamp(64 << 10, BYTES);
-        Limits {
+        CommitLimits {
             changes: CHANGES,
             bytes,
             stage: true,
@@ -86,11 +88,11 @@ impl Sink for PgSink {
         }
     }
 
-    fn attach_source(&self, source: &Arc<dyn Store>) {
+    fn attach_source(&self, source: &Arc<dyn RowStore>) {
         self.destination.attach_source(source);
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;
             let (primary, record) =
@@ -99,70 +101,85 @@ impl Sink for PgSink {
         })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         self.watched(
             "the destination to accept the claim of the pipeline",
             async move {
                 let (record, lane) = claim::claim(&self.destination, claim).await?;
-                Ok((record, Box::new(PgWriter::start(lane)) as Box<dyn Writer>))
+                Ok((
+                    record,
+                    Box::new(PgWriter::start(lane)) as Box<dyn SinkWriter>,
+                ))
             },
         )
     }
 
-    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        lane: u16,
+        epoch: u64,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(
             self.keepalives
                 .send(&self.destination, pipeline, lane, epoch),
         )
     }
 
-    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], load: bool) -> Fut<'a, ()> {
+    fn prepare<'a>(&'a self, tables: &'a [Arc<SourceTable>], load: bool) -> BoxedFuture<'a, ()> {
         self.watched(
             "the destination to create its tables",
-            build::prepare(&self.destination, tables, Next::of(load)),
+            build::prepare(&self.destination, tables, UpcomingRowOrigin::of(load)),
         )
     }
 
-    fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+    fn refit<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         self.watched(
             "the destination to alter its tables",
-            build::prepare(&self.destination, tables, Next::Resync),
+            build::prepare(&self.destination, tables, UpcomingRowOrigin::Resync),
         )
     }
 
     fn preflight<'a>(
         &'a self,
-        claim: &'a Claim,
-        tables: &'a [Arc<Table>],
+        claim: &'a LaneClaim,
+        tables: &'a [Arc<SourceTable>],
         load: bool,
-    ) -> Fut<'a, Vec<Finding>> {
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         self.watched(
             "the destination's tables",
             preflight::preflight(&self.destination, claim, tables, load),
         )
     }
 
-    fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+    fn lost<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, Vec<String>> {
         self.watched(
             "the destination's tables",
             build::lost(&self.destination, tables),
         )
     }
 
-    fn settle<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+    fn settle<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         self.watched(
             "the destination to build keys and indexes",
             build::settle(&self.destination, tables),
         )
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(forget::forget(&self.destination, pipeline, seen))
     }
 }
 
 impl ControlStore for PgSink {
-    fn load(&self) -> Fut<'_, Option<String>> {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         self.watched("the destination's records", async move {
             let client = self.destination.endpoint.borrow().await?;
             let (primary, record) =
@@ -171,7 +188,7 @@ impl ControlStore for PgSink {
         })
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         self.watched(
             "the destination's records",
             claim::swap_control(&self.destination, seen, new),

@@ -10,12 +10,12 @@
 //!   4  u32 LE length bytes BLOB
 //! ```
 //!
-//! For other backends, a body is converted to an [`Item`]: a NULL value becomes an empty one, and `modified` is
+//! For other backends, a body is converted to a [`BackendItem`]: a NULL value becomes an empty one, and `modified` is
 //! dropped. In the other direction, `modified` becomes the commit time at the source, or 0 if that is unknown: Teleport
 //! stores the column, but does not use it. Pure.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros};
+use driftless_core::model::{BackendItem, UnixMicros};
 use rusqlite::types::ValueRef;
 
 use crate::time;
@@ -24,7 +24,7 @@ const VERSION: u8 = 1;
 
 /// A row of `kv` without its key.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Body<'a> {
+pub struct SqliteRowBody<'a> {
     /// When the row was written, in nanoseconds since the Unix epoch.
     pub modified: ValueRef<'a>,
     /// When the item expires, in the form that Teleport's SQLite driver writes; NULL if it never does.
@@ -35,7 +35,7 @@ pub struct Body<'a> {
     pub revision: ValueRef<'a>,
 }
 
-impl<'a> Body<'a> {
+impl<'a> SqliteRowBody<'a> {
     /// Appends the encoded body to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
         out.push(VERSION);
@@ -84,7 +84,7 @@ impl<'a> Body<'a> {
     }
 
     /// Returns when the row was written, in microseconds since the Unix epoch; 0 if the column has no whole number.
-    pub fn modified_at(&self) -> Micros {
+    pub fn modified_at(&self) -> UnixMicros {
         match self.modified {
             ValueRef::Integer(nanos) => nanos.div_euclid(1_000),
             _ => 0,
@@ -93,9 +93,9 @@ impl<'a> Body<'a> {
 }
 
 /// Converts a body to the form that other backends understand.
-pub fn to_item(body: &[u8]) -> Result<Item> {
-    let body = Body::decode(body)?;
-    Ok(Item {
+pub fn to_item(body: &[u8]) -> Result<BackendItem> {
+    let body = SqliteRowBody::decode(body)?;
+    Ok(BackendItem {
         value: bytes_of(body.value).to_vec(),
         expires: body.expires_at()?,
         revision: bytes_of(body.revision).to_vec(),
@@ -104,10 +104,10 @@ pub fn to_item(body: &[u8]) -> Result<Item> {
 
 /// Appends the SQLite body of an item from another backend to `out`. `at`: the item's commit time at the source; 0 if
 /// unknown.
-pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
+pub fn from_item(item: &BackendItem, at: UnixMicros, out: &mut Vec<u8>) -> Result<()> {
     let expires = item.expires.map(time::format);
     let revision = String::from_utf8_lossy(&item.revision);
-    Body {
+    SqliteRowBody {
         modified: ValueRef::Integer(at.saturating_mul(1_000)),
         expires: expires
             .as_ref()
@@ -120,7 +120,7 @@ pub fn from_item(item: &Item, at: Micros, out: &mut Vec<u8>) -> Result<()> {
 
 /// Returns whether two SQLite bodies have the same value, expiry time and revision. NULL differs from an empty value.
 pub fn same(a: &[u8], b: &[u8]) -> Result<bool> {
-    let (a, b) = (Body::decode(a)?, Body::decode(b)?);
+    let (a, b) = (SqliteRowBody::decode(a)?, SqliteRowBody::decode(b)?);
     // Equal texts are equal times, even if they cannot be read: one broken time must not stop a comparison.
     let expires = a.expires == b.expires
         || matches!((a.expires_at(), b.expires_at()), (Ok(a), Ok(b)) if a == b);
@@ -128,29 +128,32 @@ pub fn same(a: &[u8], b: &[u8]) -> Result<bool> {
 }
 
 /// Returns whether the item has expired at `now`. If its expiry cannot be read, it counts as not expired.
-pub fn expired(body: &[u8], now: Micros) -> Result<bool> {
-    let expires = Body::decode(body)?.expires_at().unwrap_or(None);
+pub fn expired(body: &[u8], now: UnixMicros) -> Result<bool> {
+    let expires = SqliteRowBody::decode(body)?.expires_at().unwrap_or(None);
     Ok(expires.is_some_and(|at| at <= i128::from(now) * 1_000))
 }
 
 /// Returns whether the item has an expiry time. An unreadable expiry time counts, too.
 pub fn expires(body: &[u8]) -> Result<bool> {
-    Ok(!matches!(Body::decode(body)?.expires_at(), Ok(None)))
+    Ok(!matches!(
+        SqliteRowBody::decode(body)?.expires_at(),
+        Ok(None)
+    ))
 }
 
 /// Returns the item's value. It is empty for NULL, and for a number, which Teleport never writes.
 pub fn value(body: &[u8]) -> Result<&[u8]> {
-    Body::decode(body).map(|body| bytes_of(body.value))
+    SqliteRowBody::decode(body).map(|body| bytes_of(body.value))
 }
 
 /// Appends `body` to `out`, with `value` in place of its own value.
 pub(crate) fn with_value(body: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let body = Body::decode(body)?;
+    let body = SqliteRowBody::decode(body)?;
     let value = match body.value {
         ValueRef::Text(_) => ValueRef::Text(value),
         _ => ValueRef::Blob(value),
     };
-    Body { value, ..body }.encode(out)
+    SqliteRowBody { value, ..body }.encode(out)
 }
 
 fn bytes_of(cell: ValueRef<'_>) -> &[u8] {
@@ -222,7 +225,7 @@ mod tests {
 
     fn encoded(expires: ValueRef<'_>, value: ValueRef<'_>, revision: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        Body {
+        SqliteRowBody {
             modified: ValueRef::Integer(1),
             expires,
             value,
@@ -270,17 +273,17 @@ mod tests {
         assert!(same(&ours, &odd).unwrap());
         assert!(!same(&ours, &later).unwrap());
         assert_eq!(
-            Body::decode(&odd).unwrap().expires,
+            SqliteRowBody::decode(&odd).unwrap().expires,
             ValueRef::Text(b"2026-04-01T14:10:30+02:00")
         );
         assert_eq!(to_item(&odd).unwrap().expires, Some(E));
-        let micros = (E / 1_000) as Micros;
+        let micros = (E / 1_000) as UnixMicros;
         assert!(!expired(&ours, micros - 1).unwrap());
         assert!(expired(&ours, micros).unwrap());
         let unreadable = encoded(ValueRef::Text(b"soon"), ValueRef::Null, b"");
         assert!(to_item(&unreadable).is_err());
         assert!(same(&unreadable, &unreadable).unwrap());
-        assert!(!expired(&unreadable, Micros::MAX).unwrap());
+        assert!(!expired(&unreadable, UnixMicros::MAX).unwrap());
     }
 
     #[test]
@@ -322,7 +325,7 @@ mod tests {
             ]
         );
         assert!(
-            Body::decode(&[9])
+            SqliteRowBody::decode(&[9])
                 .unwrap_err()
                 .to_string()
                 .contains("format 9")
@@ -334,11 +337,11 @@ mod tests {
         fn items_survive_a_round_trip(value in proptest::collection::vec(any::<u8>(), 0..50),
             expires in proptest::option::of(time::FIRST..time::LAST), revision in "[a-f0-9-]{0,36}", at in any::<i32>())
         {
-            let item = Item { value, expires, revision: revision.into_bytes() };
+            let item = BackendItem { value, expires, revision: revision.into_bytes() };
             let mut body = Vec::new();
             from_item(&item, i64::from(at), &mut body).unwrap();
             prop_assert_eq!(to_item(&body).unwrap(), item);
-            prop_assert_eq!(Body::decode(&body).unwrap().modified_at(), i64::from(at));
+            prop_assert_eq!(SqliteRowBody::decode(&body).unwrap().modified_at(), i64::from(at));
         }
 
         #[test]
@@ -349,7 +352,7 @@ mod tests {
         #[test]
         fn a_body_cut_short_is_an_error(cut in 0usize..22) {
             let body = encoded(ValueRef::Null, ValueRef::Blob(b"v"), b"r");
-            prop_assert!(Body::decode(&body[..cut]).is_err());
+            prop_assert!(SqliteRowBody::decode(&body[..cut]).is_err());
         }
     }
 }

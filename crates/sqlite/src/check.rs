@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use driftless_core::passes::MAX_ITEMS;
 use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
@@ -15,7 +15,7 @@ use rustix::fs::{Access, access};
 use crate::clock::now;
 use crate::fault::fault;
 use crate::open::locate;
-use crate::options::{Journal, Options, Role, Sync};
+use crate::options::{JournalMode, SqliteOptions, SqliteRole, SynchronousMode};
 use crate::reader::FileReader;
 use crate::time;
 
@@ -25,17 +25,17 @@ const NEWEST: &str = "select coalesce(max(modified), 0) from (select modified fr
                       where typeof(modified) = 'integer'";
 
 /// Checks a source, and returns the problems that it finds. Blocks.
-pub fn source(options: &Options) -> Vec<Finding> {
+pub fn source(options: &SqliteOptions) -> Vec<CheckFinding> {
     let mut found = Vec::new();
     if let Err(error) = check_source(options, &mut found) {
-        found.push(Finding::of_error(&error));
+        found.push(CheckFinding::of_error(&error));
     }
     found
 }
 
-fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
+fn check_source(options: &SqliteOptions, found: &mut Vec<CheckFinding>) -> Result<()> {
     const ATTEMPT: &str = "read the backend";
-    let Some(reader) = locate(options, Role::Source)? else {
+    let Some(reader) = locate(options, SqliteRole::Source)? else {
         return Ok(());
     };
     let wall = now();
@@ -55,7 +55,7 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     })?;
     if !has_kv || !has_events {
         let missing = if has_kv { "events" } else { "kv" };
-        found.push(Finding::error(
+        found.push(CheckFinding::error(
             format!(
                 "{} has no table {missing}, so it is not a Teleport backend",
                 reader.file().display()
@@ -66,7 +66,7 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
     let age = wall - i128::from(newest);
     // Teleport keeps events for ten minutes. The newest row is younger than that, but has no event.
     if !options.events_off && !events && newest > 0 && (0..600_000_000_000).contains(&age) {
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             format!(
                 "the newest item was written at {}, and table events is empty: Teleport seems to run with `events_off`",
                 time::format(i128::from(newest))
@@ -85,14 +85,14 @@ fn check_source(options: &Options, found: &mut Vec<Finding>) -> Result<()> {
             let what = format!(
                 "cannot follow a SQLite backend without events: it holds more than {MAX_ITEMS} items"
             );
-            found.push(Finding::error(
+            found.push(CheckFinding::error(
                 what,
                 "remove `events_off` from Teleport's configuration",
             ));
         }
     }
     if options.events_off && events {
-        found.push(Finding::warning(
+        found.push(CheckFinding::warning(
             "`events_off` is set, but table events is not empty",
             "remove `events_off`: driftless then sees changes within milliseconds, and need not read the whole table",
         ));
@@ -134,11 +134,11 @@ pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
 }
 
 /// Checks a destination, and returns the problems that it finds. Blocks.
-pub fn sink(options: &Options) -> Vec<Finding> {
+pub fn sink(options: &SqliteOptions) -> Vec<CheckFinding> {
     let mut found = Vec::new();
     check_durability(options, &mut found);
-    match locate(options, Role::Sink) {
-        Err(error) => found.push(Finding::of_error(&error)),
+    match locate(options, SqliteRole::Sink) {
+        Err(error) => found.push(CheckFinding::of_error(&error)),
         Ok(None) => check_writable(&options.path, &mut found),
         Ok(Some(reader)) => {
             check_writable(&options.path, &mut found);
@@ -147,7 +147,7 @@ pub fn sink(options: &Options) -> Vec<Finding> {
                 fs::metadata(reader.file()).map_or(0o600, |meta| meta.permissions().mode() & 0o777);
             if mode & 0o077 != 0 {
                 let file = reader.file().display();
-                found.push(Finding::warning(
+                found.push(CheckFinding::warning(
                     format!("{file} holds private keys, but other users have access to it (mode {mode:04o})"),
                     format!("chmod 0600 {file}"),
                 ));
@@ -157,19 +157,19 @@ pub fn sink(options: &Options) -> Vec<Finding> {
     found
 }
 
-fn check_durability(options: &Options, found: &mut Vec<Finding>) {
-    if matches!(options.sync, Sync::Off) {
-        found.push(Finding::warning(
+fn check_durability(options: &SqliteOptions, found: &mut Vec<CheckFinding>) {
+    if matches!(options.sync, SynchronousMode::Off) {
+        found.push(CheckFinding::warning(
             "`sync` is OFF: a power cut can damage the replica, or lose changes that the source no longer keeps",
             "remove `sync`",
         ));
     }
     match options.journal {
-        Some(Journal::Off) => found.push(Finding::error(
+        Some(JournalMode::Off) => found.push(CheckFinding::error(
             "`journal` is OFF: a failed commit cannot be undone",
             "remove `journal`, or set it to WAL",
         )),
-        Some(Journal::Memory) => found.push(Finding::warning(
+        Some(JournalMode::Memory) => found.push(CheckFinding::warning(
             "`journal` is MEMORY: a crash in the middle of a commit can damage the replica",
             "remove `journal`, or set it to WAL",
         )),
@@ -178,7 +178,7 @@ fn check_durability(options: &Options, found: &mut Vec<Finding>) {
 }
 
 /// Adds a finding if this process may neither write to `path` nor create it.
-fn check_writable(path: &Path, found: &mut Vec<Finding>) {
+fn check_writable(path: &Path, found: &mut Vec<CheckFinding>) {
     // Without this, the last ancestor of a relative path would be the empty path, which does not exist.
     let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let nearest = path
@@ -186,7 +186,7 @@ fn check_writable(path: &Path, found: &mut Vec<Finding>) {
         .find(|ancestor| ancestor.exists())
         .unwrap_or(path);
     if access(nearest, Access::WRITE_OK).is_err() {
-        found.push(Finding::error(
+        found.push(CheckFinding::error(
             format!("driftless may not write to {}", nearest.display()),
             format!(
                 "run driftless as the owner of {}, or change the owner",

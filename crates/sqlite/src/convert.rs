@@ -2,26 +2,26 @@
 
 use std::borrow::Cow;
 
-use driftless_core::convert::{Bodies, Codec};
+use driftless_core::convert::{ItemBodyEditor, ItemCodec};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Item, Micros, Row};
+use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
 use crate::body;
 
-pub(crate) struct Sqlite;
+pub(crate) struct SqliteItemCodec;
 
-impl Bodies for Sqlite {
-    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
+impl ItemBodyEditor for SqliteItemCodec {
+    fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
         body::expires(row.body).map(Some)
     }
 
-    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+    fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
         body::value(row.body).map(|value| Some(Cow::Borrowed(value)))
     }
 
     fn rewrite(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         _: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
@@ -33,24 +33,30 @@ impl Bodies for Sqlite {
     }
 }
 
-impl Codec for Sqlite {
-    fn item(&self, row: Row<'_>) -> Result<Item> {
+impl ItemCodec for SqliteItemCodec {
+    fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
         body::to_item(row.body)
     }
 
-    fn encode(&self, row: Row<'_>, item: &Item, _: Micros, out: &mut Vec<u8>) -> Result<()> {
+    fn encode(
+        &self,
+        row: RowChange<'_>,
+        item: &BackendItem,
+        _: UnixMicros,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
         body::from_item(item, row.at, out)
     }
 
-    fn expired(&self, row: Row<'_>, now: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
         body::expired(row.body, now)
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         body::same(source.body, sink.body)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(Error::bug(
             "cannot complete a partial row: a SQLite source sends only whole rows",
         ))

@@ -3,30 +3,30 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
-use driftless_core::endpoint::{Inspect, SinkEndpoint, SourceEndpoint};
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Checkpoint, Finding};
+use driftless_core::endpoint::{BackendInspector, SinkEndpoint, SourceEndpoint};
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::{CheckFinding, Checkpoint};
 use driftless_core::passes;
-use driftless_core::source::Fut;
-use driftless_core::store::Store;
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::RowStore;
 
 use crate::open::locate;
 use crate::reader::{FileReader, blocking};
 use crate::source::polled;
-use crate::{Options, Role, SqliteSink, SqliteSource, SqliteStore, check};
+use crate::{SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, check};
 
 /// Opens the backend in `options.path` as a source: by its log, or with `events_off` by passes.
 ///
 /// # Errors
 /// Config if the path cannot hold a backend.
-pub fn open_source(options: &Options) -> Result<SourceEndpoint> {
+pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
     let (place, store) = (
         place(options),
-        Arc::new(SqliteStore::open(options, Role::Source)?) as Arc<dyn Store>,
+        Arc::new(SqliteStore::open(options, SqliteRole::Source)?) as Arc<dyn RowStore>,
     );
     let inspector = Arc::new(SqliteSide {
         options: options.clone(),
-        role: Role::Source,
+        role: SqliteRole::Source,
     });
     let endpoint = if options.events_off {
         let source = Arc::new(polled::passes(place.clone(), options, Arc::clone(&store)));
@@ -40,11 +40,11 @@ pub fn open_source(options: &Options) -> Result<SourceEndpoint> {
     })
 }
 
-pub(crate) fn sink(options: &Options) -> Result<SinkEndpoint> {
-    let store = Arc::new(SqliteStore::open(options, Role::Sink)?);
+pub(crate) fn sink(options: &SqliteOptions) -> Result<SinkEndpoint> {
+    let store = Arc::new(SqliteStore::open(options, SqliteRole::Sink)?);
     let inspector = Arc::new(SqliteSide {
         options: options.clone(),
-        role: Role::Sink,
+        role: SqliteRole::Sink,
     });
     let sink = Arc::new(SqliteSink::open(options)?);
     Ok(SinkEndpoint {
@@ -54,14 +54,14 @@ pub(crate) fn sink(options: &Options) -> Result<SinkEndpoint> {
     })
 }
 
-fn place(options: &Options) -> String {
+fn place(options: &SqliteOptions) -> String {
     format!("sqlite {}", options.file().display())
 }
 
 /// The SQLite-specific operations of an endpoint, for one file.
 struct SqliteSide {
-    options: Options,
-    role: Role,
+    options: SqliteOptions,
+    role: SqliteRole,
 }
 
 impl SqliteSide {
@@ -70,9 +70,9 @@ impl SqliteSide {
     }
 }
 
-impl Inspect for SqliteSide {
+impl BackendInspector for SqliteSide {
     /// Returns the device and inode number of the file. All links to the file share them.
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         let identity = locate(&self.options, self.role).map(|_| {
             let metadata = std::fs::metadata(self.options.file()).ok();
             metadata.map(|metadata| format!("sqlite {}/{}", metadata.dev(), metadata.ino()))
@@ -84,28 +84,28 @@ impl Inspect for SqliteSide {
         &'a self,
         _: Option<&'a str>,
         reached: &'a Checkpoint,
-    ) -> Fut<'a, Option<String>> {
+    ) -> BoxedFuture<'a, Option<String>> {
         let (reader, reached) = (self.reader(), reached.clone());
         Box::pin(blocking(move || {
             Ok(crate::source::rollback(&reader, &reached)?.map(str::to_owned))
         }))
     }
 
-    fn damage(&self) -> Fut<'_, Option<String>> {
+    fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         let reader = self.reader();
         Box::pin(blocking(move || match check::is_damaged(&reader) {
             Ok(false) => Ok(None),
-            Err(error) if error.fault() != Fault::Corrupt => Err(error),
+            Err(error) if error.fault() != ErrorKind::Corrupt => Err(error),
             Ok(true) | Err(_) => Ok(Some("its file fails `pragma integrity_check`".to_owned())),
         }))
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         // This blocks while it reads a local file, but only for a moment, and the command has nothing else to do.
         Box::pin(async {
             Ok(match self.role {
-                Role::Source => check::source(&self.options),
-                Role::Sink => check::sink(&self.options),
+                SqliteRole::Source => check::source(&self.options),
+                SqliteRole::Sink => check::sink(&self.options),
             })
         })
     }

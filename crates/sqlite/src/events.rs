@@ -6,14 +6,14 @@
 //! position is also the number of changes.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use rusqlite::Params;
 use rusqlite::types::ValueRef;
 
 use crate::fault::fault;
-use crate::log::{Event, LogPosition, LogState};
-use crate::reader::View;
-use crate::rows::{Key, Rows};
+use crate::log::{EventLogPosition, EventLogRow, LogState};
+use crate::reader::ReadTransaction;
+use crate::rows::{RowBuffer, TextKey};
 use crate::schema::has_table;
 use crate::time;
 
@@ -24,7 +24,11 @@ const PAGE_EVENTS: usize = 4096;
 
 /// Reads the state of the log that [`judge`](super::log::judge) needs to check the position `cursor`. `now`: our clock,
 /// in nanoseconds.
-pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Result<LogState> {
+pub(crate) fn log_state(
+    view: &ReadTransaction<'_>,
+    cursor: &EventLogPosition,
+    now: i128,
+) -> Result<LogState> {
     if !view.has_events {
         return Err(Error::refused(format!(
             "cannot {ATTEMPT}: the table is missing, so this is not a Teleport backend"
@@ -78,7 +82,7 @@ pub(crate) fn log_state(view: &View<'_>, cursor: &LogPosition, now: i128) -> Res
 }
 
 /// Returns the oldest event, if there is any.
-pub(crate) fn first(view: &View<'_>) -> Result<Option<Event>> {
+pub(crate) fn first(view: &ReadTransaction<'_>) -> Result<Option<EventLogRow>> {
     event(
         view,
         "select id, created from events order by id limit 1",
@@ -87,7 +91,7 @@ pub(crate) fn first(view: &View<'_>) -> Result<Option<Event>> {
 }
 
 /// Returns the newest event, if there is any.
-pub(crate) fn last(view: &View<'_>) -> Result<Option<Event>> {
+pub(crate) fn last(view: &ReadTransaction<'_>) -> Result<Option<EventLogRow>> {
     event(
         view,
         "select id, created from events order by id desc limit 1",
@@ -96,11 +100,11 @@ pub(crate) fn last(view: &View<'_>) -> Result<Option<Event>> {
 }
 
 /// Consecutive rows of table `events`, each with the current row of its key in table `kv`.
-pub(crate) struct Page {
+pub(crate) struct EventTablePage {
     /// For each event, the row of its key, or a delete if the key has no row.
-    pub rows: Rows,
+    pub rows: RowBuffer,
     /// The last event that was read. If there was none, the position at which the page began.
-    pub upto: LogPosition,
+    pub upto: EventLogPosition,
     /// Whether the log ends at `upto`.
     pub ended: bool,
     /// Whether the event ids have a gap right after `upto`.
@@ -109,11 +113,11 @@ pub(crate) struct Page {
 
 /// Reads the events after `cursor` and the rows of their keys, up to about `fill` bytes.
 pub(crate) fn page(
-    view: &View<'_>,
-    cursor: &LogPosition,
+    view: &ReadTransaction<'_>,
+    cursor: &EventLogPosition,
     state: &LogState,
     fill: usize,
-) -> Result<Page> {
+) -> Result<EventTablePage> {
     let failed = |error| fault(ATTEMPT, error);
     let sql = format!(
         "select key, modified, expires, value, {} from kv where key = ?1",
@@ -126,9 +130,9 @@ pub(crate) fn page(
         .map_err(failed)?;
     let mut found = log.query([signed(cursor.id)?]).map_err(failed)?;
     let end = state.ends.map_or(0, |(_, last)| last.id);
-    let mut page = Page {
-        rows: Rows::default(),
-        upto: LogPosition {
+    let mut page = EventTablePage {
+        rows: RowBuffer::default(),
+        upto: EventLogPosition {
             seen: None,
             ..*cursor
         },
@@ -139,7 +143,7 @@ pub(crate) fn page(
         let Some(event) = found.next().map_err(failed)? else {
             break;
         };
-        let Event { id, created } = decode(event)?;
+        let EventLogRow { id, created } = decode(event)?;
         if id != page.upto.id + 1 {
             page.gap = true;
             break;
@@ -149,14 +153,14 @@ pub(crate) fn page(
                 "cannot {ATTEMPT}: event {id} names no key"
             )));
         };
-        let mut images = row.query([Key(key)]).map_err(failed)?;
+        let mut images = row.query([TextKey(key)]).map_err(failed)?;
         match images.next().map_err(failed)? {
             Some(image) => page.rows.add(ATTEMPT, image)?,
             None => page.rows.add_delete(key),
         }
         page.rows
-            .set_commit_time(Micros::try_from(created.div_euclid(1_000)).unwrap_or(0));
-        page.upto = LogPosition {
+            .set_commit_time(UnixMicros::try_from(created.div_euclid(1_000)).unwrap_or(0));
+        page.upto = EventLogPosition {
             id,
             created,
             seen: None,
@@ -166,14 +170,18 @@ pub(crate) fn page(
     Ok(page)
 }
 
-fn event(view: &View<'_>, sql: &str, values: impl Params) -> Result<Option<Event>> {
+fn event(
+    view: &ReadTransaction<'_>,
+    sql: &str,
+    values: impl Params,
+) -> Result<Option<EventLogRow>> {
     let failed = |error| fault(ATTEMPT, error);
     let mut statement = view.connection.prepare_cached(sql).map_err(failed)?;
     let mut rows = statement.query(values).map_err(failed)?;
     rows.next().map_err(failed)?.map(decode).transpose()
 }
 
-fn decode(row: &rusqlite::Row<'_>) -> Result<Event> {
+fn decode(row: &rusqlite::Row<'_>) -> Result<EventLogRow> {
     let failed = |error| fault(ATTEMPT, error);
     let id: i64 = row.get(0).map_err(failed)?;
     let broken = || {
@@ -188,7 +196,7 @@ fn decode(row: &rusqlite::Row<'_>) -> Result<Event> {
     };
     let id = u64::try_from(id)
         .map_err(|_| Error::corrupt(format!("cannot {ATTEMPT}: the id {id} is negative")))?;
-    Ok(Event { id, created })
+    Ok(EventLogRow { id, created })
 }
 
 fn signed(id: u64) -> Result<i64> {

@@ -2,7 +2,7 @@
 //!
 //! SQLite's messages name tables and columns, never values. Our statements contain no values either.
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use rusqlite::ErrorCode;
 
 /// Extended result code: a writer died and left its journal, and a read-only connection cannot roll it back.
@@ -12,33 +12,33 @@ const READONLY_ROLLBACK: i32 = 776;
 pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
     let (fault, why) = match error.sqlite_error_code() {
         _ if error.sqlite_extended_error_code() == Some(READONLY_ROLLBACK) => (
-            Fault::Transient,
+            ErrorKind::Transient,
             "the writer of this file died in the middle of a transaction and left its journal; to roll it back, start \
              Teleport, or run `sqlite3 sqlite.db 'select 1 from kv'`",
         ),
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => (
-            Fault::Transient,
+            ErrorKind::Transient,
             "another process holds the file's lock for longer than the busy timeout",
         ),
         Some(ErrorCode::NotADatabase) => (
-            Fault::Refused,
+            ErrorKind::Refused,
             "the file is not a SQLite database, or it is encrypted",
         ),
         Some(ErrorCode::DatabaseCorrupt) => (
-            Fault::Corrupt,
+            ErrorKind::Corrupt,
             "the file is damaged; for details, run `sqlite3 sqlite.db 'pragma integrity_check'`",
         ),
-        Some(ErrorCode::DiskFull) => (Fault::Transient, "the disk is full"),
+        Some(ErrorCode::DiskFull) => (ErrorKind::Transient, "the disk is full"),
         Some(ErrorCode::TooBig) => (
-            Fault::Rejected,
+            ErrorKind::Rejected,
             "a row is larger than SQLite's limit of 1 GB",
         ),
         Some(ErrorCode::ConstraintViolation) => (
-            Fault::Rejected,
+            ErrorKind::Rejected,
             "the table's definition does not allow the row",
         ),
         Some(ErrorCode::PermissionDenied | ErrorCode::ReadOnly) => (
-            Fault::Transient,
+            ErrorKind::Transient,
             "driftless lacks the permission; check owner and mode of the file and its directory",
         ),
         Some(
@@ -47,9 +47,9 @@ pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
             | ErrorCode::SchemaChanged
             | ErrorCode::FileLockingProtocolFailed
             | ErrorCode::OutOfMemory,
-        ) => (Fault::Transient, "the file cannot be used right now"),
+        ) => (ErrorKind::Transient, "the file cannot be used right now"),
         _ => (
-            Fault::Corrupt,
+            ErrorKind::Corrupt,
             "the file's tables probably differ from those that Teleport creates",
         ),
     };

@@ -32,23 +32,23 @@ mod writer;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Registration;
-use driftless_core::model::Backend;
+use driftless_core::endpoint::BackendRegistration;
+use driftless_core::model::BackendName;
 pub use endpoint::open_source;
-pub use options::{Journal, Options, Role, Sync};
+pub use options::{JournalMode, SqliteOptions, SqliteRole, SynchronousMode};
 pub use sink::SqliteSink;
 pub use source::SqliteSource;
 pub use store::SqliteStore;
 
 /// The name of this backend.
-pub const BACKEND: Backend = Backend("sqlite");
+pub const BACKEND: BackendName = BackendName("sqlite");
 
 /// What a program needs to offer this backend.
-pub const REGISTRATION: Registration = Registration {
+pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &["dir"],
     read: settings::read,
-    codec: |_| Ok(Arc::new(convert::Sqlite)),
+    codec: |_| Ok(Arc::new(convert::SqliteItemCodec)),
     raw: None,
     events: None,
 };

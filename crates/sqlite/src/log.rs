@@ -47,7 +47,7 @@ pub struct SeenEnd {
 /// this row, the fields of [`SeenEnd`] follow: `/<at>/<counter>/<first>`. Each part has a fixed width, so that
 /// positions sort by bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogPosition {
+pub struct EventLogPosition {
     /// The id of the row; 0 before the first row.
     pub id: u64,
     /// When the row with this id was created, in nanoseconds.
@@ -56,7 +56,7 @@ pub struct LogPosition {
     pub seen: Option<SeenEnd>,
 }
 
-impl LogPosition {
+impl EventLogPosition {
     /// The position before the first row of a generation.
     pub const BEFORE: Self = Self {
         id: 0,
@@ -106,7 +106,7 @@ impl LogPosition {
 
 /// One row of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct EventLogRow {
     /// The id of the row.
     pub id: u64,
     /// When the row was created, in nanoseconds.
@@ -117,7 +117,7 @@ pub struct Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogState {
     /// The oldest row and the newest; `None` if the log is empty.
-    pub ends: Option<(Event, Event)>,
+    pub ends: Option<(EventLogRow, EventLogRow)>,
     /// When the row at our position was created, if it still exists.
     pub created_at_position: Option<i128>,
     /// The id of the first row after our position.
@@ -135,7 +135,7 @@ pub struct LogState {
 
 /// Whether driftless can continue to follow table `events` from its position. [`judge`] decides that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum EventLogContinuity {
     /// Nothing was missed: the log holds everything after our position.
     Continues,
     /// Teleport emptied the idle log after driftless had read all of it. Nothing was missed, but ids restart at 1.
@@ -146,50 +146,54 @@ pub enum Verdict {
 
 /// Decides whether the log still has every change after `cursor`. `elapsed`: nanoseconds since driftless last saw that
 /// `cursor` is the end of the log; `None` if it never saw that.
-pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Verdict {
+pub fn judge(
+    cursor: &EventLogPosition,
+    elapsed: Option<i128>,
+    look: &LogState,
+) -> EventLogContinuity {
     // The counter wraps around. So growth by more than half of its range means that the file was set back.
     if cursor
         .seen
         .is_some_and(|seen| look.counter.wrapping_sub(seen.counter).cast_signed() < 0)
     {
-        return Verdict::Lost("the file was set back to an older state");
+        return EventLogContinuity::Lost("the file was set back to an older state");
     }
     let fresh = elapsed.is_some_and(|elapsed| (0..RECENT).contains(&elapsed));
     let Some((first, last)) = look.ends else {
         return match fresh {
-            true if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
-            true if cursor.id == 0 => Verdict::Continues,
-            true if look.now - cursor.created >= MIN_TRIM_AGE => Verdict::Emptied,
-            true => Verdict::Lost(
+            true if is_changed_by_hand(cursor, look) => EventLogContinuity::Lost(BY_HAND),
+            true if cursor.id == 0 => EventLogContinuity::Continues,
+            true if look.now - cursor.created >= MIN_TRIM_AGE => EventLogContinuity::Emptied,
+            true => EventLogContinuity::Lost(
                 "the log was emptied although its rows were less than ten minutes old",
             ),
-            false => Verdict::Lost(
+            false => EventLogContinuity::Lost(
                 "the log is empty, and may have been emptied while driftless was not reading it",
             ),
         };
     };
     if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
         return match look.next {
-            Some(next) if next != cursor.id + 1 => Verdict::Lost(GAP),
-            _ if is_changed_by_hand(cursor, look) => Verdict::Lost(BY_HAND),
-            _ => Verdict::Continues,
+            Some(next) if next != cursor.id + 1 => EventLogContinuity::Lost(GAP),
+            _ if is_changed_by_hand(cursor, look) => EventLogContinuity::Lost(BY_HAND),
+            _ => EventLogContinuity::Continues,
         };
     }
     if look.created_at_position.is_none() && first.id == cursor.id + 1 {
         return if is_changed_by_hand(cursor, look) {
-            Verdict::Lost(BY_HAND)
+            EventLogContinuity::Lost(BY_HAND)
         } else if fresh || (cursor.id > 0 && first.created - cursor.created < MIN_TRIM_AGE) {
-            Verdict::Continues
+            EventLogContinuity::Continues
         } else {
-            Verdict::Lost(
+            EventLogContinuity::Lost(
                 "the log may have been emptied and started again while driftless was not reading it",
             )
         };
     }
     if fresh && first.id == 1 && first.created - cursor.created >= MIN_TRIM_AGE {
-        return Verdict::Emptied;
+        return EventLogContinuity::Emptied;
     }
-    Verdict::Lost(if first.id > cursor.id {
+    EventLogContinuity::Lost(if first.id > cursor.id {
         "the log no longer has the changes after the last one that driftless read"
     } else if last.created < cursor.created {
         "the log is older than the last change that driftless read: the file was restored"
@@ -201,7 +205,7 @@ pub fn judge(cursor: &LogPosition, elapsed: Option<i128>, look: &LogState) -> Ve
 }
 
 /// Returns the sign that the file is older than `cursor`, if it shows one. The file need not be the one that was read.
-pub(crate) fn rollback(cursor: &LogPosition, look: &LogState) -> Option<&'static str> {
+pub(crate) fn rollback(cursor: &EventLogPosition, look: &LogState) -> Option<&'static str> {
     if cursor.id > 0 && look.created_at_position == Some(cursor.created) {
         return None;
     }
@@ -227,7 +231,7 @@ const BY_HAND: &str = "the file was changed without an event, for example with `
 
 /// Returns whether rows were changed without an event since driftless last saw the end of the log. Each commit of
 /// Teleport adds or removes an event. So the result is true if the commits outnumber those events.
-fn is_changed_by_hand(cursor: &LogPosition, look: &LogState) -> bool {
+fn is_changed_by_hand(cursor: &EventLogPosition, look: &LogState) -> bool {
     let Some(seen) = cursor.seen.filter(|_| look.counts) else {
         return false;
     };
@@ -256,8 +260,8 @@ mod tests {
     const T: i128 = 1_775_044_800 * SECOND;
     const MINUTE: i128 = 60 * SECOND;
 
-    fn cursor(id: u64, created: i128) -> LogPosition {
-        LogPosition {
+    fn cursor(id: u64, created: i128) -> EventLogPosition {
+        EventLogPosition {
             id,
             created,
             seen: None,
@@ -265,8 +269,8 @@ mod tests {
     }
 
     /// Returns what a read at the time `now` finds out about a log with these rows (id, created). `from`: our position.
-    fn look(from: &LogPosition, rows: &[(u64, i128)], now: i128) -> LogState {
-        let event = |&(id, created): &(u64, i128)| Event { id, created };
+    fn look(from: &EventLogPosition, rows: &[(u64, i128)], now: i128) -> LogState {
+        let event = |&(id, created): &(u64, i128)| EventLogRow { id, created };
         LogState {
             ends: rows
                 .first()
@@ -286,16 +290,16 @@ mod tests {
 
     #[test]
     fn each_log_state_has_its_verdict() {
-        use Verdict::{Continues, Emptied};
-        let lost = Verdict::Lost("");
+        use EventLogContinuity::{Continues, Emptied};
+        let lost = EventLogContinuity::Lost("");
         let at = cursor(120, T);
-        let start = LogPosition::BEFORE;
+        let start = EventLogPosition::BEFORE;
         type Case<'a> = (
-            LogPosition,
+            EventLogPosition,
             Option<i128>,
             &'a [(u64, i128)],
             i128,
-            Verdict,
+            EventLogContinuity,
             &'a str,
         );
         let rows: &[Case<'_>] = &[
@@ -458,15 +462,17 @@ mod tests {
         ];
         for (cursor, elapsed, log, now, wanted, what) in rows {
             let got = judge(cursor, *elapsed, &look(cursor, log, *now));
-            let same =
-                matches!((got, wanted), (Verdict::Lost(_), Verdict::Lost(_))) || got == *wanted;
+            let same = matches!(
+                (got, wanted),
+                (EventLogContinuity::Lost(_), EventLogContinuity::Lost(_))
+            ) || got == *wanted;
             assert!(same, "{what}: {got:?}");
         }
     }
 
     #[test]
     fn decreased_change_counter_reveals_a_restore() {
-        let seen = |counter| LogPosition {
+        let seen = |counter| EventLogPosition {
             seen: Some(SeenEnd {
                 at: T,
                 counter,
@@ -482,17 +488,21 @@ mod tests {
             )
         };
         assert!(
-            matches!(at(10, T), Verdict::Lost(_)),
+            matches!(at(10, T), EventLogContinuity::Lost(_)),
             "an older file loses the position, even if the row is the same"
         );
-        assert_eq!(at(9, T), Verdict::Continues);
-        assert_eq!(at(8, T), Verdict::Continues);
-        assert_eq!(at(u32::MAX, T), Verdict::Continues, "the counter may wrap");
+        assert_eq!(at(9, T), EventLogContinuity::Continues);
+        assert_eq!(at(8, T), EventLogContinuity::Continues);
+        assert_eq!(
+            at(u32::MAX, T),
+            EventLogContinuity::Continues,
+            "the counter may wrap"
+        );
     }
 
     #[test]
     fn each_write_of_the_control_record_explains_one_commit() {
-        let cursor = LogPosition {
+        let cursor = EventLogPosition {
             seen: Some(SeenEnd {
                 at: T,
                 counter: 5,
@@ -518,7 +528,7 @@ mod tests {
     #[test]
     fn unexplained_commit_counts_as_a_manual_change() {
         let changed = |first, rows: &[(u64, i128)], commits: u32, counts| {
-            let cursor = LogPosition {
+            let cursor = EventLogPosition {
                 seen: Some(SeenEnd {
                     at: T,
                     counter: 5,
@@ -531,7 +541,7 @@ mod tests {
                 counts,
                 ..look(&cursor, rows, T + MINUTE)
             };
-            judge(&cursor, SOON, &look) == Verdict::Lost(BY_HAND)
+            judge(&cursor, SOON, &look) == EventLogContinuity::Lost(BY_HAND)
         };
         let rows = [(100, T - MINUTE), (120, T), (121, T + 1), (122, T + 2)];
         assert_eq!(
@@ -559,7 +569,7 @@ mod tests {
         );
     }
 
-    fn any_place() -> impl Strategy<Value = LogPosition> {
+    fn any_place() -> impl Strategy<Value = EventLogPosition> {
         let seen = (
             T..T + MINUTE,
             any::<u32>(),
@@ -567,35 +577,32 @@ mod tests {
         );
         let seen = seen.prop_map(|(at, counter, first)| SeenEnd { at, counter, first });
         let seen = proptest::option::of(seen);
-        (0u64..1 << 40, T - MINUTE..T + MINUTE, seen).prop_map(|(id, created, seen)| LogPosition {
-            id,
-            created,
-            seen,
-        })
+        (0u64..1 << 40, T - MINUTE..T + MINUTE, seen)
+            .prop_map(|(id, created, seen)| EventLogPosition { id, created, seen })
     }
 
     proptest! {
         #[test]
         fn position_text_is_lossless(cursor in any_place()) {
-            prop_assert_eq!(LogPosition::parse(cursor.text().as_bytes()), Some(cursor));
+            prop_assert_eq!(EventLogPosition::parse(cursor.text().as_bytes()), Some(cursor));
         }
 
         #[test]
         fn position_texts_sort_in_log_order(a in any_place(), b in any_place()) {
-            let key = |cursor: &LogPosition| (cursor.id, cursor.created, cursor.seen.map(|seen| (seen.at, seen.counter, seen.first)));
+            let key = |cursor: &EventLogPosition| (cursor.id, cursor.created, cursor.seen.map(|seen| (seen.at, seen.counter, seen.first)));
             prop_assert_eq!(a.text().cmp(&b.text()), key(&a).cmp(&key(&b)));
         }
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..90)) {
-            LogPosition::parse(&bytes);
+            EventLogPosition::parse(&bytes);
         }
 
         /// Writes, trims and reads a log at random. [`judge`] must notice each time that a change is missing.
         #[test]
         fn a_change_is_never_missed(steps in proptest::collection::vec((0i128..700, 0u8..4), 1..60)) {
             let (mut now, mut log, mut made) = (T, Vec::<(u64, i128)>::new(), 0u64);
-            let (mut at, mut looked, mut read) = (LogPosition::BEFORE, T, 0u64);
+            let (mut at, mut looked, mut read) = (EventLogPosition::BEFORE, T, 0u64);
             for (pause, step) in steps {
                 now += pause * SECOND;
                 // Teleport trims every second, so the trim comes before any other step.
@@ -608,23 +615,23 @@ mod tests {
                     continue;
                 }
                 let verdict = judge(&at, Some(now - looked), &look(&at, &log, now));
-                if verdict == Verdict::Emptied {
-                    at = LogPosition::BEFORE;
+                if verdict == EventLogContinuity::Emptied {
+                    at = EventLogPosition::BEFORE;
                 }
                 match verdict {
-                    Verdict::Lost(_) => {
+                    EventLogContinuity::Lost(_) => {
                         // driftless would now compare the whole table, and so find every change up to now.
                         read = made;
                     }
-                    Verdict::Continues | Verdict::Emptied => {
+                    EventLogContinuity::Continues | EventLogContinuity::Emptied => {
                         read += log.iter().filter(|row| row.0 > at.id).count() as u64;
                     }
                 }
                 prop_assert_eq!(read, made, "at {:?} from {:?}: {:?}", now, at, verdict);
                 if let Some(last) = log.last() {
                     at = cursor(last.0, last.1);
-                } else if verdict != Verdict::Continues {
-                    at = LogPosition::BEFORE;
+                } else if verdict != EventLogContinuity::Continues {
+                    at = EventLogPosition::BEFORE;
                 }
                 looked = now;
             }

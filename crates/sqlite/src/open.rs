@@ -7,16 +7,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::fault::fault;
-use crate::options::{Options, Role};
+use crate::options::{SqliteOptions, SqliteRole};
 use crate::reader::{FileReader, uri};
-use crate::watch::Watch;
+use crate::watch::FileChangeWatcher;
 
 /// Checks the path of a backend and returns a reader of its file; `None` for a sink that does not exist yet.
-pub(crate) fn locate(options: &Options, role: Role) -> Result<Option<FileReader>> {
+pub(crate) fn locate(options: &SqliteOptions, role: SqliteRole) -> Result<Option<FileReader>> {
     check_path(&options.path)?;
     let file = options.file();
     let refused = |why: &str| Error::refused(format!("cannot open {}: {why}", file.display()));
@@ -24,11 +24,11 @@ pub(crate) fn locate(options: &Options, role: Role) -> Result<Option<FileReader>
         Ok(meta) if !meta.is_file() => Err(refused(
             "it is not a file; `path` must be the directory that holds sqlite.db",
         )),
-        Ok(_) => match Watch::new(&file).signature() {
+        Ok(_) => match FileChangeWatcher::new(&file).signature() {
             Ok(signature) if signature.is_database() => Ok(Some(FileReader::new(
                 &file,
                 options.busy_timeout,
-                role == Role::Sink,
+                role == SqliteRole::Sink,
             ))),
             Ok(_) => Err(refused(
                 "the file is not a SQLite database, or it is encrypted",
@@ -36,8 +36,8 @@ pub(crate) fn locate(options: &Options, role: Role) -> Result<Option<FileReader>
             Err(error) => Err(refused("driftless cannot read it").because(error)),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => match role {
-            Role::Sink => Ok(None),
-            Role::Source => Err(refused(
+            SqliteRole::Sink => Ok(None),
+            SqliteRole::Source => Err(refused(
                 "there is no such file; `path` must be the directory that holds sqlite.db, usually <data_dir>/backend",
             )),
         },
@@ -47,9 +47,12 @@ pub(crate) fn locate(options: &Options, role: Role) -> Result<Option<FileReader>
 
 /// Checks the path like [`locate`], but before the file is needed. A missing or unusable file gives `None` instead of
 /// an error, because its disk may be mounted later.
-pub(crate) fn locate_early(options: &Options, role: Role) -> Result<Option<FileReader>> {
+pub(crate) fn locate_early(
+    options: &SqliteOptions,
+    role: SqliteRole,
+) -> Result<Option<FileReader>> {
     match locate(options, role) {
-        Err(error) if error.fault() == Fault::Refused => Ok(None),
+        Err(error) if error.fault() == ErrorKind::Refused => Ok(None),
         located => located,
     }
 }
@@ -87,7 +90,7 @@ fn check_path(path: &Path) -> Result<()> {
 }
 
 /// Opens a connection for writing. The file must exist.
-pub(crate) fn connect(options: &Options, attempt: &str) -> Result<Connection> {
+pub(crate) fn connect(options: &SqliteOptions, attempt: &str) -> Result<Connection> {
     let failed = |error| fault(attempt, error);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
         | OpenFlags::SQLITE_OPEN_URI

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use driftless_core::timing::Timing;
+use driftless_core::timing::TimingSettings;
 
 /// The side of a pipeline on which the file is. It decides whether a missing file or table is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum SqliteRole {
     /// A missing file or table is a mistake in the configuration. Nothing is ever created or altered.
     Source,
     /// A missing file or table is an empty destination.
@@ -16,7 +16,7 @@ pub enum Role {
 
 /// SQLite's `synchronous` setting, for connections that write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Sync {
+pub enum SynchronousMode {
     /// The operating system decides when bytes reach the disk: a power cut can lose commits or break the file.
     Off,
     /// A power cut can lose the newest commits in WAL mode, and (rarely) break a file that is not in WAL mode.
@@ -30,7 +30,7 @@ pub enum Sync {
     Extra,
 }
 
-impl Sync {
+impl SynchronousMode {
     /// Each value with its name in SQLite and in Teleport's option `sync`.
     pub(crate) const ALL: [(&str, Self); 4] = [
         ("OFF", Self::Off),
@@ -46,7 +46,7 @@ impl Sync {
 
 /// SQLite's `journal_mode` setting, for a file that driftless writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Journal {
+pub enum JournalMode {
     /// A rollback journal that SQLite deletes at each commit.
     Delete,
     /// A rollback journal that SQLite truncates to zero bytes at each commit.
@@ -61,7 +61,7 @@ pub enum Journal {
     Off,
 }
 
-impl Journal {
+impl JournalMode {
     /// Each value with its name in SQLite and in Teleport's option `journal`.
     pub const ALL: [(&str, Self); 6] = [
         ("DELETE", Self::Delete),
@@ -85,13 +85,13 @@ fn name<T: PartialEq>(all: &[(&'static str, T)], wanted: T) -> &'static str {
 
 /// The options of one SQLite backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct SqliteOptions {
     /// The directory that holds `sqlite.db`.
     pub path: PathBuf,
     /// How durable a commit is. Only for sinks.
-    pub sync: Sync,
+    pub sync: SynchronousMode,
     /// The journal mode to set. Only for sinks. `None` keeps the mode of the file, which is DELETE for a new file.
-    pub journal: Option<Journal>,
+    pub journal: Option<JournalMode>,
     /// How long a statement waits for a lock that another process holds.
     pub busy_timeout: Duration,
     /// For a source: Teleport runs with `events_off`, so driftless compares the whole table after a commit. For a sink:
@@ -100,22 +100,22 @@ pub struct Options {
     /// How often a source is checked for changes. A check costs two to four system calls, and no lock.
     pub watch_every: Duration,
     /// The periods, and the limits for an answer.
-    pub timing: Timing,
+    pub timing: TimingSettings,
 }
 
-impl Options {
+impl SqliteOptions {
     /// Returns the default options for the backend in the directory `path`.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
             path: path.into(),
-            sync: Sync::default(),
+            sync: SynchronousMode::default(),
             journal: None,
             busy_timeout: Duration::from_secs(10),
             events_off: false,
             // LIMIT: four checks fit into the 20 ms within which a change must be seen; idle cost stays under 1 % of a
             // core.
             watch_every: Duration::from_millis(5),
-            timing: Timing::default(),
+            timing: TimingSettings::default(),
         }
     }
 
@@ -131,6 +131,9 @@ mod tests {
 
     #[test]
     fn power_failure_loses_no_commit_by_default() {
-        assert_eq!(Options::new("/x/backend").sync, Sync::Extra);
+        assert_eq!(
+            SqliteOptions::new("/x/backend").sync,
+            SynchronousMode::Extra
+        );
     }
 }

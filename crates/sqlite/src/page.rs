@@ -2,20 +2,20 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Position;
-use driftless_core::store::{Range, bounds};
+use driftless_core::store::{ScanRange, bounds};
 
 use crate::fault::fault;
-use crate::reader::View;
-use crate::rows::{Key, Rows};
+use crate::reader::ReadTransaction;
+use crate::rows::{RowBuffer, TextKey};
 
-pub(crate) struct Page {
+pub(crate) struct KeyRangePage {
     after: Option<Vec<u8>>,
     from: Vec<u8>,
     to: Vec<u8>,
 }
 
-impl Page {
-    pub(crate) fn new(range: &Range, after: &Position) -> Result<Self> {
+impl KeyRangePage {
+    pub(crate) fn new(range: &ScanRange, after: &Position) -> Result<Self> {
         let (from, to) = bounds_of(&range.name)?;
         let after = match after {
             Position::Start => None,
@@ -30,7 +30,11 @@ impl Page {
     }
 
     /// Reads the rows of the page, up to about `fill_bytes` bytes. Returns true if the range has no further rows.
-    pub(crate) fn read(&self, view: &View<'_>, fill_bytes: usize) -> Result<(Rows, bool)> {
+    pub(crate) fn read(
+        &self,
+        view: &ReadTransaction<'_>,
+        fill_bytes: usize,
+    ) -> Result<(RowBuffer, bool)> {
         const ATTEMPT: &str = "scan table kv";
         let (low, bound) = match &self.after {
             Some(after) => ("key > ?1", after),
@@ -48,9 +52,9 @@ impl Page {
         let failed = |error| fault(ATTEMPT, error);
         let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
         let mut found = statement
-            .query((Key(bound), Key(&self.to)))
+            .query((TextKey(bound), TextKey(&self.to)))
             .map_err(failed)?;
-        let mut rows = Rows::default();
+        let mut rows = RowBuffer::default();
         while let Some(row) = found.next().map_err(failed)? {
             rows.add(ATTEMPT, row)?;
             if rows.bytes() >= fill_bytes {

@@ -27,13 +27,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::fault::fault;
-use crate::watch::{FileId, Signature, Watch, beside};
+use crate::watch::{FileChangeWatcher, FileId, FileSignature, beside};
 
 /// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
 const KEPT: usize = 4;
@@ -46,26 +46,26 @@ pub(crate) struct FileReader {
     state: Mutex<ReaderState>,
 }
 
-/// Whether table `kv` exists, whether `events` exists, and the SQL expression in [`View::revision`].
-type Tables = (bool, bool, &'static str);
+/// Whether table `kv` exists, whether `events` exists, and the SQL expression in [`ReadTransaction::revision`].
+type ExistingTables = (bool, bool, &'static str);
 
 struct ReaderState {
-    watch: Watch,
+    watch: FileChangeWatcher,
     /// Caches which tables a file has, with the file's schema cookie (SQLite's schema version). The reader queries the
     /// tables again only if the cookie has changed.
-    tables: Option<(FileId, [u8; 4], Tables)>,
+    tables: Option<(FileId, [u8; 4], ExistingTables)>,
     kept: Vec<(FileId, Connection)>,
 }
 
 /// An open read transaction, with the state of the file and the tables that it has.
-pub(crate) struct View<'a> {
+pub(crate) struct ReadTransaction<'a> {
     /// The connection on which the read transaction is open.
     pub connection: &'a Connection,
     /// The file's signature just before the transaction began.
-    pub before: &'a Signature,
+    pub before: &'a FileSignature,
     /// The file's signature after the transaction took its lock. With a rollback journal, it describes committed data,
     /// because the lock blocks commits. If it equals `before`, nothing was committed in between.
-    pub inside: Signature,
+    pub inside: FileSignature,
     pub has_kv: bool,
     pub has_events: bool,
     /// The SQL expression for a row's revision: the column `revision`, or `''` if table `kv` lacks that column. Older
@@ -88,7 +88,7 @@ impl FileReader {
     /// file is a sink.
     pub(crate) fn new(file: &Path, busy: Duration, ours: bool) -> Self {
         let state = Mutex::new(ReaderState {
-            watch: Watch::new(file),
+            watch: FileChangeWatcher::new(file),
             tables: None,
             kept: Vec::new(),
         });
@@ -105,7 +105,7 @@ impl FileReader {
     }
 
     /// Reads the file's current signature, without a lock on the database.
-    pub(crate) fn signature(&self) -> Result<Signature> {
+    pub(crate) fn signature(&self) -> Result<FileSignature> {
         let signature = self.state.lock().watch.signature();
         signature.map_err(|error| {
             Error::transient(format!("cannot open {}", self.file.display())).because(error)
@@ -117,7 +117,7 @@ impl FileReader {
     pub(crate) fn read<T>(
         &self,
         attempt: &str,
-        mut f: impl FnMut(&View<'_>) -> Result<T>,
+        mut f: impl FnMut(&ReadTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         let begun = Instant::now();
         loop {
@@ -128,7 +128,7 @@ impl FileReader {
             let retry = before.is_wal()
                 && result
                     .as_ref()
-                    .is_err_and(|error| error.fault() == Fault::Transient);
+                    .is_err_and(|error| error.fault() == ErrorKind::Transient);
             if !retry || begun.elapsed() >= self.busy {
                 return result;
             }
@@ -138,9 +138,9 @@ impl FileReader {
 
     fn read_once<T>(
         &self,
-        before: &Signature,
+        before: &FileSignature,
         attempt: &str,
-        f: &mut impl FnMut(&View<'_>) -> Result<T>,
+        f: &mut impl FnMut(&ReadTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         let open_mode = self.open_mode(before)?;
         let fingerprint = self.fingerprint(before);
@@ -158,7 +158,7 @@ impl FileReader {
             && result
                 .as_ref()
                 .err()
-                .is_none_or(|error| error.fault() != Fault::Transient)
+                .is_none_or(|error| error.fault() != ErrorKind::Transient)
         {
             let mut state = self.state.lock();
             if state.kept.len() < KEPT {
@@ -170,7 +170,7 @@ impl FileReader {
 
     fn connection(
         &self,
-        before: &Signature,
+        before: &FileSignature,
         open_mode: &OpenMode,
         attempt: &str,
     ) -> Result<Connection> {
@@ -209,7 +209,7 @@ impl FileReader {
         Ok(connection)
     }
 
-    fn open_mode(&self, before: &Signature) -> Result<OpenMode> {
+    fn open_mode(&self, before: &FileSignature) -> Result<OpenMode> {
         if self.ours {
             return Ok(OpenMode::Ours);
         }
@@ -237,7 +237,11 @@ impl FileReader {
         }
     }
 
-    fn tables(&self, connection: &Connection, inside: &Signature) -> rusqlite::Result<Tables> {
+    fn tables(
+        &self,
+        connection: &Connection,
+        inside: &FileSignature,
+    ) -> rusqlite::Result<ExistingTables> {
         let mut state = self.state.lock();
         let Some(schema) = inside.schema() else {
             return tables(connection);
@@ -255,9 +259,9 @@ impl FileReader {
     fn transact<T>(
         &self,
         connection: &Connection,
-        before: &Signature,
+        before: &FileSignature,
         attempt: &str,
-        f: &mut impl FnMut(&View<'_>) -> Result<T>,
+        f: &mut impl FnMut(&ReadTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         let failed = |error| fault(attempt, error);
         // The transaction only reads: dropping it rolls back and releases every lock.
@@ -269,7 +273,7 @@ impl FileReader {
             .map_err(failed)?;
         let inside = self.signature()?;
         let (has_kv, has_events, revision) = self.tables(&transaction, &inside).map_err(failed)?;
-        f(&View {
+        f(&ReadTransaction {
             connection: &transaction,
             before,
             inside,
@@ -283,8 +287,8 @@ impl FileReader {
     /// time, and whether its write-ahead log has content.
     fn fingerprint(
         &self,
-        signature: &Signature,
-    ) -> (Signature, Option<(u64, Option<SystemTime>)>, bool) {
+        signature: &FileSignature,
+    ) -> (FileSignature, Option<(u64, Option<SystemTime>)>, bool) {
         let is_logged = fs::metadata(beside(&self.file, "-wal")).is_ok_and(|meta| meta.len() > 0);
         let file = fs::metadata(&self.file)
             .ok()
@@ -294,7 +298,7 @@ impl FileReader {
 }
 
 /// Reads which tables exist, and whether `kv` has a column for revisions.
-fn tables(connection: &Connection) -> rusqlite::Result<Tables> {
+fn tables(connection: &Connection) -> rusqlite::Result<ExistingTables> {
     let mut columns = connection.prepare_cached(
         "select m.name = 'kv', coalesce(max(c.name = 'revision'), 0) from sqlite_schema m, pragma_table_info(m.name) c \
          where m.type = 'table' and m.name in ('kv', 'events') group by m.name",

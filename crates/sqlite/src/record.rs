@@ -5,10 +5,10 @@
 
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::{
-    CommitState, Takeover, {self},
+    CommitState, LaneTakeover, {self},
 };
 use driftless_core::model::{
-    Checkpoint, CheckpointEntry, Claim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
+    Checkpoint, CheckpointEntry, LaneClaim, LaneRecord, PartitionId, PipelineId, PipelineRecord,
     Position,
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
@@ -42,9 +42,9 @@ pub(crate) fn inspect(
 }
 
 /// Claims one lane: fails if the claim is not allowed, else raises the lane's epoch and returns its record.
-pub(crate) fn claim(connection: &Connection, claim: &Claim) -> Result<LaneRecord> {
+pub(crate) fn claim(connection: &Connection, claim: &LaneClaim) -> Result<LaneRecord> {
     let (attempt, pipeline) = (claim.to_string(), claim.pipeline.as_str());
-    let Takeover {
+    let LaneTakeover {
         record,
         lane,
         resets,
@@ -92,7 +92,11 @@ pub(crate) fn mark_replaced(connection: &Connection) -> Result<()> {
 ///
 /// # Errors
 /// Config.
-pub(crate) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Result<Takeover> {
+pub(crate) fn admit(
+    connection: &Connection,
+    claim: &LaneClaim,
+    attempt: &str,
+) -> Result<LaneTakeover> {
     let text = "select name from driftless_pipeline where name <> ?1";
     let others = connection.prepare(text).and_then(|mut query| {
         query
@@ -101,7 +105,7 @@ pub(crate) fn admit(connection: &Connection, claim: &Claim, attempt: &str) -> Re
     });
     let others: Vec<String> = others.map_err(|error| fault(attempt, error))?;
     ledger::refuse_neighbours(claim, "the destination", others)?;
-    Takeover::of(
+    LaneTakeover::of(
         claim,
         "",
         inspect(connection, &claim.pipeline)?.as_ref(),

@@ -2,29 +2,29 @@
 //! the transaction fills this buffer, and the caller moves the rows into a batch afterwards.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Micros, Op};
+use driftless_core::model::{ChangeBatch, ChangeOp, UnixMicros};
 use rusqlite::ToSql;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
-use crate::body::Body;
+use crate::body::SqliteRowBody;
 use crate::fault::fault;
 use crate::time;
 
-struct Entry {
+struct RowBufferEntry {
     key_end: usize,
     end: usize,
-    op: Op,
-    at: Micros,
+    op: ChangeOp,
+    at: UnixMicros,
 }
 
 /// Rows and deleted keys, in the order in which they were added.
 #[derive(Default)]
-pub(crate) struct Rows {
+pub(crate) struct RowBuffer {
     bytes: Vec<u8>,
-    entries: Vec<Entry>,
+    entries: Vec<RowBufferEntry>,
 }
 
-impl Rows {
+impl RowBuffer {
     /// Adds a row that `select key, modified, expires, value, revision` has returned.
     pub(crate) fn add(&mut self, attempt: &str, row: &rusqlite::Row<'_>) -> Result<()> {
         let cell = |index| row.get_ref(index).map_err(|error| fault(attempt, error));
@@ -44,17 +44,17 @@ impl Rows {
             _ => None,
         };
         let expires = old_form.as_deref().map_or(stored, ValueRef::from);
-        let body = Body {
+        let body = SqliteRowBody {
             modified: cell(1)?,
             expires,
             value: cell(3)?,
             revision: cell(4)?,
         };
         body.encode(&mut self.bytes)?;
-        self.entries.push(Entry {
+        self.entries.push(RowBufferEntry {
             key_end,
             end: self.bytes.len(),
-            op: Op::Put,
+            op: ChangeOp::Put,
             at: body.modified_at(),
         });
         Ok(())
@@ -64,16 +64,16 @@ impl Rows {
     pub(crate) fn add_delete(&mut self, key: &[u8]) {
         self.bytes.extend_from_slice(key);
         let end = self.bytes.len();
-        self.entries.push(Entry {
+        self.entries.push(RowBufferEntry {
             key_end: end,
             end,
-            op: Op::Delete,
+            op: ChangeOp::Delete,
             at: 0,
         });
     }
 
     /// Sets the commit time of the entry that was added last.
-    pub(crate) fn set_commit_time(&mut self, at: Micros) {
+    pub(crate) fn set_commit_time(&mut self, at: UnixMicros) {
         if let Some(entry) = self.entries.last_mut() {
             entry.at = at;
         }
@@ -106,7 +106,7 @@ impl Rows {
     }
 
     /// Appends all entries to `batch`, as changes of `table`.
-    pub(crate) fn push_to(&self, batch: &mut Batch, table: u16) {
+    pub(crate) fn push_to(&self, batch: &mut ChangeBatch, table: u16) {
         for ((key, body), entry) in self.iter().zip(&self.entries) {
             batch.push(entry.op, false, table, key, body, entry.at);
         }
@@ -114,9 +114,9 @@ impl Rows {
 }
 
 /// A key that is passed to SQLite as TEXT, even if its bytes are not valid UTF-8.
-pub(crate) struct Key<'a>(pub &'a [u8]);
+pub(crate) struct TextKey<'a>(pub &'a [u8]);
 
-impl ToSql for Key<'_> {
+impl ToSql for TextKey<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(ToSqlOutput::Borrowed(ValueRef::Text(self.0)))
     }

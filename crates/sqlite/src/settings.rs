@@ -5,37 +5,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
-    settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Layout};
-use driftless_core::yaml::Section;
+use driftless_core::model::{DataLayout, DatasetKind};
+use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
-use crate::{Journal, Options, Sync, endpoint};
+use crate::{JournalMode, SqliteOptions, SynchronousMode, endpoint};
 
-pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    side: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
     // driftless ignores these: they control Teleport's own poller and cache.
     keys.accept(&["buffer_size", "poll_stream_period", "mirror"]);
     let path = keys.required(
         "path",
         "the directory that holds sqlite.db, such as /var/lib/teleport/backend",
     )?;
-    let mut options = Options::new(path);
+    let mut options = SqliteOptions::new(path);
     options.timing = keys.context.timing;
-    options.sync = keys.choice("sync", &Sync::ALL)?.unwrap_or_default();
+    options.sync = keys
+        .choice("sync", &SynchronousMode::ALL)?
+        .unwrap_or_default();
     // At a source, ignore this key: Teleport chooses the journal mode of its file.
     options.journal = keys
-        .choice("journal", &Journal::ALL)?
-        .filter(|_| side == Side::Sink);
+        .choice("journal", &JournalMode::ALL)?
+        .filter(|_| side == PipelineSide::Sink);
     // The unit is milliseconds, as in Teleport's configuration.
     let timeout = keys
         .number("busy_timeout", 0, 3_600_000)?
         .map(|millis| Duration::from_millis(millis.unsigned_abs()));
     options.busy_timeout = timeout.unwrap_or(options.busy_timeout);
     options.events_off = keys.boolean("events_off")?.unwrap_or(false);
-    if dataset.layout() == Layout::Raw {
+    if dataset.layout() == DataLayout::Raw {
         return Err(keys.wrong(
             "layout",
             "must be teleport for a SQLite file; the value raw is for PostgreSQL, etcd and DynamoDB",
@@ -45,20 +51,20 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     Ok(Arc::new(options))
 }
 
-impl Settings for Options {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for SqliteOptions {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
-        Layout::Cluster
+    fn layout(&self) -> DataLayout {
+        DataLayout::Cluster
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         settings_of(other) == Some(self)
     }
 
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         let other = settings_of::<Self>(other)?;
         (canonical(&self.path) == canonical(&other.path)).then_some("SQLite file")
     }

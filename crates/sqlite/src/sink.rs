@@ -18,33 +18,35 @@ use std::sync::Arc;
 use driftless_core::control::ControlStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_if_claimed;
-use driftless_core::model::{Claim, Finding, LaneRecord, PipelineId, PipelineRecord, Table};
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::Fut;
+use driftless_core::model::{
+    CheckFinding, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
+};
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::BoxedFuture;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use crate::fault::fault;
 use crate::open::{connect, locate, locate_early};
-use crate::options::{Journal, Options, Role};
+use crate::options::{JournalMode, SqliteOptions, SqliteRole};
 use crate::reader::blocking;
 use crate::writer::SqliteWriter;
 use crate::{record, schema};
 
 /// One SQLite file as a destination.
 pub struct SqliteSink {
-    options: Arc<Options>,
+    options: Arc<SqliteOptions>,
 }
 
 impl SqliteSink {
     /// Creates the sink for the backend in `options.path`, which need not exist yet. Writes nothing.
-    pub fn open(options: &Options) -> Result<Self> {
-        if options.journal == Some(Journal::Off) {
+    pub fn open(options: &SqliteOptions) -> Result<Self> {
+        if options.journal == Some(JournalMode::Off) {
             return Err(Error::config(
                 "cannot open `dst`: with `journal` OFF, SQLite cannot undo failed commits; set `journal` to DELETE or \
                  WAL",
             ));
         }
-        locate_early(options, Role::Sink)?;
+        locate_early(options, SqliteRole::Sink)?;
         Ok(Self {
             options: Arc::new(options.clone()),
         })
@@ -52,10 +54,10 @@ impl SqliteSink {
 }
 
 impl Sink for SqliteSink {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         // LIMIT: large enough that thousands of rows share one fsync. Small enough that the changes of a commit take
         // only a part of the memory budget, and that readers of the file never wait long.
-        Limits {
+        CommitLimits {
             changes: 16_384,
             bytes: 16 << 20,
             stage: true,
@@ -63,10 +65,10 @@ impl Sink for SqliteSink {
         }
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         let (options, pipeline) = (Arc::clone(&self.options), pipeline.clone());
         Box::pin(blocking(move || {
-            let Some(reader) = locate(&options, Role::Sink)? else {
+            let Some(reader) = locate(&options, SqliteRole::Sink)? else {
                 return Ok(None);
             };
             reader.read(
@@ -81,25 +83,28 @@ impl Sink for SqliteSink {
         }))
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         let (options, claim) = (Arc::clone(&self.options), claim.clone());
         Box::pin(blocking(move || {
             let (taken, connection) = claim_lane(&options, &claim)?;
             let writer = SqliteWriter::start(&options, &claim, &taken, connection)?;
-            Ok((taken, Box::new(writer) as Box<dyn Writer>))
+            Ok((taken, Box::new(writer) as Box<dyn SinkWriter>))
         }))
     }
 
     fn preflight<'a>(
         &'a self,
-        claim: &'a Claim,
-        _tables: &'a [Arc<Table>],
+        claim: &'a LaneClaim,
+        _tables: &'a [Arc<SourceTable>],
         _load: bool,
-    ) -> Fut<'a, Vec<Finding>> {
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         let (options, claim) = (Arc::clone(&self.options), claim.clone());
         Box::pin(blocking(move || {
             let attempt = format!("claim pipeline {}", claim.pipeline);
-            let Some(reader) = locate(&options, Role::Sink)? else {
+            let Some(reader) = locate(&options, SqliteRole::Sink)? else {
                 return Ok(Vec::new());
             };
             reader.read(&attempt, |view| {
@@ -113,7 +118,11 @@ impl Sink for SqliteSink {
         }))
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         let (options, pipeline, seen) = (Arc::clone(&self.options), pipeline.clone(), seen.clone());
         Box::pin(blocking(move || forget(&options, &pipeline, &seen)))
     }
@@ -122,11 +131,11 @@ impl Sink for SqliteSink {
 const WRITE_CONTROL: &str = "write the control record";
 
 impl ControlStore for SqliteSink {
-    fn load(&self) -> Fut<'_, Option<String>> {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         const ATTEMPT: &str = "read the control record";
         let options = Arc::clone(&self.options);
         Box::pin(blocking(move || {
-            let Some(reader) = locate(&options, Role::Sink)? else {
+            let Some(reader) = locate(&options, SqliteRole::Sink)? else {
                 return Ok(None);
             };
             reader.read(ATTEMPT, |view| {
@@ -135,7 +144,7 @@ impl ControlStore for SqliteSink {
         }))
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         const CREATE: &str =
             "create table if not exists driftless_control (counter integer primary key, record text not null);
             update driftless_control set record = '' where record != ''";
@@ -149,7 +158,7 @@ impl ControlStore for SqliteSink {
         );
         Box::pin(blocking(move || {
             let failed = |error| fault(WRITE_CONTROL, error);
-            let reader = locate(&options, Role::Sink)?;
+            let reader = locate(&options, SqliteRole::Sink)?;
             make_file(&options)?;
             let mut connection = connect(&options, WRITE_CONTROL)?;
             let transaction = connection
@@ -178,7 +187,7 @@ impl ControlStore for SqliteSink {
     }
 
     /// Only a write shows that the file or its folder is read-only. It is rolled back.
-    fn check_writable(&self) -> Fut<'_, ()> {
+    fn check_writable(&self) -> BoxedFuture<'_, ()> {
         let options = Arc::clone(&self.options);
         Box::pin(blocking(move || {
             make_file(&options)?;
@@ -205,8 +214,8 @@ fn control_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
 
 /// Removes the record of a pipeline. If that was the last record, also drops driftless' own tables. `seen` is the
 /// record that the caller read earlier: fails if a process has claimed a lane since then.
-fn forget(options: &Options, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
-    if locate(options, Role::Sink)?.is_none() {
+fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord) -> Result<()> {
+    if locate(options, SqliteRole::Sink)?.is_none() {
         return Ok(());
     }
     let attempt = format!("forget pipeline {pipeline}");
@@ -225,9 +234,9 @@ fn forget(options: &Options, pipeline: &PipelineId, seen: &PipelineRecord) -> Re
     transaction.commit().map_err(failed)
 }
 
-fn claim_lane(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connection)> {
+fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord, Connection)> {
     let attempt = &claim.to_string();
-    locate(options, Role::Sink)?;
+    locate(options, SqliteRole::Sink)?;
     make_file(options)?;
     let mut connection = connect(options, attempt)?;
     let transaction = connection
@@ -255,7 +264,7 @@ fn claim_lane(options: &Options, claim: &Claim) -> Result<(LaneRecord, Connectio
 
 /// Creates the directory and the file if they are missing, with Teleport's modes. Syncs the directories, so that both
 /// survive a power cut.
-fn make_file(options: &Options) -> Result<()> {
+fn make_file(options: &SqliteOptions) -> Result<()> {
     let failed = |path: &Path, why: io::Error| {
         Error::refused(format!("cannot create {}", path.display())).because(why)
     };

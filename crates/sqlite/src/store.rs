@@ -7,17 +7,17 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Position, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store, between};
+use driftless_core::model::{ChangeBatch, Position, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange, between};
 use rusqlite::types::ValueRef;
 
 use crate::fault::fault;
 use crate::open::{locate, locate_early};
-use crate::options::{Options, Role};
-use crate::page::{Page, bounds_of};
-use crate::reader::{FileReader, View, blocking, no_table};
-use crate::rows::{Key, Rows};
+use crate::options::{SqliteOptions, SqliteRole};
+use crate::page::{KeyRangePage, bounds_of};
+use crate::reader::{FileReader, ReadTransaction, blocking, no_table};
+use crate::rows::{RowBuffer, TextKey};
 
 /// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens
 /// of percent.
@@ -25,16 +25,16 @@ const SAMPLES: i64 = 32;
 
 /// Reads the items of a SQLite backend: the rows of table `kv`.
 pub struct SqliteStore {
-    options: Arc<Options>,
-    role: Role,
-    table: Arc<Table>,
+    options: Arc<SqliteOptions>,
+    role: SqliteRole,
+    table: Arc<SourceTable>,
     reader: Option<Arc<FileReader>>,
 }
 
 impl SqliteStore {
     /// Creates the store of the backend in `options.path`. The file may be missing now. A source's file must exist by
     /// the first read.
-    pub fn open(options: &Options, role: Role) -> Result<Self> {
+    pub fn open(options: &SqliteOptions, role: SqliteRole) -> Result<Self> {
         let reader = locate_early(options, role)?.map(Arc::new);
         Ok(Self {
             options: Arc::new(options.clone()),
@@ -58,8 +58,8 @@ impl SqliteStore {
     fn read<T: Send + 'static>(
         &self,
         attempt: &'static str,
-        mut f: impl FnMut(&View<'_>) -> Result<T> + Send + 'static,
-    ) -> Fut<'_, Option<T>> {
+        mut f: impl FnMut(&ReadTransaction<'_>) -> Result<T> + Send + 'static,
+    ) -> BoxedFuture<'_, Option<T>> {
         Box::pin(async move {
             let Some(reader) = self.reader()? else {
                 return Ok(None);
@@ -68,8 +68,8 @@ impl SqliteStore {
             blocking(move || {
                 reader.read(attempt, |view| match (view.has_kv, role) {
                     (true, _) => f(view).map(Some),
-                    (false, Role::Sink) => Ok(None),
-                    (false, Role::Source) => Err(no_table(&reader)),
+                    (false, SqliteRole::Sink) => Ok(None),
+                    (false, SqliteRole::Source) => Err(no_table(&reader)),
                 })
             })
             .await
@@ -77,8 +77,8 @@ impl SqliteStore {
     }
 }
 
-impl Store for SqliteStore {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for SqliteStore {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async {
             let there = self.read("look for table kv", |_| Ok(())).await?;
             Ok(there
@@ -88,7 +88,7 @@ impl Store for SqliteStore {
         })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async move {
             let cuts = self
                 .read("cut table kv into ranges", move |view| cuts(view, count))
@@ -102,7 +102,7 @@ impl Store for SqliteStore {
                 .chain(cuts)
                 .chain([&b""[..]])
                 .collect();
-            let range = |pair: &[&[u8]]| Range {
+            let range = |pair: &[&[u8]]| ScanRange {
                 name: between(pair[0], pair[1]),
                 table: Arc::clone(&self.table),
             };
@@ -110,10 +110,10 @@ impl Store for SqliteStore {
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
             bounds_of(name)?;
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::clone(&self.table),
             })
@@ -122,20 +122,20 @@ impl Store for SqliteStore {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            let page = Page::new(range, after)?;
+            let page = KeyRangePage::new(range, after)?;
             // The closure may run more than once, so the batch is filled only after it.
             let rows = self
                 .read("scan table kv", move |view| page.read(view, fill_bytes))
                 .await?;
             let mut batch = batch;
             let index = batch.table(&range.table);
-            let (rows, ended) = rows.unwrap_or((Rows::default(), true));
+            let (rows, ended) = rows.unwrap_or((RowBuffer::default(), true));
             rows.push_to(&mut batch, index);
             // Only the last page of a range can be empty.
             let upto = if ended {
@@ -150,10 +150,10 @@ impl Store for SqliteStore {
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
             let rows = self
@@ -168,7 +168,7 @@ impl Store for SqliteStore {
     }
 }
 
-fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
+fn get(view: &ReadTransaction<'_>, keys: &[Vec<u8>]) -> Result<RowBuffer> {
     const ATTEMPT: &str = "read rows of table kv";
     let failed = |error| fault(ATTEMPT, error);
     let sql = format!(
@@ -176,9 +176,9 @@ fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
         view.revision
     );
     let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
-    let mut rows = Rows::default();
+    let mut rows = RowBuffer::default();
     for key in keys {
-        let mut found = statement.query([Key(key)]).map_err(failed)?;
+        let mut found = statement.query([TextKey(key)]).map_err(failed)?;
         if let Some(row) = found.next().map_err(failed)? {
             rows.add(ATTEMPT, row)?;
         }
@@ -188,7 +188,7 @@ fn get(view: &View<'_>, keys: &[Vec<u8>]) -> Result<Rows> {
 
 /// Returns the keys that divide the table into `count` parts of about the same number of rows. Samples rows by rowid,
 /// so that a large table is not read as a whole while its writer waits.
-fn cuts(view: &View<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
+fn cuts(view: &ReadTransaction<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
     let failed = |error| fault("cut table kv into ranges", error);
     let parts = i64::try_from(count.max(1)).unwrap_or(i64::MAX).min(1024); // LIMIT: more ranges than this have no use.
     let mut ends = view

@@ -56,10 +56,10 @@ impl std::fmt::Display for FileId {
 
 const TICK: Duration = Duration::from_millis(30);
 
-/// The parts of a database file that a commit changes. If a signature [is settled](Signature::is_settled) and a later
+/// The parts of a database file that a commit changes. If a signature [is settled](FileSignature::is_settled) and a later
 /// signature equals it, nothing was committed in between.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Signature {
+pub(crate) struct FileSignature {
     pub file: FileId,
     header: [u8; 100],
     index: Option<(u64, [u8; 96])>,
@@ -68,7 +68,7 @@ pub(crate) struct Signature {
     size_and_mtime: Option<(u64, SystemTime)>,
 }
 
-impl Signature {
+impl FileSignature {
     pub(crate) fn is_wal(&self) -> bool {
         self.header[18] == 2 || self.header[19] == 2
     }
@@ -112,14 +112,14 @@ impl Signature {
     }
 }
 
-pub(crate) struct Watch {
+pub(crate) struct FileChangeWatcher {
     path: PathBuf,
     index_path: PathBuf,
-    file: Option<(Key, Arc<File>)>,
-    index: Option<(Key, Arc<File>)>,
+    file: Option<(InodeId, Arc<File>)>,
+    index: Option<(InodeId, Arc<File>)>,
 }
 
-impl Watch {
+impl FileChangeWatcher {
     /// Creates a watch of the database file at `path`, which need not exist yet.
     pub(crate) fn new(path: &Path) -> Self {
         Self {
@@ -131,12 +131,12 @@ impl Watch {
     }
 
     /// Reads the file's current signature. Takes two system calls in rollback modes and four in WAL mode, but no lock.
-    pub(crate) fn signature(&mut self) -> io::Result<Signature> {
+    pub(crate) fn signature(&mut self) -> io::Result<FileSignature> {
         let meta = fs::metadata(&self.path)?;
         let file = cached_descriptor(&mut self.file, &self.path, &meta)?;
         let mut header = [0; 100];
         fill(file, &mut header)?;
-        let mut signature = Signature {
+        let mut signature = FileSignature {
             file: FileId::of(&meta),
             header,
             index: None,
@@ -175,14 +175,14 @@ pub(crate) fn beside(database: &Path, suffix: &str) -> PathBuf {
 }
 
 /// The device and inode number of a file.
-type Key = (u64, u64);
+type InodeId = (u64, u64);
 
-static FILES: LazyLock<Mutex<HashMap<Key, Arc<File>>>> = LazyLock::new(Mutex::default);
+static FILES: LazyLock<Mutex<HashMap<InodeId, Arc<File>>>> = LazyLock::new(Mutex::default);
 
 /// Returns this process's shared descriptor of the file at `path`, and caches it in `slot`. `meta`: the file's current
 /// metadata, which shows whether the cached descriptor is stale.
 fn cached_descriptor<'a>(
-    slot: &'a mut Option<(Key, Arc<File>)>,
+    slot: &'a mut Option<(InodeId, Arc<File>)>,
     path: &Path,
     meta: &Metadata,
 ) -> io::Result<&'a File> {
@@ -195,7 +195,7 @@ fn cached_descriptor<'a>(
     Ok(file)
 }
 
-fn descriptor(path: &Path, key: Key) -> io::Result<(Key, Arc<File>)> {
+fn descriptor(path: &Path, key: InodeId) -> io::Result<(InodeId, Arc<File>)> {
     let mut files = FILES.lock();
     if let Some(file) = files.get(&key) {
         return Ok((key, Arc::clone(file)));
@@ -247,7 +247,7 @@ mod tests {
             (0..5_000).try_for_each(|_| File::create(&index).and_then(|_| fs::remove_file(&index)))
         });
         while !writer.is_finished() {
-            Watch::new(&path).signature().unwrap();
+            FileChangeWatcher::new(&path).signature().unwrap();
         }
         writer.join().unwrap().unwrap();
     }

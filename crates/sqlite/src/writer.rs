@@ -19,22 +19,24 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::ledger::CommitState;
-use driftless_core::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PipelineId};
-use driftless_core::sink::Writer;
-use driftless_core::source::Fut;
+use driftless_core::model::{
+    ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, PipelineId,
+};
+use driftless_core::sink::SinkWriter;
+use driftless_core::source::BoxedFuture;
 use rusqlite::types::{Null, ToSqlOutput};
 use rusqlite::{Connection, params};
 use tokio::sync::oneshot;
 
-use crate::body::Body;
+use crate::body::SqliteRowBody;
 use crate::clock::now;
 use crate::fault::fault;
 use crate::open::connect;
-use crate::options::Options;
-use crate::rows::Key;
+use crate::options::SqliteOptions;
+use crate::rows::TextKey;
 use crate::watch::{FileId, file_id};
 use crate::{record, time};
 
@@ -44,23 +46,23 @@ const TRIM_EVERY: Duration = Duration::from_secs(5);
 /// LIMIT: maximum number of old events that one commit removes, in a few milliseconds. A usual commit adds fewer.
 const TRIM_ROWS: u32 = 20_000;
 
-type Answer = oneshot::Sender<Result<()>>;
+type WriteResultSender = oneshot::Sender<Result<()>>;
 
-enum Request {
-    Stage(Arc<Changes>, Answer),
-    Commit(Arc<Commit>, Answer),
+enum WriterRequest {
+    Stage(Arc<ChangeSelection>, WriteResultSender),
+    Commit(Arc<LaneCommit>, WriteResultSender),
 }
 
 /// The async side of a lane's writer: passes work to the lane's thread, and waits for its answers.
 pub(crate) struct SqliteWriter {
-    requests: Sender<Request>,
+    requests: Sender<WriterRequest>,
 }
 
 impl SqliteWriter {
     /// Starts the thread of a lane that was just claimed. `taken`: the lane's record after the claim.
     pub(crate) fn start(
-        options: &Arc<Options>,
-        claim: &Claim,
+        options: &Arc<SqliteOptions>,
+        claim: &LaneClaim,
         taken: &LaneRecord,
         connection: Connection,
     ) -> Result<Self> {
@@ -88,7 +90,10 @@ impl SqliteWriter {
         Ok(Self { requests })
     }
 
-    fn request(&self, request: impl FnOnce(Answer) -> Request) -> Fut<'static, ()> {
+    fn request(
+        &self,
+        request: impl FnOnce(WriteResultSender) -> WriterRequest,
+    ) -> BoxedFuture<'static, ()> {
         let (answer, wait) = oneshot::channel();
         let gone = || Error::bug("cannot write to a lane: its thread has ended");
         // The channel has room for more commits than may be under way, so it is full only if driftless has a bug.
@@ -104,19 +109,19 @@ impl SqliteWriter {
     }
 }
 
-impl Writer for SqliteWriter {
-    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
-        self.request(|answer| Request::Stage(Arc::clone(changes), answer))
+impl SinkWriter for SqliteWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
+        self.request(|answer| WriterRequest::Stage(Arc::clone(changes), answer))
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
-        self.request(|answer| Request::Commit(commit, answer))
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
+        self.request(|answer| WriterRequest::Commit(commit, answer))
     }
 }
 
 /// The thread's side of a lane's writer.
 struct WriterThread {
-    options: Arc<Options>,
+    options: Arc<SqliteOptions>,
     pipeline: PipelineId,
     lane: u16,
     epoch: u64,
@@ -134,18 +139,18 @@ struct WriterThread {
 }
 
 impl WriterThread {
-    fn run(mut self, inbox: &Receiver<Request>) {
+    fn run(mut self, inbox: &Receiver<WriterRequest>) {
         // Dropping the connection at the end rolls back what is still open.
         for request in inbox {
             // Sending the answer fails only if the lane was stopped. Then no caller waits for it.
             match request {
-                Request::Stage(changes, answer) => drop(answer.send(self.stage(&changes))),
-                Request::Commit(commit, answer) => drop(answer.send(self.commit(&commit))),
+                WriterRequest::Stage(changes, answer) => drop(answer.send(self.stage(&changes))),
+                WriterRequest::Commit(commit, answer) => drop(answer.send(self.commit(&commit))),
             }
         }
     }
 
-    fn stage(&mut self, changes: &Changes) -> Result<()> {
+    fn stage(&mut self, changes: &ChangeSelection) -> Result<()> {
         let staged = self.open;
         let result = self.ensure_connection().and_then(|()| {
             if !self.open {
@@ -158,7 +163,7 @@ impl WriterThread {
         result.map_err(|error| self.undo(staged, error))
     }
 
-    fn commit(&mut self, commit: &Commit) -> Result<()> {
+    fn commit(&mut self, commit: &LaneCommit) -> Result<()> {
         if let Some(broken) = self.failed_commit.filter(|&broken| broken != commit.number) {
             return Err(Error::transient(format!(
                 "cannot apply commit {} on lane {} of pipeline {}: commit {broken} has not been applied yet",
@@ -181,7 +186,7 @@ impl WriterThread {
             }
             Err(error) => {
                 let error = self.undo(staged, error);
-                if error.fault() == Fault::Transient {
+                if error.fault() == ErrorKind::Transient {
                     self.failed_commit = Some(commit.number);
                 }
                 Err(error)
@@ -189,7 +194,7 @@ impl WriterThread {
         }
     }
 
-    fn try_commit(&mut self, commit: &Commit) -> Result<()> {
+    fn try_commit(&mut self, commit: &LaneCommit) -> Result<()> {
         if !self.open {
             self.execute("begin immediate")?;
         }
@@ -225,7 +230,7 @@ impl WriterThread {
     }
 
     /// Rolls back the open transaction, and returns the error for the caller. If changes were `staged`, they are lost,
-    /// and a transient error becomes [`Fault::StageLost`].
+    /// and a transient error becomes [`ErrorKind::StageLost`].
     fn undo(&mut self, staged: bool, error: Error) -> Error {
         self.open = false;
         if self
@@ -236,8 +241,9 @@ impl WriterThread {
         {
             self.connection = None;
         }
-        if staged && error.fault() == Fault::Transient {
-            return Error::new(Fault::StageLost, "cannot keep a transaction open").because(error);
+        if staged && error.fault() == ErrorKind::Transient {
+            return Error::new(ErrorKind::StageLost, "cannot keep a transaction open")
+                .because(error);
         }
         error
     }
@@ -251,7 +257,7 @@ impl WriterThread {
             self.connection = None;
             if std::mem::take(&mut self.open) {
                 let what = "cannot keep a transaction open: the destination's file was replaced";
-                return Err(Error::new(Fault::StageLost, what));
+                return Err(Error::new(ErrorKind::StageLost, what));
             }
         }
         if file.is_none() {
@@ -284,7 +290,7 @@ impl WriterThread {
             .map_err(|error| fault(&attempt, error))
     }
 
-    fn apply(&self, changes: &Changes) -> Result<()> {
+    fn apply(&self, changes: &ChangeSelection) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -294,7 +300,12 @@ impl WriterThread {
         let created = time::format(now);
         let nanos = i64::try_from(now).unwrap_or(i64::MAX);
         let events = !self.options.events_off;
-        for op in [Op::Clear, Op::Delete, Op::Put, Op::Patch] {
+        for op in [
+            ChangeOp::Clear,
+            ChangeOp::Delete,
+            ChangeOp::Put,
+            ChangeOp::Patch,
+        ] {
             let mut rows: Vec<u32> = (0..)
                 .zip(changes.iter())
                 .filter(|(_, row)| row.op == op)
@@ -303,19 +314,21 @@ impl WriterThread {
             changes.sort_by_key(&mut rows);
             for row in rows.into_iter().map(|at| changes.row(at as usize)) {
                 match op {
-                    Op::Clear => clear(connection, events, &created, nanos).map_err(failed)?,
-                    Op::Delete => {
+                    ChangeOp::Clear => {
+                        clear(connection, events, &created, nanos).map_err(failed)?
+                    }
+                    ChangeOp::Delete => {
                         delete(connection, row.key, events, &created, nanos).map_err(failed)?
                     }
-                    Op::Put => put(
+                    ChangeOp::Put => put(
                         connection,
                         row.key,
-                        &Body::decode(row.body)?,
+                        &SqliteRowBody::decode(row.body)?,
                         events,
                         &created,
                     )
                     .map_err(failed)?,
-                    Op::Patch => {
+                    ChangeOp::Patch => {
                         return Err(Error::bug(
                             "cannot write changes: SQLite takes whole rows, not patches",
                         ));
@@ -352,11 +365,11 @@ const EVENT: &str = "insert into events (type, created, kv_key, kv_modified, kv_
 fn put(
     connection: &Connection,
     key: &[u8],
-    body: &Body<'_>,
+    body: &SqliteRowBody<'_>,
     events: bool,
     created: &str,
 ) -> rusqlite::Result<()> {
-    let Body {
+    let SqliteRowBody {
         modified,
         expires,
         value,
@@ -370,13 +383,13 @@ fn put(
              update set modified = excluded.modified, expires = excluded.expires, value = excluded.value, revision = \
              excluded.revision",
         )?
-        .execute(params![Key(key), modified, expires, value, revision])?;
+        .execute(params![TextKey(key), modified, expires, value, revision])?;
     if events {
         let mut event = connection.prepare_cached(EVENT)?;
         event.execute(params![
             "1",
             created,
-            Key(key),
+            TextKey(key),
             modified,
             expires,
             value,
@@ -395,12 +408,12 @@ fn delete(
 ) -> rusqlite::Result<()> {
     let there = connection
         .prepare_cached("delete from kv where key = ?1")?
-        .execute([Key(key)])?;
+        .execute([TextKey(key)])?;
     if events && there > 0 {
         connection.prepare_cached(EVENT)?.execute(params![
             "2",
             created,
-            Key(key),
+            TextKey(key),
             nanos,
             Null,
             Null,

@@ -32,7 +32,7 @@ pub(crate) const TYPES: [&str; 14] = [
 
 /// A certificate authority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Authority {
+pub struct CertAuthority {
     /// The type, such as `host`.
     #[serde(rename = "type")]
     pub kind: String,
@@ -41,7 +41,7 @@ pub struct Authority {
     /// The pins (hashes of the public keys) of the authority's certificates, as `tctl status` prints them.
     pub pins: Vec<String>,
     /// How its private keys are stored.
-    pub keys: Keys,
+    pub keys: PrivateKeyStorage,
     /// The phase of a rotation in progress, such as `update_clients`.
     pub rotation: Option<String>,
     /// When a rotation last began or ended.
@@ -53,7 +53,7 @@ pub struct Authority {
 /// How the private keys of an authority are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Keys {
+pub enum PrivateKeyStorage {
     /// The store has no private key.
     #[default]
     Missing,
@@ -98,7 +98,7 @@ impl KeyLocation {
     }
 }
 
-impl Authority {
+impl CertAuthority {
     pub(crate) fn new(kind: &str, cluster: &str, resource: &Value) -> Self {
         let (locations, rotation) = (keys(resource), &resource["spec"]["rotation"]);
         // Teleport writes the year 1 for "never".
@@ -108,9 +108,9 @@ impl Authority {
             cluster: cluster.to_owned(),
             pins: pins(&resource["spec"]["active_keys"]["tls"]),
             keys: match locations[..] {
-                [] => Keys::Missing,
-                _ if locations.contains(&KeyLocation::Backend) => Keys::Stored,
-                _ => Keys::Elsewhere,
+                [] => PrivateKeyStorage::Missing,
+                _ if locations.contains(&KeyLocation::Backend) => PrivateKeyStorage::Stored,
+                _ => PrivateKeyStorage::Elsewhere,
             },
             rotation: rotation["phase"]
                 .as_str()

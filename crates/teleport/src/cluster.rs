@@ -6,22 +6,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_core::convert::Bodies;
+use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::Result;
-use driftless_core::model::Row;
-use driftless_core::pages::Pages;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::RowChange;
+use driftless_core::pages::PageReader;
+use driftless_core::store::{RowStore, ScanRange};
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::authority::{Authority, Keys};
+use crate::authority::{CertAuthority, PrivateKeyStorage};
 use crate::filter::classes;
 use crate::freeze::WritingRole;
 use crate::resource;
-use crate::vital::{NAME, NEEDED, Vitals};
+use crate::vital::{NAME, NEEDED, VitalItemSet};
 
 /// The prefix of the authorities' keys. For authorities that are not in use, `deactivated/` follows it.
 const AUTHORITIES: &str = "/authorities/";
@@ -41,14 +41,14 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// A summary of the Teleport cluster in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contents {
+pub struct ClusterSummary {
     /// The cluster's name; empty if the store has none.
     pub cluster: String,
     /// An id that is derived from the cluster's `cluster_id`; `None` if the store has none.
     #[serde(skip)]
     pub id: Option<Uuid>,
     /// The certificate authorities of the cluster.
-    pub authorities: Vec<Authority>,
+    pub authorities: Vec<CertAuthority>,
     /// Number of items; `None` if they were not counted.
     pub items: Option<u64>,
     /// Number of items of each class, such as `roles`.
@@ -58,7 +58,7 @@ pub struct Contents {
     pub garbled: Option<String>,
 }
 
-impl Contents {
+impl ClusterSummary {
     /// Returns the reasons why no auth server may start on this store.
     pub fn refusals(&self) -> Vec<String> {
         if self.cluster.is_empty() {
@@ -77,8 +77,8 @@ impl Contents {
                  client",
                 self.cluster
             )),
-            Some(Authority {
-                keys: Keys::Missing,
+            Some(CertAuthority {
+                keys: PrivateKeyStorage::Missing,
                 ..
             }) => Some(format!(
                 "the replica has the {kind} authority of {} without its private keys",
@@ -90,7 +90,7 @@ impl Contents {
     }
 
     /// Returns the authorities of the cluster itself, without those of trusted clusters.
-    pub fn own(&self) -> impl Iterator<Item = &Authority> {
+    pub fn own(&self) -> impl Iterator<Item = &CertAuthority> {
         self.authorities
             .iter()
             .filter(|one| one.cluster == self.cluster)
@@ -106,11 +106,13 @@ impl Contents {
 
     /// Returns the types of the authorities whose private keys are in a key management service.
     pub fn kept_elsewhere(&self) -> Vec<&str> {
-        let elsewhere = self.own().filter(|one| one.keys == Keys::Elsewhere);
+        let elsewhere = self
+            .own()
+            .filter(|one| one.keys == PrivateKeyStorage::Elsewhere);
         elsewhere.map(|one| one.kind.as_str()).collect()
     }
 
-    fn note(&mut self, row: Row<'_>, bodies: &dyn Bodies) -> Result<()> {
+    fn note(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> Result<()> {
         *self.items.get_or_insert(0) += 1;
         let class = classes::of(row.key).map_or("other", |known| known.class.name());
         *self.classes.entry(class.to_owned()).or_default() += 1;
@@ -129,7 +131,7 @@ impl Contents {
             Some(("deactivated", _)) => {}
             Some((kind, cluster)) => self
                 .authorities
-                .push(Authority::new(kind, cluster, &resource)),
+                .push(CertAuthority::new(kind, cluster, &resource)),
             None if row.key == NAME => {
                 let text = |key: &str| {
                     resource["spec"][key]
@@ -166,7 +168,7 @@ impl Contents {
 ///
 /// # Errors
 /// When the store cannot be read.
-pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
+pub async fn read(store: &dyn RowStore, bodies: &dyn ItemBodyEditor) -> Result<ClusterSummary> {
     scan(store, bodies, &store.ranges(AT_ONCE).await?).await
 }
 
@@ -176,23 +178,23 @@ pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
 /// # Errors
 /// As [`read`].
 pub async fn read_with_timeout(
-    store: &dyn Store,
-    bodies: &dyn Bodies,
+    store: &dyn RowStore,
+    bodies: &dyn ItemBodyEditor,
     timeout: Duration,
-) -> Result<Contents> {
+) -> Result<ClusterSummary> {
     let needed = read_authorities(store, bodies);
     let (needed, all) = tokio::join!(needed, tokio::time::timeout(timeout, read(store, bodies)));
-    let Contents {
+    let ClusterSummary {
         cluster,
         id,
         authorities,
         ..
     } = needed?;
-    Ok(Contents {
+    Ok(ClusterSummary {
         cluster,
         id,
         authorities,
-        ..all.unwrap_or_else(|_| Ok(Contents::default()))?
+        ..all.unwrap_or_else(|_| Ok(ClusterSummary::default()))?
     })
 }
 
@@ -200,9 +202,12 @@ pub async fn read_with_timeout(
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_authorities(store: &dyn Store, bodies: &dyn Bodies) -> Result<Contents> {
+pub async fn read_authorities(
+    store: &dyn RowStore,
+    bodies: &dyn ItemBodyEditor,
+) -> Result<ClusterSummary> {
     let ranges = below(store, &[AUTHORITIES, "/cluster_configuration/"]).await?;
-    Ok(Contents {
+    Ok(ClusterSummary {
         items: None,
         classes: BTreeMap::new(),
         ..scan(store, bodies, &ranges).await?
@@ -218,7 +223,7 @@ impl ClusterSettings {
     ///
     /// # Errors
     /// As [`read`].
-    pub async fn read(store: &dyn Store, bodies: &dyn Bodies) -> Result<Self> {
+    pub async fn read(store: &dyn RowStore, bodies: &dyn ItemBodyEditor) -> Result<Self> {
         resources(store, bodies, &SETTINGS, Some).await.map(Self)
     }
 
@@ -244,7 +249,10 @@ impl ClusterSettings {
 ///
 /// # Errors
 /// As [`read`].
-pub async fn read_vitals(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vitals> {
+pub async fn read_vitals(
+    store: &dyn RowStore,
+    bodies: &dyn ItemBodyEditor,
+) -> Result<VitalItemSet> {
     resources(
         store,
         bodies,
@@ -257,14 +265,17 @@ pub async fn read_vitals(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vital
         Some,
     )
     .await
-    .map(Vitals)
+    .map(VitalItemSet)
 }
 
 /// Reads the roles that may change the cluster.
 ///
 /// # Errors
 /// As [`read`].
-pub async fn writing_roles(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vec<WritingRole>> {
+pub async fn writing_roles(
+    store: &dyn RowStore,
+    bodies: &dyn ItemBodyEditor,
+) -> Result<Vec<WritingRole>> {
     Ok(
         resources(store, bodies, &["/roles/"], |role| WritingRole::of(&role))
             .await?
@@ -275,13 +286,13 @@ pub async fn writing_roles(store: &dyn Store, bodies: &dyn Bodies) -> Result<Vec
 
 /// Returns what `pick` makes of each resource below `prefixes`.
 async fn resources<T>(
-    store: &dyn Store,
-    bodies: &dyn Bodies,
+    store: &dyn RowStore,
+    bodies: &dyn ItemBodyEditor,
     prefixes: &[&str],
     pick: fn(Value) -> Option<T>,
 ) -> Result<BTreeMap<String, T>> {
-    let one = |range: Range| async move {
-        let (mut pages, mut found) = (Pages::new(store, &range, PAGE_BYTES), Vec::new());
+    let one = |range: ScanRange| async move {
+        let (mut pages, mut found) = (PageReader::new(store, &range, PAGE_BYTES), Vec::new());
         while let Some(page) = pages.next().await? {
             for row in page.rows() {
                 let resource = serde_json::from_slice(&bodies.value(row)?.unwrap_or_default())
@@ -306,7 +317,7 @@ async fn resources<T>(
 
 /// Returns the key ranges of `prefixes`, which end with a slash. No item's key equals a bound, so it does not matter
 /// whether a store includes the bounds in a scan.
-async fn below(store: &dyn Store, prefixes: &[&str]) -> Result<Vec<Range>> {
+async fn below(store: &dyn RowStore, prefixes: &[&str]) -> Result<Vec<ScanRange>> {
     let (whole, mut ranges) = (store.ranges(1).await?, Vec::new());
     for prefix in prefixes {
         let end = format!("{}0", prefix.trim_end_matches('/'));
@@ -320,10 +331,14 @@ async fn below(store: &dyn Store, prefixes: &[&str]) -> Result<Vec<Range>> {
     Ok(ranges)
 }
 
-async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Result<Contents> {
+async fn scan(
+    store: &dyn RowStore,
+    bodies: &dyn ItemBodyEditor,
+    ranges: &[ScanRange],
+) -> Result<ClusterSummary> {
     let one = |range| async move {
-        let mut contents = Contents::default();
-        let mut pages = Pages::new(store, range, PAGE_BYTES);
+        let mut contents = ClusterSummary::default();
+        let mut pages = PageReader::new(store, range, PAGE_BYTES);
         while let Some(page) = pages.next().await? {
             page.rows().try_for_each(|row| contents.note(row, bodies))?;
         }
@@ -334,13 +349,13 @@ async fn scan(store: &dyn Store, bodies: &dyn Bodies, ranges: &[Range]) -> Resul
         .try_collect::<Vec<_>>()
         .await?
         .into_iter()
-        .fold(Contents::default(), Contents::add);
+        .fold(ClusterSummary::default(), ClusterSummary::add);
     all.authorities
         .sort_by(|one, other| (&one.kind, &one.cluster).cmp(&(&other.kind, &other.cluster)));
     Ok(all)
 }
 
-/// Returns the [`Contents::id`] of the cluster with this `cluster_id`.
+/// Returns the [`ClusterSummary::id`] of the cluster with this `cluster_id`.
 pub fn derived_id(cluster_id: &str) -> Uuid {
     Uuid::new_v5(&Uuid::nil(), cluster_id.as_bytes())
 }

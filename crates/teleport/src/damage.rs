@@ -5,26 +5,26 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::damage::{DamagePolicy, ItemWeight, RollbackPolicy, VitalItems};
 use driftless_core::error::Result;
-use driftless_core::model::Row;
+use driftless_core::model::RowChange;
 
-use crate::catalog::{Access, KINDS, is_derived, resource_at, resource_if};
-use crate::filter::classes::{self, Class};
-use crate::resource::{self, Author};
+use crate::catalog::{AccessEffect, KINDS, is_derived, resource_at, resource_if};
+use crate::filter::classes::{self, ItemClass};
+use crate::resource::{self, ResourceAuthor};
 use crate::{authority, vital};
 
 /// The policy for a cluster's state.
 pub struct ClusterPolicy {
-    source: Arc<dyn Codec>,
-    sink: Arc<dyn Codec>,
+    source: Arc<dyn ItemCodec>,
+    sink: Arc<dyn ItemCodec>,
     more_kinds: Vec<String>,
 }
 
 impl ClusterPolicy {
     /// Creates the policy. It also counts `more_kinds`: names of kinds, or prefixes of keys, which begin with `/`.
-    pub fn new([source, sink]: [Arc<dyn Codec>; 2], more_kinds: Vec<String>) -> Self {
+    pub fn new([source, sink]: [Arc<dyn ItemCodec>; 2], more_kinds: Vec<String>) -> Self {
         Self {
             source,
             sink,
@@ -32,7 +32,7 @@ impl ClusterPolicy {
         }
     }
 
-    fn side(&self, is_sink: bool) -> &dyn Codec {
+    fn side(&self, is_sink: bool) -> &dyn ItemCodec {
         if is_sink { &*self.sink } else { &*self.source }
     }
 
@@ -52,12 +52,12 @@ fn guarded_class(key: &[u8]) -> Option<&'static str> {
 }
 
 impl DamagePolicy for ClusterPolicy {
-    fn class<'a>(&'a self, row: Row<'a>) -> Option<&'a str> {
+    fn class<'a>(&'a self, row: RowChange<'a>) -> Option<&'a str> {
         let counted = guarded_class(row.key).or(self.configured_kind(row.key));
         counted.or_else(|| match classes::of(row.key).map(|known| known.class) {
             // A trusted cluster that is removed takes a dozen with it.
-            Some(Class::Authorities) => None,
-            class => Some(class.map_or("other", Class::name)),
+            Some(ItemClass::Authorities) => None,
+            class => Some(class.map_or("other", ItemClass::name)),
         })
     }
 
@@ -66,7 +66,7 @@ impl DamagePolicy for ClusterPolicy {
             || self.more_kinds.iter().any(|kind| kind == class)
     }
 
-    fn weight(&self, row: Row<'_>, from_sink: bool) -> Option<ItemWeight> {
+    fn weight(&self, row: RowChange<'_>, from_sink: bool) -> Option<ItemWeight> {
         let codec = self.side(from_sink);
         let Ok(expires @ (None | Some(false))) = codec.expires(row) else {
             return Some(ItemWeight::Void);
@@ -79,12 +79,12 @@ impl DamagePolicy for ClusterPolicy {
                 let value = codec.value(row).transpose()?;
                 match value
                     .ok()
-                    .and_then(|value| Author::of(&vital::resource(&value)))
+                    .and_then(|value| ResourceAuthor::of(&vital::resource(&value)))
                 {
                     None => return Some(ItemWeight::Void),
-                    Some(Author::Person) => true,
-                    Some(Author::Directory | Author::Discovery) => is_configured,
-                    Some(Author::Bot | Author::System) => false,
+                    Some(ResourceAuthor::Person) => true,
+                    Some(ResourceAuthor::Directory | ResourceAuthor::Discovery) => is_configured,
+                    Some(ResourceAuthor::Bot | ResourceAuthor::System) => false,
                 }
             }
             None => is_configured,
@@ -104,11 +104,11 @@ impl DamagePolicy for ClusterPolicy {
         &[&["roles"], &["users", "connectors"]]
     }
 
-    fn is_garbled(&self, row: Row<'_>) -> bool {
+    fn is_garbled(&self, row: RowChange<'_>) -> bool {
         resource::is_garbled(row, &*self.source)
     }
 
-    fn vital_value(&self, row: Row<'_>, from_sink: bool) -> Option<Vec<u8>> {
+    fn vital_value(&self, row: RowChange<'_>, from_sink: bool) -> Option<Vec<u8>> {
         vital::is_vital(row.key)
             .then(|| Some(self.side(from_sink).value(row).ok()??.into_owned()))?
     }
@@ -127,7 +127,7 @@ impl DamagePolicy for ClusterPolicy {
         (!self.source.is_sliced()).then_some(vital::NAME)
     }
 
-    fn vital_keys(&self, row: Row<'_>) -> Result<Vec<String>> {
+    fn vital_keys(&self, row: RowChange<'_>) -> Result<Vec<String>> {
         let resource = vital::resource(&self.sink.item(row)?.value);
         let Some(cluster) = resource["spec"]["cluster_name"].as_str() else {
             return Ok(Vec::new());
@@ -138,11 +138,11 @@ impl DamagePolicy for ClusterPolicy {
             .collect())
     }
 
-    fn is_intact(&self, row: Row<'_>, from_sink: bool) -> Result<bool> {
+    fn is_intact(&self, row: RowChange<'_>, from_sink: bool) -> Result<bool> {
         Ok(!authority::keys(&vital::resource(&self.side(from_sink).item(row)?.value)).is_empty())
     }
 
-    fn identity(&self, row: Row<'_>, from_sink: bool) -> Result<Option<String>> {
+    fn identity(&self, row: RowChange<'_>, from_sink: bool) -> Result<Option<String>> {
         let resource = vital::resource(&self.side(from_sink).item(row)?.value);
         Ok(resource["spec"]["cluster_id"]
             .as_str()
@@ -152,7 +152,7 @@ impl DamagePolicy for ClusterPolicy {
 }
 
 impl RollbackPolicy for ClusterPolicy {
-    fn is_lasting(&self, row: Row<'_>, from_sink: bool) -> bool {
+    fn is_lasting(&self, row: RowChange<'_>, from_sink: bool) -> bool {
         // A lock that only the source has is most likely a new one, and must arrive.
         if self.is_revocation(row.key) {
             return from_sink;
@@ -163,21 +163,21 @@ impl RollbackPolicy for ClusterPolicy {
         };
         item.expires.is_none()
             && !is_derived(row.key)
-            && Author::of(&vital::resource(&item.value)) != Some(Author::Discovery)
+            && ResourceAuthor::of(&vital::resource(&item.value)) != Some(ResourceAuthor::Discovery)
     }
 
     fn is_revocation(&self, key: &[u8]) -> bool {
-        resource_at(key).is_some_and(|found| found.kind.access == Some(Access::Revokes))
+        resource_at(key).is_some_and(|found| found.kind.access == Some(AccessEffect::Revokes))
     }
 
     /// Each write gets a new revision.
-    fn is_unrepeatable(&self, row: Row<'_>) -> bool {
+    fn is_unrepeatable(&self, row: RowChange<'_>) -> bool {
         self.source
             .item(row)
             .is_ok_and(|item| !item.revision.is_empty() && item.revision != crate::items::NIL)
     }
 
-    fn is_equivalent(&self, source: Row<'_>, sink: Row<'_>) -> bool {
+    fn is_equivalent(&self, source: RowChange<'_>, sink: RowChange<'_>) -> bool {
         match (self.source.item(source), self.sink.item(sink)) {
             (Ok(one), Ok(other)) => resource::is_equivalent(&one, &other),
             _ => false,

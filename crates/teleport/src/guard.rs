@@ -1,4 +1,4 @@
-//! The [`Guard`], which keeps a pipeline from writing over a running cluster.
+//! The [`LiveClusterGuard`], which keeps a pipeline from writing over a running cluster.
 //!
 //! An auth server that runs on the destination writes its heartbeat there. But the pipeline also copies heartbeats from
 //! the source to the destination. So a heartbeat in the destination proves a running cluster only if it is newer than
@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use driftless_core::convert::Codec;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::guard::{CheckpointEdit, Guard};
+use driftless_core::convert::ItemCodec;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{
-    Batch, Checkpoint, CheckpointEntry, Item, Micros, Op, PartitionId, PipelineId, PipelineRecord,
-    Position, Slice, time,
+    BackendItem, ChangeBatch, ChangeOp, Checkpoint, CheckpointEntry, PartitionId, PipelineId,
+    PipelineRecord, Position, TopicPartition, UnixMicros, time,
 };
-use driftless_core::pages::Pages;
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::pages::PageReader;
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::timing::wall_clock;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -30,22 +30,22 @@ pub const AUTH_SERVERS: &[u8] = b"/authservers/";
 const PAGE_BYTES: usize = 4 << 10;
 
 /// How long a heartbeat of a Teleport auth server is valid.
-pub const HEARTBEAT_TTL: Micros = 10 * 60 * 1_000_000;
+pub const HEARTBEAT_TTL: UnixMicros = 10 * 60 * 1_000_000;
 
 /// The heartbeat that a running Teleport server writes into its backend every few minutes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Heartbeat {
+struct ServerHeartbeat {
     /// The server's id.
     server: String,
     /// The host on which the server runs; may be empty.
     host: String,
     /// When the heartbeat expires. Each heartbeat expires later than the previous one of the same server.
-    until: Micros,
+    until: UnixMicros,
 }
 
 /// Reads an auth server's heartbeat from `item`. Prefers the expiry time in the item's JSON value, because a store may
 /// round the expiry time that it keeps for the item.
-fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
+fn heartbeat(key: &[u8], item: &BackendItem) -> Option<ServerHeartbeat> {
     let server = std::str::from_utf8(key.strip_prefix(AUTH_SERVERS)?).ok()?;
     let resource: serde_json::Value = serde_json::from_slice(&item.value).unwrap_or_default();
     let declared = resource["metadata"]["expires"]
@@ -53,7 +53,7 @@ fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
         .and_then(|time| time.parse::<jiff::Timestamp>().ok());
     let stored = || {
         item.expires
-            .and_then(|at| Micros::try_from(at / 1_000).ok())
+            .and_then(|at| UnixMicros::try_from(at / 1_000).ok())
     };
     let until = declared
         .map(jiff::Timestamp::as_microsecond)
@@ -62,7 +62,7 @@ fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
         .as_str()
         .unwrap_or_default()
         .to_owned();
-    Some(Heartbeat {
+    Some(ServerHeartbeat {
         server: server.to_owned(),
         host,
         until,
@@ -70,7 +70,7 @@ fn heartbeat(key: &[u8], item: &Item) -> Option<Heartbeat> {
 }
 
 /// When the newest heartbeat of each server expires.
-type Heartbeats = BTreeMap<String, Micros>;
+type HeartbeatExpiries = BTreeMap<String, UnixMicros>;
 
 /// Returns the newest heartbeat of a server that is alive on the destination. `there` has the destination's heartbeats,
 /// and `before` has those of the previous check. `source` has the source's heartbeats, to recognize copies.
@@ -78,17 +78,17 @@ type Heartbeats = BTreeMap<String, Micros>;
 /// A server is alive if its heartbeat has not expired at `now`. A server with a slow clock may write heartbeats that
 /// look expired. So a server is also alive if its heartbeat in `there` is newer than its heartbeat in `before`.
 fn live<'h>(
-    there: &'h [Heartbeat],
-    before: Option<&Heartbeats>,
-    source: &Heartbeats,
-    now: Micros,
-) -> Option<&'h Heartbeat> {
-    let is_newer = |known: &Heartbeats, heartbeat: &Heartbeat| {
+    there: &'h [ServerHeartbeat],
+    before: Option<&HeartbeatExpiries>,
+    source: &HeartbeatExpiries,
+    now: UnixMicros,
+) -> Option<&'h ServerHeartbeat> {
+    let is_newer = |known: &HeartbeatExpiries, heartbeat: &ServerHeartbeat| {
         known
             .get(&heartbeat.server)
             .is_none_or(|until| heartbeat.until > *until)
     };
-    let is_alive = |heartbeat: &Heartbeat| {
+    let is_alive = |heartbeat: &ServerHeartbeat| {
         heartbeat.until > now || before.is_some_and(|before| is_newer(before, heartbeat))
     };
     there
@@ -100,15 +100,15 @@ fn live<'h>(
 #[derive(Debug, Default)]
 struct KnownHeartbeats {
     /// The newest heartbeats that the source had.
-    source: Heartbeats,
+    source: HeartbeatExpiries,
     /// The heartbeats that the destination had when it was last read.
-    before: Option<Heartbeats>,
+    before: Option<HeartbeatExpiries>,
     /// Whether `source` may have heartbeats that are not yet saved in the lanes' checkpoints.
     unwritten: bool,
 }
 
 impl KnownHeartbeats {
-    fn learn(&mut self, server: &str, until: Micros) {
+    fn learn(&mut self, server: &str, until: UnixMicros) {
         if self.source.get(server).is_none_or(|known| *known < until) {
             self.source.insert(server.to_owned(), until);
             self.unwritten = true;
@@ -119,13 +119,13 @@ impl KnownHeartbeats {
 /// The items of one side. The store has no filter, because a filter may leave out heartbeats.
 pub struct ClusterStore {
     /// Reads the rows.
-    pub store: Arc<dyn Store>,
+    pub store: Arc<dyn RowStore>,
     /// Decodes them.
-    pub codec: Arc<dyn Codec>,
+    pub codec: Arc<dyn ItemCodec>,
 }
 
 /// What a [`ClusterGuard`] reads.
-pub struct Watched {
+pub struct GuardedStore {
     /// The pipeline that writes to the destination.
     pub pipeline: PipelineId,
     /// Whether a promotion or a restore has moved the cluster to the source.
@@ -135,24 +135,24 @@ pub struct Watched {
     /// The source's items; `None` without `sink_items`, and for a past state from a journal.
     pub source_items: Option<ClusterStore>,
     /// The keys that the pipeline copies; `None` if it copies all keys.
-    pub slice: Option<Slice>,
+    pub slice: Option<TopicPartition>,
     /// How long the source may take to return its heartbeats.
     pub source_timeout: Duration,
 }
 
 /// Detects a running cluster on the destination of one pipeline.
 pub struct ClusterGuard {
-    watched: Watched,
+    watched: GuardedStore,
     /// Decodes the rows that the pipeline copies.
-    source_codec: Option<Arc<dyn Codec>>,
+    source_codec: Option<Arc<dyn ItemCodec>>,
     seen: Mutex<KnownHeartbeats>,
     /// The destination's key range, as the last successful check has found it.
-    range: Mutex<OnceLock<Range>>,
+    range: Mutex<OnceLock<ScanRange>>,
 }
 
 impl ClusterGuard {
     /// Creates a guard. `source_codec` decodes the rows that the pipeline copies, if heartbeats count.
-    pub fn new(watched: Watched, source_codec: Option<Arc<dyn Codec>>) -> Self {
+    pub fn new(watched: GuardedStore, source_codec: Option<Arc<dyn ItemCodec>>) -> Self {
         Self {
             watched,
             source_codec,
@@ -181,7 +181,7 @@ impl ClusterGuard {
     ///
     /// # Errors
     /// When the destination does not answer.
-    pub async fn sink_servers(&self) -> Result<BTreeMap<String, Micros>> {
+    pub async fn sink_servers(&self) -> Result<BTreeMap<String, UnixMicros>> {
         let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
         Ok(heartbeats
             .iter()
@@ -193,7 +193,7 @@ impl ClusterGuard {
     ///
     /// # Errors
     /// When the destination does not answer.
-    pub async fn sink_server(&self, id: &str) -> Result<Option<(String, Micros)>> {
+    pub async fn sink_server(&self, id: &str) -> Result<Option<(String, UnixMicros)>> {
         let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
         Ok(heartbeats
             .iter()
@@ -226,7 +226,7 @@ impl ClusterGuard {
     ///
     /// # Errors
     /// When the destination does not answer.
-    pub async fn last_heartbeat(&self) -> Result<Option<Micros>> {
+    pub async fn last_heartbeat(&self) -> Result<Option<UnixMicros>> {
         let heartbeats = read(self.watched.sink_items.as_ref(), &OnceLock::new()).await?;
         Ok(heartbeats
             .iter()
@@ -237,7 +237,7 @@ impl ClusterGuard {
 
     /// Fails if a cluster runs on the destination, or may run there. Reads the source only if the destination has a
     /// live heartbeat that the guard has not seen at the source.
-    async fn refuse_live(&self, range: &OnceLock<Range>) -> Result<()> {
+    async fn refuse_live(&self, range: &OnceLock<ScanRange>) -> Result<()> {
         let there = read(self.watched.sink_items.as_ref(), range).await?;
         let now = wall_clock();
         let suspect = || {
@@ -273,7 +273,7 @@ impl ClusterGuard {
     }
 
     /// Returns whether this pipeline copies the heartbeats of the server that has written `heartbeat`.
-    fn copies(&self, heartbeat: &Heartbeat) -> bool {
+    fn copies(&self, heartbeat: &ServerHeartbeat) -> bool {
         self.watched.slice.is_none_or(|slice| {
             slice.holds("", &[AUTH_SERVERS, heartbeat.server.as_bytes()].concat())
         })
@@ -295,7 +295,7 @@ impl ClusterGuard {
     }
 
     /// `is_split` says that a promotion has moved the cluster to the source.
-    fn refusal(&self, heartbeat: &Heartbeat, now: Micros, is_split: bool) -> Error {
+    fn refusal(&self, heartbeat: &ServerHeartbeat, now: UnixMicros, is_split: bool) -> Error {
         let (pipeline, server) = (&self.watched.pipeline, name(heartbeat));
         let (seen, until) = (
             time(now.min(heartbeat.until - HEARTBEAT_TTL)),
@@ -303,7 +303,7 @@ impl ClusterGuard {
         );
         if is_split {
             return Error::new(
-                Fault::Live,
+                ErrorKind::Live,
                 format!(
                     "cannot write to the destination of {pipeline}: two clusters are running: stop {server} there, \
                      with `systemctl disable --now teleport`; it was last alive at {seen}, so try again after \
@@ -312,7 +312,7 @@ impl ClusterGuard {
             );
         }
         Error::new(
-            Fault::Live,
+            ErrorKind::Live,
             format!(
                 "cannot write to the destination of {pipeline}: auth server {server} runs on it, last seen alive at \
                  {seen}, so driftless writes nothing there. If that auth server was stopped for good, start again \
@@ -322,7 +322,7 @@ impl ClusterGuard {
         .with_remedy("Your cluster runs there now", "driftless promote --source-lost")
     }
 
-    fn uncertain_error(&self, heartbeat: &Heartbeat) -> Error {
+    fn uncertain_error(&self, heartbeat: &ServerHeartbeat) -> Error {
         let (pipeline, server, until) = (
             &self.watched.pipeline,
             name(heartbeat),
@@ -341,7 +341,7 @@ impl ClusterGuard {
 }
 
 /// Returns the name of a server, for messages.
-fn name(heartbeat: &Heartbeat) -> String {
+fn name(heartbeat: &ServerHeartbeat) -> String {
     let short = |text: &str| text.chars().take(64).collect::<String>();
     match heartbeat.host.as_str() {
         "" => short(&heartbeat.server),
@@ -349,20 +349,20 @@ fn name(heartbeat: &Heartbeat) -> String {
     }
 }
 
-impl Guard for ClusterGuard {
+impl LiveClusterGuard for ClusterGuard {
     /// The error is transient if the guard needs the source's heartbeats to decide, and the source does not answer.
-    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> Fut<'a, ()> {
+    fn before_claim<'a>(&'a self, record: Option<&'a PipelineRecord>) -> BoxedFuture<'a, ()> {
         self.recall(record);
         self.range.lock().take();
         self.check()
     }
 
-    fn after_claim(&self) -> Fut<'_, ()> {
+    fn after_claim(&self) -> BoxedFuture<'_, ()> {
         // An auth server needs far longer to start than a claim takes.
         Box::pin(async { Ok(()) })
     }
 
-    fn check(&self) -> Fut<'_, ()> {
+    fn check(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             // A failed check forgets the range, because the table may be a new one when the destination answers again.
             let range = std::mem::take(&mut *self.range.lock());
@@ -373,13 +373,13 @@ impl Guard for ClusterGuard {
     }
 
     /// Records the heartbeats in a batch from the source.
-    fn note(&self, batch: &Batch) {
+    fn note(&self, batch: &ChangeBatch) {
         let Some(codec) = &self.source_codec else {
             return;
         };
         for row in batch
             .rows()
-            .filter(|row| row.op == Op::Put && row.key.starts_with(AUTH_SERVERS))
+            .filter(|row| row.op == ChangeOp::Put && row.key.starts_with(AUTH_SERVERS))
         {
             // Ignore a row that cannot be read: the lane that writes it reports the error.
             if let Ok(Some(heartbeat)) = codec.item(row).map(|item| heartbeat(row.key, &item)) {
@@ -424,7 +424,10 @@ impl Guard for ClusterGuard {
 }
 
 /// Reads the heartbeats in a store. `range` caches the store's key range between calls.
-async fn read(items: Option<&ClusterStore>, range: &OnceLock<Range>) -> Result<Vec<Heartbeat>> {
+async fn read(
+    items: Option<&ClusterStore>,
+    range: &OnceLock<ScanRange>,
+) -> Result<Vec<ServerHeartbeat>> {
     let Some(ClusterStore { store, codec }) = items else {
         return Ok(Vec::new());
     };
@@ -438,7 +441,8 @@ async fn read(items: Option<&ClusterStore>, range: &OnceLock<Range>) -> Result<V
     };
     let mut heartbeats = Vec::new();
     // In a key-value layout, a position in a range is a key.
-    let mut pages = Pages::starting_after(&**store, range, PAGE_BYTES, Position::at(AUTH_SERVERS));
+    let mut pages =
+        PageReader::starting_after(&**store, range, PAGE_BYTES, Position::at(AUTH_SERVERS));
     while let Some(page) = pages.next().await? {
         for row in page.rows() {
             if !row.key.starts_with(AUTH_SERVERS) {
@@ -454,9 +458,9 @@ async fn read(items: Option<&ClusterStore>, range: &OnceLock<Range>) -> Result<V
 mod tests {
     use super::*;
 
-    fn heartbeats(all: &[(&str, Micros)]) -> Vec<Heartbeat> {
+    fn heartbeats(all: &[(&str, UnixMicros)]) -> Vec<ServerHeartbeat> {
         all.iter()
-            .map(|(server, until)| Heartbeat {
+            .map(|(server, until)| ServerHeartbeat {
                 server: (*server).into(),
                 host: String::new(),
                 until: *until,
@@ -464,7 +468,7 @@ mod tests {
             .collect()
     }
 
-    fn known(all: &[(&str, Micros)]) -> Heartbeats {
+    fn known(all: &[(&str, UnixMicros)]) -> HeartbeatExpiries {
         all.iter()
             .map(|(server, until)| ((*server).into(), *until))
             .collect()
@@ -472,13 +476,13 @@ mod tests {
 
     #[test]
     fn heartbeats_unknown_to_the_source_mean_a_live_destination() {
-        const NOW: Micros = 100;
-        type Heartbeats = &'static [(&'static str, Micros)];
+        const NOW: UnixMicros = 100;
+        type HeartbeatExpiries = &'static [(&'static str, UnixMicros)];
         type Case = (
             &'static str,
-            Heartbeats,
-            Option<Heartbeats>,
-            Heartbeats,
+            HeartbeatExpiries,
+            Option<HeartbeatExpiries>,
+            HeartbeatExpiries,
             Option<&'static str>,
         );
         let cases: [Case; 11] = [

@@ -1,11 +1,11 @@
 //! Converts rows between two backends.
 //!
 //! A row's *body* holds everything but its key, as bytes. If source and sink have the same backend, bodies are copied
-//! unchanged. Otherwise a body is first converted to an `Item`, the form that all backends share.
+//! unchanged. Otherwise a body is first converted to a `BackendItem`, the form that all backends share.
 //!
 //! How a row of the source is compared with a row of the sink:
 //! - *Expiry* is compared in the coarser unit of the two sides. An expiry time is rounded up to that unit, never
-//!   dropped. Times from etcd's leases are inexact, so they may differ by some seconds (`Codec::slack`).
+//!   dropped. Times from etcd's leases are inexact, so they may differ by some seconds (`ItemCodec::slack`).
 //! - *Revisions* are compared if the sink can hold the source's revision unchanged. Two blank revisions are equal,
 //!   however each backend writes them.
 //! - An expired item counts as absent on either side: driftless never writes it, and deletes the sink's copy. An item
@@ -13,13 +13,15 @@
 //!   also cannot hold an item with an empty value, because Teleport could not read it there.
 //!
 //! Filters run before the conversion. They leave out, rename or mask rows. To look into a backend's bodies, they use
-//! [`driftless_core::convert::Bodies`]. Pure: the caller passes the time.
+//! [`driftless_core::convert::ItemBodyEditor`]. Pure: the caller passes the time.
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Codec, Converter, LeftOut, Verdict, same_item};
+use driftless_core::convert::{
+    ConversionResult, ItemCodec, RowConverter, UnstorableReason, same_item,
+};
 use driftless_core::error::Result;
-use driftless_core::model::{Micros, Row};
+use driftless_core::model::{RowChange, UnixMicros};
 
 /// LIMIT: if source and sink have the same backend, driftless assumes that the sink accepts a body of up to this many
 /// bytes, and skips the size check.
@@ -33,15 +35,15 @@ const FAR_FUTURE: i128 = 7_000_000_000_000_000_000;
 pub(crate) const NIL: &[u8] = b"00000000-0000-0000-0000-000000000000";
 
 /// Converts Teleport's items between the encodings of two backends.
-pub struct Items {
-    source: Arc<dyn Codec>,
-    sink: Arc<dyn Codec>,
+pub struct ItemConverter {
+    source: Arc<dyn ItemCodec>,
+    sink: Arc<dyn ItemCodec>,
     same_backend: bool,
 }
 
-impl Items {
+impl ItemConverter {
     /// Creates the converter. If both codecs are of the `same_backend`, it copies bodies unchanged.
-    pub fn new(source: Arc<dyn Codec>, sink: Arc<dyn Codec>, same_backend: bool) -> Self {
+    pub fn new(source: Arc<dyn ItemCodec>, sink: Arc<dyn ItemCodec>, same_backend: bool) -> Self {
         Self {
             source,
             sink,
@@ -50,30 +52,37 @@ impl Items {
     }
 }
 
-impl Converter for Items {
-    fn translate(&self, row: Row<'_>, now: Micros, out: &mut Vec<u8>) -> Result<Verdict> {
+impl RowConverter for ItemConverter {
+    fn translate(
+        &self,
+        row: RowChange<'_>,
+        now: UnixMicros,
+        out: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
         if self.same_backend {
             if self.source.expired(row, now)? {
-                return Ok(Verdict::Delete);
+                return Ok(ConversionResult::Delete);
             }
-            return Ok(self.left_out(row)?.map_or(Verdict::AsIs, Verdict::LeaveOut));
+            return Ok(self
+                .left_out(row)?
+                .map_or(ConversionResult::AsIs, ConversionResult::LeaveOut));
         }
         let item = self.source.item(row)?;
         if item.expired(now) {
-            return Ok(Verdict::Delete);
+            return Ok(ConversionResult::Delete);
         }
         if let Some(why) = self.sink.left_out(row.key, &item)? {
-            return Ok(Verdict::LeaveOut(why));
+            return Ok(ConversionResult::LeaveOut(why));
         }
         self.sink.encode(row, &item, now, out)?;
-        Ok(Verdict::Body)
+        Ok(ConversionResult::Body)
     }
 
-    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {
         self.source.fill(older, patch, out)
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         if self.same_backend {
             return self.source.same(source, sink);
         }
@@ -101,7 +110,7 @@ impl Converter for Items {
         ))
     }
 
-    fn expires_early(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn expires_early(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         // Only an exact source shows that, and only an inexact sink hides it.
         if self.source.slack() > 0 || self.sink.slack() == 0 {
             return Ok(false);
@@ -112,14 +121,14 @@ impl Converter for Items {
         Ok(found < FAR_FUTURE && Some(found) < self.source.item(source)?.expires)
     }
 
-    fn expired(&self, row: Row<'_>, from_sink: bool, now: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, from_sink: bool, now: UnixMicros) -> Result<bool> {
         if from_sink {
             return self.sink.expired(row, now);
         }
         Ok(self.source.expired(row, now)? || self.left_out(row)?.is_some())
     }
 
-    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
+    fn left_out(&self, row: RowChange<'_>) -> Result<Option<UnstorableReason>> {
         if !self.sink.may_leave_out(row) || (self.same_backend && row.body.len() <= SMALL_BODY) {
             return Ok(None);
         }

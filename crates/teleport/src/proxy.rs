@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::tls::Verifier;
+use driftless_core::tls::CertificateVerifier;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -18,7 +18,7 @@ use x509_cert::der::oid::db::rfc4519::{CN, O};
 pub async fn auth_server_behind(host: &str, port: u16, cluster: &str) -> Option<String> {
     let name = format!("{}.teleport.cluster.local", hex::encode(cluster));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let verifier = Arc::new(Verifier::unchecked(&provider));
+    let verifier = Arc::new(CertificateVerifier::unchecked(&provider));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .ok()?

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use driftless_core::convert::Bodies;
+use driftless_core::convert::ItemBodyEditor;
 use driftless_core::convert::columns::text;
-use driftless_core::model::{Item, Row, key_digest, shown};
+use driftless_core::model::{BackendItem, RowChange, key_digest, shown};
 use serde_json::Value;
 
-use crate::catalog::{KINDS, Secret, resource_at};
+use crate::catalog::{KINDS, SecretContent, resource_at};
 use crate::filter::classes;
 use crate::vital::resource;
 
@@ -40,7 +40,7 @@ pub fn is_presence_kind(name: &str) -> bool {
 pub fn name(key: &[u8], with_secrets: bool) -> String {
     match resource_at(key).map(|found| (found.kind_name, found.name, found.kind.secret)) {
         Some((kind, None, _)) => kind.to_owned(),
-        Some((kind, _, Secret::NameAndValue)) if !with_secrets => {
+        Some((kind, _, SecretContent::NameAndValue)) if !with_secrets => {
             format!("{kind}/#{}", key_digest(key))
         }
         Some((kind, Some(name), _)) => format!("{kind}/{name}"),
@@ -56,7 +56,7 @@ pub fn name(key: &[u8], with_secrets: bool) -> String {
 }
 
 /// Returns whether `row` has the key of a resource, but a value that is no JSON object, as after an encryption.
-pub(crate) fn is_garbled(row: Row<'_>, bodies: &dyn Bodies) -> bool {
+pub(crate) fn is_garbled(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> bool {
     let is_object = |value: &[u8]| matches!(value.trim_ascii(), [b'{', .., b'}']);
     !bodies
         .value(row)
@@ -66,7 +66,7 @@ pub(crate) fn is_garbled(row: Row<'_>, bodies: &dyn Bodies) -> bool {
 
 /// Returns whether the value under `key` is known to hold no credential.
 pub fn is_public(key: &[u8]) -> bool {
-    resource_at(key).is_some_and(|found| found.kind.secret == Secret::Nothing)
+    resource_at(key).is_some_and(|found| found.kind.secret == SecretContent::Nothing)
 }
 
 /// The fields that Teleport changes by itself while a resource or a second factor is in use, each with the JSON pointer
@@ -82,7 +82,7 @@ pub(crate) const BOOKKEEPING: [(&str, &str); 7] = [
 ];
 
 /// Whether two items differ only in their [`BOOKKEEPING`], or in when they expire.
-pub(crate) fn is_equivalent(one: &Item, other: &Item) -> bool {
+pub(crate) fn is_equivalent(one: &BackendItem, other: &BackendItem) -> bool {
     if one.expires.is_some() != other.expires.is_some() {
         return false;
     }
@@ -102,7 +102,7 @@ pub(crate) fn is_equivalent(one: &Item, other: &Item) -> bool {
 
 /// Who creates and removes a resource.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Author {
+pub(crate) enum ResourceAuthor {
     /// Also through Terraform or the Kubernetes operator. Preset roles belong here, because people edit them.
     Person,
     /// It is the user or the role that Teleport keeps for a bot.
@@ -114,7 +114,7 @@ pub(crate) enum Author {
     System,
 }
 
-impl Author {
+impl ResourceAuthor {
     /// Reads the labels of Teleport's `api/types/constants.go`. Returns `None` for anything but a JSON object.
     pub(crate) fn of(resource: &Value) -> Option<Self> {
         resource.as_object()?;

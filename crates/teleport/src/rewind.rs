@@ -6,21 +6,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::convert::Codec;
-use driftless_core::error::Objection;
-use driftless_core::model::{Item, Micros, Op, Row};
+use driftless_core::convert::ItemCodec;
+use driftless_core::error::CommandObjection;
+use driftless_core::model::{BackendItem, ChangeOp, RowChange, UnixMicros};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::authority::{Authority, trusted_keys};
-use crate::catalog::{Access, part_of_user, resource_at, user_key};
+use crate::authority::{CertAuthority, trusted_keys};
+use crate::catalog::{AccessEffect, part_of_user, resource_at, user_key};
 use crate::freeze::WritingRole;
 use crate::resource::name;
 use crate::vital::{self, NAME, authority_type, private_keys, resource};
 
 /// Which version of some items a cluster gets when it goes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub enum VersionChoice {
     /// That of the chosen time.
     Earlier,
     /// The newest one.
@@ -31,9 +31,9 @@ pub enum Choice {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RewindChoices {
     /// Needed if the keys of an authority have changed since.
-    pub ca_keys: Option<Choice>,
+    pub ca_keys: Option<VersionChoice>,
     /// Needed if the newer locks shut out every administrator. Otherwise they are kept by default.
-    pub locks: Option<Choice>,
+    pub locks: Option<VersionChoice>,
     /// Keep nothing from later, as a downgrade needs.
     pub exact: bool,
 }
@@ -41,7 +41,7 @@ pub struct RewindChoices {
 /// What an operator must know after a rewind. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Consequences {
+pub struct RewindConsequences {
     /// What grants access, was removed later, and exists again. A token's name may be its secret, and is hidden.
     pub revived: Vec<String>,
     /// The locks and revocations that were made or changed later, and are kept.
@@ -60,18 +60,18 @@ pub struct Consequences {
 
 /// The result of a review.
 #[derive(Default)]
-pub struct Review {
+pub struct RewindReview {
     /// What the choices come to.
-    pub consequences: Consequences,
+    pub consequences: RewindConsequences,
     /// The later items to write over the earlier state, by their keys.
-    pub kept: BTreeMap<Vec<u8>, Item>,
+    pub kept: BTreeMap<Vec<u8>, BackendItem>,
     /// The choices that the operator has yet to make.
-    pub questions: Vec<Objection>,
+    pub questions: Vec<CommandObjection>,
 }
 
 /// Compares an earlier state with what came after it. Pass all rows of that state first.
 #[derive(Default)]
-pub struct Rewind {
+pub struct RewindComparison {
     /// The earlier items that grant access, each with whether the last later row says that it exists.
     credentials: BTreeMap<Vec<u8>, bool>,
     /// The earlier values of the items whose changes matter.
@@ -81,7 +81,7 @@ pub struct Rewind {
     /// The earlier roles that may remove locks.
     admin_roles: BTreeSet<String>,
     /// The later items that may be kept.
-    candidates: BTreeMap<Vec<u8>, Item>,
+    candidates: BTreeMap<Vec<u8>, BackendItem>,
     bots: BTreeSet<String>,
     /// Whether the backend was reinstalled since.
     is_other_cluster: bool,
@@ -89,7 +89,7 @@ pub struct Rewind {
     later_version: Option<String>,
 }
 
-impl Rewind {
+impl RewindComparison {
     /// Whether a review needs the item under `key`.
     pub fn concerns(key: &[u8]) -> bool {
         vital::is_watched(key)
@@ -102,7 +102,7 @@ impl Rewind {
     }
 
     /// Notes a row of the earlier state.
-    pub fn earlier(&mut self, row: Row<'_>, codec: &dyn Codec, now: Micros) {
+    pub fn earlier(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, now: UnixMicros) {
         if !Self::concerns(row.key) {
             return;
         }
@@ -122,7 +122,8 @@ impl Rewind {
             _ => {}
         }
 
-        let grants = access(row.key) == Some(Access::Grants) || factor_owner(row.key).is_some();
+        let grants =
+            access(row.key) == Some(AccessEffect::Grants) || factor_owner(row.key).is_some();
         if grants && !matches!(codec.expired(row, now), Ok(true)) {
             self.credentials.insert(row.key.to_vec(), false);
         }
@@ -140,18 +141,21 @@ impl Rewind {
 
     /// Notes a later change, or a row of a later state. A lock that was deleted again is kept too, because the damage
     /// may have deleted it.
-    pub fn later(&mut self, row: Row<'_>, codec: &dyn Codec, now: Micros) {
-        if row.op == Op::Clear {
+    pub fn later(&mut self, row: RowChange<'_>, codec: &dyn ItemCodec, now: UnixMicros) {
+        if row.op == ChangeOp::Clear {
             return self.begin_later_state();
         }
         if !Self::concerns(row.key) {
             return;
         }
         if let Some(exists) = self.credentials.get_mut(row.key) {
-            *exists = row.op != Op::Delete;
+            *exists = row.op != ChangeOp::Delete;
         }
 
-        let Some(item) = (row.op == Op::Put).then(|| codec.item(row).ok()).flatten() else {
+        let Some(item) = (row.op == ChangeOp::Put)
+            .then(|| codec.item(row).ok())
+            .flatten()
+        else {
             return;
         };
         self.later_version = version(row.key, &item.value).or(self.later_version.take());
@@ -177,14 +181,17 @@ impl Rewind {
 
         // Damage may have overwritten it, or renamed it.
         if let Some(found) = resource_at(row.key)
-            && matches!(found.kind.access, Some(Access::Revokes | Access::Decrypts))
+            && matches!(
+                found.kind.access,
+                Some(AccessEffect::Revokes | AccessEffect::Decrypts)
+            )
             && resource(&item.value)["kind"] == found.kind_name
         {
             self.candidates.insert(row.key.to_vec(), item);
         }
     }
 
-    fn note_vital(&mut self, key: &[u8], item: Item) {
+    fn note_vital(&mut self, key: &[u8], item: BackendItem) {
         let earlier = self.earlier_resource(key);
         let later = resource(&item.value);
         let is_lost = vital::loss_of_identity(key, &earlier, &later).is_some();
@@ -193,7 +200,7 @@ impl Rewind {
             return;
         }
 
-        let authority = |resource: &Value| Authority::new("", "", resource);
+        let authority = |resource: &Value| CertAuthority::new("", "", resource);
         let is_own = [&earlier, &later]
             .iter()
             .all(|one| !authority(one).locations.is_empty());
@@ -225,13 +232,13 @@ impl Rewind {
     }
 
     /// Returns what the rows have shown, and what becomes of the later items.
-    pub fn decide(mut self, choices: RewindChoices) -> Review {
+    pub fn decide(mut self, choices: RewindChoices) -> RewindReview {
         if self.is_other_cluster {
             self.candidates
                 .retain(|key, _| authority_type(key).is_none());
         }
 
-        let mut review = Review::default();
+        let mut review = RewindReview::default();
         if !choices.exact {
             review.questions.extend(
                 self.question_of_keys()
@@ -245,12 +252,15 @@ impl Rewind {
         let found = &mut review.consequences;
         for (key, item) in &self.candidates {
             let (is_wanted, list) = match access(key) {
-                Some(Access::Revokes) => (
-                    choices.locks != Some(Choice::Earlier) || !key.starts_with(b"/locks/"),
+                Some(AccessEffect::Revokes) => (
+                    choices.locks != Some(VersionChoice::Earlier) || !key.starts_with(b"/locks/"),
                     &mut found.kept_locks,
                 ),
                 Some(_) => (self.keeps_private_keys(key), &mut found.kept_keys),
-                None => (choices.ca_keys == Some(Choice::Later), &mut found.kept_keys),
+                None => (
+                    choices.ca_keys == Some(VersionChoice::Later),
+                    &mut found.kept_keys,
+                ),
             };
             if is_wanted && !choices.exact {
                 list.push(name(key, false));
@@ -277,7 +287,7 @@ impl Rewind {
         review
     }
 
-    fn question_of_keys(&self) -> Option<Objection> {
+    fn question_of_keys(&self) -> Option<CommandObjection> {
         let mut changes = Vec::new();
         for (key, item) in &self.candidates {
             let Some(kind) = authority_type(key) else {
@@ -291,7 +301,7 @@ impl Rewind {
         }
 
         (!changes.is_empty()).then(|| {
-            Objection::new(changes.join(", and "))
+            CommandObjection::new(changes.join(", and "))
                 .with_remedy(
                     "If you did that, agents trust the later keys: add",
                     "--ca-keys later",
@@ -300,7 +310,7 @@ impl Rewind {
         })
     }
 
-    fn question_of_locks(&self) -> Option<Objection> {
+    fn question_of_locks(&self) -> Option<CommandObjection> {
         let targets: Vec<_> = self
             .candidates
             .values()
@@ -318,7 +328,7 @@ impl Rewind {
             .filter(|(_, roles)| roles.iter().any(|role| self.admin_roles.contains(role)))
             .peekable();
         (admins.peek().is_some() && admins.all(|(user, roles)| is_locked(user, roles))).then(|| {
-            Objection::new(
+            CommandObjection::new(
                 "the newer locks shut out every administrator; `tctl` on an auth server can still remove them",
             )
             .with_remedy("To keep them, add", "--locks later")
@@ -349,7 +359,7 @@ fn version(key: &[u8], value: &[u8]) -> Option<String> {
         .find_map(|field| resource["spec"][field].as_str().map(str::to_owned))
 }
 
-fn access(key: &[u8]) -> Option<Access> {
+fn access(key: &[u8]) -> Option<AccessEffect> {
     resource_at(key)?.kind.access
 }
 
@@ -383,20 +393,20 @@ mod tests {
     #[test]
     fn a_later_key_of_recordings_never_costs_an_earlier_one() {
         let active = b"/recording_encryption/recording-encryption".to_vec();
-        let item = |key: &str| Item {
+        let item = |key: &str| BackendItem {
             value: format!(r#"{{"spec":{{"pairs":[{{"privateKey":"{key}"}}]}}}}"#).into_bytes(),
-            ..Item::default()
+            ..BackendItem::default()
         };
 
         for (rotated, is_kept) in [("old", true), ("other", false)] {
-            let rewind = Rewind {
+            let rewind = RewindComparison {
                 values: [(active.clone(), item("old").value)].into(),
                 candidates: [
                     (active.clone(), item("new")),
                     (b"/recording_encryption_rotated/f".to_vec(), item(rotated)),
                 ]
                 .into(),
-                ..Rewind::default()
+                ..RewindComparison::default()
             };
             let review = rewind.decide(RewindChoices::default());
             assert_eq!(review.kept.contains_key(&active), is_kept);

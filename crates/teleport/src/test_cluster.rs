@@ -5,22 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::convert::Bodies;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Op, Row};
+use driftless_core::convert::ItemBodyEditor;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeOp, RowChange};
 use driftless_core::pages::{any_row, each_row};
 
-use crate::authority::{Authority, Keys};
+use crate::authority::{CertAuthority, PrivateKeyStorage};
 use crate::catalog::resource_at;
 use crate::filter::fields::MissingFields;
-use crate::filter::rules::Rules;
-use crate::filter::{Filter, Verdict};
+use crate::filter::rules::FilterRules;
+use crate::filter::{FilterDecision, ItemFilter};
 use crate::guard::ClusterStore;
 use crate::{resource, vital};
 
 /// What is known so far. Takes the destination's rows first, and then those of the history.
-pub struct Comparison {
-    filter: Filter,
+pub struct TestClusterComparison {
+    filter: ItemFilter,
     fields: MissingFields,
     of_destination: BTreeSet<String>,
     of_history: BTreeSet<String>,
@@ -28,15 +28,15 @@ pub struct Comparison {
     extra: BTreeMap<Vec<u8>, bool>,
 }
 
-impl Comparison {
+impl TestClusterComparison {
     /// Begins a comparison through the filter `rules`.
     ///
     /// # Errors
     /// Config, if the rules contradict each other.
-    pub fn new(rules: &Rules) -> Result<Self> {
+    pub fn new(rules: &FilterRules) -> Result<Self> {
         let (of_destination, of_history, extra) = Default::default();
         Ok(Self {
-            filter: Filter::new(rules)?,
+            filter: ItemFilter::new(rules)?,
             fields: MissingFields::new(rules),
             of_destination,
             of_history,
@@ -45,20 +45,20 @@ impl Comparison {
     }
 
     /// Notes a row of the destination.
-    pub fn destination(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+    pub fn destination(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) {
         self.of_destination.extend(identities(row, bodies));
         self.extra.insert(row.key.to_vec(), false);
     }
 
     /// Notes a row of the snapshot that will be restored.
-    pub fn snapshot(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+    pub fn snapshot(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) {
         if let Some(key) = self.history(row, bodies) {
             self.extra.remove(&key);
         }
     }
 
     /// Notes a change from any time of the history.
-    pub fn change(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+    pub fn change(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) {
         if let Some(is_named) = self
             .history(row, bodies)
             .and_then(|key| self.extra.get_mut(&key))
@@ -68,9 +68,9 @@ impl Comparison {
     }
 
     /// Returns the row's key at the destination, unless it is left out.
-    fn history(&mut self, row: Row<'_>, bodies: &dyn Bodies) -> Option<Vec<u8>> {
+    fn history(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> Option<Vec<u8>> {
         self.of_history.extend(identities(row, bodies));
-        if self.filter.verdict(row.key) != Verdict::Take {
+        if self.filter.verdict(row.key) != FilterDecision::Take {
             return None;
         }
         self.fields.note(row, bodies);
@@ -136,21 +136,21 @@ impl TestClusterCheck {
         .await?;
 
         let ClusterStore { store, codec } = &self.source;
-        let is_shared = |row: Row<'_>| {
+        let is_shared = |row: RowChange<'_>| {
             Ok(identities(row, &**codec)
                 .iter()
                 .any(|one| own.contains(one)))
         };
         if !own.is_empty() && any_row(&**store, is_shared).await? {
             return Err(Error::new(
-                Fault::Live,
+                ErrorKind::Live,
                 "it is no test cluster, because it has the id or an authority of the source; choose another `dst`",
             ));
         }
 
         match authored.filter(|_| !self.may_be_in_use) {
             Some(name) => Err(Error::new(
-                Fault::Live,
+                ErrorKind::Live,
                 format!(
                     "it is no fresh cluster, because it has {name}; if it is a test cluster, set `force: true`"
                 ),
@@ -161,7 +161,7 @@ impl TestClusterCheck {
 }
 
 /// Whether `row` grants access, and is neither a tester's account nor something that Teleport has at its first start.
-fn shows_use(row: Row<'_>, bodies: &dyn Bodies) -> bool {
+fn shows_use(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> bool {
     /// The preset roles from before they got a label.
     const OLD_PRESETS: [&str; 6] = [
         "access",
@@ -183,16 +183,16 @@ fn shows_use(row: Row<'_>, bodies: &dyn Bodies) -> bool {
 }
 
 /// Returns the cluster's id, or the pins of one of its own authorities, if `row` has them.
-fn identities(row: Row<'_>, bodies: &dyn Bodies) -> Vec<String> {
-    if row.op != Op::Put || !vital::is_watched(row.key) {
+fn identities(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> Vec<String> {
+    if row.op != ChangeOp::Put || !vital::is_watched(row.key) {
         return Vec::new();
     }
     let resource = vital::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
     if row.key == vital::NAME {
         return Vec::from_iter(resource["spec"]["cluster_id"].as_str().map(str::to_owned));
     }
-    let authority = Authority::new("", "", &resource);
-    if authority.keys == Keys::Missing {
+    let authority = CertAuthority::new("", "", &resource);
+    if authority.keys == PrivateKeyStorage::Missing {
         Vec::new()
     } else {
         authority.pins

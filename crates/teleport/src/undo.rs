@@ -7,19 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use driftless_core::model::{Item, Micros};
+use driftless_core::model::{BackendItem, UnixMicros};
 use serde_json::{Map, Value};
 
 use crate::catalog::{
-    KINDS, ResourceKey, Stage, USERS, is_derived, part_of_user, resource_at, user_key,
+    CreationOrder, KINDS, ResourceKey, USERS, is_derived, part_of_user, resource_at, user_key,
 };
-use crate::filter::classes::{self, Class};
+use crate::filter::classes::{self, ItemClass};
 use crate::freeze::shell_word;
-use crate::resource::{Author, BOOKKEEPING, is_equivalent, is_public, name};
+use crate::resource::{BOOKKEEPING, ResourceAuthor, is_equivalent, is_public, name};
 use crate::vital::resource;
 
 /// The items of a cluster at one moment, by their keys.
-pub type ClusterItems = BTreeMap<Vec<u8>, Item>;
+pub type ClusterItems = BTreeMap<Vec<u8>, BackendItem>;
 
 /// A resource as `tctl create -f` takes it.
 pub struct ResourceDocument {
@@ -29,7 +29,7 @@ pub struct ResourceDocument {
     pub value: Value,
     /// Whether its kind may hold secrets.
     pub is_secret: bool,
-    stage: Stage,
+    stage: CreationOrder,
 }
 
 /// What brings back an item that `tctl create` does not take.
@@ -59,7 +59,7 @@ pub struct UndoPlan {
 pub fn concerns(key: &[u8]) -> bool {
     key != b"/cluster_configuration/audit"
         && !is_derived(key)
-        && classes::of(key).is_none_or(|known| known.class != Class::Requests)
+        && classes::of(key).is_none_or(|known| known.class != ItemClass::Requests)
 }
 
 /// Whether the item under `key` can be the [`parent`] of others.
@@ -81,14 +81,14 @@ pub fn parent(key: &[u8]) -> Option<String> {
 }
 
 /// Whether someone would miss `item`. Of those that expire, most are heartbeats, or the traces of a login.
-fn is_worth_undoing(key: &[u8], item: &Item, now: Micros) -> bool {
+fn is_worth_undoing(key: &[u8], item: &BackendItem, now: UnixMicros) -> bool {
     let is_authored = || {
         resource_at(key).is_some_and(|found| {
             !classes::is_presence(key)
                 && found.kind_name != "user_token"
                 && matches!(
-                    Author::of(&resource(&item.value)),
-                    Some(Author::Person | Author::Bot)
+                    ResourceAuthor::of(&resource(&item.value)),
+                    Some(ResourceAuthor::Person | ResourceAuthor::Bot)
                 )
         })
     };
@@ -100,7 +100,7 @@ impl UndoPlan {
     pub fn new(
         earlier: &ClusterItems,
         later: &ClusterItems,
-        now: Micros,
+        now: UnixMicros,
         with_secrets: bool,
     ) -> Self {
         let mut changed = BTreeSet::new();
@@ -158,11 +158,11 @@ impl UndoPlan {
         let name = name(key, false);
         let origin = value["metadata"]["labels"]["teleport.dev/origin"].as_str();
 
-        let remedy = match (resource_at(key), Author::of(&value)) {
+        let remedy = match (resource_at(key), ResourceAuthor::of(&value)) {
             (None, _) | (_, None) => UndoRemedy::Restore,
             // Teleport refuses these from anyone else.
             _ if matches!(origin, Some("okta" | "config-file")) => UndoRemedy::Owner,
-            (_, Some(Author::Discovery | Author::System)) => UndoRemedy::Owner,
+            (_, Some(ResourceAuthor::Discovery | ResourceAuthor::System)) => UndoRemedy::Owner,
             (Some(found), _) => match found.kind.stage {
                 Some(stage) => {
                     let is_secret = !is_public(key);
@@ -186,7 +186,7 @@ fn is_credential(part: &str) -> bool {
 }
 
 /// Returns the `earlier` resource with the counters of the `later` one. Teleport locks a bot whose counter goes back.
-fn with_bookkeeping_of(earlier: &Item, later: Option<&Item>) -> Value {
+fn with_bookkeeping_of(earlier: &BackendItem, later: Option<&BackendItem>) -> Value {
     let mut value = resource(&earlier.value);
     let later = later.map(|item| resource(&item.value)).unwrap_or_default();
     for (pointer, field) in BOOKKEEPING {

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::convert::Bodies;
-use driftless_core::model::{Op, Row};
+use driftless_core::convert::ItemBodyEditor;
+use driftless_core::model::{ChangeOp, RowChange};
 use serde_json::Value;
 
-use crate::authority::{self, Authority};
+use crate::authority::{self, CertAuthority};
 use crate::catalog::resource_if;
 
 /// The key of the cluster's name and identity, which Teleport writes at its first start.
@@ -81,7 +81,10 @@ pub(crate) fn loss_of_identity(key: &[u8], old: &Value, new: &Value) -> Option<S
             .then(|| what.to_owned());
     }
     let kind = authority_type(key).filter(|_| !authority::keys(old).is_empty())?;
-    let (earlier, later) = (Authority::new(kind, "", old), Authority::new(kind, "", new));
+    let (earlier, later) = (
+        CertAuthority::new(kind, "", old),
+        CertAuthority::new(kind, "", new),
+    );
     let is_rotation = later.has_rotated_since(&earlier);
     let is_same = |one: &Value, other: &Value| {
         ["cert", "key", "public_key", "private_key"]
@@ -147,16 +150,18 @@ pub(crate) fn private_keys(resource: &Value) -> BTreeSet<String> {
 
 /// A cluster's vital items at one moment, with their private keys.
 #[derive(Clone, Default, PartialEq)]
-pub struct Vitals(pub(crate) BTreeMap<String, Value>);
+pub struct VitalItemSet(pub(crate) BTreeMap<String, Value>);
 
-impl Vitals {
+impl VitalItemSet {
     /// Applies a change. Ignores those of other items.
-    pub fn apply(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+    pub fn apply(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) {
         let key = || String::from_utf8_lossy(row.key).into_owned();
         match row.op {
-            Op::Clear => self.0.clear(),
+            ChangeOp::Clear => self.0.clear(),
             _ if !is_vital(row.key) => {}
-            Op::Put | Op::Patch if matches!(bodies.expires(row), Ok(None | Some(false))) => {
+            ChangeOp::Put | ChangeOp::Patch
+                if matches!(bodies.expires(row), Ok(None | Some(false))) =>
+            {
                 self.0.extend(
                     bodies
                         .value(row)

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::boto::{Dynamo, bytes, is_local, server, simulated};
+use crate::boto::{DynamoServer, bytes, is_local, server, simulated};
 use crate::scale::pick;
 
 /// Creates Teleport's table of audit events, with its index.
@@ -72,7 +72,7 @@ pub fn put(table: &str, items: &[Value]) {
 }
 
 /// Puts items into a table of a server.
-pub fn put_at(server: &Dynamo, table: &str, items: &[Value]) {
+pub fn put_at(server: &DynamoServer, table: &str, items: &[Value]) {
     for part in items.chunks(25) {
         let requests: Vec<_> = part
             .iter()
@@ -86,7 +86,7 @@ pub fn put_at(server: &Dynamo, table: &str, items: &[Value]) {
 
 /// All items of a table in a canonical form: items and sets are sorted, numbers are normalized. DynamoDB Local returns
 /// numbers within maps and lists as they were written, and the service does not document its format.
-pub fn sorted_at(server: &Dynamo, table: &str) -> Vec<String> {
+pub fn sorted_at(server: &DynamoServer, table: &str) -> Vec<String> {
     fn plain(value: &mut Value) {
         match value {
             Value::Object(all) => {
@@ -115,7 +115,7 @@ pub fn sorted_at(server: &Dynamo, table: &str) -> Vec<String> {
     all
 }
 
-pub fn servers() -> Vec<(&'static str, &'static Dynamo)> {
+pub fn servers() -> Vec<(&'static str, &'static DynamoServer)> {
     let local = is_local().then(|| ("DynamoDB Local", server()));
     local
         .into_iter()
@@ -147,7 +147,7 @@ pub fn keys(kind: &str, longest: usize) -> Vec<Value> {
 }
 
 /// Creates a table with these key types, an index of each sort, and non-default settings.
-pub fn table(server: &Dynamo, table: &str, hash: &str, range: &str) {
+pub fn table(server: &DynamoServer, table: &str, hash: &str, range: &str) {
     let definition = |name: &str, kind: &str| json!({"AttributeName": name, "AttributeType": kind});
     let element = |name: &str, role: &str| json!({"AttributeName": name, "KeyType": role});
     let units = json!({"ReadCapacityUnits": 7, "WriteCapacityUnits": 9});

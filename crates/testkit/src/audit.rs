@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::boto::{self, Dynamo};
+use crate::boto::{self, DynamoServer};
 use crate::pg;
 use crate::teleport::{PgDb, uuid};
 
@@ -133,27 +133,27 @@ pub fn item(event: &Value) -> Value {
 
 /// The backend of an audit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum AuditBackend {
     Dynamodb,
     Postgresql,
     Files,
 }
 
 /// An audit log.
-pub enum Log {
-    Dynamodb(&'static Dynamo),
+pub enum TestAuditLog {
+    Dynamodb(&'static DynamoServer),
     Postgresql(PgDb),
     /// With the `data_dir`.
     Files(tempfile::TempDir),
 }
 
-impl Log {
+impl TestAuditLog {
     /// Names a log whose table or database does not exist.
-    pub fn absent(kind: Kind) -> Self {
+    pub fn absent(kind: AuditBackend) -> Self {
         match kind {
-            Kind::Files => Self::Files(tempfile::tempdir().unwrap()),
-            Kind::Dynamodb => Self::Dynamodb(simulated()),
-            Kind::Postgresql => Self::Postgresql(PgDb {
+            AuditBackend::Files => Self::Files(tempfile::tempdir().unwrap()),
+            AuditBackend::Dynamodb => Self::Dynamodb(simulated()),
+            AuditBackend::Postgresql => Self::Postgresql(PgDb {
                 server: pg::secondary(),
                 name: boto::name("audit_copy").replace('.', "_"),
             }),
@@ -161,13 +161,13 @@ impl Log {
     }
 
     /// Creates an empty log as Teleport does.
-    pub fn create(kind: Kind) -> Self {
-        if kind == Kind::Files {
+    pub fn create(kind: AuditBackend) -> Self {
+        if kind == AuditBackend::Files {
             let log = Self::absent(kind);
             fs::create_dir_all(log.folder().join("server")).unwrap();
             return log;
         }
-        if kind == Kind::Postgresql {
+        if kind == AuditBackend::Postgresql {
             let database = PgDb::empty(pg::primary(), "audit");
             database.run(SCHEMA);
             return Self::Postgresql(database);
@@ -512,7 +512,7 @@ impl Log {
 }
 
 /// Starts a simulator that does not throttle the readers of a stream.
-fn simulated() -> &'static Dynamo {
+fn simulated() -> &'static DynamoServer {
     boto::simulated(&json!({"get_records_per_second": 0}))
 }
 

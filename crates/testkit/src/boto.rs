@@ -15,30 +15,32 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::dynamodb::{Service, is_off, local, python, simulator_at, teleport_key, teleport_table};
-use crate::teleport::Item;
+use crate::dynamodb::{
+    DynamoService, is_off, local, python, simulator_at, teleport_key, teleport_table,
+};
+use crate::teleport::TeleportItem;
 
 /// Secret of the access key that tests use, planted so that leaks of it can be searched for. The server accepts any.
 pub const SECRET: &str = "planted-dynamodb-secret";
 
 /// A DynamoDB server with a boto3 client.
-pub struct Dynamo {
-    pub service: Service,
-    boto: Boto,
+pub struct DynamoServer {
+    pub service: DynamoService,
+    boto: BotoClient,
 }
 
 /// A boto3 client of one service at one address.
-pub struct Boto {
+pub struct BotoClient {
     service: String,
     url: String,
 }
 
 /// The boto3 processes that are not in a call. Any client may take one, because a start costs a second of a core. No
 /// call waits for that of another test: if none is idle, it starts one more.
-static IDLE: Mutex<Vec<Caller>> = Mutex::new(Vec::new());
+static IDLE: Mutex<Vec<BotoProcess>> = Mutex::new(Vec::new());
 
 /// A boto3 process, which makes one call at a time.
-struct Caller {
+struct BotoProcess {
     /// The kernel kills it when the test run ends.
     child: Child,
     to: ChildStdin,
@@ -52,9 +54,9 @@ pub fn is_local() -> bool {
 
 /// The test's server. Call it on the test's thread only: each thread has a simulator of its own. DynamoDB Local takes
 /// too long to start for that, so all tests share one.
-pub fn server() -> &'static Dynamo {
-    static LOCAL: OnceLock<&Dynamo> = OnceLock::new();
-    thread_local!(static SIMULATOR: &'static Dynamo = {
+pub fn server() -> &'static DynamoServer {
+    static LOCAL: OnceLock<&DynamoServer> = OnceLock::new();
+    thread_local!(static SIMULATOR: &'static DynamoServer = {
         let simulator = own();
         crate::gone::with_this_thread(|| simulator.service.end());
         simulator
@@ -70,7 +72,7 @@ pub fn server() -> &'static Dynamo {
 ///
 /// Use it to write thousands of items into a table with a stream. For each such write, DynamoDB Local reads the stream
 /// records of all its tables, so these items would slow every later test on the shared server.
-pub fn own() -> &'static Dynamo {
+pub fn own() -> &'static DynamoServer {
     if is_local() {
         fresh()
     } else {
@@ -79,13 +81,13 @@ pub fn own() -> &'static Dynamo {
 }
 
 /// Starts another DynamoDB Local without tables, for measurements. The caller ends it.
-pub fn fresh() -> &'static Dynamo {
-    Box::leak(Box::new(Dynamo::over(local())))
+pub fn fresh() -> &'static DynamoServer {
+    Box::leak(Box::new(DynamoServer::over(local())))
 }
 
 /// Starts a simulator for one test. Its virtual time runs at real speed.
-pub fn simulated(options: &Value) -> &'static Dynamo {
-    Box::leak(Box::new(Dynamo::over(simulator_at(1, options))))
+pub fn simulated(options: &Value) -> &'static DynamoServer {
+    Box::leak(Box::new(DynamoServer::over(simulator_at(1, options))))
 }
 
 /// A unique table name.
@@ -94,7 +96,7 @@ pub fn name(hint: &str) -> String {
     format!("{hint}.{}", COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-impl Boto {
+impl BotoClient {
     /// A client of the DynamoDB server at `url`.
     pub fn at(url: &str) -> Self {
         Self::of("dynamodb", url)
@@ -114,10 +116,10 @@ impl Boto {
             .unwrap_or_else(|error| panic!("{name}: {error}"))
     }
 
-    /// As [`Boto::call`], but returns the error's code.
+    /// As [`BotoClient::call`], but returns the error's code.
     pub fn try_call(&self, name: &str, arguments: &Value) -> Result<Value, String> {
         let idle = IDLE.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let mut caller = idle.unwrap_or_else(Caller::start);
+        let mut caller = idle.unwrap_or_else(BotoProcess::start);
         let wanted =
             json!({"service": self.service, "url": self.url, "call": name, "with": arguments});
         // The pipe has no buffer, and `writeln!` would make a system call for each token.
@@ -154,7 +156,7 @@ impl Boto {
     }
 }
 
-impl Caller {
+impl BotoProcess {
     fn start() -> Self {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig=KILL", python()]);
@@ -169,16 +171,16 @@ impl Caller {
     }
 }
 
-impl Drop for Caller {
+impl Drop for BotoProcess {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-impl Dynamo {
-    fn over(service: Service) -> Self {
-        let boto = Boto::at(&service.url());
+impl DynamoServer {
+    fn over(service: DynamoService) -> Self {
+        let boto = BotoClient::at(&service.url());
         Self { service, boto }
     }
 
@@ -187,12 +189,12 @@ impl Dynamo {
         self.service.url()
     }
 
-    /// As [`Boto::call`].
+    /// As [`BotoClient::call`].
     pub fn call(&self, name: &str, arguments: &Value) -> Value {
         self.boto.call(name, arguments)
     }
 
-    /// As [`Boto::try_call`].
+    /// As [`BotoClient::try_call`].
     pub fn try_call(&self, name: &str, arguments: &Value) -> Result<Value, String> {
         self.boto.try_call(name, arguments)
     }
@@ -245,12 +247,12 @@ pub fn value(value: &[u8]) -> Value {
 }
 
 /// Items of a table by key: hexadecimal value, expiry in seconds, revision.
-pub type Lines = BTreeMap<String, (String, Option<i128>, String)>;
+pub type DynamoDump = BTreeMap<String, (String, Option<i128>, String)>;
 
 /// A table in Teleport's format, and a dump of it by boto3 alone.
 pub struct DynamoDb {
     pub table: String,
-    pub server: &'static Dynamo,
+    pub server: &'static DynamoServer,
 }
 
 impl DynamoDb {
@@ -260,7 +262,7 @@ impl DynamoDb {
     }
 
     /// As [`DynamoDb::absent`], at another server than [`server`].
-    pub fn absent_at(server: &'static Dynamo, hint: &str) -> Self {
+    pub fn absent_at(server: &'static DynamoServer, hint: &str) -> Self {
         Self {
             table: name(hint),
             server,
@@ -268,12 +270,12 @@ impl DynamoDb {
     }
 
     /// Creates a table with these items. Expiries are rounded up to a second.
-    pub fn create(hint: &str, items: &[Item]) -> Self {
+    pub fn create(hint: &str, items: &[TeleportItem]) -> Self {
         Self::create_at(server(), hint, items)
     }
 
     /// As [`DynamoDb::create`], at another server than [`server`].
-    pub fn create_at(server: &'static Dynamo, hint: &str, items: &[Item]) -> Self {
+    pub fn create_at(server: &'static DynamoServer, hint: &str, items: &[TeleportItem]) -> Self {
         let db = Self::absent_at(server, hint);
         db.server.teleport(&db.table);
         db.fill(items);
@@ -281,9 +283,9 @@ impl DynamoDb {
     }
 
     /// Puts these items. Expiries are rounded up to a second.
-    pub fn fill(&self, items: &[Item]) {
+    pub fn fill(&self, items: &[TeleportItem]) {
         for part in items.chunks(100) {
-            let one = |item: &Item| {
+            let one = |item: &TeleportItem| {
                 let mut all = value(item.value.as_deref().unwrap_or_default());
                 if let Some(at) = item.expires {
                     all["Expires"] =
@@ -349,7 +351,7 @@ impl DynamoDb {
 
     /// The items that Teleport sees at `now_us` (microseconds): hexadecimal key to hexadecimal value, expiry in
     /// seconds, revision.
-    pub fn dump(&self, now_us: i128) -> Lines {
+    pub fn dump(&self, now_us: i128) -> DynamoDump {
         let mut all = BTreeMap::new();
         for item in self.server.items(&self.table) {
             assert_eq!(item["HashKey"]["S"], "teleport");
@@ -376,7 +378,7 @@ impl DynamoDb {
 }
 
 /// Fails and prints the first keys that differ.
-pub fn assert_exact(source: &Lines, sink: &Lines) {
+pub fn assert_exact(source: &DynamoDump, sink: &DynamoDump) {
     let differ = source
         .keys()
         .chain(sink.keys())
@@ -393,7 +395,7 @@ pub fn assert_exact(source: &Lines, sink: &Lines) {
 }
 
 /// Converts another store's canonical dump to whole seconds, rounded up.
-pub fn lines(dump: &[String]) -> Lines {
+pub fn lines(dump: &[String]) -> DynamoDump {
     let line = |line: &String| {
         let parts: Vec<&str> = line.split(' ').collect();
         let [key, value, expires, revision] = parts[..] else {

@@ -1,6 +1,6 @@
 //! The contract tests, which run against every backend in the same way.
 //!
-//! A backend supplies a [`Rig`]: an empty source, an empty sink and their stores, and a way to write to the source with
+//! A backend supplies a [`ConformanceRig`]: an empty source, an empty sink and their stores, and a way to write to the source with
 //! the backend's own tools. The macro at the end runs every test for that rig. Only the function that builds the rig
 //! knows the backend.
 
@@ -9,30 +9,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::control::ControlStore;
-use driftless_core::error::{Fault, Result};
+use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, Owner, PartitionId, PipelineId,
-    PipelineRecord, Position, Scope, Steps, Table,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, OwnerId,
+    PartitionId, PipelineId, PipelineRecord, PipelineScope, Position, PositionStepping,
+    SourceTable,
 };
-use driftless_core::pool::Pool;
-use driftless_core::sink::{Sink, Writer};
-use driftless_core::source::{Source, Tail};
-use driftless_core::store::Store;
+use driftless_core::pool::BatchPool;
+use driftless_core::sink::{Sink, SinkWriter};
+use driftless_core::source::{ChangeStream, Source};
+use driftless_core::store::RowStore;
 
 use crate::until::PATIENCE;
 
 /// One write at the source: a key with its new value, or `None` for a delete.
-pub type Write = (Vec<u8>, Option<Vec<u8>>);
+pub type SourceWrite = (Vec<u8>, Option<Vec<u8>>);
 
 /// Commits writes as one transaction.
-pub type WriteAtOnce = dyn Fn(&[Write]) + Send + Sync;
+pub type WriteAtOnce = dyn Fn(&[SourceWrite]) + Send + Sync;
 
 /// A source and a sink of one backend, both empty.
-pub struct Rig {
+pub struct ConformanceRig {
     pub source: Arc<dyn Source>,
-    pub store: Arc<dyn Store>,
+    pub store: Arc<dyn RowStore>,
     pub sink: Arc<dyn Sink>,
-    pub sink_store: Arc<dyn Store>,
+    pub sink_store: Arc<dyn RowStore>,
     /// `None` if the sink cannot be promoted.
     pub control: Option<Arc<dyn ControlStore>>,
     /// The pipeline's name. It must be unique where several sinks store their pipeline records together.
@@ -45,9 +46,9 @@ pub struct Rig {
     pub guard: Box<dyn std::any::Any + Send + Sync>,
 }
 
-type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+type RowMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
-impl Rig {
+impl ConformanceRig {
     fn put(&self, key: &str, value: &[u8]) {
         (self.write)(&[(key.as_bytes().to_vec(), Some(value.to_vec()))]);
     }
@@ -56,15 +57,19 @@ impl Rig {
         (self.write)(&[(key.as_bytes().to_vec(), None)]);
     }
 
-    async fn table(&self) -> Arc<Table> {
+    async fn table(&self) -> Arc<SourceTable> {
         self.store.tables().await.unwrap().remove(0)
     }
 
     /// The current row of a key at the source, as a batch of one.
-    async fn row(&self, key: &str) -> Arc<Batch> {
+    async fn row(&self, key: &str) -> Arc<ChangeBatch> {
         let table = self.table().await;
-        let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("!row"), Position::Start, Steps::Key);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(
+            &PartitionId::new("!row"),
+            Position::Start,
+            PositionStepping::Key,
+        );
         let batch = self
             .store
             .get(&table, &[key.as_bytes()], batch)
@@ -79,15 +84,15 @@ impl Rig {
         lanes: u16,
         lane: u16,
         seen_epoch: Option<u64>,
-    ) -> Result<(LaneRecord, Box<dyn Writer>)> {
-        let scope = Scope {
+    ) -> Result<(LaneRecord, Box<dyn SinkWriter>)> {
+        let scope = PipelineScope {
             layout: "conformance".into(),
             extent: "all".into(),
             lanes,
             history: None,
         };
-        let owner = Owner("test".into());
-        let claim = Claim {
+        let owner = OwnerId("test".into());
+        let claim = LaneClaim {
             pipeline: self.pipeline.clone(),
             lane,
             owner,
@@ -109,29 +114,29 @@ impl Rig {
             .expect("the pipeline was claimed")
     }
 
-    async fn sink_rows(&self) -> Rows {
+    async fn sink_rows(&self) -> RowMap {
         self.held(all(self.sink_store.as_ref()).await)
     }
 
     /// The rows that a sink holds once it has received everything.
-    async fn source_rows(&self) -> Rows {
+    async fn source_rows(&self) -> RowMap {
         self.held(all(self.store.as_ref()).await)
     }
 
-    fn held(&self, rows: Rows) -> Rows {
+    fn held(&self, rows: RowMap) -> RowMap {
         rows.into_iter()
             .map(|(key, body)| (key, (self.held)(&body)))
             .collect()
     }
 
-    async fn tail(&self, from: &Checkpoint, pool: &Pool) -> Box<dyn Tail> {
+    async fn tail(&self, from: &Checkpoint, pool: &BatchPool) -> Box<dyn ChangeStream> {
         // A source that allows only one reader needs a moment to notice that the previous reader is gone.
         let patience = std::time::Instant::now() + PATIENCE;
         loop {
             match self.source.tail(from, pool).await {
                 Ok(tail) => return tail,
                 Err(error)
-                    if error.fault() == Fault::Transient
+                    if error.fault() == ErrorKind::Transient
                         && std::time::Instant::now() < patience =>
                 {
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -148,17 +153,21 @@ pub fn pipeline() -> PipelineId {
 }
 
 /// Reads a whole store, range by range in small pages. Every key must come once and in order.
-async fn all(store: &dyn Store) -> Rows {
-    let mut rows = Rows::new();
+async fn all(store: &dyn RowStore) -> RowMap {
+    let mut rows = RowMap::new();
     for cut in store.ranges(3).await.unwrap() {
         let range = store.range(&cut.name).await.unwrap();
         let (mut after, mut last) = (Position::Start, Vec::new());
         while after != Position::End {
-            let mut page = Batch::unpooled();
-            page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+            let mut page = ChangeBatch::unpooled();
+            page.begin(
+                &PartitionId::new("!scan"),
+                after.clone(),
+                PositionStepping::Key,
+            );
             let page = store.scan(&range, &after, page, 512).await.unwrap();
             for row in page.rows() {
-                assert_eq!(row.op, Op::Put);
+                assert_eq!(row.op, ChangeOp::Put);
                 assert!(
                     last.is_empty() || last[..] < *row.key,
                     "a range is scanned in key order"
@@ -176,8 +185,8 @@ async fn all(store: &dyn Store) -> Rows {
     rows
 }
 
-fn changes_of(batches: &[&Arc<Batch>]) -> Changes {
-    let mut changes = Changes::default();
+fn changes_of(batches: &[&Arc<ChangeBatch>]) -> ChangeSelection {
+    let mut changes = ChangeSelection::default();
     for batch in batches {
         let held = changes.hold(batch);
         for index in 0..batch.len() {
@@ -187,11 +196,15 @@ fn changes_of(batches: &[&Arc<Batch>]) -> Changes {
     changes
 }
 
-fn removal(table: &Arc<Table>, key: &str) -> Arc<Batch> {
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("!row"), Position::Start, Steps::Key);
+fn removal(table: &Arc<SourceTable>, key: &str) -> Arc<ChangeBatch> {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("!row"),
+        Position::Start,
+        PositionStepping::Key,
+    );
     let index = batch.table(table);
-    batch.push(Op::Delete, false, index, key.as_bytes(), b"", 0);
+    batch.push(ChangeOp::Delete, false, index, key.as_bytes(), b"", 0);
     Arc::new(batch)
 }
 
@@ -204,8 +217,8 @@ fn at(n: u32) -> Checkpoint {
     .collect()
 }
 
-fn commit(number: u64, batches: &[&Arc<Batch>], upto: Checkpoint) -> Arc<Commit> {
-    Arc::new(Commit {
+fn commit(number: u64, batches: &[&Arc<ChangeBatch>], upto: Checkpoint) -> Arc<LaneCommit> {
+    Arc::new(LaneCommit {
         number,
         changes: changes_of(batches),
         forget: vec![],
@@ -216,7 +229,11 @@ fn commit(number: u64, batches: &[&Arc<Batch>], upto: Checkpoint) -> Arc<Commit>
 /// Asks the source for its head while it reads the tail, as the engine does. A source may learn its head from
 /// the tail, and the tail advances only while it is read. Each read is cancelled as soon as it has to wait, and
 /// must lose nothing.
-async fn head_beside(rig: &Rig, tail: &mut dyn Tail, read: &mut Vec<Batch>) -> Checkpoint {
+async fn head_beside(
+    rig: &ConformanceRig,
+    tail: &mut dyn ChangeStream,
+    read: &mut Vec<ChangeBatch>,
+) -> Checkpoint {
     let told = async {
         let mut head = rig.source.head();
         loop {
@@ -235,7 +252,11 @@ async fn head_beside(rig: &Rig, tail: &mut dyn Tail, read: &mut Vec<Batch>) -> C
 }
 
 /// Reads a tail until it has passed the source's current head, and returns its batches.
-async fn follow(rig: &Rig, tail: &mut dyn Tail, from: &Checkpoint) -> Vec<Batch> {
+async fn follow(
+    rig: &ConformanceRig,
+    tail: &mut dyn ChangeStream,
+    from: &Checkpoint,
+) -> Vec<ChangeBatch> {
     let mut read = vec![];
     let head = head_beside(rig, tail, &mut read).await;
     read_to(tail, from, &head, read).await
@@ -243,13 +264,13 @@ async fn follow(rig: &Rig, tail: &mut dyn Tail, from: &Checkpoint) -> Vec<Batch>
 
 /// Reads a tail until it has passed `head`. The result begins with the batches in `read`.
 async fn read_to(
-    tail: &mut dyn Tail,
+    tail: &mut dyn ChangeStream,
     from: &Checkpoint,
     head: &Checkpoint,
-    mut read: Vec<Batch>,
-) -> Vec<Batch> {
+    mut read: Vec<ChangeBatch>,
+) -> Vec<ChangeBatch> {
     let mut reached = from.clone();
-    let mut pass = |batch: &Batch| {
+    let mut pass = |batch: &ChangeBatch| {
         assert!(
             batch.base() >= reached.get(&batch.partition),
             "a tail never moves back"
@@ -274,22 +295,22 @@ async fn read_to(
     read
 }
 
-pub async fn tail_is_ordered(rig: Rig) {
+pub async fn tail_is_ordered(rig: ConformanceRig) {
     rig.put("/before", b"not in the tail");
-    let pool = Pool::new(64, 1 << 10);
+    let pool = BatchPool::new(64, 1 << 10);
     let snapshot_position = rig.source.snapshot_position().await.unwrap();
     let mut tail = rig.tail(&snapshot_position, &pool).await;
     for n in 0..40 {
         rig.put(&format!("/key/{}", n % 7), format!("value {n}").as_bytes());
     }
     rig.delete("/key/3");
-    let mut seen = Rows::new();
+    let mut seen = RowMap::new();
     for batch in follow(&rig, tail.as_mut(), &snapshot_position).await {
         for row in batch.rows() {
             assert_ne!(row.key, b"/before", "the tail starts after the pin");
             match row.op {
-                Op::Put => drop(seen.insert(row.key.to_vec(), row.body.to_vec())),
-                Op::Delete => drop(seen.remove(row.key)),
+                ChangeOp::Put => drop(seen.insert(row.key.to_vec(), row.body.to_vec())),
+                ChangeOp::Delete => drop(seen.remove(row.key)),
                 op => panic!("unexpected operation {op:?}"),
             }
         }
@@ -303,8 +324,8 @@ pub async fn tail_is_ordered(rig: Rig) {
     assert_eq!(seen, rows, "the tail and the store return the same bytes");
 }
 
-pub async fn tail_resumes_exactly(rig: Rig) {
-    let pool = Pool::new(64, 64);
+pub async fn tail_resumes_exactly(rig: ConformanceRig) {
+    let pool = BatchPool::new(64, 64);
     let snapshot_position = rig.source.snapshot_position().await.unwrap();
     let mut tail = rig.tail(&snapshot_position, &pool).await;
     for n in 0..12 {
@@ -314,7 +335,7 @@ pub async fn tail_resumes_exactly(rig: Rig) {
     let head = head_beside(&rig, tail.as_mut(), &mut batches).await;
     let batches = read_to(tail.as_mut(), &snapshot_position, &head, batches).await;
     drop(tail);
-    let keys = |batches: &[Batch]| -> Vec<Vec<u8>> {
+    let keys = |batches: &[ChangeBatch]| -> Vec<Vec<u8>> {
         batches
             .iter()
             .flat_map(|batch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>())
@@ -345,8 +366,8 @@ pub async fn tail_resumes_exactly(rig: Rig) {
     }
 }
 
-pub async fn a_dropped_read_loses_nothing(rig: Rig) {
-    let pool = Pool::new(8, 64);
+pub async fn a_dropped_read_loses_nothing(rig: ConformanceRig) {
+    let pool = BatchPool::new(8, 64);
     let snapshot_position = rig.source.snapshot_position().await.unwrap();
     let mut tail = rig.tail(&snapshot_position, &pool).await;
     rig.put("/one", b"1");
@@ -365,8 +386,8 @@ pub async fn a_dropped_read_loses_nothing(rig: Rig) {
     assert_eq!(keys, [b"/one".to_vec(), b"/two".to_vec()]);
 }
 
-pub async fn an_idle_source_reaches_its_head(rig: Rig) {
-    let pool = Pool::new(8, 1 << 10);
+pub async fn an_idle_source_reaches_its_head(rig: ConformanceRig) {
+    let pool = BatchPool::new(8, 1 << 10);
     let snapshot_position = rig.source.snapshot_position().await.unwrap();
     let head = rig.source.head().await.unwrap();
     let mut tail = rig.tail(&snapshot_position, &pool).await;
@@ -378,7 +399,7 @@ pub async fn an_idle_source_reaches_its_head(rig: Rig) {
     let mut batches = vec![];
     let head = head_beside(&rig, tail.as_mut(), &mut batches).await;
     let batches = read_to(tail.as_mut(), &reached, &head, batches).await;
-    assert_eq!(batches.iter().map(Batch::len).sum::<usize>(), 1);
+    assert_eq!(batches.iter().map(ChangeBatch::len).sum::<usize>(), 1);
     tail.release(&head).await.unwrap();
     drop(tail);
     let head = rig.source.head().await.unwrap();
@@ -387,21 +408,21 @@ pub async fn an_idle_source_reaches_its_head(rig: Rig) {
     tail.release(&head).await.unwrap();
 }
 
-pub async fn another_lineage_is_a_gap(rig: Rig) {
+pub async fn another_lineage_is_a_gap(rig: ConformanceRig) {
     rig.source.snapshot_position().await.unwrap();
     let elsewhere: Checkpoint = [(PartitionId::new("elsewhere/1"), Position::at("5"))]
         .into_iter()
         .collect();
     let lost = rig
         .source
-        .tail(&elsewhere, &Pool::new(4, 64))
+        .tail(&elsewhere, &BatchPool::new(4, 64))
         .await
         .map(drop)
         .unwrap_err();
-    assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
+    assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
 }
 
-pub async fn scan_sees_every_key_once(rig: Rig) {
+pub async fn scan_sees_every_key_once(rig: ConformanceRig) {
     let expected: Vec<Vec<u8>> = (0..300)
         .map(|n| format!("/key/{n:04}").into_bytes())
         .collect();
@@ -416,7 +437,7 @@ pub async fn scan_sees_every_key_once(rig: Rig) {
     assert_eq!(rows.into_keys().collect::<Vec<_>>(), expected);
 }
 
-pub async fn a_scan_resumes_after_any_key(rig: Rig) {
+pub async fn a_scan_resumes_after_any_key(rig: ConformanceRig) {
     (rig.write)(
         &(0..20)
             .map(|n| (format!("/key/{n:02}").into_bytes(), Some(vec![n])))
@@ -429,23 +450,27 @@ pub async fn a_scan_resumes_after_any_key(rig: Rig) {
         ("/key/07x", "/key/08"),
         ("", "/key/00"),
     ] {
-        let mut page = Batch::unpooled();
+        let mut page = ChangeBatch::unpooled();
         let after = Position::at(after);
-        page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+        page.begin(
+            &PartitionId::new("!scan"),
+            after.clone(),
+            PositionStepping::Key,
+        );
         let page = rig.store.scan(&range, &after, page, 1 << 20).await.unwrap();
         assert_eq!(page.row(0).key, first.as_bytes(), "after {after}");
         assert_eq!(page.upto(), &Position::End);
     }
 }
 
-pub async fn get_returns_existing_keys(rig: Rig) {
+pub async fn get_returns_existing_keys(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
     let table = rig.table().await;
     let keys: [&[u8]; 3] = [b"/b", b"/missing", b"/a"];
     let found = rig
         .store
-        .get(&table, &keys, Batch::unpooled())
+        .get(&table, &keys, ChangeBatch::unpooled())
         .await
         .unwrap();
     let mut names: Vec<_> = found.rows().map(|row| row.key.to_vec()).collect();
@@ -458,7 +483,7 @@ pub async fn get_returns_existing_keys(rig: Rig) {
     );
 }
 
-pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
+pub async fn body_roundtrips_bit_for_bit(rig: ConformanceRig) {
     let values: [&[u8]; 6] = [
         b"",
         b"\0",
@@ -474,8 +499,12 @@ pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let mut rows = vec![];
     for range in rig.store.ranges(2).await.unwrap() {
-        let mut page = Batch::unpooled();
-        page.begin(&PartitionId::new("!scan"), Position::Start, Steps::Key);
+        let mut page = ChangeBatch::unpooled();
+        page.begin(
+            &PartitionId::new("!scan"),
+            Position::Start,
+            PositionStepping::Key,
+        );
         rows.push(Arc::new(
             rig.store
                 .scan(&range, &Position::Start, page, usize::MAX)
@@ -495,7 +524,7 @@ pub async fn body_roundtrips_bit_for_bit(rig: Rig) {
     );
 }
 
-pub async fn inspect_claims_nothing(rig: Rig) {
+pub async fn inspect_claims_nothing(rig: ConformanceRig) {
     assert!(rig.sink.inspect(&rig.pipeline).await.unwrap().is_none());
     let (_, mut writer) = rig.claim(2, 0, None).await.unwrap();
     for n in 1..4 {
@@ -507,7 +536,7 @@ pub async fn inspect_claims_nothing(rig: Rig) {
         );
         writer.commit(commit(n, &[], at(n as u32))).await.unwrap();
     }
-    assert_eq!(rig.record().await.owner, Owner("test".into()));
+    assert_eq!(rig.record().await.owner, OwnerId("test".into()));
     assert!(
         rig.sink
             .inspect(&PipelineId::new("another"))
@@ -517,7 +546,7 @@ pub async fn inspect_claims_nothing(rig: Rig) {
     );
 }
 
-pub async fn commit_is_atomic(rig: Rig) {
+pub async fn commit_is_atomic(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
     let (a, b) = (rig.row("/a").await, rig.row("/b").await);
@@ -544,7 +573,7 @@ pub async fn commit_is_atomic(rig: Rig) {
     );
 }
 
-pub async fn staged_changes_appear_with_their_commit(rig: Rig) {
+pub async fn staged_changes_appear_with_their_commit(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
     let (a, b) = (rig.row("/a").await, rig.row("/b").await);
@@ -574,7 +603,7 @@ pub async fn staged_changes_appear_with_their_commit(rig: Rig) {
     );
 }
 
-pub async fn commits_in_flight_land_in_order(rig: Rig) {
+pub async fn commits_in_flight_land_in_order(rig: ConformanceRig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let mut rows = vec![];
     for n in 0..rig.sink.limits().in_flight.min(8) {
@@ -592,7 +621,7 @@ pub async fn commits_in_flight_land_in_order(rig: Rig) {
     assert_eq!(rig.record().await.lanes[0].number, rows.len() as u64);
 }
 
-pub async fn a_repeated_commit_is_applied_once(rig: Rig) {
+pub async fn a_repeated_commit_is_applied_once(rig: ConformanceRig) {
     rig.put("/a", b"1");
     let a = rig.row("/a").await;
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
@@ -604,7 +633,7 @@ pub async fn a_repeated_commit_is_applied_once(rig: Rig) {
     writer.commit(commit(2, &[], at(2))).await.unwrap();
 }
 
-pub async fn a_late_duplicate_commit_changes_nothing(rig: Rig) {
+pub async fn a_late_duplicate_commit_changes_nothing(rig: ConformanceRig) {
     rig.put("/a", b"older");
     let older = commit(1, &[&rig.row("/a").await], at(1));
     rig.put("/a", b"newer");
@@ -619,17 +648,17 @@ pub async fn a_late_duplicate_commit_changes_nothing(rig: Rig) {
     assert_eq!((lane.number, lane.checkpoint), (3, at(3)));
 }
 
-pub async fn a_commit_out_of_turn_is_refused(rig: Rig) {
+pub async fn a_commit_out_of_turn_is_refused(rig: ConformanceRig) {
     rig.put("/a", b"1");
     let a = rig.row("/a").await;
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let refused = writer.commit(commit(2, &[&a], at(2))).await.unwrap_err();
-    assert_eq!(refused.fault(), Fault::Bug, "{refused}");
+    assert_eq!(refused.fault(), ErrorKind::Bug, "{refused}");
     assert!(rig.sink_rows().await.is_empty());
     assert_eq!(rig.record().await.lanes[0].number, 0);
 }
 
-pub async fn older_epoch_is_fenced(rig: Rig) {
+pub async fn older_epoch_is_fenced(rig: ConformanceRig) {
     rig.put("/a", b"1");
     let a = rig.row("/a").await;
     let (_, mut old) = rig.claim(1, 0, None).await.unwrap();
@@ -640,29 +669,33 @@ pub async fn older_epoch_is_fenced(rig: Rig) {
         (2, 1, at(1))
     );
     let fenced = old.commit(commit(2, &[&a], at(2))).await.unwrap_err();
-    assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
+    assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
     assert!(rig.sink_rows().await.is_empty());
     new.commit(commit(2, &[&a], at(5))).await.unwrap();
     let twin = old.commit(commit(2, &[], at(9))).await.unwrap_err();
     assert_eq!(
         twin.fault(),
-        Fault::Fenced,
+        ErrorKind::Fenced,
         "a commit number is valid only in its own epoch: {twin}"
     );
     assert_eq!(rig.record().await.lanes[0].checkpoint, at(5));
 }
 
-pub async fn a_claim_must_name_the_current_epoch(rig: Rig) {
+pub async fn a_claim_must_name_the_current_epoch(rig: ConformanceRig) {
     let (_, _first) = rig.claim(1, 0, None).await.unwrap();
     for stale in [None, Some(0), Some(2)] {
         let refused = rig.claim(1, 0, stale).await.map(drop).unwrap_err();
-        assert_eq!(refused.fault(), Fault::Fenced, "seen {stale:?}: {refused}");
+        assert_eq!(
+            refused.fault(),
+            ErrorKind::Fenced,
+            "seen {stale:?}: {refused}"
+        );
     }
     assert_eq!(rig.record().await.lanes[0].epoch, 1);
     rig.claim(1, 0, Some(1)).await.unwrap();
 }
 
-pub async fn checkpoint_never_moves_back(rig: Rig) {
+pub async fn checkpoint_never_moves_back(rig: ConformanceRig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let other: Checkpoint = [(PartitionId::new("somewhere/2"), Position::End)]
         .into_iter()
@@ -684,7 +717,7 @@ pub async fn checkpoint_never_moves_back(rig: Rig) {
     assert_eq!((record.number, record.checkpoint), (3, both));
 }
 
-pub async fn positions_are_stored_unchanged(rig: Rig) {
+pub async fn positions_are_stored_unchanged(rig: ConformanceRig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let positions = [
         Position::Start,
@@ -701,7 +734,7 @@ pub async fn positions_are_stored_unchanged(rig: Rig) {
     assert_eq!(rig.record().await.lanes[0].checkpoint, upto);
 }
 
-pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: Rig) {
+pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: ConformanceRig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let (kept, lost) = (PartitionId::new("kept"), PartitionId::new("lost"));
     let both = [
@@ -712,9 +745,9 @@ pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: Rig) {
     .collect();
     writer.commit(commit(1, &[], both)).await.unwrap();
     let upto: Checkpoint = [(kept.clone(), Position::at("3"))].into_iter().collect();
-    let (changes, forget) = (Changes::default(), vec![kept, lost]);
+    let (changes, forget) = (ChangeSelection::default(), vec![kept, lost]);
     writer
-        .commit(Arc::new(Commit {
+        .commit(Arc::new(LaneCommit {
             number: 2,
             changes,
             forget,
@@ -725,7 +758,7 @@ pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: Rig) {
     assert_eq!(rig.record().await.lanes[0].checkpoint, upto);
 }
 
-pub async fn each_lane_has_its_own_record(rig: Rig) {
+pub async fn each_lane_has_its_own_record(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
     let (_, mut first) = rig.claim(2, 0, None).await.unwrap();
@@ -759,7 +792,7 @@ pub async fn each_lane_has_its_own_record(rig: Rig) {
     assert_eq!(rig.sink_rows().await.len(), 2);
 }
 
-pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Rig) {
+pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: ConformanceRig) {
     if !rig.sink.limits().stage {
         return;
     }
@@ -791,7 +824,7 @@ pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Rig) {
             .await
             .map(drop)
             .unwrap_err();
-        assert_eq!(refused.fault(), Fault::Transient, "{refused}");
+        assert_eq!(refused.fault(), ErrorKind::Transient, "{refused}");
     } else {
         assert_ne!(
             keepalive(taken.epoch).await.activity(),
@@ -807,7 +840,7 @@ pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Rig) {
     );
 }
 
-pub async fn a_keepalive_of_an_older_epoch_changes_nothing(rig: Rig) {
+pub async fn a_keepalive_of_an_older_epoch_changes_nothing(rig: ConformanceRig) {
     let (old, _older) = rig.claim(1, 0, None).await.unwrap();
     rig.sink
         .keepalive(&rig.pipeline, 0, old.epoch)
@@ -837,20 +870,20 @@ pub async fn a_keepalive_of_an_older_epoch_changes_nothing(rig: Rig) {
     writer.commit(commit(1, &[], at(1))).await.unwrap();
 }
 
-pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
+pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: ConformanceRig) {
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    let scope = Scope {
+    let scope = PipelineScope {
         layout: "conformance".into(),
         extent: "all".into(),
         lanes: 1,
         history: None,
     };
     let (owner, seen_epoch, seen_commit) = (
-        Owner("another".into()),
+        OwnerId("another".into()),
         Some(taken.epoch),
         Some(taken.number),
     );
-    let mut claim = Claim {
+    let mut claim = LaneClaim {
         pipeline: rig.pipeline.clone(),
         lane: 0,
         owner,
@@ -861,7 +894,7 @@ pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     };
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     let refused = rig.sink.claim(&claim).await.map(drop).unwrap_err();
-    assert_eq!(refused.fault(), Fault::Transient, "{refused}");
+    assert_eq!(refused.fault(), ErrorKind::Transient, "{refused}");
     assert_eq!(rig.record().await.lanes[0].epoch, taken.epoch);
     writer
         .commit(commit(2, &[], at(2)))
@@ -872,7 +905,7 @@ pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: Rig) {
     assert_eq!((record.epoch, record.number), (taken.epoch + 1, 2));
 }
 
-pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Rig) {
+pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: ConformanceRig) {
     let entries = |names: &[&str]| {
         Checkpoint::from_iter(
             names
@@ -924,7 +957,7 @@ pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Rig) {
             );
             for writer in &mut old {
                 let refused = writer.commit(commit(2, &[&gone], at(9))).await.unwrap_err();
-                assert_eq!(refused.fault(), Fault::Fenced, "{refused}");
+                assert_eq!(refused.fault(), ErrorKind::Fenced, "{refused}");
             }
             new.push(writer);
         }
@@ -933,7 +966,7 @@ pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Rig) {
     assert_eq!(rig.sink_rows().await, rig.source_rows().await);
 }
 
-pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: Rig) {
+pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: ConformanceRig) {
     let Some(control) = &rig.control else { return };
     assert_eq!(control.load().await.unwrap(), None);
     assert!(!control.swap(Some("never stored"), "lost").await.unwrap());
@@ -961,7 +994,7 @@ pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: R
     );
 }
 
-pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Rig) {
+pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: ConformanceRig) {
     rig.put("/a", b"1");
     let a = rig.row("/a").await;
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
@@ -971,7 +1004,7 @@ pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Rig) {
     let refused = rig.sink.forget(&rig.pipeline, &old).await.unwrap_err();
     assert_eq!(
         refused.fault(),
-        Fault::Fenced,
+        ErrorKind::Fenced,
         "another process has claimed the pipeline since: {refused}"
     );
     writer.commit(commit(2, &[], at(2))).await.unwrap();
@@ -1002,13 +1035,13 @@ pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Rig) {
         .unwrap();
 }
 
-pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
+pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: ConformanceRig) {
     for round in 0..8 {
-        let claim = |name| Claim {
+        let claim = |name| LaneClaim {
             pipeline: PipelineId::new(format!("{}-{name}-{round}", rig.pipeline)),
             lane: 0,
-            owner: Owner("test".into()),
-            scope: Scope {
+            owner: OwnerId("test".into()),
+            scope: PipelineScope {
                 layout: "conformance".into(),
                 extent: "all".into(),
                 lanes: 1,
@@ -1024,7 +1057,7 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
         let (won, lost): (Vec<_>, Vec<_>) = taken.iter().partition(|(_, taken)| taken.is_ok());
         assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
         let (winner, error) = (&won[0].0.pipeline, lost[0].1.as_ref().unwrap_err());
-        assert_eq!(error.fault(), Fault::Config, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Config, "{error}");
         assert!(
             error.to_string().contains(&format!("pipeline {winner}")),
             "{error}"
@@ -1034,7 +1067,7 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Rig) {
     }
 }
 
-async fn rig_record(rig: &Rig) -> Option<PipelineRecord> {
+async fn rig_record(rig: &ConformanceRig) -> Option<PipelineRecord> {
     rig.sink.inspect(&rig.pipeline).await.unwrap()
 }
 
@@ -1074,14 +1107,14 @@ macro_rules! conformance {
 
 #[cfg(test)]
 mod memory_keeps_the_contracts {
-    use driftless_core::sink::Limits;
+    use driftless_core::sink::CommitLimits;
 
     use super::*;
     use crate::memory;
 
-    async fn rig() -> Rig {
-        let world = memory::World::new(&[""], 1);
-        let limits = Limits {
+    async fn rig() -> ConformanceRig {
+        let world = memory::MemoryDatabase::new(&[""], 1);
+        let limits = CommitLimits {
             changes: 1000,
             bytes: 1 << 20,
             stage: true,
@@ -1089,16 +1122,18 @@ mod memory_keeps_the_contracts {
         };
         let sink = memory::MemorySink::new(limits);
         let writes = world.clone();
-        let write = move |all: &[Write]| {
-            let write = |(key, value): &Write| match value {
-                Some(value) => {
-                    memory::Write::Put(0, key.clone(), [value.clone(), b"second".to_vec()])
-                }
-                None => memory::Write::Delete(0, key.clone()),
+        let write = move |all: &[SourceWrite]| {
+            let write = |(key, value): &SourceWrite| match value {
+                Some(value) => memory::TransactionWrite::Put(
+                    0,
+                    key.clone(),
+                    [value.clone(), b"second".to_vec()],
+                ),
+                None => memory::TransactionWrite::Delete(0, key.clone()),
             };
             writes.transact(&all.iter().map(write).collect::<Vec<_>>());
         };
-        Rig {
+        ConformanceRig {
             store: Arc::from(world.store()),
             sink_store: Arc::from(sink.store()),
             source: Arc::new(world),

@@ -8,7 +8,7 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
-use dynamodb_simulator::{Clock, Server};
+use dynamodb_simulator::{SimulatorClock, SimulatorServer};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
@@ -17,30 +17,30 @@ use crate::gone::outliving;
 use crate::scale::pick;
 
 /// A service that listens on the loopback interface. Killed when dropped.
-pub struct Service {
+pub struct DynamoService {
     /// The port on which it listens.
     pub port: u16,
-    host: Host,
+    host: ServiceHost,
 }
 
 /// What runs a service.
-enum Host {
+enum ServiceHost {
     Task(AbortHandle),
     Process(Mutex<Child>),
 }
 
-impl Drop for Service {
+impl Drop for DynamoService {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-impl Service {
+impl DynamoService {
     /// Kills the service.
     pub fn end(&self) {
         match &self.host {
-            Host::Task(task) => task.abort(),
-            Host::Process(process) => {
+            ServiceHost::Task(task) => task.abort(),
+            ServiceHost::Process(process) => {
                 let mut process = process.lock().unwrap_or_else(PoisonError::into_inner);
                 drop(process.kill());
                 drop(process.wait());
@@ -50,26 +50,26 @@ impl Service {
 }
 
 /// Starts a simulator with these options, whose virtual time stands still.
-pub fn simulator(options: &Value) -> Service {
+pub fn simulator(options: &Value) -> DynamoService {
     simulator_at(0, options)
 }
 
 /// Starts a simulator with these options, whose virtual time runs `speed` times as fast as real time.
-pub fn simulator_at(speed: u32, options: &Value) -> Service {
+pub fn simulator_at(speed: u32, options: &Value) -> DynamoService {
     // A simulator may outlive the runtime of the test that starts it.
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
     let _entered = RUNTIME.enter();
     let options = serde_json::from_value(options.clone()).unwrap();
-    let server = Server::bind(
+    let server = SimulatorServer::bind(
         ([127, 0, 0, 1], 0).into(),
         options,
-        Clock::new(SystemTime::now(), speed),
+        SimulatorClock::new(SystemTime::now(), speed),
     )
     .unwrap();
     let port = server.address().unwrap().port();
-    Service {
+    DynamoService {
         port,
-        host: Host::Task(RUNTIME.spawn(server.serve()).abort_handle()),
+        host: ServiceHost::Task(RUNTIME.spawn(server.serve()).abort_handle()),
     }
 }
 
@@ -96,7 +96,7 @@ pub fn is_off() -> bool {
 }
 
 /// Starts DynamoDB Local.
-pub fn local() -> Service {
+pub fn local() -> DynamoService {
     assert!(
         !is_off(),
         "this test compares with DynamoDB Local, but DYNAMODB_LOCAL=off: leave the test out"
@@ -148,9 +148,9 @@ pub fn local() -> Service {
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log);
-    let service = Service {
+    let service = DynamoService {
         port,
-        host: Host::Process(Mutex::new(outliving(&mut command))),
+        host: ServiceHost::Process(Mutex::new(outliving(&mut command))),
     };
     let is_listening = || TcpStream::connect(("127.0.0.1", port)).is_ok();
     assert!(
@@ -178,20 +178,20 @@ pub fn python() -> &'static str {
 }
 
 /// An HTTP response: status, headers in lower case, body.
-pub struct Said {
+pub struct HttpResponse {
     pub status: u16,
     pub head: String,
     pub body: Value,
 }
 
-impl Service {
+impl DynamoService {
     /// The URL for clients.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
     /// Posts a text. `None` if the server closes the connection without a response.
-    pub fn post(&self, path: &str, headers: &str, body: &str) -> Option<Said> {
+    pub fn post(&self, path: &str, headers: &str, body: &str) -> Option<HttpResponse> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         let length = body.len();
         write!(
@@ -204,7 +204,7 @@ impl Service {
         let answer = String::from_utf8(answer).unwrap();
         let (head, body) = answer.split_once("\r\n\r\n")?;
         let status = head.split(' ').nth(1)?.parse().unwrap();
-        Some(Said {
+        Some(HttpResponse {
             status,
             head: head.to_lowercase(),
             body: serde_json::from_str(body).unwrap_or(Value::Null),
@@ -212,12 +212,12 @@ impl Service {
     }
 
     /// Makes a call of the DynamoDB protocol, without a client library.
-    pub fn call(&self, operation: &str, body: &Value) -> Said {
+    pub fn call(&self, operation: &str, body: &Value) -> HttpResponse {
         self.try_call(operation, body).unwrap()
     }
 
-    /// As [`Service::call`]. `None` if the server closes the connection without a response.
-    pub fn try_call(&self, operation: &str, body: &Value) -> Option<Said> {
+    /// As [`DynamoService::call`]. `None` if the server closes the connection without a response.
+    pub fn try_call(&self, operation: &str, body: &Value) -> Option<HttpResponse> {
         let streams = [
             "DescribeStream",
             "GetRecords",

@@ -23,18 +23,18 @@ use crate::{gone, port, scale};
 pub const PASSWORD: &str = "planted-etcd-password";
 
 /// A key with its value and lease, if any; without a value it is a delete.
-pub type Leased<'a> = (Vec<u8>, Option<Vec<u8>>, Option<&'a str>);
+pub type LeasedWrite<'a> = (Vec<u8>, Option<Vec<u8>>, Option<&'a str>);
 
 /// The tested versions of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Release {
+pub enum EtcdRelease {
     /// The version in `crates/testkit/fixtures/etcd/go.mod`.
     New,
     /// Debian's version, the oldest that is supported.
     Old,
 }
 
-impl Release {
+impl EtcdRelease {
     /// The versions of this tier, the newest first. The gate has only Debian's, which needs no build.
     pub fn tested() -> Vec<Self> {
         if scale::long() {
@@ -78,11 +78,11 @@ impl Release {
 
 /// How a server is started.
 #[derive(Clone, Debug, Default)]
-pub struct Setup<'a> {
+pub struct EtcdSetup<'a> {
     /// Further command-line options of etcd.
     pub options: &'a [&'a str],
     /// Certificates for client connections. With `mutual`, the server also requires a client certificate.
-    pub certificates: Option<&'a Certificates>,
+    pub certificates: Option<&'a TestCertificates>,
     /// Whether clients must present a certificate.
     pub mutual: bool,
     /// Whether the server syncs its writes to disk. Off by default.
@@ -90,65 +90,65 @@ pub struct Setup<'a> {
 }
 
 /// One member.
-pub struct Etcd {
+pub struct EtcdServer {
     /// The port for clients.
     pub port: u16,
     peer: u16,
     pub data: PathBuf,
     pub log: PathBuf,
-    release: Release,
+    release: EtcdRelease,
     arguments: Vec<String>,
-    certificates: Option<Certificates>,
+    certificates: Option<TestCertificates>,
     /// The process id of the running server; 0 while it is down.
     process: Arc<AtomicI32>,
 }
 
 /// Starts a server for this test, with further command-line options.
-pub fn own(name: &str, release: Release, options: &[&str]) -> &'static Etcd {
-    Box::leak(Box::new(Etcd::start(
+pub fn own(name: &str, release: EtcdRelease, options: &[&str]) -> &'static EtcdServer {
+    Box::leak(Box::new(EtcdServer::start(
         name,
         release,
-        &Setup {
+        &EtcdSetup {
             options,
-            ..Setup::default()
+            ..EtcdSetup::default()
         },
     )))
 }
 
 /// This test's server to replicate from.
-pub fn source() -> &'static Etcd {
-    thread_local!(static SERVER: &'static Etcd = own("source", Release::usual(), &[]));
+pub fn source() -> &'static EtcdServer {
+    thread_local!(static SERVER: &'static EtcdServer = own("source", EtcdRelease::usual(), &[]));
     SERVER.with(|server| *server)
 }
 
 /// This test's server to replicate to.
-pub fn sink() -> &'static Etcd {
-    thread_local!(static SERVER: &'static Etcd = own("sink", Release::usual(), &[]));
+pub fn sink() -> &'static EtcdServer {
+    thread_local!(static SERVER: &'static EtcdServer = own("sink", EtcdRelease::usual(), &[]));
     SERVER.with(|server| *server)
 }
 
 /// This test's server of the old version.
-pub fn old() -> &'static Etcd {
-    thread_local!(static SERVER: &'static Etcd = own("old", Release::Old, &[]));
+pub fn old() -> &'static EtcdServer {
+    thread_local!(static SERVER: &'static EtcdServer = own("old", EtcdRelease::Old, &[]));
     SERVER.with(|server| *server)
 }
 
 /// This test's server that accepts transactions of a thousand operations.
-pub fn wide() -> &'static Etcd {
-    thread_local!(static SERVER: &'static Etcd = own("wide", Release::usual(), &["--max-txn-ops=1000"]));
+pub fn wide() -> &'static EtcdServer {
+    thread_local!(static SERVER: &'static EtcdServer = own("wide", EtcdRelease::usual(), &["--max-txn-ops=1000"]));
     SERVER.with(|server| *server)
 }
 
-/// Starts a server of each version in [`Release::tested`].
-pub fn each_version() -> Vec<&'static Etcd> {
-    Release::tested()
+/// Starts a server of each version in [`EtcdRelease::tested`].
+pub fn each_version() -> Vec<&'static EtcdServer> {
+    EtcdRelease::tested()
         .into_iter()
         .map(|release| own("version", release, &[]))
         .collect()
 }
 
-/// A source and a destination for each direction between the versions in [`Release::tested`].
-pub fn across_versions() -> Vec<(&'static Etcd, &'static Etcd)> {
+/// A source and a destination for each direction between the versions in [`EtcdRelease::tested`].
+pub fn across_versions() -> Vec<(&'static EtcdServer, &'static EtcdServer)> {
     each_version()
         .into_iter()
         .zip(each_version().into_iter().rev())
@@ -161,9 +161,9 @@ pub fn prefix(hint: &str) -> String {
     format!("/{hint}{}/", COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
-impl Etcd {
+impl EtcdServer {
     /// Starts a separate server and waits until it answers.
-    pub fn start(name: &str, release: Release, setup: &Setup<'_>) -> Self {
+    pub fn start(name: &str, release: EtcdRelease, setup: &EtcdSetup<'_>) -> Self {
         let (port, peer) = (port::free(), port::free());
         let member = Self::member(
             name,
@@ -179,7 +179,7 @@ impl Etcd {
     }
 
     /// Starts a cluster of three members and waits until each of them answers.
-    pub fn cluster(name: &str, release: Release, setup: &Setup<'_>) -> Vec<Self> {
+    pub fn cluster(name: &str, release: EtcdRelease, setup: &EtcdSetup<'_>) -> Vec<Self> {
         let ports: Vec<(u16, u16)> = (0..3).map(|_| (port::free(), port::free())).collect();
         let peers: Vec<String> = (0..)
             .zip(&ports)
@@ -205,8 +205,8 @@ impl Etcd {
 
     fn member(
         name: &str,
-        release: Release,
-        setup: &Setup<'_>,
+        release: EtcdRelease,
+        setup: &EtcdSetup<'_>,
         (port, peer): (u16, u16),
         cluster: &str,
         member: &str,
@@ -322,9 +322,9 @@ impl Etcd {
             .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER="))
             .unwrap()
             .trim_matches('"');
-        let setup = Setup {
+        let setup = EtcdSetup {
             options: &["--initial-cluster-state=existing"],
-            ..Setup::default()
+            ..EtcdSetup::default()
         };
         let member = Self::member(
             &format!("{new}-{port}"),
@@ -339,7 +339,7 @@ impl Etcd {
         member
     }
 
-    /// Starts the process on its existing data. [`Etcd::wait_ready`] waits for it.
+    /// Starts the process on its existing data. [`EtcdServer::wait_ready`] waits for it.
     pub fn spawn(&self) {
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -526,7 +526,7 @@ impl Etcd {
             .unwrap_or_else(|error| panic!("etcdctl {arguments:?}: {error}"))
     }
 
-    /// As [`Etcd::ctl`], but returns the error.
+    /// As [`EtcdServer::ctl`], but returns the error.
     pub fn try_ctl(&self, arguments: &[&str]) -> Result<String, String> {
         run(self.ctl_command(arguments), b"")
     }
@@ -538,8 +538,8 @@ impl Etcd {
         self.write_leased(&writes.iter().map(unleased).collect::<Vec<_>>());
     }
 
-    /// As [`Etcd::write`], with leases for the puts.
-    pub fn write_leased(&self, writes: &[Leased<'_>]) {
+    /// As [`EtcdServer::write`], with leases for the puts.
+    pub fn write_leased(&self, writes: &[LeasedWrite<'_>]) {
         let mut text = String::from("\n");
         for (key, value, lease) in writes {
             let lease = lease
@@ -592,9 +592,9 @@ impl Etcd {
     }
 
     /// All keys under a prefix, as they are stored.
-    pub fn dump(&self, prefix: &str) -> Vec<Stored> {
+    pub fn dump(&self, prefix: &str) -> Vec<StoredKey> {
         let bytes = |value: &Value| STANDARD.decode(value.as_str().unwrap_or_default()).unwrap();
-        let stored = |kv: &Value| Stored {
+        let stored = |kv: &Value| StoredKey {
             key: bytes(&kv["key"]),
             value: bytes(&kv["value"]),
             lease: kv["lease"].as_i64().unwrap_or(0),
@@ -663,7 +663,7 @@ fn end(process: &AtomicI32, data: &Path) {
     drop(std::fs::remove_dir_all(data));
 }
 
-impl Drop for Etcd {
+impl Drop for EtcdServer {
     fn drop(&mut self) {
         end(&self.process, &self.data);
     }
@@ -671,7 +671,7 @@ impl Drop for Etcd {
 
 /// A key as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredKey {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     /// The lease's id; 0 for no lease.
@@ -724,7 +724,7 @@ pub fn run(mut command: Command, input: &[u8]) -> Result<String, String> {
 }
 
 /// The index of the member that leads.
-pub fn leader(members: &[Etcd]) -> usize {
+pub fn leader(members: &[EtcdServer]) -> usize {
     let mut found = None;
     until("a member is the leader", || {
         found = members.iter().position(|member| {
@@ -774,12 +774,12 @@ fn remove_forgotten(parent: &Path) {
 /// A certificate authority, a server certificate for this machine, and client certificates: one for `root`, and one for
 /// `stranger`, which another authority has signed.
 #[derive(Clone, Debug)]
-pub struct Certificates {
+pub struct TestCertificates {
     pub folder: PathBuf,
     _kept: Arc<tempfile::TempDir>,
 }
 
-impl Certificates {
+impl TestCertificates {
     /// Creates all of them with `openssl`.
     pub fn generate() -> Self {
         let kept = tempfile::tempdir().unwrap();
@@ -844,9 +844,9 @@ impl Certificates {
     }
 }
 
-/// What a [`Proxy`] does to connections.
+/// What a [`FaultProxy`] does to connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weather {
+pub enum NetworkFault {
     /// The proxy forwards bytes.
     Fair,
     /// The proxy accepts connections and keeps them open, but forwards nothing.
@@ -856,16 +856,16 @@ pub enum Weather {
 }
 
 /// A TCP proxy in front of a server, which simulates network faults.
-pub struct Proxy {
+pub struct FaultProxy {
     pub port: u16,
-    sky: Arc<Sky>,
+    sky: Arc<ProxyState>,
     target: Arc<Mutex<u16>>,
     listener: TcpListener,
 }
 
 /// The state that all connections of a proxy share.
-struct Sky {
-    weather: Mutex<Weather>,
+struct ProxyState {
+    weather: Mutex<NetworkFault>,
     changed: Condvar,
     /// The number of bytes after which the proxy goes silent by itself; 0 for never.
     left: Mutex<usize>,
@@ -875,17 +875,17 @@ struct Sky {
     open: Mutex<Vec<Weak<[TcpStream; 2]>>>,
 }
 
-impl Sky {
-    fn now(&self) -> Weather {
+impl ProxyState {
+    fn now(&self) -> NetworkFault {
         *self.weather.lock().unwrap()
     }
 
     /// Blocks while the proxy is silent, and returns the weather after that.
-    fn after_silence(&self) -> Weather {
+    fn after_silence(&self) -> NetworkFault {
         *self
             .changed
             .wait_while(self.weather.lock().unwrap(), |weather| {
-                *weather == Weather::Silent
+                *weather == NetworkFault::Silent
             })
             .unwrap()
     }
@@ -898,7 +898,7 @@ impl Sky {
                 .any(|part| part == text.as_bytes())
         };
         if self.awaited.lock().unwrap().take_if(has).is_some() {
-            *self.weather.lock().unwrap() = Weather::Silent;
+            *self.weather.lock().unwrap() = NetworkFault::Silent;
         }
     }
 
@@ -906,20 +906,20 @@ impl Sky {
     fn passed(&self, count: usize) {
         let mut left = self.left.lock().unwrap();
         if *left > 0 && *left <= count {
-            *self.weather.lock().unwrap() = Weather::Silent;
+            *self.weather.lock().unwrap() = NetworkFault::Silent;
         }
         *left = left.saturating_sub(count);
     }
 }
 
-impl Proxy {
+impl FaultProxy {
     /// Starts a proxy to this port of this machine.
     pub fn to(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (changed, left, awaited, open) = Default::default();
-        let sky = Arc::new(Sky {
-            weather: Mutex::new(Weather::Fair),
+        let sky = Arc::new(ProxyState {
+            weather: Mutex::new(NetworkFault::Fair),
             changed,
             left,
             awaited,
@@ -933,7 +933,7 @@ impl Proxy {
             for client in accepting.incoming().flatten() {
                 // The lock makes a cut wait until this connection is listed.
                 let mut open = shared.open.lock().unwrap();
-                if shared.now() == Weather::Cut {
+                if shared.now() == NetworkFault::Cut {
                     continue;
                 }
                 let there = *aim.lock().unwrap();
@@ -968,15 +968,15 @@ impl Proxy {
     /// Redirects the proxy to another port and closes open connections.
     pub fn lead_to(&self, target: u16) {
         self.redirect(target);
-        self.set(Weather::Cut);
-        self.set(Weather::Fair);
+        self.set(NetworkFault::Cut);
+        self.set(NetworkFault::Fair);
     }
 
     /// Changes the weather, for open connections too.
-    pub fn set(&self, weather: Weather) {
+    pub fn set(&self, weather: NetworkFault) {
         *self.sky.left.lock().unwrap() = 0;
         *self.sky.weather.lock().unwrap() = weather;
-        if weather == Weather::Cut {
+        if weather == NetworkFault::Cut {
             let open = std::mem::take(&mut *self.sky.open.lock().unwrap());
             open.iter()
                 .filter_map(Weak::upgrade)
@@ -1000,7 +1000,7 @@ impl Proxy {
     pub fn drop_packets(&self) {
         // `BPF_RET | BPF_K` with the value 0: keep no byte of the packet. See Linux's `networking/filter.rst`.
         let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
-        self.set(Weather::Silent);
+        self.set(NetworkFault::Silent);
         socket2::SockRef::from(&self.listener)
             .attach_filter(&drop_all)
             .unwrap();
@@ -1030,7 +1030,7 @@ impl Proxy {
 
     /// Whether the proxy is silent.
     pub fn is_silent(&self) -> bool {
-        self.sky.now() == Weather::Silent
+        self.sky.now() == NetworkFault::Silent
     }
 
     /// The proxy's URL, as `peers` lists it.
@@ -1039,7 +1039,7 @@ impl Proxy {
     }
 }
 
-fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky, is_client: bool) {
+fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &ProxyState, is_client: bool) {
     let mut bytes = vec![0; 64 << 10];
     loop {
         let count = from.read(&mut bytes).unwrap_or(0);
@@ -1047,7 +1047,7 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, sky: &Sky, is_client: bool) {
             sky.asked(&bytes[..count]);
         }
         // A silent proxy also holds back the end of a connection.
-        if sky.after_silence() == Weather::Cut
+        if sky.after_silence() == NetworkFault::Cut
             || count == 0
             || to.write_all(&bytes[..count]).is_err()
         {
@@ -1064,7 +1064,7 @@ fn close(one: &TcpStream, other: &TcpStream) {
 #[test]
 #[ignore = "make test-long"]
 fn etcdctl_reads_and_writes_both_server_versions() {
-    for (server, version) in [(own("new", Release::New, &[]), "3.6."), (old(), "3.4.")] {
+    for (server, version) in [(own("new", EtcdRelease::New, &[]), "3.6."), (old(), "3.4.")] {
         let prefix = prefix("support");
         let key = |name: &[u8]| [prefix.as_bytes(), name].concat();
         server.write(&[
@@ -1092,15 +1092,15 @@ fn etcdctl_reads_and_writes_both_server_versions() {
 #[test]
 #[ignore = "make test-long"]
 fn certificates_users_and_proxy_faults_work() {
-    let certificates = Certificates::generate();
-    let setup = Setup {
+    let certificates = TestCertificates::generate();
+    let setup = EtcdSetup {
         certificates: Some(&certificates),
         mutual: true,
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    let server = Etcd::start("certificates", Release::usual(), &setup);
+    let server = EtcdServer::start("certificates", EtcdRelease::usual(), &setup);
     server.put("/k", "v");
-    let server = Etcd::start("users", Release::Old, &Setup::default());
+    let server = EtcdServer::start("users", EtcdRelease::Old, &EtcdSetup::default());
     server.ask_for_users("reader", "/app/", false);
     let user = format!("reader:{PASSWORD}");
     assert!(
@@ -1116,7 +1116,7 @@ fn certificates_users_and_proxy_faults_work() {
             .unwrap_err()
             .contains("permission denied")
     );
-    let proxy = Proxy::to(server.port);
+    let proxy = FaultProxy::to(server.port);
     let through = |weather| {
         proxy.set(weather);
         let mut command = etcdctl();
@@ -1132,9 +1132,9 @@ fn certificates_users_and_proxy_faults_work() {
         run(command, b"").is_ok()
     };
     assert!(
-        through(Weather::Fair)
-            && !through(Weather::Cut)
-            && !through(Weather::Silent)
-            && through(Weather::Fair)
+        through(NetworkFault::Fair)
+            && !through(NetworkFault::Cut)
+            && !through(NetworkFault::Silent)
+            && through(NetworkFault::Fair)
     );
 }

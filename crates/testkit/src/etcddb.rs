@@ -10,25 +10,25 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use crate::etcd::{self, Etcd};
-use crate::teleport::{Item, hex, now_us};
+use crate::etcd::{self, EtcdServer};
+use crate::teleport::{TeleportItem, hex, now_us};
 
 /// How far apart two expiries may be. Teleport's own leases are equally coarse.
 pub const NEAR_US: i128 = 10_000_000;
 
 /// A Teleport backend in etcd.
 pub struct EtcdDb {
-    pub server: &'static Etcd,
+    pub server: &'static EtcdServer,
     /// The prefix, as the configuration names it.
     pub prefix: String,
 }
 
 /// Items of a store by key: hexadecimal value, expiry in microseconds, revision.
-pub type Lines = BTreeMap<String, (String, Option<i128>, String)>;
+pub type EtcdDump = BTreeMap<String, (String, Option<i128>, String)>;
 
 impl EtcdDb {
     /// A unique prefix without keys.
-    pub fn empty(server: &'static Etcd, hint: &str) -> Self {
+    pub fn empty(server: &'static EtcdServer, hint: &str) -> Self {
         Self {
             server,
             prefix: etcd::prefix(hint),
@@ -37,7 +37,7 @@ impl EtcdDb {
 
     /// A unique prefix with these items. Expired items are left out. Expiring items get one of four leases of one to
     /// one and a half hours, whatever the item's expiry is.
-    pub fn create(server: &'static Etcd, hint: &str, items: &[Item]) -> Self {
+    pub fn create(server: &'static EtcdServer, hint: &str, items: &[TeleportItem]) -> Self {
         let db = Self::empty(server, hint);
         let leases: Vec<String> = (0..4).map(|n| server.grant(3_600 + 600 * n)).collect();
         let live = items
@@ -115,7 +115,7 @@ impl EtcdDb {
     }
 
     /// The items that Teleport can read, without locks, as `etcdctl` shows them.
-    pub fn dump(&self) -> Lines {
+    pub fn dump(&self) -> EtcdDump {
         let rows = self.server.dump(&self.prefix);
         let leases: BTreeSet<i64> = rows
             .iter()
@@ -123,7 +123,7 @@ impl EtcdDb {
             .filter(|lease| *lease != 0)
             .collect();
         let ends = self.ends(&leases.into_iter().collect::<Vec<_>>());
-        let mut lines = Lines::new();
+        let mut lines = EtcdDump::new();
         for row in rows {
             let key = row.key.strip_prefix(self.prefix.as_bytes()).unwrap();
             let ours = matches!(key.first(), Some(b'/' | b'.')) && !key.starts_with(b".locks/");
@@ -149,7 +149,7 @@ impl EtcdDb {
 }
 
 /// Parses the canonical dump of another store.
-pub fn lines(dump: &[String]) -> Lines {
+pub fn lines(dump: &[String]) -> EtcdDump {
     let line = |line: &String| {
         let parts: Vec<&str> = line.split(' ').collect();
         let [key, value, expires, revision] = parts[..] else {
@@ -165,7 +165,7 @@ pub fn lines(dump: &[String]) -> Lines {
 
 /// Fails and prints the first keys that differ. Expiries may differ by [`NEAR_US`]. `revisions`: also
 /// compares revisions.
-pub fn assert_near(source: &Lines, sink: &Lines, revisions: bool) {
+pub fn assert_near(source: &EtcdDump, sink: &EtcdDump, revisions: bool) {
     let near = |a: Option<i128>, b: Option<i128>| match (a, b) {
         (Some(a), Some(b)) => (a - b).abs() <= NEAR_US,
         (a, b) => a == b,
@@ -199,7 +199,7 @@ pub fn assert_near(source: &Lines, sink: &Lines, revisions: bool) {
 }
 
 /// Whether keys and values are equal and expiries close.
-pub fn are_near(source: &Lines, sink: &Lines) -> bool {
+pub fn are_near(source: &EtcdDump, sink: &EtcdDump) -> bool {
     let near = |a: Option<i128>, b: Option<i128>| {
         a.zip(b).map_or(a == b, |(a, b)| (a - b).abs() <= NEAR_US)
     };

@@ -12,18 +12,18 @@ use std::sync::{LazyLock, Mutex};
 use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use serde_json::{Value, json};
 
-use crate::etcddb::Lines;
+use crate::etcddb::EtcdDump;
 use crate::gone::outliving;
-use crate::teleport::{Item, now_us};
+use crate::teleport::{TeleportItem, now_us};
 use crate::{paths, port};
 
-struct Emulator {
+struct FirestoreEmulator {
     port: u16,
     _server: Child,
     client: Mutex<Child>,
 }
 
-static EMULATOR: LazyLock<Emulator> = LazyLock::new(|| {
+static EMULATOR: LazyLock<FirestoreEmulator> = LazyLock::new(|| {
     let (folder, port) = (paths::target().join("fixtures/firestore"), port::free());
     assert!(
         folder.join("emulator.jar").exists(),
@@ -58,7 +58,7 @@ static EMULATOR: LazyLock<Emulator> = LazyLock::new(|| {
     crate::until::until("the emulator of Firestore listens", || {
         TcpStream::connect(("127.0.0.1", port)).is_ok()
     });
-    Emulator {
+    FirestoreEmulator {
         port,
         _server,
         client,
@@ -66,7 +66,7 @@ static EMULATOR: LazyLock<Emulator> = LazyLock::new(|| {
 });
 
 /// The fields of documents, by their ids. Bytes are `{"bytes": "<hex>"}`.
-pub type Documents = BTreeMap<String, Value>;
+pub type DocumentDump = BTreeMap<String, Value>;
 
 /// The collection `teleport` of a project that no other test uses.
 pub struct FirestoreDb {
@@ -88,7 +88,7 @@ pub fn text(field: &Value) -> String {
 }
 
 /// Returns the id and the fields with which Teleport stores an item.
-pub fn document(item: &Item) -> (String, Option<Value>) {
+pub fn document(item: &TeleportItem) -> (String, Option<Value>) {
     let mut fields =
         json!({"key": bytes(&item.key), "value": item.value.as_ref().map(bytes), "timestamp": 1});
     if let Some(at) = item.expires {
@@ -101,7 +101,7 @@ pub fn document(item: &Item) -> (String, Option<Value>) {
 }
 
 impl FirestoreDb {
-    pub fn create(items: &[Item]) -> Self {
+    pub fn create(items: &[TeleportItem]) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let db = Self {
             project: format!("test-{}", COUNT.fetch_add(1, Ordering::Relaxed)),
@@ -149,17 +149,17 @@ impl FirestoreDb {
     }
 
     /// Returns the items whose keys begin with `prefix`. If that is empty, returns all documents.
-    pub fn read(&self, prefix: &str) -> Documents {
+    pub fn read(&self, prefix: &str) -> DocumentDump {
         serde_json::from_str(&self.call("read", &json!(prefix))).unwrap()
     }
 
     /// Returns the states under `prefix` that a reader has seen since the first call. `None` ends that reader.
-    pub fn history(&self, prefix: Option<&str>) -> Vec<Documents> {
+    pub fn history(&self, prefix: Option<&str>) -> Vec<DocumentDump> {
         serde_json::from_str(&self.call("history", &json!(prefix))).unwrap()
     }
 
     /// Returns the items that are neither expired nor locks. Fails if Teleport would misread one.
-    pub fn dump(&self) -> Lines {
+    pub fn dump(&self) -> EtcdDump {
         let line = |(name, fields): (String, Value)| {
             let (key, revision) = (text(fields.get("key")?), fields["revision"].as_str());
             assert!(

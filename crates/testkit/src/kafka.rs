@@ -21,9 +21,9 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde_json::{Value, json};
 
-use crate::etcd::Certificates;
+use crate::etcd::TestCertificates;
 use crate::gone::outliving;
-use crate::program::Site;
+use crate::program::TestSite;
 pub use crate::until::PATIENCE;
 use crate::until::until;
 use crate::{gone, port};
@@ -32,7 +32,7 @@ use crate::{gone, port};
 pub const PASSWORD: &str = "planted-kafka";
 
 /// A cluster of one node. Killed when dropped.
-pub struct Kafka {
+pub struct KafkaServer {
     child: Mutex<Child>,
     folder: tempfile::TempDir,
     /// The port without TLS and login.
@@ -41,12 +41,12 @@ pub struct Kafka {
     pub sasl_port: u16,
     /// The port with TLS that asks for a client's certificate.
     pub mutual_port: u16,
-    pub certificates: Certificates,
+    pub certificates: TestCertificates,
 }
 
 /// A record, as kcat shows it.
 #[derive(Debug)]
-pub struct Record {
+pub struct KcatRecord {
     pub partition: i64,
     pub key: Value,
     /// Null for a tombstone.
@@ -64,10 +64,10 @@ pub struct RawRecord {
 }
 
 /// Returns the broker that tests share.
-pub fn shared() -> &'static Kafka {
-    static SHARED: OnceLock<Kafka> = OnceLock::new();
+pub fn shared() -> &'static KafkaServer {
+    static SHARED: OnceLock<KafkaServer> = OnceLock::new();
     SHARED.get_or_init(|| {
-        let kafka = Kafka::start();
+        let kafka = KafkaServer::start();
         gone::with_this_process(kafka.folder.path());
         kafka
     })
@@ -136,10 +136,10 @@ fn serve(folder: &Path) -> Child {
     )
 }
 
-impl Kafka {
+impl KafkaServer {
     /// Starts a broker of its own.
     pub fn start() -> Self {
-        let (folder, certificates) = (tempfile::tempdir().unwrap(), Certificates::generate());
+        let (folder, certificates) = (tempfile::tempdir().unwrap(), TestCertificates::generate());
         let [port, sasl_port, mutual_port, controller] = [(); 4].map(|()| port::free());
         let (home, ca) = (folder.path().display(), certificates.file("ca.crt"));
         let pem = ["server.key", "server.crt"]
@@ -237,7 +237,7 @@ impl Kafka {
     }
 
     /// Reads all committed records of a topic in one of the JSON formats.
-    pub fn records(&self, topic: &str) -> Vec<Record> {
+    pub fn records(&self, topic: &str) -> Vec<KcatRecord> {
         let mut kcat = self.kcat(&[
             "-C",
             "-e",
@@ -263,7 +263,7 @@ impl Kafka {
             .lines()
             .map(|line| line.splitn(3, '\t').collect::<Vec<_>>());
         fields
-            .map(|of| Record {
+            .map(|of| KcatRecord {
                 partition: of[0].parse().unwrap(),
                 key: parsed(of[1]),
                 value: parsed(of[2]),
@@ -409,7 +409,7 @@ impl Kafka {
     }
 }
 
-impl Drop for Kafka {
+impl Drop for KafkaServer {
     fn drop(&mut self) {
         self.kill();
     }
@@ -448,15 +448,15 @@ pub fn identity_provider() -> String {
 }
 
 /// Creates a site with one pipeline. `more` has further keys of the pipeline, each on a line.
-pub fn site(name: &str, src: &str, dst: &str, more: &str) -> Site {
-    Site::new(
+pub fn site(name: &str, src: &str, dst: &str, more: &str) -> TestSite {
+    TestSite::new(
         name,
         &format!("name: {name}\nsrc: {src}\ndst: {dst}\n{more}"),
     )
 }
 
 /// Returns the status of all streams of a site.
-pub fn streams(site: &Site) -> Vec<Value> {
+pub fn streams(site: &TestSite) -> Vec<Value> {
     let parts = |total: &Value| {
         total["partitions"]
             .as_array()
@@ -472,7 +472,7 @@ pub fn streams(site: &Site) -> Vec<Value> {
 }
 
 /// Waits until all streams of an applier have everything that its topic has now.
-pub fn until_applied(site: &Site) {
+pub fn until_applied(site: &TestSite) {
     let is_done =
         |stream: &Value| stream["consistent"] == true && stream["frontier"] == stream["head"];
     let heads: Vec<_> = streams(site)

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 /// Bytes that one connection may have unacknowledged: the largest `tcp_wmem` that Linux has by default.
 const WINDOW: usize = 4 << 20;
 
-/// What clients have spent on a [`Link`].
+/// What clients have spent on a [`LatencyLink`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Spent {
+pub struct LinkUsage {
     pub connections: u64,
     /// The longest chain of requests of which each was sent after an answer to the one before. So requests that are
     /// pipelined, or sent side by side, count once.
@@ -27,13 +27,13 @@ pub struct Spent {
 }
 
 /// Forwards connections to a port of this machine.
-pub struct Link {
+pub struct LatencyLink {
     pub port: u16,
-    meter: Arc<Meter>,
+    meter: Arc<RoundTripMeter>,
 }
 
 #[derive(Default)]
-struct Meter {
+struct RoundTripMeter {
     round_trip: Mutex<Duration>,
     connections: AtomicU64,
     requests: AtomicU64,
@@ -41,7 +41,7 @@ struct Meter {
     answered: AtomicU64,
 }
 
-impl Link {
+impl LatencyLink {
     /// Starts a link without delay.
     pub fn to(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -65,7 +65,7 @@ impl Link {
     }
 
     /// Runs `work`, and returns what was spent meanwhile.
-    pub fn count(&self, work: impl FnOnce()) -> Spent {
+    pub fn count(&self, work: impl FnOnce()) -> LinkUsage {
         let read = || {
             (
                 self.meter.connections.load(SeqCst),
@@ -74,7 +74,7 @@ impl Link {
             )
         };
         let (before, (), after) = (read(), work(), read());
-        Spent {
+        LinkUsage {
             connections: after.0 - before.0,
             round_trips: after.1 - before.1,
             requests: after.2 - before.2,
@@ -82,7 +82,7 @@ impl Link {
     }
 }
 
-fn serve(client: &TcpStream, target: u16, meter: &Meter) {
+fn serve(client: &TcpStream, target: u16, meter: &RoundTripMeter) {
     let round_trip = *meter.round_trip.lock().unwrap();
     meter.connections.fetch_add(1, SeqCst);
     let asked = AtomicU64::new(meter.answered.load(SeqCst) + 1);
@@ -158,7 +158,7 @@ fn carry(
 #[test]
 fn requests_count_once_if_they_do_not_wait_for_each_other() {
     let echo = TcpListener::bind("127.0.0.1:0").unwrap();
-    let link = Link::to(echo.local_addr().unwrap().port());
+    let link = LatencyLink::to(echo.local_addr().unwrap().port());
     thread::spawn(move || {
         echo.accept()
             .and_then(|(peer, _)| std::io::copy(&mut &peer, &mut &peer))

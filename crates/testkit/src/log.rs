@@ -8,9 +8,9 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// Captured log lines.
 #[derive(Clone, Default)]
-pub struct Lines(Arc<Mutex<Vec<u8>>>);
+pub struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-impl Lines {
+impl CapturedLog {
     /// Captures what a future logs while it is polled.
     pub fn during<F: Future>(&self, future: F) -> WithDispatch<F> {
         let subscriber = tracing_subscriber::fmt()
@@ -26,7 +26,7 @@ impl Lines {
     }
 }
 
-impl io::Write for Lines {
+impl io::Write for CapturedLog {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -37,7 +37,7 @@ impl io::Write for Lines {
     }
 }
 
-impl<'a> MakeWriter<'a> for Lines {
+impl<'a> MakeWriter<'a> for CapturedLog {
     type Writer = Self;
 
     fn make_writer(&'a self) -> Self {

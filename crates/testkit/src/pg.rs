@@ -27,7 +27,7 @@ const VERIFIER: &str = "SCRAM-SHA-256$1:ZHJpZnRsZXNzLXRlc3RzLg==\
     $pNuNTICFIXmpNdNk0QNrxswxD/xPFYsfQGK/OpTpd+0=:2WnSwjiaarUcN98KWH0U3hHgl8RQWZeVWK1RuPKOfPk=";
 
 /// A running PostgreSQL server.
-pub struct Pg {
+pub struct PostgresServer {
     pub port: u16,
     pub data: PathBuf,
     pub bin: PathBuf,
@@ -35,28 +35,28 @@ pub struct Pg {
 }
 
 /// This test's server to replicate from.
-pub fn primary() -> &'static Pg {
-    thread_local!(static SERVER: &'static Pg = borrow());
+pub fn primary() -> &'static PostgresServer {
+    thread_local!(static SERVER: &'static PostgresServer = borrow());
     SERVER.with(|server| *server)
 }
 
 /// This test's server to replicate to.
-pub fn secondary() -> &'static Pg {
-    thread_local!(static SERVER: &'static Pg = borrow());
+pub fn secondary() -> &'static PostgresServer {
+    thread_local!(static SERVER: &'static PostgresServer = borrow());
     SERVER.with(|server| *server)
 }
 
 /// Lends this test a server that no other test is using. A start would cost more than most tests, so the server goes to
 /// another test afterwards: without slots and sessions, but with the databases and roles of earlier tests.
-fn borrow() -> &'static Pg {
-    static IDLE: Mutex<Vec<&Pg>> = Mutex::new(Vec::new());
+fn borrow() -> &'static PostgresServer {
+    static IDLE: Mutex<Vec<&PostgresServer>> = Mutex::new(Vec::new());
     const RESET: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
                          where backend_type in ('client backend', 'walsender') and pid <> pg_backend_pid(); \
                          select pg_drop_replication_slot(slot_name) from pg_replication_slots";
     let idle = IDLE.lock().unwrap().pop();
     let server = idle.unwrap_or_else(|| {
         // Each new database causes a checkpoint, after which whole pages would fill the WAL.
-        let server = Pg::create("lent", &["full_page_writes=off"]);
+        let server = PostgresServer::create("lent", &["full_page_writes=off"]);
         gone::with_this_process(&server.data);
         Box::leak(Box::new(server))
     });
@@ -69,9 +69,9 @@ fn borrow() -> &'static Pg {
     server
 }
 
-/// As [`Pg::start`], for code that needs the server as long as the test runs.
-pub fn own(name: &str, settings: &[&str]) -> &'static Pg {
-    Box::leak(Box::new(Pg::start(name, settings)))
+/// As [`PostgresServer::start`], for code that needs the server as long as the test runs.
+pub fn own(name: &str, settings: &[&str]) -> &'static PostgresServer {
+    Box::leak(Box::new(PostgresServer::start(name, settings)))
 }
 
 /// The directory of the server's programs.
@@ -162,7 +162,7 @@ fn initdb(bin: &Path, folder: &Path) -> PathBuf {
 }
 
 /// As [`own`], with the version in `fixtures/postgresql/pom.xml`. That has neither client programs nor wal2json.
-pub fn recent(name: &str) -> &'static Pg {
+pub fn recent(name: &str) -> &'static PostgresServer {
     static BIN: LazyLock<PathBuf> = LazyLock::new(|| {
         let (_, dependency) = include_str!("../fixtures/postgresql/pom.xml")
             .split_once("<dependency>")
@@ -190,7 +190,7 @@ pub fn recent(name: &str) -> &'static Pg {
         folder.join("bin")
     });
     let folder = new_folder(name);
-    let server = Pg::serve(BIN.clone(), initdb(&BIN, &folder), folder.join("log"), &[]);
+    let server = PostgresServer::serve(BIN.clone(), initdb(&BIN, &folder), folder.join("log"), &[]);
     Box::leak(Box::new(server.for_this_thread()))
 }
 
@@ -228,7 +228,7 @@ fn new_cluster(data: &Path) {
     );
 }
 
-impl Pg {
+impl PostgresServer {
     /// Starts a new server with extra settings (`-c` pairs), for a test that configures or stops it. The server ends
     /// with this thread.
     pub fn start(name: &str, settings: &[&str]) -> Self {
@@ -342,7 +342,7 @@ impl Pg {
         assert!(self.try_psql("postgres", &sql).is_err(), "{sql}");
     }
 
-    /// Starts the server process on its existing data. [`Pg::wait_ready`] waits for it.
+    /// Starts the server process on its existing data. [`PostgresServer::wait_ready`] waits for it.
     pub fn spawn(&self, settings: &[&str]) {
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -493,7 +493,7 @@ impl Pg {
             .unwrap_or_else(|error| panic!("psql {database}: {error}\n{sql}"))
     }
 
-    /// As [`Pg::psql`], but returns the error.
+    /// As [`PostgresServer::psql`], but returns the error.
     pub fn try_psql(&self, database: &str, sql: &str) -> Result<String, String> {
         let output = Command::new(self.psql_program())
             .args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-h"])

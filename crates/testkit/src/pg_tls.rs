@@ -6,13 +6,13 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use crate::gone;
-use crate::pg::{self, Pg};
+use crate::pg::{self, PostgresServer};
 
 pub const SECRET: &str = "planted-login-5c1e";
 
 /// A server with TLS, its certificates, and one role for each login method.
-pub struct Secure {
-    pub pg: Pg,
+pub struct TlsPostgresServer {
+    pub pg: PostgresServer,
     pub certs: PathBuf,
 }
 
@@ -136,18 +136,18 @@ fn certificates() -> &'static Path {
 }
 
 /// This test's server with TLS, and a role for each way to log in.
-pub fn secure() -> &'static Secure {
-    thread_local!(static SERVER: &'static Secure = Box::leak(Box::new(start_secure())));
+pub fn secure() -> &'static TlsPostgresServer {
+    thread_local!(static SERVER: &'static TlsPostgresServer = Box::leak(Box::new(start_secure())));
     SERVER.with(|server| *server)
 }
 
 /// A second one, whose log the first one's writes do not move.
-pub fn secure_secondary() -> &'static Secure {
-    thread_local!(static SERVER: &'static Secure = Box::leak(Box::new(start_secure())));
+pub fn secure_secondary() -> &'static TlsPostgresServer {
+    thread_local!(static SERVER: &'static TlsPostgresServer = Box::leak(Box::new(start_secure())));
     SERVER.with(|server| *server)
 }
 
-fn start_secure() -> Secure {
+fn start_secure() -> TlsPostgresServer {
     let certs = certificates().to_owned();
     let file = |setting: &str, name: &str| format!("{setting}={}", certs.join(name).display());
     let settings = [
@@ -157,7 +157,7 @@ fn start_secure() -> Secure {
         file("ssl_ca_file", "ca.crt"),
     ];
     let settings: Vec<&str> = settings.iter().map(String::as_str).collect();
-    let pg = Pg::start("secure", &settings);
+    let pg = PostgresServer::start("secure", &settings);
     let hba = "local all all trust\n\
                    hostssl all cert_user 127.0.0.1/32 cert\n\
                    hostssl all tls_user 127.0.0.1/32 scram-sha-256\n\
@@ -184,7 +184,7 @@ fn start_secure() -> Secure {
     let md5 = "set password_encryption = md5; create role md5_user login replication password";
     pg.psql("postgres", &format!("{md5} '{SECRET}'"));
     pg.psql("postgres", "select pg_reload_conf()");
-    Secure { pg, certs }
+    TlsPostgresServer { pg, certs }
 }
 
 /// A connection string for the server with TLS.

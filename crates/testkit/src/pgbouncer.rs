@@ -4,19 +4,19 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use crate::pg::{self, PASSWORD, Pg};
+use crate::pg::{self, PASSWORD, PostgresServer};
 use crate::until::until;
 
 /// A running PgBouncer. Killed when dropped.
 pub struct PgBouncer {
     child: Child,
-    server: &'static Pg,
+    server: &'static PostgresServer,
     pub port: u16,
 }
 
 impl PgBouncer {
     /// Starts a pooler for all databases of `server`. `settings` are lines of its section `[pgbouncer]`.
-    pub fn start(server: &'static Pg, settings: &[&str]) -> Self {
+    pub fn start(server: &'static PostgresServer, settings: &[&str]) -> Self {
         let program = Path::new("/usr/sbin/pgbouncer");
         assert!(
             program.exists(),

@@ -21,7 +21,7 @@ use crate::until::{PATIENCE, until, within};
 use crate::{scale, secrets, timing};
 
 /// A folder with a configuration and a state directory, for one pipeline or several.
-pub struct Site {
+pub struct TestSite {
     folder: tempfile::TempDir,
     log: PathBuf,
     /// Whether the program logs everything and its pages are saved.
@@ -35,22 +35,22 @@ pub struct Site {
 }
 
 /// The output and exit code of a command.
-pub struct Finished {
+pub struct CommandOutput {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
 /// A running program. Killed when dropped.
-pub struct Running {
+pub struct RunningProgram {
     child: Child,
-    pages: Option<Pages>,
+    pages: Option<PagePoller>,
     /// The length of the site's log at its start.
     pub log_start: usize,
 }
 
 /// Polls a program's pages and saves each change.
-struct Pages {
+struct PagePoller {
     address: SocketAddr,
     file: PathBuf,
     stop: Arc<AtomicBool>,
@@ -60,7 +60,7 @@ struct Pages {
 /// The environment variable that tells a watched program where to listen.
 const LISTEN: &str = "DRIFTLESS_TEST_LISTEN";
 
-impl Site {
+impl TestSite {
     /// Creates a site with this configuration. Adds `state_dir`, and `listen: false` unless the text has
     /// its own `listen:`.
     pub fn new(name: &str, yaml: &str) -> Self {
@@ -81,7 +81,7 @@ impl Site {
         site
     }
 
-    /// As [`Site::new`], but always watched: verbose logs, and saved pages.
+    /// As [`TestSite::new`], but always watched: verbose logs, and saved pages.
     pub fn watched(name: &str, yaml: &str) -> Self {
         let site = Self {
             watched: true,
@@ -190,7 +190,7 @@ impl Site {
         Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
     }
 
-    /// Returns the URI of the folder that [`Site::backup`] names.
+    /// Returns the URI of the folder that [`TestSite::backup`] names.
     pub fn bucket(&self) -> String {
         format!("file://{}/bucket", self.folder().display())
     }
@@ -217,7 +217,7 @@ impl Site {
     }
 
     /// Starts `run` with a backup in place of `dst: {…}`, so that changes reach the journal and no destination.
-    pub fn capture(&self) -> Running {
+    pub fn capture(&self) -> RunningProgram {
         let yaml = std::fs::read_to_string(self.config())
             .unwrap()
             .replace("snapshot_every: never", "snapshot_every: 24h");
@@ -235,18 +235,18 @@ impl Site {
     }
 
     /// Starts a command and returns while it runs.
-    pub fn start(&self, verb: &str, options: &[&str]) -> Running {
+    pub fn start(&self, verb: &str, options: &[&str]) -> RunningProgram {
         self.spawn(self.command(verb, options))
     }
 
     /// Starts `run`, and returns when it has stopped at its `n`-th passage of a failpoint
     /// (`crates/core/src/failpoint.rs`).
-    pub fn start_until(&self, failpoint: &str, n: u64) -> Running {
+    pub fn start_until(&self, failpoint: &str, n: u64) -> RunningProgram {
         self.spawn_until(self.command("run", &[]), failpoint, n)
     }
 
-    /// The same for any [`Site::command`].
-    pub fn spawn_until(&self, mut command: Command, failpoint: &str, n: u64) -> Running {
+    /// The same for any [`TestSite::command`].
+    pub fn spawn_until(&self, mut command: Command, failpoint: &str, n: u64) -> RunningProgram {
         use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
         command.env("DRIFTLESS_FAILPOINT", format!("{failpoint}:{n}"));
         let running = self.spawn(command);
@@ -267,8 +267,8 @@ impl Site {
         running
     }
 
-    /// Starts any [`Site::command`], and returns while it runs.
-    pub fn spawn(&self, mut command: Command) -> Running {
+    /// Starts any [`TestSite::command`], and returns while it runs.
+    pub fn spawn(&self, mut command: Command) -> RunningProgram {
         let listens = self.listens().filter(|_| self.watched);
         if let Some(address) = listens {
             command.env(LISTEN, address.to_string());
@@ -276,15 +276,15 @@ impl Site {
         command.stdout(self.log_file()).stderr(self.log_file());
         let log_start = std::fs::metadata(&self.log).unwrap().len() as usize;
         let child = command.spawn().unwrap();
-        Running {
+        RunningProgram {
             child,
             log_start,
-            pages: listens.map(|address| Pages::read(address, self.pages_file())),
+            pages: listens.map(|address| PagePoller::read(address, self.pages_file())),
         }
     }
 
     /// Runs a command to its end. Its output also goes to the log.
-    pub fn run(&self, verb: &str, options: &[&str]) -> Finished {
+    pub fn run(&self, verb: &str, options: &[&str]) -> CommandOutput {
         self.run_alone(
             verb,
             &[&["-c", self.config().to_str().unwrap()], options].concat(),
@@ -292,13 +292,13 @@ impl Site {
     }
 
     /// The same without the configuration.
-    pub fn run_alone(&self, verb: &str, options: &[&str]) -> Finished {
+    pub fn run_alone(&self, verb: &str, options: &[&str]) -> CommandOutput {
         let output = self.command_alone(verb, options).output().unwrap();
         let mut log = self.log_file();
         log.write_all(&output.stdout)
             .and_then(|()| log.write_all(&output.stderr))
             .unwrap();
-        Finished {
+        CommandOutput {
             code: output.status.code(),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -423,7 +423,7 @@ fn has_finished_pass(status: &Value, head: u64, awaited: &mut Option<String>) ->
     awaited.as_deref().is_some_and(|head| frontier >= head)
 }
 
-impl Finished {
+impl CommandOutput {
     /// The last result on stdout, as JSON. The steps after a receipt are none.
     pub fn json(&self) -> Value {
         let last = self
@@ -436,7 +436,7 @@ impl Finished {
     }
 }
 
-impl Running {
+impl RunningProgram {
     /// The process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
@@ -523,7 +523,7 @@ impl Running {
     /// Sends SIGTERM and waits until the process ends.
     pub fn stop(self, patience: Duration) -> ExitStatus {
         if let Some(pages) = &self.pages {
-            Pages::keep(pages.address, &pages.file, &mut Default::default());
+            PagePoller::keep(pages.address, &pages.file, &mut Default::default());
         }
         self.tell_to_stop();
         self.ended(patience)
@@ -540,7 +540,7 @@ impl Running {
     }
 }
 
-impl Pages {
+impl PagePoller {
     const PATHS: [&str; 4] = ["/metrics", "/status.json", "/readyz", "/livez"];
 
     fn read(address: SocketAddr, file: PathBuf) -> Self {
@@ -591,7 +591,7 @@ pub fn get(address: SocketAddr, path: &str) -> Option<String> {
     Some(answer)
 }
 
-impl Drop for Pages {
+impl Drop for PagePoller {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(reader) = self.reader.take() {
@@ -601,7 +601,7 @@ impl Drop for Pages {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProgram {
     fn drop(&mut self) {
         // Safe after the process has ended: its id stays reserved until the wait.
         drop(self.child.kill());

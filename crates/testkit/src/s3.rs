@@ -7,19 +7,19 @@ use std::process::{Child, Command, Stdio};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
-use crate::boto::Boto;
-use crate::program::Site;
+use crate::boto::BotoClient;
+use crate::program::TestSite;
 use crate::until::until;
 
 const SECRET: &str = "planted-aws-secret";
 
 /// A server with a folder of its own. Killed when dropped.
-pub struct S3 {
+pub struct S3Server {
     child: Child,
     folder: tempfile::TempDir,
     pub port: u16,
     region: &'static str,
-    boto: Boto,
+    boto: BotoClient,
 }
 
 /// Returns a session id that looks random.
@@ -40,8 +40,8 @@ pub fn contents(seed: u64, size: usize) -> Vec<u8> {
 }
 
 /// Creates a site whose programs have the server's credentials, and the variables `more`, in their environment.
-pub fn site(name: &str, yaml: &str, more: &[String]) -> Site {
-    let mut site = Site::new(name, yaml);
+pub fn site(name: &str, yaml: &str, more: &[String]) -> TestSite {
+    let mut site = TestSite::new(name, yaml);
     let words = [
         "env",
         "AWS_ACCESS_KEY_ID=test",
@@ -137,7 +137,7 @@ fn serve(folder: &Path, port: u16, region: &str) -> Child {
     child
 }
 
-impl S3 {
+impl S3Server {
     /// Starts a server of the region `us-east-1`.
     pub fn start() -> Self {
         Self::start_in("us-east-1")
@@ -149,7 +149,7 @@ impl S3 {
         ["versions", "buckets"]
             .iter()
             .for_each(|name| std::fs::create_dir(folder.path().join(name)).unwrap());
-        let boto = Boto::of("s3", &format!("http://127.0.0.1:{port}"));
+        let boto = BotoClient::of("s3", &format!("http://127.0.0.1:{port}"));
         Self {
             child: serve(folder.path(), port, region),
             folder,
@@ -246,7 +246,7 @@ impl S3 {
     }
 }
 
-impl Drop for S3 {
+impl Drop for S3Server {
     fn drop(&mut self) {
         self.kill();
     }

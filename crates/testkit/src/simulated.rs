@@ -6,17 +6,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::dynamodb::{Service, simulator_at, teleport_key, teleport_table};
+use crate::dynamodb::{DynamoService, simulator_at, teleport_key, teleport_table};
 
 /// The table's name.
 pub const TABLE: &str = "teleport";
 
 /// A simulator with one table.
-pub struct Simulated {
-    pub service: Service,
+pub struct SimulatedDynamo {
+    pub service: DynamoService,
 }
 
-impl Simulated {
+impl SimulatedDynamo {
     /// Starts a simulator with these options, whose virtual time runs `speed` times as fast as real time.
     pub fn start(options: &Value, speed: u32) -> Self {
         let simulated = Self {
@@ -137,12 +137,12 @@ impl Simulated {
 
 /// Another reader of the stream's only shard, such as an auth server.
 pub struct OtherReader<'a> {
-    source: &'a Simulated,
+    source: &'a SimulatedDynamo,
     iterator: Value,
 }
 
 impl<'a> OtherReader<'a> {
-    pub fn of(source: &'a Simulated) -> Self {
+    pub fn of(source: &'a SimulatedDynamo) -> Self {
         let stream = &source.world()["streams"][0];
         let body = json!({"StreamArn": stream["arn"], "ShardId": stream["shards"][0]["id"], "ShardIteratorType": "LATEST"});
         Self {

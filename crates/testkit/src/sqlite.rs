@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Another process that keeps a transaction open until this value is dropped.
-pub struct Locked(std::process::Child);
+pub struct SqliteLockHolder(std::process::Child);
 
-impl Locked {
+impl SqliteLockHolder {
     pub fn by_another_process(file: &Path, begin: &str) -> Self {
         use std::io::{BufRead, BufReader, Write};
         // Without these options, `sqlite3` would continue without the lock if another writer has it.
@@ -28,7 +28,7 @@ impl Locked {
     }
 }
 
-impl Drop for Locked {
+impl Drop for SqliteLockHolder {
     fn drop(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
@@ -41,7 +41,7 @@ pub fn leave_hot_journal(file: &Path) {
     let half = "pragma cache_size=2; pragma cache_spill=1; begin immediate;
         with recursive n(i) as (select 1 union all select i + 1 from n where i < 2000)
         insert into kv (key, modified, value) select '/half/' || i, 1, randomblob(500) from n";
-    drop(Locked::by_another_process(file, half));
+    drop(SqliteLockHolder::by_another_process(file, half));
     assert!(
         file.with_extension("db-journal").metadata().unwrap().len() > 0,
         "SQLite must leave a journal"

@@ -23,7 +23,7 @@ pub const BLANK: &str = "00000000-0000-0000-0000-000000000000";
 
 /// An item. Its units are the finest that any backend has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct TeleportItem {
     pub key: String,
     /// `None` is NULL, which only SQLite can hold. It equals an empty value.
     pub value: Option<Vec<u8>>,
@@ -33,7 +33,7 @@ pub struct Item {
     pub revision: String,
 }
 
-impl Item {
+impl TeleportItem {
     fn new(key: &str, value: &[u8], expires: Option<i128>) -> Self {
         Self {
             key: key.to_owned(),
@@ -45,76 +45,76 @@ impl Item {
 }
 
 /// The fixed examples: each sort of key, value and expiry that has caused a bug.
-pub fn vectors() -> Vec<Item> {
+pub fn vectors() -> Vec<TeleportItem> {
     let mut all = vec![
-        Item::new(
+        TeleportItem::new(
             "/authorities/host/example.com",
             br#"{"kind":"cert_authority"}"#,
             None,
         ),
-        Item::new(
+        TeleportItem::new(
             "/nodes/default/4f1c0f5e-8d3c-4f0a-9b0e-2a6c7f1d9e55",
             br#"{"kind":"node"}"#,
             Some(FUTURE),
         ),
-        Item::new(
+        TeleportItem::new(
             "/web/users/alice/pwd",
             b"$2a$10$abcdefghijklmnopqrstuv",
             None,
         ),
-        Item::new(
+        TeleportItem::new(
             "/semaphores/connection/alice/lock1",
             &[0x00, 0xff, 0x10],
             Some(FUTURE),
         ),
         // Locks are never copied, whether held or expired: one cluster's locks must not stop the other.
-        Item::new(".locks/athena_lock", b"hello", Some(FUTURE)),
-        Item::new(".locks/forgotten", b"hello", Some(PAST)),
+        TeleportItem::new(".locks/athena_lock", b"hello", Some(FUTURE)),
+        TeleportItem::new(".locks/forgotten", b"hello", Some(PAST)),
         // Flags record which migrations have run. They are copied, although they sort before every `/`.
-        Item::new(".flags/migrated", b"1", None),
-        Item::new("/a?>b/ÿ~", b"{}", None),
+        TeleportItem::new(".flags/migrated", b"1", None),
+        TeleportItem::new("/a?>b/ÿ~", b"{}", None),
         // Fractions of a second: tens of milliseconds, microseconds, and nanoseconds, which PostgreSQL rounds up.
-        Item::new(
+        TeleportItem::new(
             "/nodes/default/fraction-2",
             b"{}",
             Some(FUTURE + 120_000_000),
         ),
-        Item::new(
+        TeleportItem::new(
             "/nodes/default/fraction-6",
             b"{}",
             Some(FUTURE + 123_456_000),
         ),
-        Item::new(
+        TeleportItem::new(
             "/nodes/default/fraction-9",
             b"{}",
             Some(FUTURE + 123_456_789),
         ),
-        Item::new(
+        TeleportItem::new(
             "/nodes/default/fraction-carries",
             b"{}",
             Some(FUTURE + 999_999_999),
         ),
         // Expired items must be neither written nor brought back.
-        Item::new("/nodes/default/expired", br#"{"kind":"node"}"#, Some(PAST)),
-        Item::new(
+        TeleportItem::new("/nodes/default/expired", br#"{"kind":"node"}"#, Some(PAST)),
+        TeleportItem::new(
             "/nodes/default/expired-fraction",
             br#"{"kind":"node"}"#,
             Some(PAST + 120_000_000),
         ),
-        Item::new("/tokens/empty", b"", None),
-        Item::new(
+        TeleportItem::new("/tokens/empty", b"", None),
+        TeleportItem::new(
             "/legacy//name/with\ttab and 'quote' \\ and \"more\"",
             b"line\nfeed\r\0",
             None,
         ),
     ];
-    all.push(Item {
+    all.push(TeleportItem {
         value: None,
-        ..Item::new("/tokens/null", b"", None)
+        ..TeleportItem::new("/tokens/null", b"", None)
     });
-    all.push(Item {
+    all.push(TeleportItem {
         revision: String::new(),
-        ..Item::new("/tokens/blank-revision", b"{}", None)
+        ..TeleportItem::new("/tokens/blank-revision", b"{}", None)
     });
     // If a page ends at the first of these keys and the next page starts at the end of its range (`/apps/fop`),
     // three keys are lost.
@@ -125,7 +125,7 @@ pub fn vectors() -> Vec<Item> {
         "/apps/foo0",
         "/apps/fop",
     ] {
-        all.push(Item::new(key, key.as_bytes(), None));
+        all.push(TeleportItem::new(key, key.as_bytes(), None));
     }
     all
 }
@@ -133,7 +133,7 @@ pub fn vectors() -> Vec<Item> {
 /// The fixed examples plus generated items, `count` in total. The generated keys repeat the paging trap above, so that
 /// it falls on the end of a page of any size. Most keys contain a secret, as those of join tokens do. The same `count`
 /// always gives the same items.
-pub fn items(count: usize) -> Vec<Item> {
+pub fn items(count: usize) -> Vec<TeleportItem> {
     let mut all = vectors();
     for n in 0..count.saturating_sub(all.len()) {
         let family = n / 5;
@@ -146,7 +146,7 @@ pub fn items(count: usize) -> Vec<Item> {
         };
         // Presence items expire. Their fractions of a second vary, so that rounding is tested.
         let expires = (n % 5 == 3).then(|| FUTURE + family as i128 * 1_000_000_123);
-        all.push(Item {
+        all.push(TeleportItem {
             key,
             value: Some(value(n)),
             expires,
@@ -341,7 +341,7 @@ pub fn canonical(
 }
 
 /// The expected dump of these items.
-pub fn expected(items: &[Item], now_us: i128) -> Vec<String> {
+pub fn expected(items: &[TeleportItem], now_us: i128) -> Vec<String> {
     let mut lines: Vec<String> = items
         .iter()
         .filter_map(|item| {
@@ -412,7 +412,7 @@ impl SqliteDb {
     }
 
     /// Creates a backend with these items and an empty event log, as a cluster leaves it after its log was trimmed.
-    pub fn create(folder: impl AsRef<Path>, items: &[Item]) -> Self {
+    pub fn create(folder: impl AsRef<Path>, items: &[TeleportItem]) -> Self {
         let database = Self::at(folder);
         std::fs::create_dir_all(&database.folder).unwrap();
         let mut sql = format!("{SQLITE_SCHEMA}begin;\n");
@@ -475,7 +475,7 @@ impl SqliteDb {
     }
 
     /// Puts an item as Teleport does: the row and its event in one transaction.
-    pub fn put(&self, item: &Item) {
+    pub fn put(&self, item: &TeleportItem) {
         self.run(&format!(
             "begin immediate;\n{};\n{};\ncommit;",
             insert(item),
@@ -485,10 +485,10 @@ impl SqliteDb {
 
     /// Deletes a key as Teleport does.
     pub fn delete(&self, key: &str) {
-        let gone = Item {
+        let gone = TeleportItem {
             value: None,
             expires: None,
-            ..Item::new(key, b"", None)
+            ..TeleportItem::new(key, b"", None)
         };
         let remove = format!("delete from kv where key = {}", sqlite_text(key));
         self.run(&format!(
@@ -523,7 +523,7 @@ fn sqlite_text(text: &str) -> String {
     format!("cast(X'{}' as text)", hex(text.as_bytes()))
 }
 
-fn sqlite_columns(item: &Item) -> (String, String, String, String) {
+fn sqlite_columns(item: &TeleportItem) -> (String, String, String, String) {
     let value = item
         .value
         .as_ref()
@@ -540,7 +540,7 @@ fn sqlite_columns(item: &Item) -> (String, String, String, String) {
 }
 
 /// The statement with which Teleport puts a row.
-pub fn insert(item: &Item) -> String {
+pub fn insert(item: &TeleportItem) -> String {
     let (key, expires, value, revision) = sqlite_columns(item);
     format!(
         "insert or replace into kv (key, modified, expires, value, revision) values ({key}, 1775044800000000000, {expires}, {value}, {revision})"
@@ -548,7 +548,7 @@ pub fn insert(item: &Item) -> String {
 }
 
 /// The statement with which Teleport logs a put (1) or a delete (2), at the current time.
-pub fn event(item: &Item, kind: u8) -> String {
+pub fn event(item: &TeleportItem, kind: u8) -> String {
     let (key, expires, value, revision) = sqlite_columns(item);
     let created = sqlite_time(now_us() * 1000);
     format!(
@@ -558,7 +558,7 @@ pub fn event(item: &Item, kind: u8) -> String {
 
 /// Teleport's PostgreSQL backend in a database of a test server.
 pub struct PgDb {
-    pub server: &'static crate::pg::Pg,
+    pub server: &'static crate::pg::PostgresServer,
     pub name: String,
 }
 
@@ -573,7 +573,7 @@ insert into backend_version (version) values (2);
 
 impl PgDb {
     /// Creates an empty database with a unique name.
-    pub fn empty(server: &'static crate::pg::Pg, hint: &str) -> Self {
+    pub fn empty(server: &'static crate::pg::PostgresServer, hint: &str) -> Self {
         Self {
             server,
             name: server.database(hint),
@@ -581,7 +581,11 @@ impl PgDb {
     }
 
     /// Creates a database with a unique name and these items.
-    pub fn create(server: &'static crate::pg::Pg, hint: &str, items: &[Item]) -> Self {
+    pub fn create(
+        server: &'static crate::pg::PostgresServer,
+        hint: &str,
+        items: &[TeleportItem],
+    ) -> Self {
         let database = Self::empty(server, hint);
         let mut sql = format!("{PG_SCHEMA}copy kv (key, value, expires, revision) from stdin;\n");
         for item in items {
@@ -640,7 +644,7 @@ impl PgDb {
     }
 
     /// Puts an item.
-    pub fn put(&self, item: &Item) {
+    pub fn put(&self, item: &TeleportItem) {
         let expires = item.expires.map_or("null".to_owned(), |at| {
             format!("'{}'", sqlite_time((at + 999).div_euclid(1000) * 1000))
         });
@@ -722,7 +726,7 @@ fn a_generated_sqlite_backend_dumps_the_expected_items() {
         2_000 - 4,
         "two locks and two expired nodes are left out"
     );
-    database.put(&Item::new("/apps/foo", b"other", None));
+    database.put(&TeleportItem::new("/apps/foo", b"other", None));
     database.delete("/apps/fop");
     let changed = database.dump(now);
     assert_eq!(changed.len(), 2_000 - 5);
@@ -746,7 +750,7 @@ fn generated_postgresql_and_sqlite_backends_dump_the_same_items() {
     let postgresql = PgDb::create(crate::pg::primary(), "teleport_generated", &all);
     let now = now_us();
     assert_same(&sqlite.dump(now), &postgresql.dump(now));
-    postgresql.put(&Item::new("/apps/foo", b"other", Some(FUTURE + 1)));
+    postgresql.put(&TeleportItem::new("/apps/foo", b"other", Some(FUTURE + 1)));
     postgresql.delete("/apps/fop");
     let changed = postgresql.dump(now);
     let foo = hex(b"/apps/foo");

@@ -1,32 +1,32 @@
-//! The one [`Timing`] of all tests: short periods, so that no test sits one out, and long limits, so that none trips
-//! over a busy machine. Only the test of a limit sets it short, with `Site::timing` or in its own options.
+//! The one [`TimingSettings`] of all tests: short periods, so that no test sits one out, and long limits, so that none trips
+//! over a busy machine. Only the test of a limit sets it short, with `TestSite::timing` or in its own options.
 
 use std::time::Duration;
 
-use driftless_core::timing::{Limits, Periods, Timing};
+use driftless_core::timing::{PeerTimeouts, TaskPeriods, TimingSettings};
 
 use crate::scale;
 
 /// The timing of this run. Proofs at full size measure the product, so they get its defaults.
-pub fn timing() -> Timing {
+pub fn timing() -> TimingSettings {
     // A repair would hide a change that the engine has lost.
     let first_verify = Duration::from_secs(3_600);
     if scale::full() {
-        return Timing {
-            periods: Periods {
+        return TimingSettings {
+            periods: TaskPeriods {
                 first_verify,
-                ..Periods::default()
+                ..TaskPeriods::default()
             },
-            ..Timing::default()
+            ..TimingSettings::default()
         };
     }
     let (millis, long, usual) = (
         Duration::from_millis,
         Duration::from_secs(60),
-        Limits::default(),
+        PeerTimeouts::default(),
     );
     // Shorter periods would keep an unoptimised program busy with idle work.
-    let periods = Periods {
+    let periods = TaskPeriods {
         idle_commit: millis(500),
         tick: millis(200),
         linger: millis(1_000),
@@ -53,7 +53,7 @@ pub fn timing() -> Timing {
         fresh_login: millis(6_000),
         notify: millis(1_000),
     };
-    let limits = Limits {
+    let limits = PeerTimeouts {
         // A process that follows a dead owner sits these two out, so they cannot be long. A live owner shows itself
         // four times as often as in production, which is its margin on a busy machine.
         takeover: usual.takeover,
@@ -75,7 +75,7 @@ pub fn timing() -> Timing {
         watch: long,
         broker: long,
     };
-    Timing { periods, limits }
+    TimingSettings { periods, limits }
 }
 
 /// [`timing`] as the value of `DRIFTLESS_TIMING`.

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use driftless_lifecycle::TimelineName;
-use driftless_teleport::rewind::{Choice, RewindChoices};
+use driftless_teleport::rewind::{RewindChoices, VersionChoice};
 
 /// Where the history comes from: the journal of a configuration, or a backup.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ArchiveArgs {
     /// Which configuration.
     #[command(flatten)]
-    pub target: super::Target,
+    pub target: super::ConfigArgs,
     /// Read the backup at this URI, and need no configuration: s3://…, gs://…, azblob://… or file:///…
     #[arg(
         long,
@@ -44,10 +44,10 @@ pub(crate) struct TimelineArg {
 pub(crate) struct ChoiceArgs {
     /// If the keys of an authority have changed since that time: which ones the cluster gets
     #[arg(long, value_name = "earlier|later", value_parser = choice)]
-    ca_keys: Option<Choice>,
+    ca_keys: Option<VersionChoice>,
     /// Which locks the cluster gets; by default the later ones too, unless they shut out every administrator
     #[arg(long, value_name = "earlier|later", value_parser = choice)]
-    locks: Option<Choice>,
+    locks: Option<VersionChoice>,
     /// Keep nothing from after that time, as a downgrade needs
     #[arg(long, conflicts_with_all = ["ca_keys", "locks"])]
     exact: bool,
@@ -69,10 +69,10 @@ impl From<ChoiceArgs> for RewindChoices {
     }
 }
 
-fn choice(text: &str) -> Result<Choice, &'static str> {
+fn choice(text: &str) -> Result<VersionChoice, &'static str> {
     match text {
-        "earlier" => Ok(Choice::Earlier),
-        "later" => Ok(Choice::Later),
+        "earlier" => Ok(VersionChoice::Earlier),
+        "later" => Ok(VersionChoice::Later),
         _ => Err("it must be `earlier` or `later`"),
     }
 }
@@ -82,10 +82,10 @@ fn choice(text: &str) -> Result<Choice, &'static str> {
 #[command(after_help = "\
 Reads the live backend once, and writes a snapshot and the files to the pipeline's `backup`. Works with or without a \
 running `run`, which backs up all the time.")]
-pub(crate) struct Backup {
+pub(crate) struct BackupArgs {
     /// Which configuration.
     #[command(flatten)]
-    pub target: super::Target,
+    pub target: super::ConfigArgs,
     /// Declare this cluster production, although the backup knows it at other addresses; those become a branch
     #[arg(long)]
     pub production: bool,

@@ -4,18 +4,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::PipelineSide;
 use driftless_core::yaml::units;
 use jiff::Timestamp;
 
-use super::{AssumeYes, Sides, Target};
+use super::{AssumeYes, ConfigArgs, SidesArgs};
 
 /// Options of `promote`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Promote {
+pub(crate) struct PromoteArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Change nothing: say what would happen, and exit as the promotion would without a terminal
     #[arg(long)]
     pub dry_run: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Promote {
     pub accept_held: bool,
     /// Promote this side of the file, whichever way the pipelines run; by default, the one that is the replica
     #[arg(long, value_name = "src|dst", value_parser = side)]
-    pub to: Option<Side>,
+    pub to: Option<PipelineSide>,
     /// Confirm that the auth servers of the source are stopped, without being asked
     #[arg(long)]
     pub servers_stopped: bool,
@@ -63,10 +63,10 @@ pub(crate) struct Promote {
     pub assume: AssumeYes,
 }
 
-fn side(text: &str) -> Result<Side, &'static str> {
+fn side(text: &str) -> Result<PipelineSide, &'static str> {
     match text {
-        "src" => Ok(Side::Source),
-        "dst" => Ok(Side::Sink),
+        "src" => Ok(PipelineSide::Source),
+        "dst" => Ok(PipelineSide::Sink),
         _ => Err("it must be `src` or `dst`"),
     }
 }
@@ -81,10 +81,10 @@ fn moment(text: &str) -> Result<Timestamp, String> {
 
 /// Options of `resume`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Resume {
+pub(crate) struct ResumeArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Accept even changes that leave no cluster, or another one
     #[arg(long)]
     pub replace_copy: bool,
@@ -95,10 +95,10 @@ pub(crate) struct Resume {
 
 /// Options of `failback`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Failback {
+pub(crate) struct FailbackArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Overwrite the old backend even if it holds another cluster, or much that the live one has lost; create it if it is gone
     #[arg(long)]
     pub replace_copy: bool,
@@ -109,10 +109,10 @@ pub(crate) struct Failback {
 
 /// Options of `forget`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Forget {
+pub(crate) struct ForgetArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Remove only the slot and the publication at a PostgreSQL source; checkpoints and journal stay
     #[arg(long)]
     pub slot_only: bool,
@@ -123,7 +123,7 @@ pub(crate) struct Forget {
 
 /// Options of `drill`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Drill {
+pub(crate) struct DrillArgs {
     /// Which configuration, or which backup.
     #[command(flatten)]
     pub archive: super::ArchiveArgs,
@@ -145,10 +145,10 @@ pub(crate) struct Drill {
 
 /// Options of `gate`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Gate {
+pub(crate) struct GateArgs {
     /// Which configuration.
     #[command(flatten)]
-    pub target: Target,
+    pub target: ConfigArgs,
     /// Wait until an auth server may start
     #[arg(long)]
     pub wait: bool,

@@ -10,7 +10,7 @@ use super::{ArchiveArgs, TimelineArg};
 A time is an age (1h), `now`, a date, or a date and time (2026-04-01T12:10:30Z); UTC unless it has an offset. --json \
 prints positions. Heartbeats are left out unless you name them; / names everything.\n\n\
 Example: driftless history --since 1h role/dev --diff")]
-pub(crate) struct History {
+pub(crate) struct HistoryArgs {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
@@ -38,7 +38,7 @@ pub(crate) struct History {
 #[command(after_help = "\
 Prints a resource whole or not at all. Without --at, a deleted one is printed in its last version.\n\n\
 Example: driftless show --changed --at 10m --with-secrets | tctl create -f")]
-pub(crate) struct Show {
+pub(crate) struct ShowArgs {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,

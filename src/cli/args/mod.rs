@@ -14,9 +14,11 @@ mod backup;
 mod failover;
 mod history;
 
-pub(crate) use self::backup::{ArchiveArgs, Backup, BackupCommand, TimelineArg};
-pub(crate) use self::failover::{Drill, Failback, Forget, Gate, Promote, Resume};
-pub(crate) use self::history::{History, Show};
+pub(crate) use self::backup::{ArchiveArgs, BackupArgs, BackupCommand, TimelineArg};
+pub(crate) use self::failover::{
+    DrillArgs, FailbackArgs, ForgetArgs, GateArgs, PromoteArgs, ResumeArgs,
+};
+pub(crate) use self::history::{HistoryArgs, ShowArgs};
 
 /// The commands in `--help`, by the time at which an operator needs them.
 const GROUPS: [(&str, &[&str]); 4] = [
@@ -98,11 +100,11 @@ pub(crate) fn version() -> &'static str {
 pub(crate) struct Cli {
     /// What to do.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: CliCommand,
     /// How to show results and logs.
     #[command(flatten)]
-    pub output: Output,
-    /// Lets `-c` come before the command. clap passes the value on to the command's own [`Target`].
+    pub output: OutputArgs,
+    /// Lets `-c` come before the command. clap passes the value on to the command's own [`ConfigArgs`].
     #[command(flatten)]
     _config: ConfigFile,
 }
@@ -161,7 +163,7 @@ impl ConfigFile {
 
 /// Options that every command has: the format of results and logs.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Output {
+pub(crate) struct OutputArgs {
     /// Write results to stdout as JSON, one object per line; logs stay on stderr
     #[arg(long, global = true)]
     pub json: bool,
@@ -185,7 +187,7 @@ pub(crate) enum LogFormat {
 
 /// The configuration file, and the pipelines to use from it.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Target {
+pub(crate) struct ConfigArgs {
     /// Which file.
     #[command(flatten)]
     pub config: ConfigFile,
@@ -196,10 +198,10 @@ pub(crate) struct Target {
 
 /// A configuration file, or the two sides of one pipeline.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Sides {
+pub(crate) struct SidesArgs {
     /// Which configuration, if there are no URIs.
     #[command(flatten)]
-    pub target: Target,
+    pub target: ConfigArgs,
     /// The source, in place of a file: postgresql://…, etcd://HOST/PREFIX, dynamodb://TABLE?region=…, firestore://… or
     /// sqlite:///DIR
     #[arg(requires = "dst")]
@@ -210,7 +212,7 @@ pub(crate) struct Sides {
 
 /// Options of `tail`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Tail {
+pub(crate) struct TailArgs {
     /// postgresql://…, etcd://HOST/PREFIX, dynamodb://TABLE?region=…, firestore://… or sqlite:///DIR
     pub src: String,
     /// Only these items: a kind (role), a resource (role/dev), a table (public.orders), or a prefix of keys
@@ -222,17 +224,17 @@ pub(crate) struct Tail {
 
 /// The commands.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CliCommand {
     /// Write the configuration from teleport.yaml or Helm values
     #[command(after_help = INIT)]
-    Init(Init),
+    Init(InitArgs),
     /// Copy everything once, then exit
     #[command(after_help = "\
 Continues an interrupted `clone`. Refuses a destination that holds data which this pipeline did not write, unless the \
 configuration sets `force: true`. Also refuses a replica to which others have added items since the last `clone`. Needs \
 no replication slot, publication or `wal_level = logical` at the source.\n\n\
 With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"seconds\":…,…}.")]
-    Clone(Follow),
+    Clone(FollowArgs),
     /// Copy if needed, then follow every change until stopped
     #[command(
         after_help = "On SIGTERM or Ctrl-C, driftless finishes the writes in progress and exits with 0. A second \
@@ -241,9 +243,9 @@ With --json the last line is {\"event\":\"done\",\"items\":…,\"bytes\":…,\"s
                             for ten seconds. Serves /metrics, /livez, /readyz and /status.json at `listen` \
                             (127.0.0.1:9464)."
     )]
-    Run(Follow),
+    Run(FollowArgs),
     /// Make a backup now, or list and verify backups
-    Backup(Backup),
+    Backup(BackupArgs),
     /// Replay past changes, for example into a test cluster
     #[command(after_help = "\
 Applies the configured filters, and does not contact the source. --since is a time (2026-04-01T12:10:30Z), or a \
@@ -251,7 +253,7 @@ position as `status` and `history --json` print it. The destination must hold th
 creates it. If a replay is interrupted, run it again, and it continues. When it is done, it removes its own records \
 from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"changes\":…,\"first\":…,\"last\":…,…}.")]
-    Replay(Replay),
+    Replay(ReplayArgs),
     /// Restore a backup, or a past state, into an empty backend
     #[command(after_help = "\
 Takes the journal's newest snapshot before that time (`journal.snapshot_every`), and the changes after it. The result \
@@ -259,25 +261,25 @@ is the state before the first transaction that was committed after that time. Ap
 not contact the source. If a restore is interrupted, run it again, and it continues. When it is done, it removes its \
 own records from the destination.\n\n\
 With --json the last line is {\"event\":\"done\",\"name\":…,\"at\":…,\"items\":…,\"changes\":…,\"last\":…,…}.")]
-    Restore(Restore),
+    Restore(RestoreArgs),
     /// Print the changes of a backend as they happen
     #[command(after_help = "\
 Needs no configuration, changes nothing, and leaves nothing behind. Shows Teleport's heartbeats only if WHAT asks for \
 them. With --json each line is a change event in Debezium's layout, as driftless writes it to Kafka.")]
-    Tail(Tail),
+    Tail(TailArgs),
     /// List what was created, updated and deleted, and when
-    History(History),
+    History(HistoryArgs),
     /// Print a resource as it was at a past time, for `tctl create -f`
-    Show(Show),
+    Show(ShowArgs),
     /// Compare the replica with its source, also while they change
     #[command(
         after_help = "While `run` follows the source, changes that are still in flight do not count as \
                             differences, and --repair asks that process to correct the replica. If no process follows \
                             the source, `verify` compares both sides as they are. Exit code 4 if they differ."
     )]
-    Verify(Verify),
+    Verify(VerifyArgs),
     /// Say whether the cluster is protected, and what each pipeline does
-    Status(Status),
+    Status(StatusArgs),
     /// Fail over: make the replica the live backend
     #[command(after_help = "\
 Says whether the source is healthy, silent, still written, or no longer the cluster. From a healthy source, it first \
@@ -286,18 +288,18 @@ Refuses a replica on which the standby cannot run. Afterwards driftless writes n
 prints the steps that are left. After a crash, run the same command again to finish.\n\n\
 Exit codes, also of --dry-run: 0 promoted (now or earlier), 1 failed, 2 refused.")]
     #[command(alias = "failover")]
-    Promote(Promote),
+    Promote(PromoteArgs),
     /// Accept the changes that the brake holds
     #[command(after_help = "\
 Shows all damage that waits, and asks. Without a terminal or --yes, accepts only what the hold names. A running process \
 applies that at once, on whichever machine it runs, and holds again for any other damage.")]
-    Resume(Resume),
+    Resume(ResumeArgs),
     /// After `promote`: make the old backend the replica
     #[command(after_help = "\
 Needs an answer from both sides, and no auth server on the old one. Fetches the last recordings, turns the pipelines \
 around, and waits until the old backend is a complete replica. Lists what only the old backend had, for `tctl create`. \
 From then on, `run` with the same file follows the live backend. If it is interrupted, run it again.")]
-    Failback(Failback),
+    Failback(FailbackArgs),
     /// Rehearse a failover with an auth server on a scratch copy
     #[command(
         after_help = "Copies the destination into a temporary SQLite backend in `state_dir`, and starts your own \
@@ -307,9 +309,9 @@ From then on, `run` with the same file follows the live backend. If it is interr
                             reads the destination, so you need not \
                             stop `run`. Exit code 1 if the rehearsal fails."
     )]
-    Drill(Drill),
+    Drill(DrillArgs),
     /// Exit with 0 only if an auth server may start on the replica
-    Gate(Gate),
+    Gate(GateArgs),
     /// Remove a pipeline's checkpoints, slot and journal
     #[command(after_help = "\
 Drops the replication slot at a PostgreSQL source. Removes the journal, so you can no longer restore a past state from \
@@ -317,21 +319,21 @@ it. Keeps `replaced.jsonl` in `state_dir`, which may be the only copy of items t
 Stop the pipeline first. The copied data stays. A shared slot and journal are removed with their last pipeline.\n\n\
 --slot-only makes the server stop keeping WAL, and needs no destination. A later `run` resyncs the replica. If `manage` \
 does not let driftless remove the slot, it prints the statement for you, and exits with 1.")]
-    Forget(Forget),
+    Forget(ForgetArgs),
     /// Find what would go wrong, and print how to fix it
     #[command(
         after_help = "Changes nothing. Exit code 1 if it finds an error. -v also lists what is in order."
     )]
-    Check(Check),
+    Check(CheckArgs),
     /// List and verify the journal's segments and snapshots
     #[command(
         subcommand,
         after_help = "\
 Changes nothing, so you need not stop `run`. Shows a journal only once if several pipelines share it."
     )]
-    Journal(Journal),
+    Journal(JournalCommand),
     /// Watch a simulated cluster survive four disasters
-    Demo(Demo),
+    Demo(DemoArgs),
     /// Print the JSON Schema of the configuration, for editors
     #[command(hide = true)]
     Schema,
@@ -361,7 +363,7 @@ Fish: driftless completions fish > /etc/fish/completions/driftless.fish")]
                             driftless init --helm-values <FILE> --standby <WHERE> [OPTIONS]\n       \
                             driftless init --reverse [OPTIONS]"
 )]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// The teleport.yaml of an auth server
     #[arg(long, value_name = "FILE", group = "cluster")]
     pub teleport_config: Option<PathBuf>,
@@ -418,7 +420,7 @@ pub(crate) struct AssumeYes {
 
 /// The option `--overwrite-live-cluster`, which every command that writes accepts.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Overwrite {
+pub(crate) struct OverwriteArgs {
     /// Write even if an auth server runs on the destination: this destroys its cluster
     #[arg(long)]
     pub overwrite_live_cluster: bool,
@@ -426,10 +428,10 @@ pub(crate) struct Overwrite {
 
 /// Options of `clone` and `run`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Follow {
+pub(crate) struct FollowArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Take the pipeline over from its current owner at once, instead of standing by
     #[arg(long)]
     pub takeover: bool,
@@ -439,12 +441,12 @@ pub(crate) struct Follow {
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.
     #[command(flatten)]
-    pub overwrite: Overwrite,
+    pub overwrite: OverwriteArgs,
 }
 
 /// Options of `replay`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Replay {
+pub(crate) struct ReplayArgs {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
@@ -477,12 +479,12 @@ pub(crate) struct Replay {
     pub force: bool,
     /// Whether to overwrite a running cluster.
     #[command(flatten)]
-    pub overwrite: Overwrite,
+    pub overwrite: OverwriteArgs,
 }
 
 /// Options of `restore`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// Which history.
     #[command(flatten)]
     pub archive: ArchiveArgs,
@@ -524,15 +526,15 @@ pub(crate) struct Restore {
     pub servers_stopped: bool,
     /// Whether to overwrite a running cluster.
     #[command(flatten)]
-    pub overwrite: Overwrite,
+    pub overwrite: OverwriteArgs,
 }
 
 /// Options of `verify`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Make the destination equal to the source where they differ
     #[arg(long)]
     pub repair: bool,
@@ -551,15 +553,15 @@ pub(crate) struct Verify {
     pub replace_copy: bool,
     /// Whether to overwrite a running cluster.
     #[command(flatten)]
-    pub overwrite: Overwrite,
+    pub overwrite: OverwriteArgs,
 }
 
 /// Options of `status`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Refresh every second until stopped
     #[arg(short, long)]
     pub watch: bool,
@@ -570,10 +572,10 @@ pub(crate) struct Status {
 
 /// Options of `check`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Check {
+pub(crate) struct CheckArgs {
     /// Which pipelines.
     #[command(flatten)]
-    pub sides: Sides,
+    pub sides: SidesArgs,
     /// Print the minimal IAM policy of driftless, and that of the auth servers; connects to nothing
     #[arg(long)]
     pub print_iam: bool,
@@ -584,16 +586,16 @@ pub(crate) struct Check {
 
 /// The commands of `journal`.
 #[derive(Clone, Debug, Subcommand)]
-pub(crate) enum Journal {
+pub(crate) enum JournalCommand {
     /// List segments, readers and snapshots
-    Ls(Target),
+    Ls(ConfigArgs),
     /// Read the whole journal and check every frame; exit code 4 if it is damaged
-    Verify(Target),
+    Verify(ConfigArgs),
 }
 
 /// Options of `demo`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Demo {
+pub(crate) struct DemoArgs {
     /// Keep the demo's files here instead of removing them
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,

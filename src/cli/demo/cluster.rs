@@ -31,13 +31,13 @@ const LOG: &str =
     select ?1, strftime('%Y-%m-%d %H:%M:%f+00:00', 'now'), key, modified, expires, value, revision
     from kv where key glob ?2";
 
-pub(super) struct Cluster {
+pub(super) struct DemoCluster {
     connection: Connection,
     writes: Cell<u64>,
     is_silent: Cell<bool>,
 }
 
-impl Cluster {
+impl DemoCluster {
     pub(super) fn open(folder: &Path) -> Result<Self> {
         let connection = Connection::open(folder.join("sqlite.db")).map_err(failed)?;
         connection
@@ -104,7 +104,7 @@ impl Cluster {
         )
     }
 
-    /// Lets the nodes announce themselves, until [`Cluster::silence`].
+    /// Lets the nodes announce themselves, until [`DemoCluster::silence`].
     pub(super) async fn send_heartbeats(&self) -> Result<()> {
         while !self.is_silent.get() {
             self.heartbeat()?;

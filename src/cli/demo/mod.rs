@@ -19,20 +19,20 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use self::cluster::{Cluster, ROLE};
-use crate::cli::exit::Exit;
-use crate::cli::print::{Printer, number};
+use self::cluster::{DemoCluster, ROLE};
+use crate::cli::exit::ProgramExit;
+use crate::cli::print::{ResultPrinter, number};
 use crate::cli::{args, signals};
 use crate::commands::init::save;
-use crate::config::Keyring;
-use crate::pipeline::control::{self, Process};
+use crate::config::BackupKeyring;
+use crate::pipeline::control::{self, LocalProcessState};
 use crate::state_dir::StateDir;
-use crate::{State, View};
+use crate::{PipelineState, PipelineStatus};
 
 /// LIMIT: how long one step may take. Each takes a second or two, unless the disk is very slow.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn run(options: &args::Demo, printer: Printer) -> Result<Exit> {
+pub(super) async fn run(options: &args::DemoArgs, printer: ResultPrinter) -> Result<ProgramExit> {
     let (stop, temporary) = (
         signals::listen_quietly()?,
         TempDir::with_prefix("demo-").map_err(failed)?,
@@ -53,10 +53,10 @@ pub(super) async fn run(options: &args::Demo, printer: Printer) -> Result<Exit> 
             .local_addr()
     };
     let page = options.serve.then(free).transpose().map_err(failed)?;
-    let cluster = Cluster::create(&folder.join("region-a"))?;
+    let cluster = DemoCluster::create(&folder.join("region-a"))?;
     configure(&folder, page)?;
     let (demo, mut hangup) = (
-        Demo {
+        DemoRun {
             folder,
             cluster,
             page,
@@ -66,8 +66,8 @@ pub(super) async fn run(options: &args::Demo, printer: Printer) -> Result<Exit> 
     );
     tokio::select! {
         biased;
-        () = stop.cancelled() => Ok(Exit::Done),
-        _ = hangup.recv() => Ok(Exit::Done),
+        () = stop.cancelled() => Ok(ProgramExit::Done),
+        _ = hangup.recv() => Ok(ProgramExit::Done),
         done = Box::pin(demo.story()) => done,
         Err(error) = demo.cluster.send_heartbeats() => Err(error),
     }
@@ -82,7 +82,7 @@ fn url_of(path: &Path) -> Result<Url> {
 }
 
 fn configure(folder: &Path, page: Option<SocketAddr>) -> Result<()> {
-    let (identity, recipient) = Keyring::generate();
+    let (identity, recipient) = BackupKeyring::generate();
     let [src, dst] = ["region-a", "region-b"]
         .map(|name| json!(folder.join(name).display().to_string().replace("${", "$${")));
     let bucket = url_of(&folder.join("bucket"))?;
@@ -97,16 +97,16 @@ fn configure(folder: &Path, page: Option<SocketAddr>) -> Result<()> {
         .map(drop)
 }
 
-struct Demo {
+struct DemoRun {
     folder: PathBuf,
-    cluster: Cluster,
+    cluster: DemoCluster,
     /// The address of the status page, with `--serve`.
     page: Option<SocketAddr>,
-    printer: Printer,
+    printer: ResultPrinter,
 }
 
-impl Demo {
-    async fn story(&self) -> Result<Exit> {
+impl DemoRun {
+    async fn story(&self) -> Result<ProgramExit> {
         self.say(&format!(
             "# Replicate a busy cluster of {} items from region A to region B, and back it up.",
             self.cluster.size()?
@@ -126,9 +126,9 @@ impl Demo {
             && self.lose_a_region(&mut running).await?
             && self.lose_everything(running).await?;
         Ok(if is_equal {
-            Exit::Done
+            ProgramExit::Done
         } else {
-            Exit::Different
+            ProgramExit::Different
         })
     }
 
@@ -153,7 +153,7 @@ impl Demo {
         self.until_current(running).await?;
         let good = self.cluster.items()?;
         self.cluster.delete("*")?;
-        self.until(running, |view| view.state == State::Held)
+        self.until(running, |view| view.state == PipelineState::Held)
             .await?;
         self.command("status").await?;
 
@@ -168,7 +168,7 @@ impl Demo {
         self.next("Region A becomes the replica. driftless needs no restart.")
             .await?;
         self.command("failback").await?;
-        let cluster = Cluster::open(&self.folder.join("region-b"))?;
+        let cluster = DemoCluster::open(&self.folder.join("region-b"))?;
         cluster.add_user("zoe")?;
         self.until_current(running).await?;
 
@@ -182,12 +182,13 @@ impl Demo {
     /// Returns whether the cluster has come back as it was.
     async fn lose_everything(&self, mut running: Child) -> Result<bool> {
         let promoted = Some(Timestamp::now());
-        let is_backed_up = |view: &View| view.backup.iter().any(|one| one.complete > promoted);
+        let is_backed_up =
+            |view: &PipelineStatus| view.backup.iter().any(|one| one.complete > promoted);
         self.until(&mut running, is_backed_up).await?;
 
         self.next("Disaster 4: both regions are gone, and driftless too. Only the bucket is left.")
             .await?;
-        let mut good = Cluster::open(&self.folder.join("region-a"))?.items()?;
+        let mut good = DemoCluster::open(&self.folder.join("region-a"))?.items()?;
         // A backup has no heartbeats.
         good.retain(|(key, _)| !key.starts_with("/nodes/"));
         running.kill().await.map_err(failed)?;
@@ -211,7 +212,7 @@ impl Demo {
 
     /// Says and returns whether `region` has the `good` items, which are those of `origin`.
     fn compare(&self, region: &str, good: &[(String, Vec<u8>)], origin: &str) -> Result<bool> {
-        let is_equal = Cluster::open(&self.folder.join(region))?.items()? == good;
+        let is_equal = DemoCluster::open(&self.folder.join(region))?.items()? == good;
         let items = good.len() as u64;
 
         let verdict = if is_equal {
@@ -310,20 +311,24 @@ impl Demo {
     async fn until_current(&self, running: &mut Child) -> Result<()> {
         let heads = self.until(running, |view| view.consistent).await?.heads;
         self.until(running, |view| {
-            view.heads > heads + 1 && view.state == State::Following
+            view.heads > heads + 1 && view.state == PipelineState::Following
         })
         .await
         .map(drop)
     }
 
-    async fn until(&self, running: &mut Child, accepts: impl Fn(&View) -> bool) -> Result<View> {
+    async fn until(
+        &self,
+        running: &mut Child,
+        accepts: impl Fn(&PipelineStatus) -> bool,
+    ) -> Result<PipelineStatus> {
         let (begun, local) = (
             Instant::now(),
             StateDir::new(&self.folder.join("driftless-state"), "demo"),
         );
         while running.try_wait().map_err(failed)?.is_none() && begun.elapsed() < TIMEOUT {
             match control::status(&local, TIMEOUT).await? {
-                Process::Answers(view) if accepts(&view) => return Ok(*view),
+                LocalProcessState::Answers(view) if accepts(&view) => return Ok(*view),
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }

@@ -1,6 +1,6 @@
 //! Lays out what a person reads: the fact first, then its details, and each command that helps on a line of its own.
 //!
-//! A [`Message`] says what there is to tell, and a [`Style`] what the reader's stream can show. In a pipe or a log each
+//! A [`UserMessage`] says what there is to tell, and a [`TerminalStyle`] what the reader's stream can show. In a pipe or a log each
 //! part is one line. At a terminal, lines break between words, and never within a command.
 
 #[cfg(test)]
@@ -10,7 +10,7 @@ use std::io::IsTerminal;
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
-use driftless_core::error::Remedy;
+use driftless_core::error::RemedyCommand;
 use driftless_core::yaml::write::printable;
 use jiff::Timestamp;
 
@@ -23,7 +23,7 @@ const MAX_COLUMNS: usize = 110;
 /// The width of a field's label.
 const LABEL: usize = 15;
 
-/// See [`Style::arguments`].
+/// See [`TerminalStyle::arguments`].
 static ARGUMENTS: OnceLock<String> = OnceLock::new();
 
 /// Lets each advised command end with `arguments`, which have chosen this command's pipelines.
@@ -31,7 +31,7 @@ pub(super) fn advise_with(arguments: String) {
     ARGUMENTS.get_or_init(|| arguments);
 }
 
-/// See [`Style::backup_arguments`].
+/// See [`TerminalStyle::backup_arguments`].
 static BACKUP_ARGUMENTS: OnceLock<String> = OnceLock::new();
 
 /// Lets each advised command that reads a history end with `arguments`, which have chosen this command's backup.
@@ -41,14 +41,14 @@ pub(super) fn advise_backup_with(arguments: String) {
 
 /// A colour of the terminal, by its code in ECMA-48.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Colour {
+pub(super) enum TerminalColour {
     Red = 31,
     Green = 32,
     Yellow = 33,
     Plain = 39,
 }
 
-impl Colour {
+impl TerminalColour {
     pub(super) fn of(level: ProtectionLevel) -> Self {
         match level {
             ProtectionLevel::Protected => Self::Green,
@@ -61,7 +61,7 @@ impl Colour {
 
 /// What a stream can show. By default, what a file can.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Style {
+pub(super) struct TerminalStyle {
     /// `None` if no line is to be broken.
     pub columns: Option<usize>,
     pub has_colour: bool,
@@ -71,7 +71,7 @@ pub(super) struct Style {
     pub backup_arguments: Option<&'static str>,
 }
 
-impl Style {
+impl TerminalStyle {
     /// Returns the style of `stream`. A terminal gets colour, unless `NO_COLOR` is set (<https://no-color.org>).
     pub(super) fn of(stream: impl AsFd + IsTerminal) -> Self {
         let is_wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -84,7 +84,7 @@ impl Style {
     }
 
     /// Returns `text` in `colour`, if the stream can show that.
-    pub(super) fn paint(self, colour: Colour, text: &str) -> String {
+    pub(super) fn paint(self, colour: TerminalColour, text: &str) -> String {
         if self.has_colour {
             format!("\x1b[1;{}m{text}\x1b[0m", colour as u8)
         } else {
@@ -162,15 +162,15 @@ fn has_bare_code(text: &str) -> bool {
 
 /// A text for a person. Its parts may hold control characters, which are never written as such.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Message(Vec<MessagePart>);
+pub(super) struct UserMessage(Vec<MessagePart>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum MessagePart {
     /// With the words that stand out, if any do.
-    Sentence(String, Option<(Colour, String)>),
+    Sentence(String, Option<(TerminalColour, String)>),
     Field {
         label: String,
-        colour: Option<Colour>,
+        colour: Option<TerminalColour>,
         value: String,
     },
     Step(usize, String),
@@ -178,10 +178,10 @@ enum MessagePart {
     Advice(String),
     /// A line that is never broken.
     Verbatim(String),
-    Remedies(Vec<Remedy>),
+    Remedies(Vec<RemedyCommand>),
 }
 
-impl Message {
+impl UserMessage {
     /// Returns a message of one sentence.
     pub(super) fn of(sentence: impl Into<String>) -> Self {
         let mut message = Self::default();
@@ -190,7 +190,7 @@ impl Message {
     }
 
     /// Returns a message of one sentence, in which the first `mark` stands out.
-    pub(super) fn marked(colour: Colour, mark: &str, sentence: impl Into<String>) -> Self {
+    pub(super) fn marked(colour: TerminalColour, mark: &str, sentence: impl Into<String>) -> Self {
         let mark = Some((colour, mark.to_owned()));
         Self(vec![MessagePart::Sentence(sentence.into(), mark)])
     }
@@ -214,11 +214,11 @@ impl Message {
     }
 
     /// The same for a detail that the reader must not miss.
-    pub(super) fn alert(&mut self, colour: Colour, label: &str, value: impl Into<String>) {
+    pub(super) fn alert(&mut self, colour: TerminalColour, label: &str, value: impl Into<String>) {
         self.push_field(Some(colour), label, value.into());
     }
 
-    fn push_field(&mut self, colour: Option<Colour>, label: &str, value: String) {
+    fn push_field(&mut self, colour: Option<TerminalColour>, label: &str, value: String) {
         self.0.push(MessagePart::Field {
             label: label.to_owned(),
             colour,
@@ -240,7 +240,7 @@ impl Message {
     }
 
     /// Adds a blank line and one line for each remedy, if there are any. The safest one comes first.
-    pub(super) fn remedies(&mut self, all: &[Remedy]) {
+    pub(super) fn remedies(&mut self, all: &[RemedyCommand]) {
         if !all.is_empty() {
             self.0.push(MessagePart::Remedies(all.to_vec()));
         }
@@ -257,13 +257,13 @@ impl Message {
     }
 
     /// Returns the lines, each with its line feed.
-    pub(super) fn render(&self, style: Style) -> String {
+    pub(super) fn render(&self, style: TerminalStyle) -> String {
         self.0.iter().map(|part| part.render(style)).collect()
     }
 }
 
 impl MessagePart {
-    fn render(&self, style: Style) -> String {
+    fn render(&self, style: TerminalStyle) -> String {
         let highlight =
             |text: String, colour, mark: &str| text.replacen(mark, &style.paint(colour, mark), 1);
 
@@ -293,11 +293,12 @@ impl MessagePart {
 }
 
 /// Puts each command beside its purpose; or below it, if one of them does not fit there.
-fn render_remedies(all: &[Remedy], style: Style) -> String {
-    let complete = |one: &Remedy| Remedy::new(&one.purpose, style.complete(&one.command));
+fn render_remedies(all: &[RemedyCommand], style: TerminalStyle) -> String {
+    let complete =
+        |one: &RemedyCommand| RemedyCommand::new(&one.purpose, style.complete(&one.command));
     let all = &Vec::from_iter(all.iter().map(complete));
 
-    let longest = |text: fn(&Remedy) -> &String| {
+    let longest = |text: fn(&RemedyCommand) -> &String| {
         let lengths = all.iter().map(|remedy| text(remedy).chars().count());
         lengths.max().unwrap_or(0)
     };
@@ -306,8 +307,8 @@ fn render_remedies(all: &[Remedy], style: Style) -> String {
         2 + width + 4 + longest(|remedy| &remedy.command) <= style.columns.unwrap_or(COLUMNS);
 
     let mut out = "\n".to_owned();
-    for Remedy { purpose, command } in all {
-        let command = style.paint(Colour::Plain, &printable(command));
+    for RemedyCommand { purpose, command } in all {
+        let command = style.paint(TerminalColour::Plain, &printable(command));
         out += &if fits {
             format!("  {:width$}    {command}\n", printable(purpose))
         } else {
@@ -318,13 +319,13 @@ fn render_remedies(all: &[Remedy], style: Style) -> String {
 }
 
 /// Returns the lines with which `status` begins.
-pub(super) fn verdict(verdict: &ProtectionVerdict, now: Timestamp) -> Message {
+pub(super) fn verdict(verdict: &ProtectionVerdict, now: Timestamp) -> UserMessage {
     let level = format!("{}.", verdict.level);
     let sentences = verdict.reasons.iter().map(|reason| reason.what.clone());
     let mut sentences = sentences.chain([verdict.outlook(now)]);
 
     let first = format!("{level} {}", sentences.next().unwrap_or_default());
-    let mut message = Message::marked(Colour::of(verdict.level), &level, first);
+    let mut message = UserMessage::marked(TerminalColour::of(verdict.level), &level, first);
     sentences.for_each(|sentence| message.sentence(sentence));
 
     let mut helpful = verdict.remedies();
@@ -334,10 +335,14 @@ pub(super) fn verdict(verdict: &ProtectionVerdict, now: Timestamp) -> Message {
 }
 
 /// Returns the message of an error that ends a command.
-pub(super) fn refusal(sentence: &str, remedies: &[Remedy]) -> Message {
+pub(super) fn refusal(sentence: &str, remedies: &[RemedyCommand]) -> UserMessage {
     const PROGRAM: &str = "driftless:";
 
-    let mut message = Message::marked(Colour::Red, PROGRAM, format!("{PROGRAM} {sentence}"));
+    let mut message = UserMessage::marked(
+        TerminalColour::Red,
+        PROGRAM,
+        format!("{PROGRAM} {sentence}"),
+    );
     message.remedies(remedies);
     message
 }
@@ -346,7 +351,7 @@ pub(super) fn refusal(sentence: &str, remedies: &[Remedy]) -> Message {
 mod tests {
     use super::*;
 
-    const NARROW: Style = Style {
+    const NARROW: TerminalStyle = TerminalStyle {
         columns: Some(40),
         has_colour: false,
         arguments: None,
@@ -360,7 +365,7 @@ mod tests {
 
         for count in 0..40 {
             let text = format!("{}{COMMAND} {path} end", "é ".repeat(count));
-            let shown = Message::of(&text).render(NARROW);
+            let shown = UserMessage::of(&text).render(NARROW);
 
             assert!(shown.contains(COMMAND) && shown.contains(&path), "{shown}");
             assert!(shown.split_whitespace().eq(text.split_whitespace()));
@@ -371,27 +376,28 @@ mod tests {
 
     #[test]
     fn a_pipe_gets_one_line_for_each_part_and_no_control_character() {
-        let mut message = Message::marked(Colour::Red, "A", format!("A\n{}", " b".repeat(99)));
-        message.alert(Colour::Red, "WARNING", "\x1b[2J");
+        let mut message =
+            UserMessage::marked(TerminalColour::Red, "A", format!("A\n{}", " b".repeat(99)));
+        message.alert(TerminalColour::Red, "WARNING", "\x1b[2J");
 
-        let shown = message.render(Style::default());
+        let shown = message.render(TerminalStyle::default());
         assert_eq!(shown.lines().count(), 2, "{shown}");
         assert!(!shown.contains('\x1b'), "{shown}");
     }
 
     #[test]
     fn an_advised_command_names_the_file_that_was_given() {
-        let mut message = Message::default();
+        let mut message = UserMessage::default();
         message.remedies(&[
-            Remedy::new("Undo", "driftless show role | tctl create -f"),
-            Remedy::new("Accept", "driftless resume"),
-            Remedy::new("Or add", "--force"),
+            RemedyCommand::new("Undo", "driftless show role | tctl create -f"),
+            RemedyCommand::new("Accept", "driftless resume"),
+            RemedyCommand::new("Or add", "--force"),
         ]);
 
-        let shown = message.render(Style {
+        let shown = message.render(TerminalStyle {
             arguments: Some("-c a.yaml"),
             backup_arguments: Some("-i key"),
-            ..Style::default()
+            ..TerminalStyle::default()
         });
         assert_eq!(
             shown,
@@ -418,7 +424,7 @@ mod tests {
                 1,
             ),
         ] {
-            let mut message = Message::default();
+            let mut message = UserMessage::default();
             message.advice(advice);
             assert_eq!(message.render(NARROW).lines().count(), lines, "{advice}");
         }
@@ -426,10 +432,11 @@ mod tests {
 
     #[test]
     fn colour_takes_no_room() {
-        let mut message = Message::marked(Colour::Green, "DONE", "it is DONE, ".repeat(9));
-        message.alert(Colour::Yellow, "WARNING", "mind this ".repeat(9));
+        let mut message =
+            UserMessage::marked(TerminalColour::Green, "DONE", "it is DONE, ".repeat(9));
+        message.alert(TerminalColour::Yellow, "WARNING", "mind this ".repeat(9));
 
-        let painted = message.render(Style {
+        let painted = message.render(TerminalStyle {
             has_colour: true,
             ..NARROW
         });
@@ -445,7 +452,7 @@ mod tests {
     #[test]
     fn a_result_repeats_no_field_of_its_preview() {
         let with_risk = |risk: &str| {
-            let mut message = Message::of("state:");
+            let mut message = UserMessage::of("state:");
             message.field("cluster", "example.com");
             message.field("data at risk", risk);
             message

@@ -4,25 +4,26 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use driftless_core::error::{Error, Objection};
-use driftless_core::model::{Backlog, Checkpoint, Damage, Hold, Level};
-use driftless_engine::admit::{Fact, Permissions, admit};
-use driftless_engine::reason::Reason;
+use driftless_core::error::{CommandObjection, Error};
+use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, HeldBacklog};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
+use driftless_engine::reason::StatusReason;
 use driftless_engine::status::BackupStatus;
-use driftless_lifecycle::{BySite, Refusal, Site, SitePair};
-use driftless_teleport::cluster::Contents;
-use driftless_teleport::rewind::Consequences;
+use driftless_lifecycle::{BySite, Refusal, SiteName, SitePair};
+use driftless_teleport::cluster::ClusterSummary;
+use driftless_teleport::rewind::RewindConsequences;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::{COLUMNS, Message, Style, refusal};
+use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
 use crate::cli::{past, print, receipt, restore};
-use crate::pipeline::outcome::Replayed;
-use crate::pipeline::view::Views;
-use crate::verdict::{Safeguards, judge};
+use crate::pipeline::outcome::ReplayReport;
+use crate::pipeline::view::ProcessStatus;
+use crate::verdict::{PipelineSafeguards, judge};
 use crate::{
-    CheckResult, Confirmed, FailedBack, Held, HoldPreview, LostItems, Objects, Receipt, Restored,
-    RestoredSite, Source, State, Step, Verified, View,
+    CheckResult, FailedBack, HeldChanges, HoldPreview, OperatorStep, OverwrittenItems,
+    PipelineState, PipelineStatus, PromotedObjects, PromotionReceipt, RestoreReport, RestoredSite,
+    RunningClusterEvidence, SourceHealth, VerifyReport,
 };
 
 const SRC: &str = "postgresql db-1:5432/teleport";
@@ -38,12 +39,12 @@ fn texts<const N: usize>(all: [&str; N]) -> Vec<String> {
 }
 
 /// Compares `messages`, each below its title, with the file `name`.
-fn assert_snapshot(name: &str, messages: impl IntoIterator<Item = (impl AsRef<str>, Message)>) {
-    let style = Style {
+fn assert_snapshot(name: &str, messages: impl IntoIterator<Item = (impl AsRef<str>, UserMessage)>) {
+    let style = TerminalStyle {
         columns: Some(COLUMNS),
-        ..Style::default()
+        ..TerminalStyle::default()
     };
-    let titled = |(title, message): (_, Message)| {
+    let titled = |(title, message): (_, UserMessage)| {
         let title: &str = AsRef::as_ref(&title);
         format!("# {title}\n\n{}", message.render(style))
     };
@@ -63,14 +64,14 @@ fn assert_snapshot(name: &str, messages: impl IntoIterator<Item = (impl AsRef<st
     );
 }
 
-fn shown(error: &Error) -> Message {
+fn shown(error: &Error) -> UserMessage {
     refusal(&format!("{error:#}"), error.remedies())
 }
 
-fn hold() -> Hold {
-    Hold {
+fn hold() -> BrakeHold {
+    BrakeHold {
         since: at("13:25:36"),
-        damage: Damage::Deletions {
+        damage: DetectedDamage::Deletions {
             class: "roles".to_owned(),
             deleted: 10,
             of: 45,
@@ -112,20 +113,20 @@ fn refusals_of_the_life_cycle() {
         },
     };
     let all = [
-        Refusal::Unreachable(Site::Src),
+        Refusal::Unreachable(SiteName::Src),
         Refusal::SplitBrain,
         Refusal::MovedAway("postgresql db-3:5432/teleport".to_owned()),
-        Refusal::Primary(Site::Dst, at("13:45:00")),
+        Refusal::Primary(SiteName::Dst, at("13:45:00")),
         Refusal::ForeignPrimary(at("13:45:00")),
-        Refusal::NoReplica(Site::Src),
-        Refusal::Outdated(Site::Src),
-        Refusal::StillReplica(Site::Dst),
+        Refusal::NoReplica(SiteName::Src),
+        Refusal::Outdated(SiteName::Src),
+        Refusal::StillReplica(SiteName::Dst),
         Refusal::NeverPromoted,
-        Refusal::PrimaryLost(Site::Dst),
-        Refusal::PrimaryDamaged(Site::Dst, hold().into()),
-        Refusal::PrimarySetBack(Site::Dst),
-        Refusal::Restoring(Site::Src, Some(at("13:25:35"))),
-        Refusal::TooLateToRewind(Site::Dst, at("13:00:00")),
+        Refusal::PrimaryLost(SiteName::Dst),
+        Refusal::PrimaryDamaged(SiteName::Dst, hold().into()),
+        Refusal::PrimarySetBack(SiteName::Dst),
+        Refusal::Restoring(SiteName::Src, Some(at("13:25:35"))),
+        Refusal::TooLateToRewind(SiteName::Dst, at("13:00:00")),
         Refusal::AfterDamage(at("13:30:00"), hold().into()),
         Refusal::Held(hold().into()),
     ];
@@ -135,63 +136,69 @@ fn refusals_of_the_life_cycle() {
 }
 
 /// The same as [`command_of`] for what speaks against a write.
-fn attempt_of(fact: &Fact) -> &'static str {
+fn attempt_of(fact: &WriteRefusal) -> &'static str {
     match fact {
-        Fact::ForeignData(_) | Fact::UnrelatedData(_) => "open the destination of state",
-        Fact::EmptySource
-        | Fact::OtherSource
-        | Fact::OtherCluster
-        | Fact::ClusterGone
-        | Fact::DamagedSource(_)
-        | Fact::RolledBack(_)
-        | Fact::Held(_)
-        | Fact::AddedItems { .. } => "update the replica of state",
-        Fact::JournalSource | Fact::OwnReplica(_) | Fact::ForeignAuthorities => "restore state",
-        Fact::NoTestCluster => "replay state",
-        Fact::Unfit(_)
-        | Fact::Risky(_)
-        | Fact::SourceUnusable(_)
-        | Fact::SourceWritten(_)
-        | Fact::ServersRunning(_) => "promote state",
+        WriteRefusal::ForeignData(_) | WriteRefusal::UnrelatedData(_) => {
+            "open the destination of state"
+        }
+        WriteRefusal::EmptySource
+        | WriteRefusal::OtherSource
+        | WriteRefusal::OtherCluster
+        | WriteRefusal::ClusterGone
+        | WriteRefusal::DamagedSource(_)
+        | WriteRefusal::RolledBack(_)
+        | WriteRefusal::Held(_)
+        | WriteRefusal::AddedItems { .. } => "update the replica of state",
+        WriteRefusal::JournalSource
+        | WriteRefusal::OwnReplica(_)
+        | WriteRefusal::ForeignAuthorities => "restore state",
+        WriteRefusal::NoTestCluster => "replay state",
+        WriteRefusal::Unfit(_)
+        | WriteRefusal::Risky(_)
+        | WriteRefusal::SourceUnusable(_)
+        | WriteRefusal::SourceWritten(_)
+        | WriteRefusal::ServersRunning(_) => "promote state",
     }
 }
 
 #[test]
 fn refusals_of_a_write() {
     let all = [
-        Fact::ForeignData(String::new()),
-        Fact::UnrelatedData("0 of 200 sampled items are equal".to_owned()),
-        Fact::EmptySource,
-        Fact::OtherSource,
-        Fact::OtherCluster,
-        Fact::ClusterGone,
-        Fact::DamagedSource("it has lost the host authority".to_owned()),
-        Fact::RolledBack("its WAL ends before the replica's position".to_owned()),
-        Fact::of_hold(&hold()),
-        Fact::AddedItems {
+        WriteRefusal::ForeignData(String::new()),
+        WriteRefusal::UnrelatedData("0 of 200 sampled items are equal".to_owned()),
+        WriteRefusal::EmptySource,
+        WriteRefusal::OtherSource,
+        WriteRefusal::OtherCluster,
+        WriteRefusal::ClusterGone,
+        WriteRefusal::DamagedSource("it has lost the host authority".to_owned()),
+        WriteRefusal::RolledBack("its WAL ends before the replica's position".to_owned()),
+        WriteRefusal::of_hold(&hold()),
+        WriteRefusal::AddedItems {
             count: 3,
             may_keep: true,
         },
-        Fact::JournalSource,
-        Fact::OwnReplica("state".to_owned()),
-        Fact::ForeignAuthorities,
-        Fact::NoTestCluster,
-        Fact::Unfit(Objection::new("the replica is not complete")),
-        Fact::Risky(Objection::new("the standby would turn off MFA")),
-        Fact::SourceUnusable(Source::Silent.describe(Some("connection refused"))),
-        Fact::SourceWritten("12 rows have changed within 3 s".to_owned()),
-        Fact::ServersRunning("an auth server may still write to the source: auth-1".to_owned()),
+        WriteRefusal::JournalSource,
+        WriteRefusal::OwnReplica("state".to_owned()),
+        WriteRefusal::ForeignAuthorities,
+        WriteRefusal::NoTestCluster,
+        WriteRefusal::Unfit(CommandObjection::new("the replica is not complete")),
+        WriteRefusal::Risky(CommandObjection::new("the standby would turn off MFA")),
+        WriteRefusal::SourceUnusable(SourceHealth::Silent.describe(Some("connection refused"))),
+        WriteRefusal::SourceWritten("12 rows have changed within 3 s".to_owned()),
+        WriteRefusal::ServersRunning(
+            "an auth server may still write to the source: auth-1".to_owned(),
+        ),
     ];
 
-    let message = |fact: Fact| {
+    let message = |fact: WriteRefusal| {
         let attempt = attempt_of(&fact);
-        let refused = admit(attempt, [fact], Permissions::default());
+        let refused = admit(attempt, [fact], Overrides::default());
         (attempt, shown(&refused.unwrap_err()))
     };
     assert_snapshot("write-refusals.txt", all.map(message));
 }
 
-fn contents() -> Contents {
+fn contents() -> ClusterSummary {
     let pin = format!("sha256:{}", "5f0c".repeat(16));
     let authority =
         json!({"type": "host", "cluster": "example.com", "pins": [pin], "keys": "stored"});
@@ -202,8 +209,8 @@ fn contents() -> Contents {
     serde_json::from_value(contents).unwrap()
 }
 
-fn held() -> Held {
-    Held {
+fn held() -> HeldChanges {
+    HeldChanges {
         hold: hold(),
         writes: BTreeMap::from([("locks".to_owned(), 1), ("presence".to_owned(), 240)]),
         deletes: BTreeMap::from([("roles".to_owned(), 45)]),
@@ -211,24 +218,24 @@ fn held() -> Held {
     }
 }
 
-fn consequences() -> Consequences {
-    Consequences {
+fn consequences() -> RewindConsequences {
+    RewindConsequences {
         revived: texts(["role/dev", "user/alice"]),
         kept_locks: texts(["lock/mallory"]),
         bots: texts(["ci"]),
         version: Some("18.2.1".to_owned()),
-        ..Consequences::default()
+        ..RewindConsequences::default()
     }
 }
 
-fn promotions() -> [(&'static str, Receipt); 8] {
-    let preview = Receipt {
+fn promotions() -> [(&'static str, PromotionReceipt); 8] {
+    let preview = PromotionReceipt {
         pipeline: "state".to_owned(),
         source_used: true,
         contents: contents(),
-        ..Receipt::default()
+        ..PromotionReceipt::default()
     };
-    let without_source = Receipt {
+    let without_source = PromotionReceipt {
         promoted: true,
         seconds: 2.7,
         source_used: false,
@@ -237,50 +244,50 @@ fn promotions() -> [(&'static str, Receipt); 8] {
         ..preview.clone()
     };
 
-    let running = Receipt {
+    let running = PromotionReceipt {
         servers: texts(["auth-1, last seen at 2026-04-01T13:44:10Z"]),
-        standby_errors: vec![Objection::new("the standby would turn off MFA")],
+        standby_errors: vec![CommandObjection::new("the standby would turn off MFA")],
         ..preview.clone()
     };
-    let planned = Receipt {
+    let planned = PromotionReceipt {
         promoted: true,
         seconds: 4.9,
         ..preview.clone()
     };
-    let back = Receipt {
+    let back = PromotionReceipt {
         failback: true,
         ..preview
     };
-    let lost = Receipt {
-        source: Source::Silent,
+    let lost = PromotionReceipt {
+        source: SourceHealth::Silent,
         source_detail: Some("connection refused".to_owned()),
         warnings: texts(["the host authority is being rotated"]),
         ..without_source.clone()
     };
-    let again = Receipt {
+    let again = PromotionReceipt {
         promoted_at: Some("2026-04-01T13:45:41Z".to_owned()),
         ..lost.clone()
     };
-    let rewound = Receipt {
+    let rewound = PromotionReceipt {
         held: Some(held()),
         at: Some(at("13:25:35")),
         rewind: Some(consequences()),
         ..without_source.clone()
     };
-    let used = Receipt {
-        replaced: Some(LostItems {
+    let used = PromotionReceipt {
+        replaced: Some(OverwrittenItems {
             only_old: texts(["role/rescue"]),
             file: Some("/var/lib/driftless/state/only-replica.yaml".into()),
             unsaved: BTreeMap::from([("tokens".to_owned(), 1)]),
             backup: Some("s3://acme-backups/teleport/replaced-20260401T134541.000Z".to_owned()),
-            ..LostItems::default()
+            ..OverwrittenItems::default()
         }),
-        rewind: Some(Consequences::default()),
+        rewind: Some(RewindConsequences::default()),
         ..rewound.clone()
     };
-    let recordings = Receipt {
+    let recordings = PromotionReceipt {
         pipeline: "recordings".to_owned(),
-        objects: Some(Objects::default()),
+        objects: Some(PromotedObjects::default()),
         ..lost.clone()
     };
 
@@ -301,12 +308,12 @@ fn promotions() -> [(&'static str, Receipt); 8] {
 
 #[test]
 fn receipts_of_a_failover() {
-    let steps = [Step {
+    let steps = [OperatorStep {
         what: "Start the standby's auth servers, and then its proxies. Users and agents keep their certificates."
             .to_owned(),
         commands: texts(["systemctl enable --now teleport"]),
     }];
-    let confirmed = Confirmed {
+    let confirmed = RunningClusterEvidence {
         cluster: "example.com".to_owned(),
         server: "auth-2".to_owned(),
         proxy: Some("example.com:443".to_owned()),
@@ -316,9 +323,9 @@ fn receipts_of_a_failover() {
     let waiting = HoldPreview {
         name: "state".to_owned(),
         held: held(),
-        backlog: Backlog {
-            damages: vec![Damage::Source("has lost its last role".to_owned())],
-            ..Backlog::default()
+        backlog: HeldBacklog {
+            damages: vec![DetectedDamage::Source("has lost its last role".to_owned())],
+            ..HeldBacklog::default()
         },
         unread: None,
     };
@@ -328,7 +335,7 @@ fn receipts_of_a_failover() {
         to: SRC.to_owned(),
         reversed: true,
         partly_elsewhere: true,
-        lost: LostItems {
+        lost: OverwrittenItems {
             only_old: texts(["lock/mallory", "role/late"]),
             file: Some("/var/lib/driftless/state/only-old.yaml".into()),
             resources: vec![json!({"kind": "lock", "spec": {"target": {"user": "mallory"}}})],
@@ -359,35 +366,35 @@ fn receipts_of_a_failover() {
 #[test]
 fn receipts_of_the_other_commands() {
     let in_place = RestoredSite {
-        restored: Restored {
+        restored: RestoreReport {
             name: "state".to_owned(),
             at: at("13:25:35").to_string(),
             snapshot: 7,
             snapshot_ended: Some(at("06:00:07")),
             items: 1_204,
             changes: 1,
-            ..Restored::default()
+            ..RestoreReport::default()
         },
         primary: SRC.to_owned(),
         timeline: 2,
         rewind: consequences(),
         replaced: Some("s3://acme-backups/teleport/replaced".to_owned()),
     };
-    let replayed = Replayed {
+    let replayed = ReplayReport {
         name: "state".to_owned(),
-        ..Replayed::default()
+        ..ReplayReport::default()
     };
-    let different = Verified {
+    let different = VerifyReport {
         name: "state".to_owned(),
         live: true,
         compared: 1_204,
         extra: 1,
-        ..Verified::default()
+        ..VerifyReport::default()
     };
     let finding = CheckResult {
         name: "state".to_owned(),
         side: "src".to_owned(),
-        severity: Level::Error,
+        severity: FindingSeverity::Error,
         what: "the role driftless may not use logical replication, which `run` needs to follow the source".to_owned(),
         advice: "alter role driftless replication;".to_owned(),
     };
@@ -411,9 +418,9 @@ fn receipts_of_the_other_commands() {
 #[cfg(feature = "sqlite")]
 #[test]
 fn receipts_of_a_drill() {
-    use crate::commands::drill::Rehearsal;
+    use crate::commands::drill::DrillReport;
 
-    let passed = Rehearsal {
+    let passed = DrillReport {
         pipeline: "state".to_owned(),
         passed: true,
         problems: Vec::new(),
@@ -423,7 +430,7 @@ fn receipts_of_a_drill() {
         start_seconds: 4.0,
         seconds: 19.0,
     };
-    let failed = Rehearsal {
+    let failed = DrillReport {
         passed: false,
         problems: texts(["the auth server has not obeyed a new lock"]),
         ..passed.clone()
@@ -436,16 +443,16 @@ fn receipts_of_a_drill() {
 #[test]
 fn verdicts() {
     let now = at("13:45:36");
-    let following = View {
+    let following = PipelineStatus {
         consistent: true,
         was_consistent: true,
         complete: Some(now),
         lag_seconds: Some(0.0),
         lag_changes: Some(0),
         heads: 1,
-        ..View::new("state", State::Following, [])
+        ..PipelineStatus::new("state", PipelineState::Following, [])
     };
-    let late = |state, reason: Reason| View {
+    let late = |state, reason: StatusReason| PipelineStatus {
         state,
         consistent: false,
         complete: Some(at("13:25:35")),
@@ -454,7 +461,7 @@ fn verdicts() {
         reasons: [reason].into_iter().collect(),
         ..following.clone()
     };
-    let failing_backup = View {
+    let failing_backup = PipelineStatus {
         backup: Some(BackupStatus {
             has_replica: true,
             error: Some("the bucket denies writes".to_owned()),
@@ -465,26 +472,41 @@ fn verdicts() {
 
     let all = [
         ("protected", following.clone()),
-        ("held", late(State::Held, Reason::Held(hold().into()))),
+        (
+            "held",
+            late(PipelineState::Held, StatusReason::Held(hold().into())),
+        ),
         (
             "silent source",
-            late(State::SourceSilent, Reason::SourceSilent(1_201)),
+            late(
+                PipelineState::SourceSilent,
+                StatusReason::SourceSilent(1_201),
+            ),
         ),
         (
             "stalled replica",
-            late(State::DestinationStalled, Reason::DestinationStalled(1_201)),
+            late(
+                PipelineState::DestinationStalled,
+                StatusReason::DestinationStalled(1_201),
+            ),
         ),
-        ("no process", late(State::Stopped, Reason::NoProcess)),
+        (
+            "no process",
+            late(PipelineState::Stopped, StatusReason::NoProcess),
+        ),
         ("failing backup", failing_backup),
-        ("promoted", View::new("state", State::Promoted, [])),
+        (
+            "promoted",
+            PipelineStatus::new("state", PipelineState::Promoted, []),
+        ),
     ];
 
-    let message = |(title, view): (&'static str, View)| {
-        let safeguards = Safeguards {
+    let message = |(title, view): (&'static str, PipelineStatus)| {
+        let safeguards = PipelineSafeguards {
             has_backup: view.backup.is_some(),
-            ..Safeguards::default()
+            ..PipelineSafeguards::default()
         };
-        let views = Views {
+        let views = ProcessStatus {
             verdict: judge(&[(view.clone(), safeguards)], now),
             pipelines: vec![view],
         };

@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use driftless_core::model::{Micros, commit_time};
-use driftless_engine::status::{Phase, Status};
+use driftless_core::model::{UnixMicros, commit_time};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 
 use crate::cli::progress::left;
 use crate::pipeline::view::{has_been_consistent, is_source_silent};
-use crate::pitr::periods::Period;
-use crate::verdict::Safeguards;
+use crate::pitr::periods::TimePeriod;
+use crate::verdict::PipelineSafeguards;
 
 /// LIMIT: number of samples to keep. A sample covers one second at first. Whenever there are that many, each covers
 /// twice as much, until they span six hours.
@@ -21,7 +21,7 @@ const EVENTS: usize = 8;
 
 /// One point of the page's charts.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Sample {
+pub(crate) struct ChartSample {
     /// The maximum of [`risk`] in this period, in seconds; NaN if unknown.
     pub risk: f64,
     /// Changes written to the copy per second.
@@ -30,31 +30,31 @@ pub(crate) struct Sample {
 
 /// An entry in the page's list of events, such as a takeover or a resync.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Event {
+pub(crate) struct PageEvent {
     /// When this process noticed the event.
-    pub at: Micros,
+    pub at: UnixMicros,
     /// What happened, in one sentence.
     pub what: String,
 }
 
 /// The chart samples and the events of one pipeline in the last hours.
 #[derive(Debug, Default)]
-pub(crate) struct History {
-    samples: VecDeque<Sample>,
+pub(crate) struct PageHistory {
+    samples: VecDeque<ChartSample>,
     doublings: u8,
-    events: VecDeque<Event>,
+    events: VecDeque<PageEvent>,
     /// The holds that have ended, the oldest first.
-    holds: VecDeque<Period>,
-    last: Status,
+    holds: VecDeque<TimePeriod>,
+    last: EngineStatus,
     /// When the pipeline entered its current state, and how many ranges of the copy were finished at that time.
-    since: (Micros, usize),
+    since: (UnixMicros, usize),
     /// The unfinished sample: its start time, the pipeline's count of changes at the start, and its highest [`risk`].
-    open_sample: (Micros, u64, f64),
+    open_sample: (UnixMicros, u64, f64),
 }
 
 /// Returns how many seconds of changes would be lost if the source failed now. Returns `None` if the copy is
 /// incomplete, or if its age is not known yet.
-fn risk(status: &Status, safeguards: &Safeguards, now: Micros) -> Option<f64> {
+fn risk(status: &EngineStatus, safeguards: &PipelineSafeguards, now: UnixMicros) -> Option<f64> {
     let complete = status.complete.filter(|_| has_been_consistent(status));
     // A recovery takes the state before the damage.
     let before_damage = status
@@ -64,17 +64,22 @@ fn risk(status: &Status, safeguards: &Safeguards, now: Micros) -> Option<f64> {
     complete.map(|complete| (now - complete).max(0) as f64 / 1e6)
 }
 
-impl History {
+impl PageHistory {
     /// Records the current status. Call it about once a second. Only a hold needs the pipeline's `safeguards`.
-    pub(crate) fn note(&mut self, status: Status, safeguards: &Safeguards, now: Micros) {
+    pub(crate) fn note(
+        &mut self,
+        status: EngineStatus,
+        safeguards: &PipelineSafeguards,
+        now: UnixMicros,
+    ) {
         if self.since.0 == 0 {
             self.open_sample = (now, status.changes, f64::NAN);
         }
         for what in events(&self.last, &status) {
-            self.events.push_front(Event { at: now, what });
+            self.events.push_front(PageEvent { at: now, what });
             self.events.truncate(EVENTS);
         }
-        if status.phase != Phase::Held {
+        if status.phase != PipelinePhase::Held {
             self.holds.extend(hold_until(&self.last, now));
             self.holds.drain(..self.holds.len().saturating_sub(EVENTS));
         }
@@ -83,7 +88,7 @@ impl History {
         }
         let (begun, changes, most) = &mut self.open_sample;
         *most = most.max(risk(&status, safeguards, now).unwrap_or(f64::NAN));
-        if matches!(status.phase, Phase::Snapshot | Phase::Gap) {
+        if matches!(status.phase, PipelinePhase::Snapshot | PipelinePhase::Gap) {
             // Do not count the rows of a first copy or a resync: they would dwarf the changes in the chart.
             *changes = status.changes;
         }
@@ -91,9 +96,9 @@ impl History {
         if (now - *begun).abs() >= 1_000_000 << self.doublings {
             let seconds = (now - *begun).abs() as f64 / 1e6;
             let rate = status.changes.saturating_sub(*changes) as f64 / seconds;
-            self.samples.push_back(Sample { risk: *most, rate });
+            self.samples.push_back(ChartSample { risk: *most, rate });
             if self.samples.len() == SAMPLES && self.doublings < MAX_DOUBLINGS {
-                let merged = |[a, b]: &[Sample; 2]| Sample {
+                let merged = |[a, b]: &[ChartSample; 2]| ChartSample {
                     risk: a.risk.max(b.risk),
                     rate: a.rate.midpoint(b.rate),
                 };
@@ -115,7 +120,7 @@ impl History {
     }
 
     /// Returns a field of the samples, the oldest first.
-    pub(crate) fn samples(&self, field: fn(&Sample) -> f64) -> Vec<f64> {
+    pub(crate) fn samples(&self, field: fn(&ChartSample) -> f64) -> Vec<f64> {
         self.samples.iter().map(field).collect()
     }
 
@@ -125,46 +130,47 @@ impl History {
     }
 
     /// Returns the events, the newest first.
-    pub(crate) fn events(&self) -> impl Iterator<Item = &Event> {
+    pub(crate) fn events(&self) -> impl Iterator<Item = &PageEvent> {
         self.events.iter()
     }
 
     /// Returns the holds that this process has seen up to `now`, the oldest first.
-    pub(crate) fn holds(&self, now: Micros) -> Vec<Period> {
+    pub(crate) fn holds(&self, now: UnixMicros) -> Vec<TimePeriod> {
         let ended = self.holds.iter().copied();
         ended.chain(hold_until(&self.last, now)).collect()
     }
 
     /// Estimates the seconds until the first copy is complete, from its average speed so far.
-    pub(crate) fn seconds_left(&self, now: Micros) -> Option<f64> {
+    pub(crate) fn seconds_left(&self, now: UnixMicros) -> Option<f64> {
         let (walk, (since, begun)) = (&self.last.walk, self.since);
         let done = walk.ranges_done.saturating_sub(begun);
         let elapsed = Duration::from_micros((now - since).max(0).unsigned_abs());
         let left = left(done, walk.ranges.saturating_sub(begun), elapsed)?;
-        (self.last.phase == Phase::Snapshot).then_some(left.as_secs_f64())
+        (self.last.phase == PipelinePhase::Snapshot).then_some(left.as_secs_f64())
     }
 }
 
 /// Returns the period of the hold that `status` shows, if it lasts `until` that time.
-fn hold_until(status: &Status, until: Micros) -> Option<Period> {
+fn hold_until(status: &EngineStatus, until: UnixMicros) -> Option<TimePeriod> {
     let hold = status.pending_hold()?;
-    Some(Period {
+    Some(TimePeriod {
         from: hold.since.as_microsecond(),
         until,
     })
 }
 
 /// Returns one sentence for each event between two statuses of a pipeline.
-fn events(before: &Status, now: &Status) -> Vec<String> {
+fn events(before: &EngineStatus, now: &EngineStatus) -> Vec<String> {
     let mut all = Vec::new();
     let mut add_if = |happened: bool, what: String| all.extend(happened.then_some(what));
     let (is_silent, was_silent) = (is_source_silent(now), is_source_silent(before));
     add_if(
-        before.phase == Phase::Passive && !matches!(now.phase, Phase::Passive | Phase::Stopped),
+        before.phase == PipelinePhase::Passive
+            && !matches!(now.phase, PipelinePhase::Passive | PipelinePhase::Stopped),
         "This process took the pipeline over.".to_owned(),
     );
     add_if(
-        before.phase != Phase::Passive && now.phase == Phase::Passive,
+        before.phase != PipelinePhase::Passive && now.phase == PipelinePhase::Passive,
         "Another process runs the pipeline.".to_owned(),
     );
     let is_first = !has_been_consistent(before);
@@ -177,12 +183,15 @@ fn events(before: &Status, now: &Status) -> Vec<String> {
         "The replica lacked changes, so a resync began.".to_owned(),
     );
     add_if(
-        before.phase != Phase::Held && now.phase == Phase::Held,
+        before.phase != PipelinePhase::Held && now.phase == PipelinePhase::Held,
         "The brake has tripped.".to_owned(),
     );
-    let is_followed = matches!(now.phase, Phase::CatchingUp | Phase::Following);
+    let is_followed = matches!(
+        now.phase,
+        PipelinePhase::CatchingUp | PipelinePhase::Following
+    );
     add_if(
-        before.phase == Phase::Gap && is_followed,
+        before.phase == PipelinePhase::Gap && is_followed,
         "The resync has ended.".to_owned(),
     );
     let repaired = now.repaired.saturating_sub(before.repaired);
@@ -218,19 +227,19 @@ mod tests {
 
     #[test]
     fn samples_hold_the_greatest_risk_and_the_mean_rate() {
-        let mut history = History::default();
+        let mut history = PageHistory::default();
         for second in 1..=721 {
             let late = if second == 9 { 7 } else { 1 };
             let complete = Some((second - late) * 1_000_000);
             let changes = second as u64 * 10;
-            let status = Status {
-                phase: Phase::Following,
+            let status = EngineStatus {
+                phase: PipelinePhase::Following,
                 consistent: true,
                 changes,
                 complete,
-                ..Status::default()
+                ..EngineStatus::default()
             };
-            history.note(status, &Safeguards::default(), second * 1_000_000);
+            history.note(status, &PipelineSafeguards::default(), second * 1_000_000);
         }
         assert_eq!(
             (history.period(), history.samples(|one| one.rate)),
@@ -241,25 +250,25 @@ mod tests {
 
     #[test]
     fn outage_and_repair_are_events() {
-        let mut history = History::default();
-        let fine = Status {
-            phase: Phase::Following,
+        let mut history = PageHistory::default();
+        let fine = EngineStatus {
+            phase: PipelinePhase::Following,
             is_settled: true,
-            ..Status::default()
+            ..EngineStatus::default()
         };
-        let away = Status {
+        let away = EngineStatus {
             silence: Duration::from_secs(42),
             ..fine.clone()
         };
-        let repaired = Status {
+        let repaired = EngineStatus {
             repaired: 3,
             ..fine.clone()
         };
         for (second, status) in [fine, away, repaired].into_iter().enumerate() {
             history.note(
                 status,
-                &Safeguards::default(),
-                (second as Micros + 1) * 1_000_000,
+                &PipelineSafeguards::default(),
+                (second as UnixMicros + 1) * 1_000_000,
             );
         }
         let told: Vec<&str> = history.events().map(|event| event.what.as_str()).collect();
@@ -274,16 +283,16 @@ mod tests {
 
     #[test]
     fn time_left_follows_from_the_finished_ranges() {
-        let mut history = History::default();
-        let mut status = Status {
-            phase: Phase::Snapshot,
-            ..Status::default()
+        let mut history = PageHistory::default();
+        let mut status = EngineStatus {
+            phase: PipelinePhase::Snapshot,
+            ..EngineStatus::default()
         };
         (status.walk.ranges, status.walk.ranges_done) = (4, 0);
-        history.note(status.clone(), &Safeguards::default(), 1_000_000);
+        history.note(status.clone(), &PipelineSafeguards::default(), 1_000_000);
         assert_eq!(history.seconds_left(2_000_000), None);
         status.walk.ranges_done = 2;
-        history.note(status, &Safeguards::default(), 11_000_000);
+        history.note(status, &PipelineSafeguards::default(), 11_000_000);
         assert_eq!(history.seconds_left(11_000_000), Some(10.0));
     }
 }

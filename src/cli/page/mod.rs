@@ -9,21 +9,21 @@ mod sites;
 
 use std::time::Duration;
 
-use driftless_core::model::{Micros, time};
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Status};
+use driftless_core::model::{UnixMicros, time};
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use jiff::Timestamp;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
 use self::chart::chart;
-use self::history::History;
+use self::history::PageHistory;
 use self::recovery_window::recovery_window;
 use self::sites::sites;
 use crate::cli::print::number;
 use crate::owner::host;
-use crate::pipeline::overview::{self, Overview};
-use crate::pipeline::reasons::Reasons;
-use crate::pipeline::view::{State, reasons, unready};
+use crate::pipeline::overview::{self, ProtectionOverview};
+use crate::pipeline::reasons::StatusReasons;
+use crate::pipeline::view::{PipelineState, reasons, unready};
 use crate::pitr::periods::HistoryPeriods;
 use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
 
@@ -33,15 +33,15 @@ const PAGE: &str = include_str!("page.html");
 /// One pipeline, as the page shows it.
 pub(crate) struct PipelineInfo<'p> {
     /// The pipeline's current status.
-    pub status: Status,
+    pub status: EngineStatus,
     /// The names of the pipeline's source and destination.
     pub sides: &'p [String; 2],
     /// Its `lag_budget`.
     pub budget: Duration,
     /// `None` for a pipeline that copies objects.
-    pub overview: Option<&'p Overview>,
+    pub overview: Option<&'p ProtectionOverview>,
     /// What the pipeline did in the last hours.
-    pub history: &'p History,
+    pub history: &'p PageHistory,
     /// What its journals can restore; `None` until they have been read.
     pub periods: Option<&'p HistoryPeriods>,
 }
@@ -119,11 +119,14 @@ fn headline(verdict: &ProtectionVerdict, now: Timestamp) -> Value {
 }
 
 /// Whether this process runs the pipeline.
-fn is_active(status: &Status) -> bool {
-    !matches!(status.phase, Phase::Passive | Phase::Stopped)
+fn is_active(status: &EngineStatus) -> bool {
+    !matches!(
+        status.phase,
+        PipelinePhase::Passive | PipelinePhase::Stopped
+    )
 }
 
-fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
+fn section(shown: &PipelineInfo<'_>, now: UnixMicros) -> Value {
     let PipelineInfo {
         status,
         sides,
@@ -133,25 +136,27 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
         periods,
     } = shown;
     let unready = unready(status, *budget);
-    let (state, walk) = (State::from(status), &status.walk);
+    let (state, walk) = (PipelineState::from(status), &status.walk);
     let class = match state {
-        State::Passive => "ok",
-        State::SourceSilent | State::DestinationStalled | State::Held => "bad",
+        PipelineState::Passive => "ok",
+        PipelineState::SourceSilent | PipelineState::DestinationStalled | PipelineState::Held => {
+            "bad"
+        }
         _ if unready.is_some() => "warn",
         _ => "ok",
     };
-    let copy = (state == State::Snapshot && walk.ranges > 0).then(|| {
+    let copy = (state == PipelineState::Snapshot && walk.ranges > 0).then(|| {
         let left = history.seconds_left(now).map(span);
         context! { done => walk.ranges_done, all => walk.ranges, rows => number(walk.rows), left }
     });
     let why = match unready {
-        Some(why) if !matches!(state, State::SourceSilent | State::Held) => why,
+        Some(why) if !matches!(state, PipelineState::SourceSilent | PipelineState::Held) => why,
         // The headline has the one number for an outage of the source.
         _ => reasons(status)
             .iter()
-            .filter(|one| !matches!(one, Reason::SourceSilent(_)))
+            .filter(|one| !matches!(one, StatusReason::SourceSilent(_)))
             .cloned()
-            .collect::<Reasons>()
+            .collect::<StatusReasons>()
             .to_string(),
     };
     let mut charts = vec![
@@ -171,7 +176,7 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
         ),
     ];
     // Both are about the replica.
-    if state == State::Promoted {
+    if state == PipelineState::Promoted {
         charts.clear();
     }
 
@@ -192,7 +197,7 @@ fn section(shown: &PipelineInfo<'_>, now: Micros) -> Value {
         recovery_window(periods, status.backup.as_ref(), &history.holds(now), now)
     });
     let route = match state {
-        State::Promoted => sides[0].clone(),
+        PipelineState::Promoted => sides[0].clone(),
         _ => sides.join(" → "),
     };
 
@@ -207,25 +212,25 @@ fn span(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pipeline::view::View;
-    use crate::verdict::Safeguards;
+    use crate::pipeline::view::PipelineStatus;
+    use crate::verdict::PipelineSafeguards;
 
     const NOW: Timestamp = Timestamp::constant(1_000, 0);
 
-    fn page_of(status: Status) -> String {
+    fn page_of(status: EngineStatus) -> String {
         let budget = Duration::from_secs(600);
-        let safeguards = Safeguards {
+        let safeguards = PipelineSafeguards {
             lag_budget: budget,
-            ..Safeguards::default()
+            ..PipelineSafeguards::default()
         };
-        let verdict = verdict::judge(&[(View::from(&status), safeguards)], NOW);
+        let verdict = verdict::judge(&[(PipelineStatus::from(&status), safeguards)], NOW);
 
         let pipeline = PipelineInfo {
             status,
             sides: &["sqlite /a".to_owned(), "sqlite /<i>".to_owned()],
             budget,
             overview: None,
-            history: &History::default(),
+            history: &PageHistory::default(),
             periods: None,
         };
         page(&verdict, &[pipeline], NOW)
@@ -236,7 +241,7 @@ mod tests {
         const RISK: &str = "1.2\u{a0}s";
         const LONG: Duration = Duration::from_secs(600);
 
-        type Change = fn(&mut Status);
+        type Change = fn(&mut EngineStatus);
         let cases: [(Change, [&str; 4]); 7] = [
             (|_| {}, ["Protected", "Yes", RISK, "every change up to"]),
             (
@@ -257,11 +262,11 @@ mod tests {
                 ["Unprotected", "Not now", "Unknown", "takes no changes"],
             ),
             (
-                |status| (status.phase, status.consistent) = (Phase::Snapshot, false),
+                |status| (status.phase, status.consistent) = (PipelinePhase::Snapshot, false),
                 ["Unprotected", "Not now", "Unknown", "is not finished"],
             ),
             (
-                |status| status.phase = Phase::Gap,
+                |status| status.phase = PipelinePhase::Gap,
                 [
                     "Unprotected",
                     "Not now",
@@ -270,19 +275,19 @@ mod tests {
                 ],
             ),
             (
-                |status| (status.phase, status.consistent) = (Phase::Passive, false),
+                |status| (status.phase, status.consistent) = (PipelinePhase::Passive, false),
                 ["Unknown", "Unknown", "Unknown", "Ask the active process"],
             ),
         ];
 
         for (change, [level, answer, risk, more]) in cases {
-            let mut status = Status {
-                phase: Phase::Following,
+            let mut status = EngineStatus {
+                phase: PipelinePhase::Following,
                 consistent: true,
                 complete: Some(NOW.as_microsecond() - 1_200_000),
                 lag: Some(Duration::ZERO),
                 epoch: 1,
-                ..Status::default()
+                ..EngineStatus::default()
             };
             change(&mut status);
 

@@ -1,17 +1,17 @@
 //! The page's picture of what can be restored: a lane each for journal, backup and brake, and a mark at each promotion.
 //! Its coordinates are percentages.
 
-use driftless_core::model::{Micros, time};
+use driftless_core::model::{UnixMicros, time};
 use driftless_engine::status::BackupStatus;
-use driftless_lifecycle::{Fork, ForkCause};
+use driftless_lifecycle::{ForkCause, TimelineFork};
 use serde::Serialize;
 
 use super::span;
-use crate::pitr::periods::{HistoryPeriods, Period, without};
+use crate::pitr::periods::{HistoryPeriods, TimePeriod, without};
 
-const SECOND: Micros = 1_000_000;
+const SECOND: UnixMicros = 1_000_000;
 /// LIMIT: the least time that the width stands for.
-const MIN_WIDTH: Micros = 60 * SECOND;
+const MIN_WIDTH: UnixMicros = 60 * SECOND;
 /// LIMIT: how many of the newest interruptions are also told in words.
 const NOTES: usize = 6;
 
@@ -41,15 +41,15 @@ struct WindowBar {
     width: String,
     text: String,
     #[serde(skip)]
-    period: Period,
+    period: TimePeriod,
 }
 
 /// Returns the picture up to `now`, unless there is nothing to draw.
 pub(super) fn recovery_window(
     history: &HistoryPeriods,
     backup: Option<&BackupStatus>,
-    holds: &[Period],
-    now: Micros,
+    holds: &[TimePeriod],
+    now: UnixMicros,
 ) -> Option<RecoveryWindow> {
     let restorable: Vec<_> = history
         .restorable
@@ -95,7 +95,7 @@ pub(super) fn recovery_window(
         .map(|(title, bars)| WindowLane { title, bars })
         .collect();
 
-    let age = |since: Micros| span((now - since) as f64 / 1e6);
+    let age = |since: UnixMicros| span((now - since) as f64 / 1e6);
     let summary = earliest.map_or_else(
         || "No time is known to be restorable yet.".to_owned(),
         |at| format!("A restore reaches back to {}, {} ago.", time(at), age(at)),
@@ -110,18 +110,18 @@ pub(super) fn recovery_window(
 }
 
 /// Rounds inwards, so that both times can be pasted into `--at`.
-fn in_whole_seconds(period: &Period) -> Option<Period> {
+fn in_whole_seconds(period: &TimePeriod) -> Option<TimePeriod> {
     let from = period.from + (-period.from).rem_euclid(SECOND);
     let until = period.until - period.until.rem_euclid(SECOND);
-    (from <= until).then_some(Period { from, until })
+    (from <= until).then_some(TimePeriod { from, until })
 }
 
 /// A backup is the journal, shipped. So it lacks the same times.
-fn backed_up(backup: &BackupStatus, history: &HistoryPeriods) -> Vec<Period> {
+fn backed_up(backup: &BackupStatus, history: &HistoryPeriods) -> Vec<TimePeriod> {
     let whole = backup
         .earliest
         .zip(backup.complete)
-        .map(|(from, until)| Period {
+        .map(|(from, until)| TimePeriod {
             from: from.as_microsecond(),
             until: until.as_microsecond(),
         });
@@ -130,8 +130,8 @@ fn backed_up(backup: &BackupStatus, history: &HistoryPeriods) -> Vec<Period> {
 }
 
 /// Returns what lies between the restorable periods.
-fn holes(history: &HistoryPeriods) -> Vec<Period> {
-    let between = |pair: &[Period]| Period {
+fn holes(history: &HistoryPeriods) -> Vec<TimePeriod> {
+    let between = |pair: &[TimePeriod]| TimePeriod {
         from: pair[0].until,
         until: pair[1].from,
     };
@@ -139,20 +139,20 @@ fn holes(history: &HistoryPeriods) -> Vec<Period> {
 }
 
 /// Returns the holes that no rewind explains. Leaves out those of under a second.
-fn gaps(history: &HistoryPeriods) -> Vec<Period> {
+fn gaps(history: &HistoryPeriods) -> Vec<TimePeriod> {
     let mut gaps = without(holes(history), &history.abandoned);
     gaps.retain(|gap| gap.until - gap.from >= SECOND);
     gaps
 }
 
 struct TimeAxis {
-    beginning: Micros,
-    now: Micros,
+    beginning: UnixMicros,
+    now: UnixMicros,
 }
 
 impl TimeAxis {
-    fn bars(&self, class: &'static str, what: &str, periods: &[Period]) -> Vec<WindowBar> {
-        let bar = |period: &Period| {
+    fn bars(&self, class: &'static str, what: &str, periods: &[TimePeriod]) -> Vec<WindowBar> {
+        let bar = |period: &TimePeriod| {
             let until = if period.until >= self.now {
                 "now".to_owned()
             } else {
@@ -164,7 +164,7 @@ impl TimeAxis {
         periods.iter().filter_map(bar).collect()
     }
 
-    fn mark(&self, number: u64, fork: &Fork) -> Option<WindowBar> {
+    fn mark(&self, number: u64, fork: &TimelineFork) -> Option<WindowBar> {
         let what = match fork.cause {
             ForkCause::Promotion => "Promoted",
             ForkCause::Restore => "Restored in place",
@@ -178,7 +178,7 @@ impl TimeAxis {
         );
         self.bar(
             "fork",
-            Period {
+            TimePeriod {
                 from: at,
                 until: at,
             },
@@ -187,8 +187,8 @@ impl TimeAxis {
     }
 
     /// Returns `None` for a period that has ended before the axis begins.
-    fn bar(&self, class: &'static str, period: Period, text: String) -> Option<WindowBar> {
-        let percent = |at: Micros| {
+    fn bar(&self, class: &'static str, period: TimePeriod, text: String) -> Option<WindowBar> {
+        let percent = |at: UnixMicros| {
             let share = (at - self.beginning) as f64 / (self.now - self.beginning) as f64;
             100.0 * share.clamp(0.0, 1.0)
         };
@@ -210,10 +210,10 @@ mod tests {
 
     use super::*;
 
-    fn period(from: f64, until: f64) -> Period {
-        Period {
-            from: (from * 1e6) as Micros,
-            until: (until * 1e6) as Micros,
+    fn period(from: f64, until: f64) -> TimePeriod {
+        TimePeriod {
+            from: (from * 1e6) as UnixMicros,
+            until: (until * 1e6) as UnixMicros,
         }
     }
 

@@ -1,23 +1,27 @@
 //! The part of the page that says what protects a replica: the brake, the last verify, backup and drill, the cluster's
 //! authorities, and its recent changes.
 
-use driftless_core::model::{Layout, Micros, Op, time};
-use driftless_engine::status::{BackupStatus, Phase, Status};
-use driftless_teleport::authority::{Authority, Keys};
+use driftless_core::model::{ChangeOp, DataLayout, UnixMicros, time};
+use driftless_engine::status::{BackupStatus, EngineStatus, PipelinePhase};
+use driftless_teleport::authority::{CertAuthority, PrivateKeyStorage};
 use minijinja::{Value, context};
 
 use super::span;
 use crate::cli::print::number;
 use crate::config::AnyPipeline;
-use crate::pipeline::overview::{Changed, Overview};
+use crate::pipeline::overview::{ClassChangeCount, ProtectionOverview};
 use crate::verdict::OLD_BACKUP;
 
 /// The age in seconds at which the alert of a drill fires.
 const OLD_DRILL: f64 = 2.0 * 86_400.0;
 
-pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> Value {
+pub(super) fn safeguards(
+    overview: &ProtectionOverview,
+    status: &EngineStatus,
+    now: UnixMicros,
+) -> Value {
     // All else is about the replica.
-    if status.phase == Phase::Promoted {
+    if status.phase == PipelinePhase::Promoted {
         return context! { tiles => Vec::from_iter(backup_tile(&overview.pipeline, status, now)) };
     }
 
@@ -25,7 +29,7 @@ pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> V
     let (main, others): (Vec<_>, Vec<_>) = cluster.partition(|one| {
         ["host", "user"].contains(&&*one.kind)
             || one.rotation.is_some()
-            || one.keys == Keys::Missing
+            || one.keys == PrivateKeyStorage::Missing
     });
     context! {
         tiles => tiles(overview, status, now),
@@ -37,14 +41,14 @@ pub(super) fn safeguards(overview: &Overview, status: &Status, now: Micros) -> V
 }
 
 fn tiles(
-    Overview {
+    ProtectionOverview {
         pipeline,
         verified,
         drilled,
         ..
-    }: &Overview,
-    status: &Status,
-    now: Micros,
+    }: &ProtectionOverview,
+    status: &EngineStatus,
+    now: UnixMicros,
 ) -> Vec<Value> {
     let aged = |at, old| aged(at, old, now);
     let brake = match (status.pending_hold(), pipeline.brake) {
@@ -94,14 +98,14 @@ fn tiles(
         .collect()
 }
 
-fn backup_tile(pipeline: &AnyPipeline, status: &Status, now: Micros) -> Option<Value> {
+fn backup_tile(pipeline: &AnyPipeline, status: &EngineStatus, now: UnixMicros) -> Option<Value> {
     const TITLE: &str = "Last backup";
 
     let Some(BackupStatus {
         complete, error, ..
     }) = &status.backup
     else {
-        let is_cluster = pipeline.src.layout() == Layout::Cluster && !pipeline.src.is_topic();
+        let is_cluster = pipeline.src.layout() == DataLayout::Cluster && !pipeline.src.is_topic();
         let advice = "set `backup` in the configuration";
         return (is_cluster && pipeline.backup.is_none())
             .then(|| tile(TITLE, ("warn", "none".into()), advice));
@@ -119,7 +123,7 @@ fn tile(title: &str, (class, value): (&str, String), detail: &str) -> Value {
 }
 
 /// Returns the style and the text for the age of `at`, which is too `old` after that many seconds.
-fn aged(at: Option<Micros>, old: f64, now: Micros) -> (&'static str, String) {
+fn aged(at: Option<UnixMicros>, old: f64, now: UnixMicros) -> (&'static str, String) {
     let Some(age) = at.map(|at| (now - at).max(0) as f64 / 1e6) else {
         return ("warn", "none yet".to_owned());
     };
@@ -128,34 +132,34 @@ fn aged(at: Option<Micros>, old: f64, now: Micros) -> (&'static str, String) {
 }
 
 fn authority(
-    Authority {
+    CertAuthority {
         kind,
         pins,
         keys,
         rotation,
         ..
-    }: &Authority,
+    }: &CertAuthority,
 ) -> Value {
     let (class, keys) = match keys {
-        Keys::Stored => ("ok", "keys in the replica"),
-        Keys::Elsewhere => ("warn", "keys in a KMS or HSM"),
-        Keys::Missing => ("bad", "no keys"),
+        PrivateKeyStorage::Stored => ("ok", "keys in the replica"),
+        PrivateKeyStorage::Elsewhere => ("warn", "keys in a KMS or HSM"),
+        PrivateKeyStorage::Missing => ("bad", "no keys"),
     };
     context! { kind, pins, class, keys, rotation }
 }
 
 fn change(
-    Changed {
+    ClassChangeCount {
         at,
         op,
         class,
         count,
-    }: &Changed,
+    }: &ClassChangeCount,
 ) -> Value {
     let what = match op {
-        Op::Put | Op::Patch => format!("{class}: {} written", number(*count)),
-        Op::Delete => format!("{class}: {} deleted", number(*count)),
-        Op::Clear => "everything deleted".to_owned(),
+        ChangeOp::Put | ChangeOp::Patch => format!("{class}: {} written", number(*count)),
+        ChangeOp::Delete => format!("{class}: {} deleted", number(*count)),
+        ChangeOp::Clear => "everything deleted".to_owned(),
     };
     context! { at => time(*at), what }
 }

@@ -1,6 +1,6 @@
 //! The two sites of a pipeline on the page: which one is the primary, and what this process last heard of each.
 
-use driftless_engine::status::{Phase, Status};
+use driftless_engine::status::{EngineStatus, PipelinePhase};
 use serde::Serialize;
 
 use crate::config::AnyPipeline;
@@ -21,7 +21,7 @@ pub(super) struct SiteCard<'p> {
 /// places.
 pub(super) fn sites<'p>(
     pipeline: &AnyPipeline,
-    status: &Status,
+    status: &EngineStatus,
     [source, destination]: &'p [String; 2],
 ) -> [SiteCard<'p>; 2] {
     let card = |address: &'p String, role, (class, news)| SiteCard {
@@ -33,7 +33,7 @@ pub(super) fn sites<'p>(
 
     let mut both = match status.phase {
         // The source is still read, for the history and the backup.
-        Phase::Promoted => [
+        PipelinePhase::Promoted => [
             card(source, "Primary", ("ok", "auth servers run only here")),
             card(
                 destination,
@@ -42,7 +42,7 @@ pub(super) fn sites<'p>(
             ),
         ],
         // The records are not read yet, or contradict each other.
-        Phase::Starting | Phase::Stopped => [source, destination]
+        PipelinePhase::Starting | PipelinePhase::Stopped => [source, destination]
             .map(|address| card(address, "Unknown", ("dim", "see `driftless status`"))),
         _ => [
             card(source, source_role(pipeline), source_news(status)),
@@ -74,23 +74,23 @@ fn destination_role(pipeline: &AnyPipeline) -> &'static str {
     }
 }
 
-fn source_news(status: &Status) -> (&'static str, &'static str) {
+fn source_news(status: &EngineStatus) -> (&'static str, &'static str) {
     match status.phase {
-        Phase::Passive => ("dim", "another process reads it"),
+        PipelinePhase::Passive => ("dim", "another process reads it"),
         _ if is_source_silent(status) => ("bad", "does not answer"),
         _ if !status.stall.is_zero() => ("dim", "unknown while the other side is away"),
-        Phase::Held => ("bad", "has tripped the brake"),
+        PipelinePhase::Held => ("bad", "has tripped the brake"),
         _ => ("ok", "answers"),
     }
 }
 
-fn destination_news(status: &Status) -> (&'static str, &'static str) {
+fn destination_news(status: &EngineStatus) -> (&'static str, &'static str) {
     match status.phase {
-        Phase::Passive => ("dim", "another process writes it"),
+        PipelinePhase::Passive => ("dim", "another process writes it"),
         _ if !status.stall.is_zero() => ("bad", "takes no changes"),
-        Phase::Held => ("warn", "gets no changes until you decide"),
-        Phase::Snapshot => ("warn", "gets its initial snapshot"),
-        Phase::Gap => ("warn", "is being corrected"),
+        PipelinePhase::Held => ("warn", "gets no changes until you decide"),
+        PipelinePhase::Snapshot => ("warn", "gets its initial snapshot"),
+        PipelinePhase::Gap => ("warn", "is being corrected"),
         _ if is_source_silent(status) => ("warn", "gets no new changes"),
         _ => ("ok", "follows"),
     }

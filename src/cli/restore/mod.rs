@@ -5,41 +5,41 @@ mod rest;
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Settings;
-use driftless_core::error::{Error, Remedy, Result};
-use driftless_core::model::{Hold, Layout, commit_time};
-use driftless_journal::backup::Download;
-use driftless_teleport::cluster::{Contents, read_authorities};
-use driftless_teleport::rewind::{Consequences, Review};
+use driftless_core::endpoint::EndpointSettings;
+use driftless_core::error::{Error, RemedyCommand, Result};
+use driftless_core::model::{BrakeHold, DataLayout, commit_time};
+use driftless_journal::backup::DownloadedJournal;
+use driftless_teleport::cluster::{ClusterSummary, read_authorities};
+use driftless_teleport::rewind::{RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use self::rest::ClusterRest;
-use crate::Permissions;
-use crate::cli::archive::Archive;
-use crate::cli::args::Restore;
+use crate::Overrides;
+use crate::cli::archive::HistoryArchive;
+use crate::cli::args::RestoreArgs;
 use crate::cli::backup::about_branch;
-use crate::cli::exit::Exit;
-use crate::cli::message::{Colour, Message};
-use crate::cli::past::{Logs, each, histories};
-use crate::cli::print::{Printer, counted, line, reach};
+use crate::cli::exit::ProgramExit;
+use crate::cli::message::{TerminalColour, UserMessage};
+use crate::cli::past::{PipelineJournals, each, histories};
+use crate::cli::print::{ResultPrinter, counted, line, reach};
 use crate::cli::{receipt, signals};
 use crate::commands::promote::steps::{RestoredRole, after_restore};
 use crate::commands::restore_site::{RestoreConsent, RestoreSource, RestoredSite, SiteRestore};
-use crate::config::{Config, Pipeline, aimed};
-use crate::pipeline::outcome::Restored;
-use crate::pitr::journal::Bound;
+use crate::config::{Config, PipelineConfig, aimed};
+use crate::pipeline::outcome::RestoreReport;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, DefaultPoint, refuse_outrun};
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::registry::codec;
 
 /// One run of the command.
-struct Restoration<'a> {
-    archive: &'a Archive,
-    options: &'a Restore,
-    printer: Printer,
+struct RestoreRun<'a> {
+    archive: &'a HistoryArchive,
+    options: &'a RestoreArgs,
+    printer: ResultPrinter,
     stop: CancellationToken,
 }
 
@@ -47,11 +47,15 @@ struct Restoration<'a> {
 #[derive(Serialize)]
 struct RestoredCopy {
     #[serde(flatten)]
-    restored: Restored,
-    rewind: Consequences,
+    restored: RestoreReport,
+    rewind: RewindConsequences,
 }
 
-pub(super) async fn run(archive: Archive, options: &Restore, printer: Printer) -> Result<Exit> {
+pub(super) async fn run(
+    archive: HistoryArchive,
+    options: &RestoreArgs,
+    printer: ResultPrinter,
+) -> Result<ProgramExit> {
     let (at, backup) = Box::pin(choose_moment(&archive, options, printer)).await?;
     let names_rest = options.files_to.is_some()
         || options.to_recordings.is_some()
@@ -69,7 +73,7 @@ pub(super) async fn run(archive: Archive, options: &Restore, printer: Printer) -
             ClusterRest::plan(&archive, &history, &download, options, printer)
         })
         .transpose()?;
-    let restoration = Restoration {
+    let restoration = RestoreRun {
         archive: &archive,
         options,
         printer,
@@ -114,19 +118,22 @@ pub(super) async fn run(archive: Archive, options: &Restore, printer: Printer) -
     }
 
     if options.dry_run {
-        printer.say(&Message::of(
+        printer.say(&UserMessage::of(
             "Dry run: nothing speaks against this restore, and nothing was changed.",
         ))?;
     }
-    Ok(Exit::Done)
+    Ok(ProgramExit::Done)
 }
 
 /// Returns the moment to restore, and the backup if that is read.
 async fn choose_moment(
-    archive: &Archive,
-    options: &Restore,
-    printer: Printer,
-) -> Result<(Bound, Option<(BackupHistory, Arc<Download>)>)> {
+    archive: &HistoryArchive,
+    options: &RestoreArgs,
+    printer: ResultPrinter,
+) -> Result<(
+    HistoryBound,
+    Option<(BackupHistory, Arc<DownloadedJournal>)>,
+)> {
     let (at, backup) = if let Some(at) = &options.at {
         let at = at.parse()?;
         let backup = archive.download_at(Some(&at), options.timeline).await?;
@@ -141,13 +148,13 @@ async fn choose_moment(
                 &about_branch(&branch),
             )?;
         }
-        (Bound::from(at), Some((history, download)))
+        (HistoryBound::from(at), Some((history, download)))
     } else {
-        (Bound::End, None)
+        (HistoryBound::End, None)
     };
 
     if let Some(complete) = backup.as_ref().map(|(_, download)| download.complete())
-        && !matches!(at, Bound::Time(at) if commit_time(at) <= complete)
+        && !matches!(at, HistoryBound::Time(at) if commit_time(at) <= complete)
     {
         printer.event(
             "backup",
@@ -158,15 +165,15 @@ async fn choose_moment(
     Ok((at, backup))
 }
 
-impl Restoration<'_> {
+impl RestoreRun<'_> {
     /// Restores one history. Returns the cluster that `dst` holds now, if auth servers are meant to start there.
     async fn restore_state(
         &self,
         source: &RestoreSource,
-        dst: Arc<dyn Settings>,
-        mut at: Bound,
+        dst: Arc<dyn EndpointSettings>,
+        mut at: HistoryBound,
         rest: Option<&mut ClusterRest<'_>>,
-    ) -> Result<Option<(Contents, RestoredRole)>> {
+    ) -> Result<Option<(ClusterSummary, RestoredRole)>> {
         let Self {
             options, printer, ..
         } = *self;
@@ -175,7 +182,7 @@ impl Restoration<'_> {
         if is_journal_default {
             let hold = source.unaccepted_damage(written).await?;
             report_hold(hold.as_ref(), None, printer)?;
-            at = Bound::from(hold.and_then(|hold| hold.before));
+            at = HistoryBound::from(hold.and_then(|hold| hold.before));
         }
 
         let is_named = matches!(options.to.as_deref(), Some("src" | "dst"));
@@ -208,8 +215,12 @@ impl Restoration<'_> {
     }
 
     /// Returns the configuration that has only `pipeline`, and its history.
-    fn alone(&self, pipeline: Pipeline, source: &RestoreSource) -> (Config, Logs) {
-        let logs = Logs::from([(pipeline.name.clone(), source.log.clone())]);
+    fn alone(
+        &self,
+        pipeline: PipelineConfig,
+        source: &RestoreSource,
+    ) -> (Config, PipelineJournals) {
+        let logs = PipelineJournals::from([(pipeline.name.clone(), source.log.clone())]);
         (
             Config {
                 pipelines: vec![pipeline],
@@ -223,9 +234,9 @@ impl Restoration<'_> {
         &self,
         site: &SiteRestore<'_>,
         source: &RestoreSource,
-        at: &Bound,
-    ) -> Result<Option<Contents>> {
-        let Restore {
+        at: &HistoryBound,
+    ) -> Result<Option<ClusterSummary>> {
+        let RestoreArgs {
             force,
             servers_stopped,
             choices,
@@ -233,10 +244,10 @@ impl Restoration<'_> {
             ..
         } = *self.options;
         let consent = RestoreConsent {
-            permissions: Permissions {
+            permissions: Overrides {
                 force,
                 servers_stopped,
-                ..Permissions::default()
+                ..Overrides::default()
             },
             choices: choices.into(),
             dry_run,
@@ -266,17 +277,17 @@ impl Restoration<'_> {
 
     async fn restore_copy(
         &self,
-        pipeline: Pipeline,
+        pipeline: PipelineConfig,
         source: &RestoreSource,
-        at: &Bound,
-    ) -> Result<Option<Contents>> {
-        let Restore {
+        at: &HistoryBound,
+    ) -> Result<Option<ClusterSummary>> {
+        let RestoreArgs {
             force,
             choices,
             dry_run,
             ..
         } = *self.options;
-        let is_whole = pipeline.dst.layout() == Layout::Cluster
+        let is_whole = pipeline.dst.layout() == DataLayout::Cluster
             && pipeline.rules.is_empty()
             && !pipeline.has_topic();
         let (config, logs) = self.alone(pipeline, source);
@@ -304,7 +315,7 @@ impl Restoration<'_> {
                     .await
                 };
 
-                let mut review = Review::default();
+                let mut review = RewindReview::default();
                 if is_whole && !source.is_end(at) {
                     review = match source
                         .review_copy(&self.archive.config, at, choices.into())
@@ -344,7 +355,7 @@ impl Restoration<'_> {
     }
 
     /// Prints which cluster the destination holds now, or why no auth server may start there.
-    async fn describe_cluster(&self, pipeline: &Pipeline) -> Result<Option<Contents>> {
+    async fn describe_cluster(&self, pipeline: &PipelineConfig) -> Result<Option<ClusterSummary>> {
         if self.options.dry_run {
             return Ok(None);
         }
@@ -372,7 +383,11 @@ impl Restoration<'_> {
 }
 
 /// Says that a restore stops before the damage of `hold`, if there is one.
-fn report_hold(hold: Option<&Hold>, complete: Option<Timestamp>, printer: Printer) -> Result<()> {
+fn report_hold(
+    hold: Option<&BrakeHold>,
+    complete: Option<Timestamp>,
+    printer: ResultPrinter,
+) -> Result<()> {
     let Some(hold) = hold else {
         return Ok(());
     };
@@ -380,28 +395,33 @@ fn report_hold(hold: Option<&Hold>, complete: Option<Timestamp>, printer: Printe
 }
 
 /// Says why a restore stops early. The history is `complete` up to some time.
-pub(super) fn before_damage(hold: &Hold, complete: Option<Timestamp>) -> Message {
+pub(super) fn before_damage(hold: &BrakeHold, complete: Option<Timestamp>) -> UserMessage {
     const MARK: &str = "before the damage";
 
     let to = hold.before.or(complete);
     let moment = to.map_or("the last state".to_owned(), |to| format!("{to},"));
-    let mut message = Message::marked(
-        Colour::Yellow,
+    let mut message = UserMessage::marked(
+        TerminalColour::Yellow,
         MARK,
         format!("Restoring to {moment} {MARK}: {}.", hold.damage),
     );
     message.sentence("Later changes are left out, locks too.");
     let history = format!("driftless history --since {}", to.unwrap_or(hold.since));
     message.remedies(&[
-        Remedy::new("List them", history),
-        Remedy::new("If they were right, add", "--at end"),
+        RemedyCommand::new("List them", history),
+        RemedyCommand::new("If they were right, add", "--at end"),
     ]);
     message.blank_line();
     message
 }
 
-fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool) -> Message {
-    let Restored {
+fn restored(
+    done: &RestoreReport,
+    rewind: &RewindConsequences,
+    seconds: f64,
+    dry_run: bool,
+) -> UserMessage {
+    let RestoreReport {
         name, at, snapshot, ..
     } = done;
     let verb = if dry_run { "would restore" } else { "restored" };
@@ -410,7 +430,7 @@ fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool)
     } else {
         format!(" ({})", done.place)
     };
-    let at = if *at == Bound::End.to_string() {
+    let at = if *at == HistoryBound::End.to_string() {
         "the end of the history"
     } else {
         at
@@ -425,7 +445,7 @@ fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool)
         counted(done.items, "item"),
         counted(done.changes, "change"),
     );
-    let mut message = Message::marked(Colour::Green, verb, sentence);
+    let mut message = UserMessage::marked(TerminalColour::Green, verb, sentence);
 
     for (tables, what) in [
         (
@@ -443,7 +463,11 @@ fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool)
     ] {
         if !tables.is_empty() {
             let warning = format!("warning: {what}: {}", tables.join(", "));
-            message.append(Message::marked(Colour::Yellow, "warning", warning));
+            message.append(UserMessage::marked(
+                TerminalColour::Yellow,
+                "warning",
+                warning,
+            ));
         }
     }
 
@@ -451,7 +475,7 @@ fn restored(done: &Restored, rewind: &Consequences, seconds: f64, dry_run: bool)
     message
 }
 
-pub(super) fn restored_site(done: &RestoredSite, seconds: f64, dry_run: bool) -> Message {
+pub(super) fn restored_site(done: &RestoredSite, seconds: f64, dry_run: bool) -> UserMessage {
     let RestoredSite {
         primary, timeline, ..
     } = done;

@@ -4,31 +4,31 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Dataset;
+use driftless_core::model::DatasetKind;
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{Download, MemberKind, Repository, SavedFile};
-use driftless_lifecycle::Site;
-use driftless_objects::layout::Layout;
-use driftless_objects::settings::Settings as ObjectSettings;
+use driftless_journal::backup::{BackupRepository, DownloadedJournal, MemberKind, SavedFile};
+use driftless_lifecycle::SiteName;
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::settings::ObjectSideSettings as ObjectSettings;
 use driftless_teleport::init::{RestoredStores, SavedConfig, below, default_log_of, side_of};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{files, uncovered};
-use crate::cli::archive::Archive;
-use crate::cli::args::Restore;
-use crate::cli::print::{Printer, line, number};
+use crate::cli::archive::HistoryArchive;
+use crate::cli::args::RestoreArgs;
+use crate::cli::print::{ResultPrinter, line, number};
 use crate::commands::restore_members::MemberDestination;
 use crate::commands::restore_site::RestoreSource;
-use crate::config::{Config, Member, generated_destination};
+use crate::config::{BackupMemberConfig, Config, generated_destination};
 use crate::pitr::resolver::BackupHistory;
 
 /// What a backup has beside the state, and where that goes.
 pub(super) struct ClusterRest<'a> {
     config: &'a Config,
-    options: &'a Restore,
-    printer: Printer,
-    backup: Repository,
+    options: &'a RestoreArgs,
+    printer: ResultPrinter,
+    backup: BackupRepository,
     /// The folder of `--files-to`, as an absolute path.
     root: Option<PathBuf>,
     files: Vec<SavedFile>,
@@ -47,7 +47,7 @@ struct PlannedMember {
 
 impl PlannedMember {
     fn is_recordings(&self) -> bool {
-        self.kind == MemberKind::Objects(Layout::Recordings)
+        self.kind == MemberKind::Objects(ObjectLayout::Recordings)
     }
 
     fn option(&self) -> &'static str {
@@ -60,7 +60,7 @@ impl PlannedMember {
 
     fn aim(&mut self, uri: &str, config: &Config) -> Result<()> {
         let to = match self.kind {
-            MemberKind::Events => side_of(uri, Dataset::Audit)
+            MemberKind::Events => side_of(uri, DatasetKind::Audit)
                 .and_then(|keys| generated_destination(&keys, config.timing))
                 .map(MemberDestination::Events),
             MemberKind::Objects(layout) => ObjectSettings::parse(uri, layout)
@@ -75,11 +75,11 @@ impl PlannedMember {
 impl<'a> ClusterRest<'a> {
     /// Reads the options, and lists the files. Writes nothing.
     pub(super) fn plan(
-        archive: &'a Archive,
+        archive: &'a HistoryArchive,
         history: &BackupHistory,
-        download: &Download,
-        options: &'a Restore,
-        printer: Printer,
+        download: &DownloadedJournal,
+        options: &'a RestoreArgs,
+        printer: ResultPrinter,
     ) -> Result<Self> {
         // Events and recordings do not go back with the state.
         let origin = &history.head.as_ref().unwrap_or(&download.last).origin;
@@ -117,7 +117,7 @@ impl<'a> ClusterRest<'a> {
             &Vec::from_iter(origin.members.values().copied()),
             teleport.is_some(),
         );
-        if origin.dataset == Dataset::Cluster && !lacking.is_empty() {
+        if origin.dataset == DatasetKind::Cluster && !lacking.is_empty() {
             tracing::warn!("this backup lacks {}", lacking.join(", and "));
         }
 
@@ -224,7 +224,7 @@ impl<'a> ClusterRest<'a> {
     }
 
     /// Sends the members that have no destination yet to the stores that the file names for `site`.
-    pub(super) fn aim_at(&mut self, site: Site, source: &RestoreSource) {
+    pub(super) fn aim_at(&mut self, site: SiteName, source: &RestoreSource) {
         for written in source
             .reader
             .backup
@@ -239,12 +239,14 @@ impl<'a> ClusterRest<'a> {
                 continue;
             };
             member.to.get_or_insert_with(|| match written {
-                Member::Objects(sides) => MemberDestination::Objects(sides.at(site).clone().into()),
-                Member::Events(pipeline) => MemberDestination::Events(Arc::clone(
+                BackupMemberConfig::Objects(sides) => {
+                    MemberDestination::Objects(sides.at(site).clone().into())
+                }
+                BackupMemberConfig::Events(pipeline) => MemberDestination::Events(Arc::clone(
                     pipeline
                         .dst
                         .as_ref()
-                        .filter(|_| site == Site::Dst)
+                        .filter(|_| site == SiteName::Dst)
                         .unwrap_or(&pipeline.src),
                 )),
             });

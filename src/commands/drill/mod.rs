@@ -21,13 +21,13 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::endpoint::{ScratchStore, Settings};
+use driftless_core::endpoint::{EndpointSettings, ScratchStore};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Level, Micros};
+use driftless_core::model::{DataLayout, FindingSeverity, UnixMicros};
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
-use driftless_teleport::cluster::{self, Contents};
-use driftless_teleport::filter::classes::Class;
+use driftless_teleport::cluster::{self, ClusterSummary};
+use driftless_teleport::filter::classes::ItemClass;
 use driftless_teleport::guard::ClusterGuard;
 use driftless_teleport::init::below;
 use driftless_teleport::standby::DrillServer;
@@ -39,13 +39,13 @@ use tracing::subscriber::NoSubscriber;
 
 use self::real_backend::RealBackend;
 use crate::backup::files;
-use crate::commands::promote::{self, Receipt};
+use crate::commands::promote::{self, PromotionReceipt};
 use crate::commands::review::{EncodedLog, scratch_route};
 use crate::commands::standby::isolated;
-use crate::config::{Backup, Config, Pipeline, StandbyConfig};
+use crate::config::{BackupConfig, Config, PipelineConfig, StandbyConfig};
 use crate::pipeline::copy::copy;
 use crate::pipeline::pins;
-use crate::pipeline::scratch::Scratch;
+use crate::pipeline::scratch::ScratchFolder;
 use crate::pitr::resolver::BackupHistory;
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::state_dir::{self, FailedDrill, StateDir};
@@ -68,14 +68,14 @@ const START: &str = r#"exec 3<&0; { read -r _ <&3; kill $$; } & exec "$@" 3<&- <
 
 /// The auth server that a rehearsal starts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Program<'p> {
+pub(crate) struct AuthServerProgram<'p> {
     /// The `teleport` program.
     pub teleport: &'p Path,
     /// The license file, which Teleport Enterprise needs.
     pub license: Option<&'p Path>,
 }
 
-impl Program<'_> {
+impl AuthServerProgram<'_> {
     /// Says why it does not start.
     fn require(self) -> Result<(), String> {
         let version = isolated(self.teleport).arg("version").output();
@@ -95,7 +95,7 @@ pub(crate) enum DrillBackend {
 
 /// Result of a rehearsal. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Rehearsal {
+pub(crate) struct DrillReport {
     /// Pipeline name.
     pub pipeline: String,
     /// Whether an auth server started on the scratch copy, and ran the same cluster as the destination holds.
@@ -108,7 +108,7 @@ pub(crate) struct Rehearsal {
     pub untried: Vec<String>,
     /// What the destination holds.
     #[serde(flatten)]
-    pub contents: Contents,
+    pub contents: ClusterSummary,
     /// Seconds from the start of the auth server until it was ready.
     pub start_seconds: f64,
     /// Seconds that the whole rehearsal took.
@@ -122,11 +122,11 @@ pub(crate) struct Rehearsal {
 /// Otherwise the error of the destination.
 pub(crate) async fn drill(
     config: &Config,
-    slices: &[Pipeline],
-    program: Program<'_>,
+    slices: &[PipelineConfig],
+    program: AuthServerProgram<'_>,
     backend: DrillBackend,
     stop: CancellationToken,
-) -> Result<Rehearsal> {
+) -> Result<DrillReport> {
     let (begun, pipeline) = (Instant::now(), &slices[0]);
     let state = StateDir::new(&config.state_dir, &pipeline.name);
     let refused = |why: String| {
@@ -135,14 +135,14 @@ pub(crate) async fn drill(
             pipeline.name
         ))
     };
-    if pipeline.dst.layout() != Layout::Cluster {
+    if pipeline.dst.layout() != DataLayout::Cluster {
         return Err(refused(
             "the pipeline copies tables, and `drill` needs the replica of a Teleport cluster"
                 .to_owned(),
         ));
     }
     program.require().map_err(refused)?;
-    let Receipt {
+    let PromotionReceipt {
         pipeline: name,
         contents,
         refusals,
@@ -150,7 +150,7 @@ pub(crate) async fn drill(
         warnings,
         ..
     } = promote::examine(config, slices).await?;
-    let mut rehearsal = Rehearsal {
+    let mut rehearsal = DrillReport {
         pipeline: name,
         passed: false,
         problems: refusals
@@ -162,7 +162,7 @@ pub(crate) async fn drill(
                     .standby
                     .unreadable
                     .iter()
-                    .filter(|one| one.level != Level::Error || slices[0].is_reversed())
+                    .filter(|one| one.level != FindingSeverity::Error || slices[0].is_reversed())
                     .map(|one| one.what.clone()),
             )
             .chain(unusable(&contents))
@@ -175,7 +175,7 @@ pub(crate) async fn drill(
         seconds: 0.0,
     };
     if rehearsal.problems.is_empty() {
-        let Some(scratch) = Scratch::new(&state, "drill")? else {
+        let Some(scratch) = ScratchFolder::new(&state, "drill")? else {
             return Err(refused(
                 "another `drill` of this pipeline is running; wait until it ends".to_owned(),
             ));
@@ -251,10 +251,10 @@ pub(crate) async fn drill(
 /// As [`drill`], and those of the backup.
 pub(crate) async fn of_backup(
     config: &Config,
-    backup: Backup,
-    program: Program<'_>,
+    backup: BackupConfig,
+    program: AuthServerProgram<'_>,
     stop: CancellationToken,
-) -> Result<Rehearsal> {
+) -> Result<DrillReport> {
     let begun = Instant::now();
     let refused = |why: String| Error::config(why).during("rehearse a restore");
     program.require().map_err(refused)?;
@@ -273,14 +273,14 @@ pub(crate) async fn of_backup(
         .find(|file| file.path.ends_with("license.pem"))
         .cloned();
     let EncodedLog { log, source } = EncodedLog::of_download(point.download)?;
-    if source.layout() != Layout::Cluster {
+    if source.layout() != DataLayout::Cluster {
         return Err(refused("the backup holds no Teleport cluster".to_owned()));
     }
 
     let busy =
         || refused("another `drill` of this pipeline is running; wait until it ends".to_owned());
     let state = StateDir::new(&config.state_dir, &name);
-    let scratch = Scratch::new(&state, "drill")?.ok_or_else(busy)?;
+    let scratch = ScratchFolder::new(&state, "drill")?.ok_or_else(busy)?;
     let store = ScratchStore::new(scratch.backend()?);
     let filling = scratch.filling("drill", source, &store);
     let at = point.at.into();
@@ -300,7 +300,7 @@ pub(crate) async fn of_backup(
 
     let route = scratch_route(&filling, &filling.pipelines[0])?;
     let contents = cluster::read(&*route.whole_sink, &*route.codecs()?[1]).await?;
-    let mut rehearsal = Rehearsal {
+    let mut rehearsal = DrillReport {
         pipeline: format!("the backup of {name}"),
         passed: false,
         problems: contents
@@ -325,7 +325,7 @@ pub(crate) async fn of_backup(
                 files::restore(&file, &scratch.dir, false).map(|()| below(&scratch.dir, &file.path))
             })
             .transpose()?;
-        let program = Program {
+        let program = AuthServerProgram {
             license: program.license.or(license.as_deref()),
             ..program
         };
@@ -343,7 +343,7 @@ pub(crate) async fn of_backup(
 }
 
 /// Keeps a failure for the verdict, until a drill of the same `copy` passes.
-fn note_outcome(local: &StateDir, copy: CopyKind, rehearsal: &Rehearsal) {
+fn note_outcome(local: &StateDir, copy: CopyKind, rehearsal: &DrillReport) {
     // A problem may quote the auth server's log, which must not reach a chat or the page.
     let failure = (!rehearsal.passed).then(|| FailedDrill {
         copy,
@@ -360,12 +360,21 @@ fn stopped() -> Error {
     Error::transient("the drill was stopped before its end; its files are removed")
 }
 
-impl Scratch {
+impl ScratchFolder {
     /// Returns a configuration whose pipeline `name` copies `source` to `store`.
-    fn filling(&self, name: &str, source: Arc<dyn Settings>, store: &ScratchStore) -> Config {
-        let mut fill = Pipeline::new(name, source, Arc::clone(&store.settings));
+    fn filling(
+        &self,
+        name: &str,
+        source: Arc<dyn EndpointSettings>,
+        store: &ScratchStore,
+    ) -> Config {
+        let mut fill = PipelineConfig::new(name, source, Arc::clone(&store.settings));
         // Without these, the server cannot act on other systems, such as a chat, a cloud account or a root cluster.
-        fill.rules.drop = vec![Class::Presence, Class::Integrations, Class::Clusters];
+        fill.rules.drop = vec![
+            ItemClass::Presence,
+            ItemClass::Integrations,
+            ItemClass::Clusters,
+        ];
         fill.rules.exclude = ["/external_audit_storage/", "/spiffe_federation/"]
             .map(String::from)
             .into();
@@ -380,8 +389,8 @@ impl Scratch {
         &self,
         config: &Config,
         mut scratch: ScratchStore,
-        program: Program<'_>,
-        rehearsal: &mut Rehearsal,
+        program: AuthServerProgram<'_>,
+        rehearsal: &mut DrillReport,
     ) -> Result<()> {
         let route = scratch_route(config, &config.pipelines[0])?;
         let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
@@ -416,7 +425,7 @@ impl Scratch {
 
         for is_restart in [false, true] {
             let (begun, before) = (Instant::now(), guard.sink_servers().await?);
-            let mut server = Server::start(program, &settings, &scratch.variables)?;
+            let mut server = RunningAuthServer::start(program, &settings, &scratch.variables)?;
             let mut problem = server.until_ready(&guard, &before).await?;
             if !is_restart && problem.is_none() {
                 rehearsal.start_seconds = begun.elapsed().as_secs_f64();
@@ -441,7 +450,7 @@ impl Scratch {
 
     /// Lets the running server sign with the host authority and with the user authority, and then locks that user.
     /// Returns the problem if it does not sign, or signs in spite of the lock.
-    async fn sign_and_lock(&self, program: Program<'_>) -> Result<(), String> {
+    async fn sign_and_lock(&self, program: AuthServerProgram<'_>) -> Result<(), String> {
         const USER: &str = "kind: role\nversion: v5\nmetadata: {name: driftless-drill}\n\
             spec: {allow: {logins: [driftless-drill]}}\n---\n\
             kind: user\nversion: v2\nmetadata: {name: driftless-drill}\nspec: {roles: [driftless-drill]}\n";
@@ -488,7 +497,12 @@ impl Scratch {
     }
 
     /// Runs a command of `tctl` that ends with the scratch file `name`.
-    async fn tctl(&self, program: Program<'_>, words: &str, name: &str) -> Result<(), String> {
+    async fn tctl(
+        &self,
+        program: AuthServerProgram<'_>,
+        words: &str,
+        name: &str,
+    ) -> Result<(), String> {
         let config = self.dir.join("teleport.yaml").display().to_string();
         let words: Vec<_> = ["-c", &config]
             .into_iter()
@@ -522,14 +536,14 @@ impl Scratch {
 }
 
 /// A running auth server. Dropping this value stops it.
-struct Server {
+struct RunningAuthServer {
     process: Child,
     log: PathBuf,
 }
 
-impl Server {
+impl RunningAuthServer {
     fn start(
-        program: Program<'_>,
+        program: AuthServerProgram<'_>,
         settings: &DrillServer<'_>,
         variables: &[(String, String)],
     ) -> Result<Self> {
@@ -568,7 +582,7 @@ impl Server {
     async fn until_ready(
         &mut self,
         guard: &ClusterGuard,
-        before: &BTreeMap<String, Micros>,
+        before: &BTreeMap<String, UnixMicros>,
     ) -> Result<Option<String>> {
         let (begun, logged) = (Instant::now(), || {
             last_error(&fs::read(&self.log).unwrap_or_default())
@@ -602,7 +616,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for RunningAuthServer {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let begun = Instant::now();
@@ -617,7 +631,7 @@ impl Drop for Server {
 
 /// Reports the authorities that a drill cannot use, because their keys are in a key management service. A second auth
 /// server must not get at that: it deletes the keys that it finds unused.
-fn unusable(contents: &Contents) -> Option<String> {
+fn unusable(contents: &ClusterSummary) -> Option<String> {
     let kinds = contents.kept_elsewhere();
     (!kinds.is_empty()).then(|| {
         format!(
@@ -628,7 +642,7 @@ fn unusable(contents: &Contents) -> Option<String> {
 }
 
 /// Reports the authorities that are not those which the pipeline first saw, nor their successors by a rotation.
-fn other_pins(state: &StateDir, contents: &Contents) -> Option<String> {
+fn other_pins(state: &StateDir, contents: &ClusterSummary) -> Option<String> {
     let kinds = contents.replaced_since(&pins::known(state)?).join(", ");
     (!kinds.is_empty()).then(|| {
         format!(
@@ -640,7 +654,7 @@ fn other_pins(state: &StateDir, contents: &Contents) -> Option<String> {
 }
 
 /// Compares the cluster before (`copy`) and after (`running`) the server's start. Returns one sentence per difference.
-fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
+fn differences(copy: &ClusterSummary, running: &ClusterSummary) -> Vec<String> {
     let mut all = Vec::new();
     if copy.cluster != running.cluster {
         all.push(format!(
@@ -654,10 +668,10 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
             .iter()
             .map(|kind| format!("the auth server has changed the {kind} authority")),
     );
-    let users = |contents: &Contents| {
+    let users = |contents: &ClusterSummary| {
         contents
             .classes
-            .get(Class::Users.name())
+            .get(ItemClass::Users.name())
             .copied()
             .unwrap_or_default()
     };
@@ -673,7 +687,7 @@ fn differences(copy: &Contents, running: &Contents) -> Vec<String> {
 }
 
 /// Returns a warning if the server has created types of authorities that the copy lacked.
-fn created_authorities(copy: &Contents, running: &Contents) -> Option<String> {
+fn created_authorities(copy: &ClusterSummary, running: &ClusterSummary) -> Option<String> {
     let new = running
         .authorities
         .iter()

@@ -3,32 +3,32 @@
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use driftless_core::convert::Codec;
-use driftless_core::convert::columns::{Columns, Type, text};
-use driftless_core::endpoint::Settings;
+use driftless_core::convert::ItemCodec;
+use driftless_core::convert::columns::{ColumnReader, ColumnType, text};
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Op, Row, shown};
-use driftless_teleport::filter::classes::{self, Class};
+use driftless_core::model::{ChangeOp, DataLayout, RowChange, shown};
+use driftless_teleport::filter::classes::{self, ItemClass};
 use driftless_teleport::resource;
 use serde_json::Value;
 
 use crate::registry;
 
 /// Reads the rows of one source.
-pub(crate) enum Items {
-    Cluster(Arc<dyn Codec>),
-    Raw(Arc<dyn Columns>),
+pub(crate) enum HistoryRowReader {
+    Cluster(Arc<dyn ItemCodec>),
+    Raw(Arc<dyn ColumnReader>),
 }
 
 /// Which items the user asks for. It may hold a secret, such as the name of a token.
-pub(crate) enum Selector {
+pub(crate) enum ItemSelector {
     /// This name, and the names below it: `role/dev`, `role`, `public.accounts`.
     Name(String),
     Key(String),
     Prefix(String),
 }
 
-impl Selector {
+impl ItemSelector {
     /// Whether a heartbeat can be among its items.
     pub(crate) fn may_select_heartbeats(&self) -> bool {
         match self {
@@ -37,15 +37,15 @@ impl Selector {
                 .split('/')
                 .next()
                 .is_some_and(resource::is_presence_kind),
-            Self::Key(key) | Self::Prefix(key) => classes::prefixes(Class::Presence)
+            Self::Key(key) | Self::Prefix(key) => classes::prefixes(ItemClass::Presence)
                 .any(|prefix| prefix.starts_with(key) || key.starts_with(prefix)),
         }
     }
 }
 
-impl Items {
-    pub(crate) fn of(source: &dyn Settings) -> Result<Self> {
-        if source.layout() == Layout::Cluster {
+impl HistoryRowReader {
+    pub(crate) fn of(source: &dyn EndpointSettings) -> Result<Self> {
+        if source.layout() == DataLayout::Cluster {
             return registry::codec(source).map(Self::Cluster);
         }
         let opaque = || {
@@ -58,7 +58,11 @@ impl Items {
     }
 
     /// Reads a selector. `of_key` says what a text that begins with `/` selects.
-    pub(crate) fn selector(&self, text: &str, of_key: fn(String) -> Selector) -> Result<Selector> {
+    pub(crate) fn selector(
+        &self,
+        text: &str,
+        of_key: fn(String) -> ItemSelector,
+    ) -> Result<ItemSelector> {
         if text.starts_with('/') {
             return Ok(of_key(text.to_owned()));
         }
@@ -66,13 +70,13 @@ impl Items {
             || text.contains('#')
             || resource::parts_of_bot(text).is_some()
         {
-            return Ok(Selector::Name(text.to_owned()));
+            return Ok(ItemSelector::Name(text.to_owned()));
         }
         let (word, name) = text.split_at(text.find('/').unwrap_or(text.len()));
         // `tctl` takes plurals, too.
         let kind =
             resource::kinds().find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
-        kind.map(|kind| Selector::Name(format!("{kind}{}", name.trim_end_matches('/')))).ok_or_else(|| {
+        kind.map(|kind| ItemSelector::Name(format!("{kind}{}", name.trim_end_matches('/')))).ok_or_else(|| {
             let kinds = resource::kinds().collect::<Vec<_>>().join(", ");
             Error::config(format!(
                 "cannot find that kind of resource; give a key that begins with /, or one of {kinds}"
@@ -81,13 +85,14 @@ impl Items {
     }
 
     /// Returns whether the change `row` concerns an item of `selector`.
-    pub(crate) fn selects(&self, selector: &Selector, row: Row<'_>) -> Result<bool> {
+    pub(crate) fn selects(&self, selector: &ItemSelector, row: RowChange<'_>) -> Result<bool> {
         let is_within = |name: &str, outer: &str| {
             name.strip_prefix(outer)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
-        let (Selector::Name(text) | Selector::Key(text) | Selector::Prefix(text)) = selector;
-        if row.op == Op::Clear {
+        let (ItemSelector::Name(text) | ItemSelector::Key(text) | ItemSelector::Prefix(text)) =
+            selector;
+        if row.op == ChangeOp::Clear {
             let rest = text.strip_prefix(&row.table.name);
             return Ok(row.table.name.is_empty()
                 || matches!(self, Self::Cluster(_))
@@ -101,19 +106,19 @@ impl Items {
             return Ok(parts.contains(&self.name(row, true)?));
         }
         Ok(match (selector, self) {
-            (Selector::Name(_), _) => is_within(&self.name(row, true)?, text),
-            (Selector::Key(_), Self::Cluster(_)) => row.key == text.as_bytes(),
-            (Selector::Key(_), Self::Raw(_)) => self.name(row, true)? == *text,
-            (Selector::Prefix(_), Self::Cluster(_)) => row.key.starts_with(text.as_bytes()),
-            (Selector::Prefix(_), Self::Raw(_)) => self.name(row, true)?.starts_with(text),
+            (ItemSelector::Name(_), _) => is_within(&self.name(row, true)?, text),
+            (ItemSelector::Key(_), Self::Cluster(_)) => row.key == text.as_bytes(),
+            (ItemSelector::Key(_), Self::Raw(_)) => self.name(row, true)? == *text,
+            (ItemSelector::Prefix(_), Self::Cluster(_)) => row.key.starts_with(text.as_bytes()),
+            (ItemSelector::Prefix(_), Self::Raw(_)) => self.name(row, true)?.starts_with(text),
         })
     }
 
     /// Returns the name of a row's item. For a raw row, that is its table and the columns of its key, joined by `/`.
-    pub(crate) fn name(&self, row: Row<'_>, with_secrets: bool) -> Result<String> {
+    pub(crate) fn name(&self, row: RowChange<'_>, with_secrets: bool) -> Result<String> {
         let table = Some(&row.table.name).filter(|name| !name.is_empty());
         Ok(match self {
-            _ if row.op == Op::Clear => table.map_or("everything", String::as_str).to_owned(),
+            _ if row.op == ChangeOp::Clear => table.map_or("everything", String::as_str).to_owned(),
             Self::Cluster(_) => resource::name(row.key, with_secrets),
             Self::Raw(_) if !with_secrets => shown(&row.table.name, row.key),
             Self::Raw(columns) => {
@@ -133,41 +138,41 @@ impl Items {
     }
 
     /// Returns the class of a cluster's item.
-    pub(crate) fn class(&self, row: Row<'_>) -> Option<Class> {
+    pub(crate) fn class(&self, row: RowChange<'_>) -> Option<ItemClass> {
         classes::of(row.key)
             .filter(|_| matches!(self, Self::Cluster(_)))
             .map(|known| known.class)
     }
 
     /// Returns whether `row` writes a node or a server that does not expire.
-    pub(crate) fn is_static_presence(&self, row: Row<'_>) -> bool {
+    pub(crate) fn is_static_presence(&self, row: RowChange<'_>) -> bool {
         let Self::Cluster(codec) = self else {
             return false;
         };
-        row.op == Op::Put
-            && self.class(row) == Some(Class::Presence)
+        row.op == ChangeOp::Put
+            && self.class(row) == Some(ItemClass::Presence)
             && matches!(codec.expires(row), Ok(Some(false)))
     }
 
     /// Returns whether the value of `row` is known to hold no secret.
-    pub(crate) fn is_public(&self, row: Row<'_>) -> bool {
+    pub(crate) fn is_public(&self, row: RowChange<'_>) -> bool {
         let Self::Cluster(codec) = self else {
             return false;
         };
-        let may_embed_login = row.op == Op::Put && self.class(row) == Some(Class::Users);
+        let may_embed_login = row.op == ChangeOp::Put && self.class(row) == Some(ItemClass::Users);
         let lacks_login = || codec.item(row).is_ok_and(|user| !embeds_login(&user.value));
 
         resource::is_public(row.key) && (!may_embed_login || lacks_login())
     }
 
     /// Returns the value of the put `row`. For a raw row, that is a JSON object of its columns.
-    pub(crate) fn value(&self, row: Row<'_>) -> Result<Vec<u8>> {
+    pub(crate) fn value(&self, row: RowChange<'_>) -> Result<Vec<u8>> {
         let columns = match self {
             Self::Cluster(codec) => return Ok(codec.item(row)?.value),
             Self::Raw(columns) => columns,
         };
-        let readable = |((name, kind), value): ((String, Type), Value)| {
-            let coded = value.as_str().filter(|_| kind == Type::Bytes);
+        let readable = |((name, kind), value): ((String, ColumnType), Value)| {
+            let coded = value.as_str().filter(|_| kind == ColumnType::Bytes);
             let bytes = coded.and_then(|coded| BASE64_STANDARD.decode(coded).ok());
             (name, bytes.map_or(value, |bytes| text(&bytes)))
         };
@@ -183,8 +188,13 @@ impl Items {
             .into_bytes())
     }
 
-    /// See [`Codec::fill`].
-    pub(crate) fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
+    /// See [`ItemCodec::fill`].
+    pub(crate) fn fill(
+        &self,
+        older: RowChange<'_>,
+        patch: RowChange<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool> {
         match self {
             Self::Cluster(codec) => codec.fill(older, patch, out),
             Self::Raw(columns) => columns.fill(older, patch, out),

@@ -12,23 +12,23 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::endpoint::Settings;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Micros, Op, Position, Row, commit_time};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, RowChange, UnixMicros, commit_time};
 use driftless_journal::QuietStretch;
-use driftless_journal::past::Bound as Resolved;
+use driftless_journal::past::RecoveryTarget as Resolved;
 use driftless_journal::time_range;
-use driftless_journal::{Fetched, Note, Reader, Snapshot, snapshots};
+use driftless_journal::{JournalNote, JournalReader, JournalSnapshot, ReadOutcome, snapshots};
 use driftless_lifecycle::TimelineSpan;
-use driftless_teleport::filter::classes::Class;
+use driftless_teleport::filter::classes::ItemClass;
 use jiff::Timestamp;
 use serde::Serialize;
 use similar::TextDiff;
 
-use self::items::{Items, Selector};
-use self::versions::{Version, Versions};
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::Bound;
+use self::items::{HistoryRowReader, ItemSelector};
+use self::versions::{ItemVersion, ItemVersionTracker};
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
 
 pub(crate) use self::items::readable;
 
@@ -39,32 +39,32 @@ const DIFF_TIME: Duration = Duration::from_secs(1);
 
 /// What `history` lists.
 #[derive(Clone)]
-pub(crate) struct Query<'a> {
+pub(crate) struct HistoryQuery<'a> {
     /// A kind, a resource, a table, a row, or a prefix of keys. `None` for everything but heartbeats.
     pub what: Option<&'a str>,
     /// Begin at this time, or after this position.
-    pub since: Option<Bound>,
+    pub since: Option<HistoryBound>,
     /// End with this time or position.
-    pub until: Option<Bound>,
+    pub until: Option<HistoryBound>,
     /// Whether to compare each version with the one before.
     pub diff: bool,
     /// Whether names and diffs may hold secrets.
     pub with_secrets: bool,
 }
 
-impl Query<'_> {
+impl HistoryQuery<'_> {
     /// Whether the period has a moment between these two times.
     pub(crate) fn overlaps(&self, from: Option<Timestamp>, until: Option<Timestamp>) -> bool {
-        let first = from.max(self.since.as_ref().and_then(Bound::time));
-        let ends = [until, self.until.as_ref().and_then(Bound::time)];
+        let first = from.max(self.since.as_ref().and_then(HistoryBound::time));
+        let ends = [until, self.until.as_ref().and_then(HistoryBound::time)];
         ends.into_iter().flatten().all(|end| first <= Some(end))
     }
 
     /// Returns this query without what follows `span`.
     pub(crate) fn ending_with(&self, span: &TimelineSpan) -> Self {
         let until = match (&self.until, span.until.map(Timestamp::as_microsecond)) {
-            (None | Some(Bound::End), Some(end)) => Some(Bound::Time(end)),
-            (Some(Bound::Time(own)), Some(end)) => Some(Bound::Time(end.min(*own))),
+            (None | Some(HistoryBound::End), Some(end)) => Some(HistoryBound::Time(end)),
+            (Some(HistoryBound::Time(own)), Some(end)) => Some(HistoryBound::Time(end.min(*own))),
             (own, _) => own.clone(),
         };
         Self {
@@ -77,15 +77,15 @@ impl Query<'_> {
 /// An entry of the history.
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-pub(crate) enum Entry<'a> {
-    /// A change. Its `position` is in the form that [`Bound`] reads.
+pub(crate) enum HistoryEntry<'a> {
+    /// A change. Its `position` is in the form that [`HistoryBound`] reads.
     Change {
         time: Option<Timestamp>,
         action: &'static str,
         name: String,
         position: String,
         #[serde(flatten)]
-        diff: Option<Diff>,
+        diff: Option<ValueDiff>,
     },
     /// Changes are missing between `from` and `time`.
     Gap {
@@ -103,7 +103,7 @@ pub(crate) enum Entry<'a> {
 
 /// How a change has changed the value.
 #[derive(Serialize)]
-pub(crate) enum Diff {
+pub(crate) enum ValueDiff {
     /// A unified diff.
     #[serde(rename = "diff")]
     Lines(String),
@@ -114,7 +114,7 @@ pub(crate) enum Diff {
 
 /// What `history` has found, and how far the journal reaches.
 #[derive(Default, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct HistorySummary {
     /// The journal's name.
     pub name: String,
     /// Number of listed changes.
@@ -133,62 +133,62 @@ pub(crate) struct Summary {
 /// PositionLost if the journal lacks the position `since`. Corrupt at damage, after the entries before it. Config if
 /// the journal's key is missing, or the kind is unknown.
 pub(crate) fn history(
-    log: &Log,
-    source: &dyn Settings,
-    query: &Query<'_>,
-    take: &mut dyn FnMut(Entry<'_>) -> Result<bool>,
-) -> Result<Summary> {
-    let items = Items::of(source)?;
+    log: &ReadOnlyJournal,
+    source: &dyn EndpointSettings,
+    query: &HistoryQuery<'_>,
+    take: &mut dyn FnMut(HistoryEntry<'_>) -> Result<bool>,
+) -> Result<HistorySummary> {
+    let items = HistoryRowReader::of(source)?;
     let selector = query
         .what
-        .map(|text| items.selector(text, Selector::Prefix))
+        .map(|text| items.selector(text, ItemSelector::Prefix))
         .transpose()?;
     // A node that does not expire was registered by hand, so its changes are no heartbeats.
-    let selects = |row: Row<'_>, is_static: bool| match &selector {
+    let selects = |row: RowChange<'_>, is_static: bool| match &selector {
         Some(selector) => items.selects(selector, row),
         None => Ok(
-            (is_static && (row.op == Op::Delete || items.is_static_presence(row)))
-                || items.class(row) != Some(Class::Presence),
+            (is_static && (row.op == ChangeOp::Delete || items.is_static_presence(row)))
+                || items.class(row) != Some(ItemClass::Presence),
         ),
     };
     let mut statics = HashSet::new();
     let lists_heartbeats = selector
         .as_ref()
-        .is_some_and(Selector::may_select_heartbeats);
-    let period = Period::new(log, query, lists_heartbeats)?;
-    let mut versions = Versions::new(&items, query.diff);
+        .is_some_and(ItemSelector::may_select_heartbeats);
+    let period = HistoryPeriod::new(log, query, lists_heartbeats)?;
+    let mut versions = ItemVersionTracker::new(&items, query.diff);
     // The second pass meets any damage again, and lists what came before it.
     drop(period.read(log, |record, is_within| {
-        if let Record::Change(row, ..) | Record::Page(row, _) = record
+        if let HistoryRecord::Change(row, ..) | HistoryRecord::Page(row, _) = record
             && items.is_static_presence(row)
         {
             statics.insert(row.key.to_vec());
         }
-        if let Record::Change(row, ..) = record {
+        if let HistoryRecord::Change(row, ..) = record {
             versions.follow(row, is_within && selects(row, statics.contains(row.key))?);
         }
         Ok(true)
     }));
     let (earliest, latest) = time_range(&log.disk)?.unzip();
-    let mut summary = Summary {
+    let mut summary = HistorySummary {
         name: log.name.clone(),
         earliest,
         latest,
-        ..Summary::default()
+        ..HistorySummary::default()
     };
     let mut from = None;
     period.read(log, |record, is_within| {
         let (row, batch, index) = match record {
-            Record::Change(row, batch, index) => (row, batch, index),
-            Record::Note(Note::Gap { at, why, .. }) if is_within => {
+            HistoryRecord::Change(row, batch, index) => (row, batch, index),
+            HistoryRecord::Note(JournalNote::Gap { at, why, .. }) if is_within => {
                 record.apply(&mut versions)?;
-                return take(Entry::Gap {
+                return take(HistoryEntry::Gap {
                     from,
                     time: commit_time(*at),
                     why,
                 });
             }
-            Record::Skipped(stretch) => {
+            HistoryRecord::Skipped(stretch) => {
                 from = commit_time(stretch.latest).or(from);
                 if is_within && selector.is_none() {
                     summary.heartbeats += stretch.heartbeats;
@@ -204,17 +204,17 @@ pub(crate) fn history(
             return Ok(true);
         }
         summary.changes += 1;
-        let before = if row.fresh && matches!(before, Version::Unknown) {
-            Version::Absent
+        let before = if row.fresh && matches!(before, ItemVersion::Unknown) {
+            ItemVersion::Absent
         } else {
             before
         };
-        let has_diff = query.diff && row.op != Op::Clear;
-        take(Entry::Change {
+        let has_diff = query.diff && row.op != ChangeOp::Clear;
+        take(HistoryEntry::Change {
             time: commit_time(row.at),
             action: action(row.op, &before),
             name: items.name(row, query.with_secrets)?,
-            position: Bound::Position(Some(batch.partition.clone()), position(batch, index))
+            position: HistoryBound::Position(Some(batch.partition.clone()), position(batch, index))
                 .to_string(),
             diff: has_diff
                 .then(|| diff(&items, row, [&before, &after], query.with_secrets))
@@ -229,52 +229,52 @@ pub(crate) fn history(
     Ok(summary)
 }
 
-fn action(op: Op, before: &Version) -> &'static str {
+fn action(op: ChangeOp, before: &ItemVersion) -> &'static str {
     match (op, before) {
-        (Op::Clear, _) => "truncated",
-        (Op::Delete, _) => "deleted",
-        (_, Version::Absent) => "created",
-        (Op::Patch, _) | (_, Version::Present(_)) => "updated",
-        (Op::Put, Version::Unknown) => "written",
+        (ChangeOp::Clear, _) => "truncated",
+        (ChangeOp::Delete, _) => "deleted",
+        (_, ItemVersion::Absent) => "created",
+        (ChangeOp::Patch, _) | (_, ItemVersion::Present(_)) => "updated",
+        (ChangeOp::Put, ItemVersion::Unknown) => "written",
     }
 }
 
 fn diff(
-    items: &Items,
-    row: Row<'_>,
-    [before, after]: [&Version; 2],
+    items: &HistoryRowReader,
+    row: RowChange<'_>,
+    [before, after]: [&ItemVersion; 2],
     with_secrets: bool,
-) -> Result<Diff> {
+) -> Result<ValueDiff> {
     let mut versions = [before, after]
         .into_iter()
         .filter_map(|version| version.whole(row.key));
     let is_public = items.is_public(row) && versions.all(|version| items.is_public(version));
     if !with_secrets && !is_public {
-        return Ok(Diff::Omitted(
+        return Ok(ValueDiff::Omitted(
             "the value may hold secrets; --with-secrets shows it",
         ));
     }
-    let text = |version: &Version| match version {
-        Version::Absent => Ok(Some(String::new())),
+    let text = |version: &ItemVersion| match version {
+        ItemVersion::Absent => Ok(Some(String::new())),
         _ => version
             .whole(row.key)
             .map(|row| items.value(row).map(|value| readable(&value)))
             .transpose(),
     };
     Ok(match text(before)?.zip(text(after)?) {
-        None => Diff::Omitted("the earlier value is unknown"),
-        Some((old, new)) if old == new => Diff::Omitted("the value is the same"),
+        None => ValueDiff::Omitted("the earlier value is unknown"),
+        Some((old, new)) if old == new => ValueDiff::Omitted("the value is the same"),
         Some((old, new)) => {
             let lines = TextDiff::configure()
                 .timeout(DIFF_TIME)
                 .diff_lines(&old, &new);
-            Diff::Lines(lines.unified_diff().to_string())
+            ValueDiff::Lines(lines.unified_diff().to_string())
         }
     })
 }
 
 /// Returns the position right after a change: the source's own if it gave one, or else one with a count (`@42#3`).
-fn position(batch: &Batch, index: usize) -> Position {
+fn position(batch: &ChangeBatch, index: usize) -> Position {
     let points = batch.resume_points();
     let next = points.get(points.partition_point(|point| point.changes <= index));
     next.filter(|point| point.changes == index + 1)
@@ -282,18 +282,18 @@ fn position(batch: &Batch, index: usize) -> Position {
 }
 
 #[derive(Clone, Copy)]
-enum Record<'a> {
+enum HistoryRecord<'a> {
     /// A change, with its batch and its index there.
-    Change(Row<'a>, &'a Batch, usize),
+    Change(RowChange<'a>, &'a ChangeBatch, usize),
     /// A row of the snapshot with this number.
-    Page(Row<'a>, u64),
-    Note(&'a Note),
+    Page(RowChange<'a>, u64),
+    Note(&'a JournalNote),
     /// Heartbeats that were not read.
     Skipped(&'a QuietStretch),
 }
 
-impl Record<'_> {
-    fn apply(self, versions: &mut Versions<'_>) -> Result<()> {
+impl HistoryRecord<'_> {
+    fn apply(self, versions: &mut ItemVersionTracker<'_>) -> Result<()> {
         match self {
             Self::Change(row, ..) => drop(versions.change(row)?),
             Self::Page(row, snapshot) => versions.page(snapshot, row),
@@ -306,16 +306,16 @@ impl Record<'_> {
 
 /// Reads from the snapshot `start`, or from the beginning, until the frame `through` or until `visit` returns false.
 fn read(
-    log: &Log,
-    start: Option<Snapshot>,
+    log: &ReadOnlyJournal,
+    start: Option<JournalSnapshot>,
     through: u64,
     is_needless: impl Fn(&QuietStretch) -> bool,
-    mut visit: impl FnMut(Record<'_>, &Reader) -> Result<bool>,
+    mut visit: impl FnMut(HistoryRecord<'_>, &JournalReader) -> Result<bool>,
 ) -> Result<()> {
     let (disk, keys) = (Arc::clone(&log.disk), log.keys.clone());
     let mut reader = match start {
-        Some(snapshot) => Reader::at_sequence(disk, keys, snapshot.began)?,
-        None => Reader::at_beginning(disk, keys)?,
+        Some(snapshot) => JournalReader::at_sequence(disk, keys, snapshot.began)?,
+        None => JournalReader::at_beginning(disk, keys)?,
     };
 
     let mut begun = None;
@@ -324,34 +324,34 @@ fn read(
         let may_skip =
             |stretch: &QuietStretch| (has_snapshot || !stretch.has_pages) && is_needless(stretch);
         if let Some(skipped) = reader.skip_heartbeats(through, may_skip)
-            && !visit(Record::Skipped(&skipped), &reader)?
+            && !visit(HistoryRecord::Skipped(&skipped), &reader)?
         {
             return Ok(());
         }
 
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         let fetched = reader.next(&mut batch, FILL, through)?;
         match fetched {
-            Fetched::Note(Note::Began { snapshot, .. }) => begun = Some(snapshot),
-            Fetched::Note(Note::Ended {
+            ReadOutcome::Note(JournalNote::Began { snapshot, .. }) => begun = Some(snapshot),
+            ReadOutcome::Note(JournalNote::Ended {
                 snapshot, whole, ..
             }) => has_snapshot |= whole && begun == Some(snapshot),
             _ => {}
         }
 
         let snapshot = match fetched {
-            Fetched::Run => None,
-            Fetched::Page(snapshot) => Some(snapshot),
-            Fetched::Note(note) if visit(Record::Note(&note), &reader)? => continue,
-            Fetched::Note(_) | Fetched::End | Fetched::Torn(_) => return Ok(()),
+            ReadOutcome::Run => None,
+            ReadOutcome::Page(snapshot) => Some(snapshot),
+            ReadOutcome::Note(note) if visit(HistoryRecord::Note(&note), &reader)? => continue,
+            ReadOutcome::Note(_) | ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(()),
         };
         for (index, row) in batch
             .rows()
             .enumerate()
             .filter(|(_, row)| !row.table.is_pseudo())
         {
-            let record = snapshot.map_or(Record::Change(row, &batch, index), |snapshot| {
-                Record::Page(row, snapshot)
+            let record = snapshot.map_or(HistoryRecord::Change(row, &batch, index), |snapshot| {
+                HistoryRecord::Page(row, snapshot)
             });
             if !visit(record, &reader)? {
                 return Ok(());
@@ -361,24 +361,24 @@ fn read(
 }
 
 /// The part of a journal that `history` lists.
-struct Period {
+struct HistoryPeriod {
     since: Option<Resolved>,
     until: Option<Resolved>,
     /// No change before this frame is listed.
     first: u64,
     /// The last snapshot before the period.
-    start: Option<Snapshot>,
+    start: Option<JournalSnapshot>,
     through: u64,
     lists_heartbeats: bool,
 }
 
-impl Period {
+impl HistoryPeriod {
     fn new(
-        Log { disk, keys, .. }: &Log,
-        query: &Query<'_>,
+        ReadOnlyJournal { disk, keys, .. }: &ReadOnlyJournal,
+        query: &HistoryQuery<'_>,
         lists_heartbeats: bool,
     ) -> Result<Self> {
-        let resolve = |bound: &Option<Bound>| {
+        let resolve = |bound: &Option<HistoryBound>| {
             bound
                 .as_ref()
                 .map(|bound| bound.resolve(disk, keys))
@@ -387,18 +387,20 @@ impl Period {
         let (since, until, through) = (
             resolve(&query.since)?,
             resolve(&query.until)?,
-            Reader::settled(&**disk),
+            JournalReader::settled(&**disk),
         );
         // If the journal begins after that time or is damaged, it is read from its beginning.
         let first = match &since {
             Some(Resolved::Position(partition, at)) => {
-                Reader::at_position(Arc::clone(disk), keys.clone(), partition, at)?.needs()
+                JournalReader::at_position(Arc::clone(disk), keys.clone(), partition, at)?.needs()
             }
-            Some(Resolved::Time(time)) => Reader::at_time(Arc::clone(disk), keys.clone(), *time)
-                .map_or(0, |reader| reader.needs()),
+            Some(Resolved::Time(time)) => {
+                JournalReader::at_time(Arc::clone(disk), keys.clone(), *time)
+                    .map_or(0, |reader| reader.needs())
+            }
             None | Some(Resolved::End) => 0,
         };
-        let is_before = |snapshot: &Snapshot| {
+        let is_before = |snapshot: &JournalSnapshot| {
             snapshot.ended < first
                 && !matches!(since, Some(Resolved::Time(time)) if snapshot.ended_at > time)
         };
@@ -419,12 +421,13 @@ impl Period {
     /// Passes each record to `visit`, and whether it is a change or a gap within the period.
     fn read(
         &self,
-        log: &Log,
-        mut visit: impl FnMut(Record<'_>, bool) -> Result<bool>,
+        log: &ReadOnlyJournal,
+        mut visit: impl FnMut(HistoryRecord<'_>, bool) -> Result<bool>,
     ) -> Result<()> {
-        let is_late = |at: Micros| matches!(self.until, Some(Resolved::Time(until)) if at > until);
+        let is_late =
+            |at: UnixMicros| matches!(self.until, Some(Resolved::Time(until)) if at > until);
         // A change without a time is always listed.
-        let is_early = |at: Micros, frame: u64| match self.since {
+        let is_early = |at: UnixMicros, frame: u64| match self.since {
             Some(Resolved::Time(since)) => at != 0 && at < since,
             _ => frame < self.first,
         };
@@ -451,7 +454,7 @@ impl Period {
             |record, reader| {
                 let frame = reader.sequence();
                 let is_within = match record {
-                    Record::Change(row, batch, index) => {
+                    HistoryRecord::Change(row, batch, index) => {
                         let is_after = |bound: &Option<Resolved>| match bound {
                             Some(Resolved::Position(own, at)) if *own == batch.partition => {
                                 Some(position(batch, index) > *at)
@@ -465,13 +468,15 @@ impl Period {
                         let precedes = frame == self.first && is_after(&self.since) == Some(false);
                         !precedes && !is_early(row.at, frame) && !is_late(row.at)
                     }
-                    Record::Skipped(QuietStretch { latest, .. }) => {
+                    HistoryRecord::Skipped(QuietStretch { latest, .. }) => {
                         last = last.max(*latest);
                         !is_early(*latest, frame) && !is_late(*latest)
                     }
                     // A gap lasts from the last change until it was found.
-                    Record::Note(Note::Gap { at, .. }) => !is_early(*at, frame) && !is_late(last),
-                    Record::Note(_) | Record::Page(..) => false,
+                    HistoryRecord::Note(JournalNote::Gap { at, .. }) => {
+                        !is_early(*at, frame) && !is_late(last)
+                    }
+                    HistoryRecord::Note(_) | HistoryRecord::Page(..) => false,
                 };
                 visit(record, is_within)
             },

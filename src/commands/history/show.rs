@@ -4,38 +4,40 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::convert::Codec;
-use driftless_core::endpoint::Settings;
+use driftless_core::convert::ItemCodec;
+use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Op, Row, commit_time};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, RowChange, UnixMicros, commit_time,
+};
 use driftless_core::pages::each_row;
 use driftless_core::timing::wall_clock;
 use driftless_journal::QuietStretch;
-use driftless_journal::past::{Bound as Resolved, RecoveryPoint, base, find_point};
+use driftless_journal::past::{RecoveryPoint, RecoveryTarget as Resolved, base, find_point};
 use driftless_journal::time_range;
-use driftless_journal::{Note, Reader, Snapshot};
+use driftless_journal::{JournalNote, JournalReader, JournalSnapshot};
 use driftless_teleport::undo::{self, ClusterItems, UndoPlan, UndoRemedy};
 use jiff::Timestamp;
 
-use super::items::{Items, Selector};
-use super::versions::{Version, Versions};
-use super::{Record, read};
+use super::items::{HistoryRowReader, ItemSelector};
+use super::versions::{ItemVersion, ItemVersionTracker};
+use super::{HistoryRecord, read};
 use crate::config::{AnyPipeline, Config};
-use crate::pipeline::shared::Log;
-use crate::pitr::journal::Bound;
+use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::past::seek;
 use crate::recovery::direction::primary_of;
 use crate::registry;
 
 /// What a journal knows of the selected items at one moment.
 #[derive(Default)]
-pub(crate) struct Shown {
+pub(crate) struct ShownItems {
     /// The name and the value of each that existed.
     pub items: Vec<(String, Vec<u8>)>,
     /// Their parts that these values lack, such as the members of an access list.
     pub remedies: Vec<(String, UndoRemedy)>,
     /// If none existed, the last one that was deleted.
-    pub deleted: Option<Deletion>,
+    pub deleted: Option<ItemDeletion>,
     /// Whether more may have existed, because no snapshot reaches that moment.
     pub is_partial: bool,
     /// Whether one item was named, and found.
@@ -43,15 +45,15 @@ pub(crate) struct Shown {
 }
 
 /// The end of an item.
-pub(crate) struct Deletion {
+pub(crate) struct ItemDeletion {
     /// The item's name, without secrets.
     pub name: String,
     /// When it was deleted.
     pub time: Option<Timestamp>,
     /// The last moment at which it existed; `None` if the journal lacks its value.
-    pub last: Option<Bound>,
+    pub last: Option<HistoryBound>,
     /// The same moment, by the position before its transaction.
-    pub position: Bound,
+    pub position: HistoryBound,
     /// Whether its value is shown without `--with-secrets`.
     pub is_public: bool,
 }
@@ -62,18 +64,18 @@ pub(crate) struct Deletion {
 /// Config if the journal lacks that moment or a part of a value, if a value may be secret and `with_secrets` is not
 /// set, or if the items are too many. Corrupt if the journal is damaged.
 pub(crate) fn show(
-    log: &Log,
-    source: &dyn Settings,
+    log: &ReadOnlyJournal,
+    source: &dyn EndpointSettings,
     what: &str,
-    at: Option<&Bound>,
+    at: Option<&HistoryBound>,
     with_secrets: bool,
-) -> Result<Shown> {
-    let items = Items::of(source)?;
-    let selector = items.selector(what, Selector::Key)?;
-    let selects = |row: Row<'_>| items.selects(&selector, row);
-    let moment = Moment {
+) -> Result<ShownItems> {
+    let items = HistoryRowReader::of(source)?;
+    let selector = items.selector(what, ItemSelector::Key)?;
+    let selects = |row: RowChange<'_>| items.selects(&selector, row);
+    let moment = ShownRecoveryPoint {
         needs_heartbeats: selector.may_select_heartbeats(),
-        ..Moment::find(log, at)?
+        ..ShownRecoveryPoint::find(log, at)?
     };
     let (versions, deleted) = moment.follow(moment.base, &items, selects)?;
     if versions.has_overflowed() {
@@ -81,14 +83,14 @@ pub(crate) fn show(
             "cannot show that many items; name fewer, or use `restore`",
         ));
     }
-    let mut shown = Shown {
+    let mut shown = ShownItems {
         is_partial: !versions.is_complete,
-        ..Shown::default()
+        ..ShownItems::default()
     };
     let mut parents = ClusterItems::new();
     for (key, version) in versions
         .selected()
-        .filter(|(_, version)| matches!(version, Version::Present(_)))
+        .filter(|(_, version)| matches!(version, ItemVersion::Present(_)))
     {
         let row = version.whole(key).ok_or_else(|| {
             Error::config(
@@ -103,25 +105,25 @@ pub(crate) fn show(
                     .with_remedy("To see them, add", "--with-secrets"),
             );
         }
-        if matches!(&items, Items::Cluster(codec) if codec.expired(row, wall_clock())?) {
+        if matches!(&items, HistoryRowReader::Cluster(codec) if codec.expired(row, wall_clock())?) {
             tracing::warn!("{name} has expired by now");
         }
-        if let (Items::Cluster(codec), Selector::Name(_)) = (&items, &selector)
+        if let (HistoryRowReader::Cluster(codec), ItemSelector::Name(_)) = (&items, &selector)
             && undo::may_have_parts(row.key)
         {
             parents.insert(key.to_vec(), codec.item(row)?);
         }
         shown.is_single |= match &selector {
-            Selector::Name(wanted) => *wanted == name || *wanted == items.name(row, true)?,
-            Selector::Key(_) => true,
-            Selector::Prefix(_) => false,
+            ItemSelector::Name(wanted) => *wanted == name || *wanted == items.name(row, true)?,
+            ItemSelector::Key(_) => true,
+            ItemSelector::Prefix(_) => false,
         };
         shown
             .items
             .push((items.name(row, with_secrets)?, items.value(row)?));
     }
     drop(versions);
-    if let Items::Cluster(codec) = &items
+    if let HistoryRowReader::Cluster(codec) = &items
         && !parents.is_empty()
     {
         shown.add_parts(&moment, &items, &**codec, parents, with_secrets)?;
@@ -141,13 +143,13 @@ pub(crate) fn show(
     Ok(shown)
 }
 
-impl Shown {
+impl ShownItems {
     /// Completes the items that are among `parents`, or names what they lack.
     fn add_parts(
         &mut self,
-        moment: &Moment<'_>,
-        items: &Items,
-        codec: &dyn Codec,
+        moment: &ShownRecoveryPoint<'_>,
+        items: &HistoryRowReader,
+        codec: &dyn ItemCodec,
         parents: ClusterItems,
         with_secrets: bool,
     ) -> Result<()> {
@@ -156,7 +158,7 @@ impl Shown {
             .iter_mut()
             .map(|(name, value)| (name.as_str(), value))
             .collect();
-        let is_part = |row: Row<'_>| {
+        let is_part = |row: RowChange<'_>| {
             Ok(undo::parent(row.key).is_some_and(|name| values.contains_key(name.as_str())))
         };
         let (versions, _) = moment.follow(moment.base, items, is_part)?;
@@ -191,9 +193,9 @@ impl Shown {
 /// # Errors
 /// Those of [`each_item`].
 pub(crate) fn undoable_items(
-    log: &Log,
-    source: &dyn Settings,
-    at: Option<&Bound>,
+    log: &ReadOnlyJournal,
+    source: &dyn EndpointSettings,
+    at: Option<&HistoryBound>,
 ) -> Result<ClusterItems> {
     let codec = registry::codec(source)?;
     let mut all = Vec::new();
@@ -225,14 +227,14 @@ pub(crate) async fn live_items(config: &Config, written: &AnyPipeline) -> Result
 /// # Errors
 /// Config if no snapshot reaches that moment, or if the items are too many. Corrupt if the journal is damaged.
 pub(crate) fn each_item(
-    log: &Log,
-    source: &dyn Settings,
-    at: Option<&Bound>,
+    log: &ReadOnlyJournal,
+    source: &dyn EndpointSettings,
+    at: Option<&HistoryBound>,
     is_wanted: fn(&[u8]) -> bool,
-    visit: impl FnMut(Row<'_>),
+    visit: impl FnMut(RowChange<'_>),
 ) -> Result<()> {
-    let items = Items::of(source)?;
-    let moment = Moment::find(log, at)?;
+    let items = HistoryRowReader::of(source)?;
+    let moment = ShownRecoveryPoint::find(log, at)?;
     let (versions, _) = moment.follow(moment.base, &items, |row| Ok(is_wanted(row.key)))?;
     if !versions.is_complete || versions.has_overflowed() {
         return Err(Error::config(
@@ -248,17 +250,17 @@ pub(crate) fn each_item(
 }
 
 /// A recovery point, and the last snapshot that is consistent there.
-struct Moment<'l> {
-    log: &'l Log,
+struct ShownRecoveryPoint<'l> {
+    log: &'l ReadOnlyJournal,
     point: RecoveryPoint,
-    base: Option<Snapshot>,
+    base: Option<JournalSnapshot>,
     through: u64,
     needs_heartbeats: bool,
 }
 
-impl<'l> Moment<'l> {
-    fn find(log: &'l Log, at: Option<&Bound>) -> Result<Self> {
-        let (disk, keys, through) = (&log.disk, &log.keys, Reader::settled(&*log.disk));
+impl<'l> ShownRecoveryPoint<'l> {
+    fn find(log: &'l ReadOnlyJournal, at: Option<&HistoryBound>) -> Result<Self> {
+        let (disk, keys, through) = (&log.disk, &log.keys, JournalReader::settled(&*log.disk));
         let reach =
             time_range(disk)?.map(|(from, to)| format!("the history reaches from {from} to {to}"));
         let reach = reach.as_deref().unwrap_or("the history is empty");
@@ -286,42 +288,42 @@ impl<'l> Moment<'l> {
     /// Follows the selected items from `start` up to this moment. Also returns the last deletion of one.
     fn follow<'i>(
         &self,
-        start: Option<Snapshot>,
-        items: &'i Items,
-        selects: impl Fn(Row<'_>) -> Result<bool>,
-    ) -> Result<(Versions<'i>, Option<Deletion>)> {
-        let (mut versions, mut deleted) = (Versions::new(items, true), None);
+        start: Option<JournalSnapshot>,
+        items: &'i HistoryRowReader,
+        selects: impl Fn(RowChange<'_>) -> Result<bool>,
+    ) -> Result<(ItemVersionTracker<'i>, Option<ItemDeletion>)> {
+        let (mut versions, mut deleted) = (ItemVersionTracker::new(items, true), None);
         self.read(start, |record| {
-            if let Record::Change(row, ..) | Record::Page(row, _) = record {
+            if let HistoryRecord::Change(row, ..) | HistoryRecord::Page(row, _) = record {
                 versions.follow(row, selects(row)?);
             }
             Ok(())
         })?;
         self.read(start, |record| {
-            if let Record::Change(row, batch, index) = record
-                && matches!(row.op, Op::Delete | Op::Clear)
+            if let HistoryRecord::Change(row, batch, index) = record
+                && matches!(row.op, ChangeOp::Delete | ChangeOp::Clear)
                 && selects(row)?
             {
                 let before = versions.get(row.table, row.key);
                 let lost = match (row.op, &before) {
-                    (Op::Clear, _) => versions
+                    (ChangeOp::Clear, _) => versions
                         .selected()
                         .find_map(|(key, version)| version.row(key)),
-                    (_, Version::Absent) => None,
+                    (_, ItemVersion::Absent) => None,
                     _ => before.row(row.key).or(Some(row)),
                 };
                 if let Some(lost) = lost {
                     let (name, is_public) = (items.name(lost, false)?, items.is_public(lost));
                     let (began, position) = transaction_start(batch, index);
                     let last = if lost.at < began {
-                        Bound::Time(began - 1)
+                        HistoryBound::Time(began - 1)
                     } else {
                         position.clone()
                     };
-                    deleted = Some(Deletion {
+                    deleted = Some(ItemDeletion {
                         name,
                         time: commit_time(row.at),
-                        last: (lost.op == Op::Put).then_some(last),
+                        last: (lost.op == ChangeOp::Put).then_some(last),
                         position,
                         is_public,
                     });
@@ -335,8 +337,8 @@ impl<'l> Moment<'l> {
     /// Passes the records that lead to this moment to `visit`. The last pages of its snapshot may come after it.
     fn read(
         &self,
-        start: Option<Snapshot>,
-        mut visit: impl FnMut(Record<'_>) -> Result<()>,
+        start: Option<JournalSnapshot>,
+        mut visit: impl FnMut(HistoryRecord<'_>) -> Result<()>,
     ) -> Result<()> {
         let RecoveryPoint {
             at,
@@ -365,14 +367,14 @@ impl<'l> Moment<'l> {
                 }
                 let is_reached = is_near && reached.covers_open_partitions(at);
                 let counts = match record {
-                    Record::Change(_, batch, index) if is_near => {
+                    HistoryRecord::Change(_, batch, index) if is_near => {
                         // The point names neither the partitions that ended before it, nor those that begin after it.
                         let end = at.names(&batch.partition).then(|| at.get(&batch.partition));
                         let counts = end.map_or(!is_reached, |end| batch.position(index) <= *end);
                         is_passed |= !counts;
                         counts
                     }
-                    Record::Note(Note::Gap { .. })
+                    HistoryRecord::Note(JournalNote::Gap { .. })
                         if is_passed
                             || (!has_more
                                 && reader.sequence() + 1 == *frame
@@ -380,7 +382,7 @@ impl<'l> Moment<'l> {
                     {
                         return Ok(false);
                     }
-                    Record::Note(Note::Began { snapshot, .. }) => {
+                    HistoryRecord::Note(JournalNote::Began { snapshot, .. }) => {
                         self.base.is_some_and(|base| *snapshot <= base.id)
                     }
                     _ => true,
@@ -395,7 +397,7 @@ impl<'l> Moment<'l> {
 }
 
 /// Returns the time of the transaction that has the change `index` of `batch`, and the position before it.
-fn transaction_start(batch: &Batch, index: usize) -> (Micros, Bound) {
+fn transaction_start(batch: &ChangeBatch, index: usize) -> (UnixMicros, HistoryBound) {
     let before = batch
         .resume_points()
         .iter()
@@ -404,6 +406,6 @@ fn transaction_start(batch: &Batch, index: usize) -> (Micros, Bound) {
     let position = before.map_or(batch.base(), |point| &point.upto).clone();
     (
         began,
-        Bound::Position(Some(batch.partition.clone()), position),
+        HistoryBound::Position(Some(batch.partition.clone()), position),
     )
 }

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Micros, Op, Row, Table};
-use driftless_journal::Note;
+use driftless_core::model::{ChangeOp, RowChange, SourceTable, UnixMicros};
+use driftless_journal::JournalNote;
 
-use super::items::Items;
+use super::items::HistoryRowReader;
 
 /// LIMIT: bytes for the keys that are followed, and as many for their values: together half of the default `memory`.
 const ROOM: usize = 64 << 20;
@@ -20,25 +20,25 @@ const OVERHEAD: usize = 128;
 
 /// What an item was at some moment.
 #[derive(Clone, Default)]
-pub(super) enum Version {
+pub(super) enum ItemVersion {
     #[default]
     Unknown,
     Absent,
     /// The item existed. `None` if its body is unknown, or was not kept.
-    Present(Option<Rc<Body>>),
+    Present(Option<Rc<ChangeBody>>),
 }
 
 /// A put or a patch, without its key.
-pub(super) struct Body {
-    op: Op,
-    table: Arc<Table>,
+pub(super) struct ChangeBody {
+    op: ChangeOp,
+    table: Arc<SourceTable>,
     bytes: Vec<u8>,
-    at: Micros,
+    at: UnixMicros,
 }
 
-impl Version {
-    fn of(row: Row<'_>) -> Self {
-        let body = Body {
+impl ItemVersion {
+    fn of(row: RowChange<'_>) -> Self {
+        let body = ChangeBody {
             op: row.op,
             table: Arc::clone(row.table),
             bytes: row.body.to_vec(),
@@ -48,11 +48,11 @@ impl Version {
     }
 
     /// Returns the put or patch that is known of the item `key`.
-    pub(super) fn row<'a>(&'a self, key: &'a [u8]) -> Option<Row<'a>> {
+    pub(super) fn row<'a>(&'a self, key: &'a [u8]) -> Option<RowChange<'a>> {
         let Self::Present(Some(body)) = self else {
             return None;
         };
-        Some(Row {
+        Some(RowChange {
             op: body.op,
             fresh: false,
             by_client: false,
@@ -65,22 +65,22 @@ impl Version {
     }
 
     /// Returns the row of the item `key`, if all of it is known.
-    pub(super) fn whole<'a>(&'a self, key: &'a [u8]) -> Option<Row<'a>> {
-        self.row(key).filter(|row| row.op == Op::Put)
+    pub(super) fn whole<'a>(&'a self, key: &'a [u8]) -> Option<RowChange<'a>> {
+        self.row(key).filter(|row| row.op == ChangeOp::Put)
     }
 
     /// Returns what `patch` makes of this version.
-    fn patched(&self, patch: Row<'_>, items: &Items) -> Result<Self> {
+    fn patched(&self, patch: RowChange<'_>, items: &HistoryRowReader) -> Result<Self> {
         let Some(older) = self.row(patch.key) else {
             return Ok(Self::of(patch));
         };
         let mut body = Vec::new();
         let op = if items.fill(older, patch, &mut body)? {
-            Op::Put
+            ChangeOp::Put
         } else {
-            Op::Patch
+            ChangeOp::Patch
         };
-        Ok(Self::of(Row {
+        Ok(Self::of(RowChange {
             op,
             body: &body,
             ..patch
@@ -97,10 +97,10 @@ impl Version {
 }
 
 #[derive(Default)]
-struct Slot {
-    current: Version,
+struct TrackedItem {
+    current: ItemVersion,
     /// What the running snapshot has of the item.
-    paged: Version,
+    paged: ItemVersion,
     /// Whether a change has come since that snapshot began.
     has_changed: bool,
     /// False if the item is followed only because its row moves to another key.
@@ -109,43 +109,43 @@ struct Slot {
 
 /// Counts the memory of keys and values.
 #[derive(Default)]
-struct Budget {
+struct HistoryMemoryBudget {
     keys: usize,
     values: usize,
     keeps_values: bool,
     is_exceeded: bool,
 }
 
-impl Budget {
-    fn set(&mut self, place: &mut Version, version: Version) {
+impl HistoryMemoryBudget {
+    fn set(&mut self, place: &mut ItemVersion, version: ItemVersion) {
         self.values -= place.size();
         let fits = self.values + version.size() <= ROOM;
         self.is_exceeded |= self.keeps_values && !fits;
         *place = if version.size() == 0 || (self.keeps_values && fits) {
             version
         } else {
-            Version::Present(None)
+            ItemVersion::Present(None)
         };
         self.values += place.size();
     }
 }
 
-/// The current versions of the items that were named to [`Versions::follow`].
-pub(super) struct Versions<'i> {
-    items: &'i Items,
-    tables: BTreeMap<String, BTreeMap<Vec<u8>, Slot>>,
-    budget: Budget,
+/// The current versions of the items that were named to [`ItemVersionTracker::follow`].
+pub(super) struct ItemVersionTracker<'i> {
+    items: &'i HistoryRowReader,
+    tables: BTreeMap<String, BTreeMap<Vec<u8>, TrackedItem>>,
+    budget: HistoryMemoryBudget,
     /// The running snapshot, if its beginning was seen.
     snapshot: Option<u64>,
     /// Whether a snapshot has ended, with no gap since.
     pub is_complete: bool,
 }
 
-impl<'i> Versions<'i> {
-    pub(super) fn new(items: &'i Items, keeps_values: bool) -> Self {
-        let budget = Budget {
+impl<'i> ItemVersionTracker<'i> {
+    pub(super) fn new(items: &'i HistoryRowReader, keeps_values: bool) -> Self {
+        let budget = HistoryMemoryBudget {
             keeps_values,
-            ..Budget::default()
+            ..HistoryMemoryBudget::default()
         };
         Self {
             items,
@@ -163,8 +163,8 @@ impl<'i> Versions<'i> {
 
     /// Follows the item of `row` if it is selected, or if it carries values to another key. Comes before all other
     /// calls.
-    pub(super) fn follow(&mut self, row: Row<'_>, is_selected: bool) {
-        let own = (is_selected && row.op != Op::Clear).then_some((row.key, true));
+    pub(super) fn follow(&mut self, row: RowChange<'_>, is_selected: bool) {
+        let own = (is_selected && row.op != ChangeOp::Clear).then_some((row.key, true));
         for (key, is_selected) in own.into_iter().chain(row.from.map(|from| (from, false))) {
             let slots = self.tables.entry(row.table.name.clone()).or_default();
             if let Some(slot) = slots.get_mut(key) {
@@ -173,9 +173,9 @@ impl<'i> Versions<'i> {
                 self.budget.keys += key.len() + OVERHEAD;
                 slots.insert(
                     key.to_vec(),
-                    Slot {
+                    TrackedItem {
                         is_selected,
-                        ..Slot::default()
+                        ..TrackedItem::default()
                     },
                 );
             } else {
@@ -185,7 +185,7 @@ impl<'i> Versions<'i> {
     }
 
     /// Returns the keys and versions of the selected items.
-    pub(super) fn selected(&self) -> impl Iterator<Item = (&[u8], &Version)> {
+    pub(super) fn selected(&self) -> impl Iterator<Item = (&[u8], &ItemVersion)> {
         let slots = self
             .tables
             .values()
@@ -194,7 +194,7 @@ impl<'i> Versions<'i> {
         slots.map(|(key, slot)| (&key[..], &slot.current))
     }
 
-    pub(super) fn get(&self, table: &Table, key: &[u8]) -> Version {
+    pub(super) fn get(&self, table: &SourceTable, key: &[u8]) -> ItemVersion {
         let slot = self
             .tables
             .get(&table.name)
@@ -203,24 +203,24 @@ impl<'i> Versions<'i> {
     }
 
     /// Applies a change, and returns the new version of its item.
-    pub(super) fn change(&mut self, row: Row<'_>) -> Result<Version> {
+    pub(super) fn change(&mut self, row: RowChange<'_>) -> Result<ItemVersion> {
         let mut after = match row.op {
-            Op::Put => Version::of(row),
-            Op::Patch => self
+            ChangeOp::Put => ItemVersion::of(row),
+            ChangeOp::Patch => self
                 .get(row.table, row.from.unwrap_or(row.key))
                 .patched(row, self.items)?,
-            Op::Delete | Op::Clear => Version::Absent,
+            ChangeOp::Delete | ChangeOp::Clear => ItemVersion::Absent,
         };
         // A page must not complete it later: under the new key, that may have another row.
         if row.from.is_some() && after.whole(row.key).is_none() {
-            after = Version::Present(None);
+            after = ItemVersion::Present(None);
         }
-        let set = |slot: &mut Slot| {
+        let set = |slot: &mut TrackedItem| {
             slot.has_changed = true;
             self.budget.set(&mut slot.current, after.clone());
         };
         match self.tables.get_mut(&row.table.name) {
-            Some(slots) if row.op == Op::Clear => slots.values_mut().for_each(set),
+            Some(slots) if row.op == ChangeOp::Clear => slots.values_mut().for_each(set),
             Some(slots) => slots.get_mut(row.key).into_iter().for_each(set),
             None => {}
         }
@@ -228,32 +228,33 @@ impl<'i> Versions<'i> {
     }
 
     /// Notes a row of a snapshot.
-    pub(super) fn page(&mut self, snapshot: u64, row: Row<'_>) {
+    pub(super) fn page(&mut self, snapshot: u64, row: RowChange<'_>) {
         let slot = self
             .tables
             .get_mut(&row.table.name)
             .and_then(|slots| slots.get_mut(row.key));
         if let Some(slot) = slot.filter(|_| self.snapshot == Some(snapshot)) {
-            self.budget.set(&mut slot.paged, Version::of(row));
+            self.budget.set(&mut slot.paged, ItemVersion::of(row));
         }
     }
 
     /// Notes a gap, or the beginning or end of a snapshot.
-    pub(super) fn note(&mut self, note: &Note) -> Result<()> {
+    pub(super) fn note(&mut self, note: &JournalNote) -> Result<()> {
         let slots = self.tables.values_mut().flatten();
         match note {
-            Note::Gap { .. } => {
+            JournalNote::Gap { .. } => {
                 (self.snapshot, self.is_complete) = (None, false);
-                slots.for_each(|(_, slot)| self.budget.set(&mut slot.current, Version::Unknown));
+                slots
+                    .for_each(|(_, slot)| self.budget.set(&mut slot.current, ItemVersion::Unknown));
             }
-            Note::Began { snapshot, .. } => {
+            JournalNote::Began { snapshot, .. } => {
                 self.snapshot = Some(*snapshot);
                 for (_, slot) in slots {
                     slot.has_changed = false;
-                    self.budget.set(&mut slot.paged, Version::Absent);
+                    self.budget.set(&mut slot.paged, ItemVersion::Absent);
                 }
             }
-            Note::Ended {
+            JournalNote::Ended {
                 snapshot,
                 whole: true,
                 ..
@@ -262,24 +263,24 @@ impl<'i> Versions<'i> {
                 for (key, slot) in slots {
                     let version = match slot.current.row(key) {
                         _ if !slot.has_changed => slot.paged.clone(),
-                        Some(patch) if patch.op == Op::Patch => {
+                        Some(patch) if patch.op == ChangeOp::Patch => {
                             slot.paged.patched(patch, self.items)?
                         }
                         _ => slot.current.clone(),
                     };
-                    self.budget.set(&mut slot.paged, Version::Unknown);
+                    self.budget.set(&mut slot.paged, ItemVersion::Unknown);
                     self.budget.set(&mut slot.current, version);
                 }
             }
             // It has nothing new, so a reader may skip its pages.
-            Note::RolledUp { .. } if self.is_complete => self.snapshot = None,
-            Note::RolledUp { .. }
-            | Note::Continued { .. }
-            | Note::Covers(_)
-            | Note::Ended { .. }
-            | Note::Forgot(_)
-            | Note::Observed(_)
-            | Note::Released(_) => {}
+            JournalNote::RolledUp { .. } if self.is_complete => self.snapshot = None,
+            JournalNote::RolledUp { .. }
+            | JournalNote::Continued { .. }
+            | JournalNote::Covers(_)
+            | JournalNote::Ended { .. }
+            | JournalNote::Forgot(_)
+            | JournalNote::Observed(_)
+            | JournalNote::Released(_) => {}
         }
         Ok(())
     }

@@ -4,25 +4,27 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::endpoint::Alignment;
+use driftless_core::endpoint::SchemaAlignment;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Level, Micros, PipelineRecord, Slice};
-use driftless_core::telemetry::waits::{Waiting, waiting};
+use driftless_core::model::{
+    Checkpoint, FindingSeverity, PipelineRecord, TopicPartition, UnixMicros,
+};
+use driftless_core::telemetry::waits::{WaitGuard, waiting};
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{Fact, Permissions, admit};
-use driftless_engine::plan::Plan;
-use driftless_engine::reason::Reason;
-use driftless_engine::status::{Phase, Status, StatusHandle};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
+use driftless_engine::plan::SessionPlan;
+use driftless_engine::reason::StatusReason;
+use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
 use super::up_to_date::{is_still_up_to_date, is_up_to_date};
-use super::{Replica, StopServers, planned};
-use crate::commands::promote::Receipt;
-use crate::config::{Config, Lanes, Pipeline};
-use crate::daemon::pipelines::Pipelines;
-use crate::pipeline::reasons::Reasons;
-use crate::pipeline::route::Route;
+use super::{PromotionCandidate, StopServers, planned};
+use crate::commands::promote::PromotionReceipt;
+use crate::config::{Config, LaneCount, PipelineConfig};
+use crate::daemon::pipelines::OpenedPipelines;
+use crate::pipeline::reasons::StatusReasons;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::{probe, schema, shared, verify, view};
 
 /// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
@@ -33,17 +35,17 @@ const POLL: Duration = Duration::from_millis(50);
 const LAST: &str = "the last changes to arrive in the replica";
 
 /// What a copy must have before it may be promoted.
-pub(super) enum Goal {
+pub(super) enum CatchUpGoal {
     /// All changes that the source had at this time.
-    Head(Micros),
+    Head(UnixMicros),
     /// Everything up to this position, where the journal ends.
     Journal(Checkpoint),
     /// Everything up to this position of a topic, whichever process applies it.
     Topic(Checkpoint),
 }
 
-impl Goal {
-    fn is_reached(&self, status: &Status) -> bool {
+impl CatchUpGoal {
+    fn is_reached(&self, status: &EngineStatus) -> bool {
         match self {
             Self::Head(at) => {
                 status.consistent && status.complete >= Some(*at) && status.stale_tables.is_empty()
@@ -60,8 +62,8 @@ impl Goal {
 /// Transient, if a replica makes no progress. Config, if it differs from its source, or if that is written.
 pub(super) async fn catch_up(
     config: &Config,
-    replicas: &mut [&mut Replica],
-    confirmed: Permissions,
+    replicas: &mut [&mut PromotionCandidate],
+    confirmed: Overrides,
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
     let mut up_to_date = Vec::new();
@@ -98,10 +100,10 @@ pub(super) async fn catch_up(
 /// One pass of [`catch_up`]. Adds to `up_to_date` the routes that have needed no pipeline.
 async fn bring_last_changes(
     config: &Config,
-    replicas: &mut [&mut Replica],
-    confirmed: Permissions,
+    replicas: &mut [&mut PromotionCandidate],
+    confirmed: Overrides,
     stop_servers: Option<StopServers<'_>>,
-    up_to_date: &mut Vec<Route>,
+    up_to_date: &mut Vec<OpenPipeline>,
 ) -> Result<bool> {
     let is_planned = stop_servers.is_some();
     let (mut running, mut goals, mut lost) = (
@@ -130,7 +132,7 @@ async fn bring_last_changes(
         }
 
         if replica.was_quiet && replica.receipt.source_used {
-            let route = Route::open(config, &replica.slices[0])?;
+            let route = OpenPipeline::open(config, &replica.slices[0])?;
             if is_up_to_date(&route).await {
                 if route.pipeline.is_audit() {
                     warn_of_missing_events(&route, false, &mut replica.receipt).await;
@@ -144,7 +146,7 @@ async fn bring_last_changes(
             }
         }
 
-        let Replica {
+        let PromotionCandidate {
             slices,
             receipt,
             has_topic,
@@ -152,20 +154,23 @@ async fn bring_last_changes(
         } = &mut **replica;
         let mut is_behind = false;
         for pipeline in &*slices {
-            let route = Route::open(config, pipeline)?;
+            let route = OpenPipeline::open(config, pipeline)?;
             let goal = goal(config, &route, *has_topic, is_planned, receipt).await?;
             is_behind |= goal.is_some();
             lost.extend((!receipt.source_used && !*has_topic).then(|| pipeline.name.clone()));
             goals.push((index, route, goal));
         }
         // Another number of lanes would begin a resync.
-        running
-            .pipelines
-            .extend(slices.iter().filter(|_| is_behind).map(|one| Pipeline {
-                lanes: Lanes::Auto,
-                verify_every: None,
-                ..one.clone()
-            }));
+        running.pipelines.extend(
+            slices
+                .iter()
+                .filter(|_| is_behind)
+                .map(|one| PipelineConfig {
+                    lanes: LaneCount::Auto,
+                    verify_every: None,
+                    ..one.clone()
+                }),
+        );
     }
     if is_planned {
         // Each wait for the next head, or for a lane to commit its position, will be downtime.
@@ -173,7 +178,7 @@ async fn bring_last_changes(
         running.timing.periods.idle_commit /= 2;
     }
     let has_run = !running.pipelines.is_empty();
-    let mut work = Pipelines::open(
+    let mut work = OpenedPipelines::open(
         &Arc::new(running),
         &lost.iter().map(String::as_str).collect::<Vec<_>>(),
         &mut StatusHandle::new,
@@ -269,14 +274,14 @@ async fn bring_last_changes(
 /// Returns what one pipeline must still bring, if anything.
 async fn goal(
     config: &Config,
-    route: &Route,
+    route: &OpenPipeline,
     has_topic: bool,
     is_planned: bool,
-    receipt: &mut Receipt,
-) -> Result<Option<Goal>> {
+    receipt: &mut PromotionReceipt,
+) -> Result<Option<CatchUpGoal>> {
     let record = probe::inspect(route).await?;
     let end = match (has_topic, receipt.source_used) {
-        (false, true) => return Ok(Some(Goal::Head(wall_clock()))),
+        (false, true) => return Ok(Some(CatchUpGoal::Head(wall_clock()))),
         (true, true) => Ok(Some(probe::head(route).await?)),
         (true, false) => probe::head(route).await.map(Some),
         (false, false) => shared::captured(config, &route.pipeline),
@@ -295,8 +300,8 @@ async fn goal(
     let needs_resync = record.is_none_or(|record| {
         probe::is_rejoining(route, &record)
             || match probe::next_step(&record, route.extent_in(&record)) {
-                Plan::Follow => false,
-                Plan::Begin { .. } => true,
+                SessionPlan::Follow => false,
+                SessionPlan::Begin { .. } => true,
                 // Only the source's own rows can finish a snapshot.
                 _ => !has_topic,
             }
@@ -309,9 +314,9 @@ async fn goal(
         return Ok(None);
     }
     Ok(Some(if has_topic {
-        Goal::Topic(end)
+        CatchUpGoal::Topic(end)
     } else {
-        Goal::Journal(end)
+        CatchUpGoal::Journal(end)
     }))
 }
 
@@ -319,11 +324,11 @@ async fn goal(
 /// the source was written meanwhile, unless the failover `is_planned`.
 async fn wait_and_verify<'a>(
     config: &Config,
-    route: &'a Route,
-    running: Option<(&'a StatusHandle, &Goal)>,
-    confirmed: Permissions,
+    route: &'a OpenPipeline,
+    running: Option<(&'a StatusHandle, &CatchUpGoal)>,
+    confirmed: Overrides,
     is_planned: bool,
-    receipt: &mut Receipt,
+    receipt: &mut PromotionReceipt,
 ) -> Result<Option<QuietSource<'a>>> {
     if let Some((status, goal)) = running {
         match waiting(LAST, wait_for_goal(route, status, goal)).await {
@@ -334,7 +339,8 @@ async fn wait_and_verify<'a>(
         }
         let stale = Vec::from_iter(status.get().stale_tables.into_keys());
         if !receipt.source_used && !stale.is_empty() {
-            let lacking = Fact::Risky(super::lacking_changes(stale.iter().map(String::as_str)));
+            let lacking =
+                WriteRefusal::Risky(super::lacking_changes(stale.iter().map(String::as_str)));
             admit(
                 &format!("promote {}", receipt.pipeline),
                 [lacking],
@@ -346,7 +352,7 @@ async fn wait_and_verify<'a>(
         return Ok(None);
     }
     let status = running
-        .filter(|(_, goal)| matches!(goal, Goal::Head(_)))
+        .filter(|(_, goal)| matches!(goal, CatchUpGoal::Head(_)))
         .map(|(status, _)| status);
     let is_unconfirmed = || status.is_some_and(|status| status.get().is_unconfirmed());
     let last_write = || status.and_then(|status| status.get().last_write);
@@ -358,7 +364,7 @@ async fn wait_and_verify<'a>(
                 return (compared, before);
             }
         }
-        let waits = Waiting::on(
+        let waits = WaitGuard::on(
             "the end of a quiet stretch in the source's stream, which may have changes behind it; that takes up to \
              three seconds for each quiet minute, or less with a higher `reader_budget`",
         );
@@ -370,7 +376,7 @@ async fn wait_and_verify<'a>(
         (compare(config, &route.pipeline).await, before)
     };
     let compared = async {
-        Box::pin(align_schema(route, Alignment::Replica, confirmed)).await?;
+        Box::pin(align_schema(route, SchemaAlignment::Replica, confirmed)).await?;
         Result::Ok(compared.await)
     };
     let (compared, before) = tokio::select! {
@@ -398,9 +404,9 @@ async fn wait_and_verify<'a>(
 
 /// A source that a running pipeline watches, with its last write before the comparison.
 struct QuietSource<'a> {
-    route: &'a Route,
+    route: &'a OpenPipeline,
     status: &'a StatusHandle,
-    last_write: Option<Micros>,
+    last_write: Option<UnixMicros>,
 }
 
 impl QuietSource<'_> {
@@ -408,18 +414,18 @@ impl QuietSource<'_> {
     async fn confirm(&self) -> Result<()> {
         waiting(
             LAST,
-            wait_for_goal(self.route, self.status, &Goal::Head(wall_clock())),
+            wait_for_goal(self.route, self.status, &CatchUpGoal::Head(wall_clock())),
         )
         .await?;
 
         let written = (self.status.get().last_write != self.last_write)
-            .then(|| Fact::SourceWritten("its stream has brought new rows".to_owned()));
-        let name = Slice::pipeline(&self.route.pipeline.name);
-        admit(&format!("promote {name}"), written, Permissions::default())
+            .then(|| WriteRefusal::SourceWritten("its stream has brought new rows".to_owned()));
+        let name = TopicPartition::pipeline(&self.route.pipeline.name);
+        admit(&format!("promote {name}"), written, Overrides::default())
     }
 }
 
-async fn until_silent(route: &Route, status: Option<&StatusHandle>) {
+async fn until_silent(route: &OpenPipeline, status: Option<&StatusHandle>) {
     while status.is_none_or(|status| status.get().silence < route.timing.limits.progress) {
         tokio::time::sleep(POLL).await;
     }
@@ -427,20 +433,24 @@ async fn until_silent(route: &Route, status: Option<&StatusHandle>) {
 
 /// Aligns a database's schema, and fails if it still differs from the source's.
 pub(super) async fn align_schema(
-    route: &Route,
-    how: Alignment,
-    confirmed: Permissions,
+    route: &OpenPipeline,
+    how: SchemaAlignment,
+    confirmed: Overrides,
 ) -> Result<()> {
     let found = schema::align(route, None, how).await?;
     admit(
         &format!("promote {}", route.id),
-        schema::summary(&found, Level::Error).map(Fact::Risky),
+        schema::summary(&found, FindingSeverity::Error).map(WriteRefusal::Risky),
         confirmed,
     )
 }
 
 /// Audit events are not compared, so this says what else is known.
-async fn warn_of_missing_events(route: &Route, is_unconfirmed: bool, receipt: &mut Receipt) {
+async fn warn_of_missing_events(
+    route: &OpenPipeline,
+    is_unconfirmed: bool,
+    receipt: &mut PromotionReceipt,
+) {
     if is_unconfirmed {
         receipt.warn("the end of the stream is an estimate, so the newest events may be only in the old table");
     }
@@ -454,8 +464,8 @@ async fn warn_of_missing_events(route: &Route, is_unconfirmed: bool, receipt: &m
 }
 
 /// Fails if the replica differs from its source. Returns a warning about what was not compared.
-pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Option<String>> {
-    let name = Slice::pipeline(&pipeline.name);
+pub(super) async fn compare(config: &Config, pipeline: &PipelineConfig) -> Result<Option<String>> {
+    let name = TopicPartition::pipeline(&pipeline.name);
     if pipeline.is_audit() {
         // A comparison of a year of events would take far longer than a failover may.
         return Ok(Some(format!(
@@ -488,23 +498,30 @@ pub(super) async fn compare(config: &Config, pipeline: &Pipeline) -> Result<Opti
 }
 
 /// Waits until `goal` is reached.
-pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &Goal) -> Result<()> {
+pub(super) async fn wait_for_goal(
+    route: &OpenPipeline,
+    shared: &StatusHandle,
+    goal: &CatchUpGoal,
+) -> Result<()> {
     let limits = &route.timing.limits;
     let (mut last, mut since) = (None, Instant::now());
     let mut allowance = None;
     loop {
         let mut status = shared.get();
-        if let Goal::Topic(_) = goal {
+        if let CatchUpGoal::Topic(_) = goal {
             status.frontier = probe::inspect(route)
                 .await?
                 .map(|record| record.frontier())
                 .unwrap_or_default();
         }
-        let is_open = matches!(status.phase, Phase::CatchingUp | Phase::Following);
+        let is_open = matches!(
+            status.phase,
+            PipelinePhase::CatchingUp | PipelinePhase::Following
+        );
         let timeout = match goal {
-            Goal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
+            CatchUpGoal::Journal(_) if is_open && status.drained => JOURNAL_TIMEOUT,
             // Only the source could close the gap.
-            Goal::Journal(_) if status.phase == Phase::Gap => Duration::ZERO,
+            CatchUpGoal::Journal(_) if status.phase == PipelinePhase::Gap => Duration::ZERO,
             _ => limits.progress + status.feed_delay(),
         };
         if goal.is_reached(&status) {
@@ -512,13 +529,15 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
         }
         if status.is_any_table_stopped() {
             return Err(Error::config(
-                view::stale_tables(&status).collect::<Reasons>().to_string(),
+                view::stale_tables(&status)
+                    .collect::<StatusReasons>()
+                    .to_string(),
             ));
         }
         // Another applier may have been given the partition.
-        let may_go_on =
-            matches!(goal, Goal::Topic(_)) && !matches!(status.reason, Some(Reason::Failed(_)));
-        if status.phase == Phase::Stopped && !may_go_on {
+        let may_go_on = matches!(goal, CatchUpGoal::Topic(_))
+            && !matches!(status.reason, Some(StatusReason::Failed(_)));
+        if status.phase == PipelinePhase::Stopped && !may_go_on {
             break;
         }
         let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
@@ -550,13 +569,13 @@ pub(super) async fn wait_for_goal(route: &Route, shared: &StatusHandle, goal: &G
 }
 
 /// Measures how much longer a pipeline may be without progress because its sides are far away. `None` if one is silent.
-async fn allowance_for_distance(route: &Route, goal: &Goal) -> Option<Duration> {
+async fn allowance_for_distance(route: &OpenPipeline, goal: &CatchUpGoal) -> Option<Duration> {
     /// LIMIT: a pipeline's start takes as many round trips as some dozen of these questions.
     const QUESTIONS: u32 = 100;
     let begun = Instant::now();
     let asked = async {
         probe::inspect(route).await?;
-        if matches!(goal, Goal::Journal(_)) {
+        if matches!(goal, CatchUpGoal::Journal(_)) {
             Ok(())
         } else {
             route.source.source.head().await.map(drop)

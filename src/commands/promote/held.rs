@@ -3,26 +3,26 @@
 use std::sync::Arc;
 
 use driftless_core::control::ControlRecord;
-use driftless_core::error::{Error, Fault, Objection, Result};
-use driftless_core::guard::Guard as _;
-use driftless_core::model::{Claim, Damage, Hold, Slice};
-use driftless_engine::admit::{Fact, Permissions};
+use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
+use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::model::{BrakeHold, DetectedDamage, LaneClaim, TopicPartition};
+use driftless_engine::admit::{Overrides, WriteRefusal};
 use driftless_engine::brake::BrakeRules;
 use driftless_engine::phase::hold::{census, removals};
-use driftless_lifecycle::{Advice, Refusal};
-use driftless_teleport::rewind::{Choice, RewindChoices};
+use driftless_lifecycle::{AdvisedCommand, Refusal};
+use driftless_teleport::rewind::{RewindChoices, VersionChoice};
 use jiff::Timestamp;
 
 use super::rewind::EarlierState;
-use super::{FailoverOptions, Replica, Source};
+use super::{FailoverOptions, PromotionCandidate, SourceHealth};
 use crate::backup::judge;
-use crate::commands::resume::{self, Held};
-use crate::commands::review::{EncodedLog, Reviewer};
-use crate::config::{Backup, Config, Pipeline};
+use crate::commands::resume::{self, HeldChanges};
+use crate::commands::review::{EncodedLog, RewindReviewer};
+use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
 use crate::pipeline::lane_writer::LaneWriter;
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::Log;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::pipeline::{probe, work};
 use crate::pitr::resolver::{BackupHistory, before_backlog};
 use crate::registry::damage_policy;
@@ -37,7 +37,7 @@ pub(super) enum RewindObstacle {
     NoHistory,
 }
 
-impl Replica {
+impl PromotionCandidate {
     /// Reads the replica's hold into its receipt. Held changes are left out if they leave no cluster, or if none is to
     /// be had. Otherwise the operator must choose.
     pub(super) async fn review_hold(
@@ -62,7 +62,7 @@ impl Replica {
         let receipt = &mut self.receipt;
         if let Some(loss) = held.loss.as_ref().filter(|_| receipt.source_used) {
             (receipt.source, receipt.source_detail, receipt.source_used) =
-                (Source::Damaged, Some(format!("it {loss}")), false);
+                (SourceHealth::Damaged, Some(format!("it {loss}")), false);
         }
         let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
         receipt.held_left_out =
@@ -97,25 +97,27 @@ impl Replica {
     async fn object_to_held_state(
         &mut self,
         config: &Config,
-        route: &Route,
-        hold: &Hold,
+        route: &OpenPipeline,
+        hold: &BrakeHold,
         is_from_stream: bool,
         obstacle: Option<RewindObstacle>,
     ) {
         const DOUBT: &str =
             "overwrites or deletions may have reached the replica before the brake tripped";
 
-        if hold.damage == Damage::Rewind {
-            let finish = self.cluster.command(Advice::PromoteBeforeDamage(None));
+        if hold.damage == DetectedDamage::Rewind {
+            let finish = self
+                .cluster
+                .command(AdvisedCommand::PromoteBeforeDamage(None));
             let objection =
-                Objection::new(hold.damage.to_string()).with_remedy("Finish it", finish);
+                CommandObjection::new(hold.damage.to_string()).with_remedy("Finish it", finish);
             return self.receipt.refusals.insert(0, objection);
         }
         if !(self.receipt.held_left_out && is_from_stream) {
             return;
         }
 
-        let doubt = |more: &str| Objection::new(format!("{DOUBT}{more}"));
+        let doubt = |more: &str| CommandObjection::new(format!("{DOUBT}{more}"));
         let objection = match self.receipt.recovery_point {
             Some(_) if obstacle == Some(RewindObstacle::ClusterRuns) => doubt(
                 ", and it lacks all later locks. An auth server already runs there, so it is not set back",
@@ -132,7 +134,7 @@ impl Replica {
                     ),
                 // A state that is newer than the replica may have all of the damage.
                 Some(first) if Some(first) <= self.applied => {
-                    let remedy = Advice::PromoteWithDamage(first);
+                    let remedy = AdvisedCommand::PromoteWithDamage(first);
                     doubt(", and no history has that time").with_remedy(
                         "Undo all that came after the backup's first state",
                         self.cluster
@@ -154,7 +156,7 @@ impl Replica {
     }
 
     /// Whether it can neither go back, nor get the changes of `hold`.
-    fn stays_as_held(&self, hold: &Hold) -> bool {
+    fn stays_as_held(&self, hold: &BrakeHold) -> bool {
         !self.options.accept_held && !self.can_rewind() && hold.accepted.is_none()
     }
 
@@ -163,20 +165,20 @@ impl Replica {
     async fn find_held_locks(
         &mut self,
         config: &Config,
-        route: &Route,
+        route: &OpenPipeline,
         since: Timestamp,
     ) -> Result<()> {
         let history = EncodedLog {
-            log: Log::of(config, &route.pipeline)?,
+            log: ReadOnlyJournal::of(config, &route.pipeline)?,
             source: Arc::clone(&route.pipeline.src),
         };
-        let reviewer = Reviewer::default()
+        let reviewer = RewindReviewer::default()
             .with_site(route, route, false)
             .await?
             .with_later(history, since.as_microsecond(), None)
             .await?;
         let (review, warning) = reviewer.decide(RewindChoices {
-            ca_keys: Some(Choice::Earlier),
+            ca_keys: Some(VersionChoice::Earlier),
             ..self.options.choices
         });
 
@@ -192,12 +194,12 @@ impl Replica {
 
     /// Writes them through the pipeline's first lane, whose positions stay.
     async fn write_held_locks(&mut self, config: &Config) -> Result<()> {
-        let route = Route::open(config, &self.slices[0])?;
+        let route = OpenPipeline::open(config, &self.slices[0])?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         let gone = || Error::transient("another process has just removed the pipeline's record");
         let record = probe::inspect(&route).await?.ok_or_else(gone)?;
 
-        let claim = Claim {
+        let claim = LaneClaim {
             pipeline: route.id.clone(),
             lane: 0,
             owner: ownership.owner().clone(),
@@ -238,7 +240,7 @@ impl Replica {
             .await;
             // Every frame up to that time was just restored, so damage lies after it.
             self.hold = found.or_else(|error| {
-                if error.fault() == Fault::Corrupt {
+                if error.fault() == ErrorKind::Corrupt {
                     Ok(None)
                 } else {
                     Err(error)
@@ -254,7 +256,7 @@ impl Replica {
         let is_rewinding = self
             .hold
             .as_ref()
-            .is_some_and(|hold| hold.damage == Damage::Rewind);
+            .is_some_and(|hold| hold.damage == DetectedDamage::Rewind);
         if self.receipt.promoted || self.options.accept_held || is_rewinding || !self.can_rewind() {
             return Ok(());
         }
@@ -285,7 +287,7 @@ impl Replica {
         config: &Config,
         resumed: Option<Timestamp>,
         applied: Timestamp,
-    ) -> Result<Vec<Hold>> {
+    ) -> Result<Vec<BrakeHold>> {
         let pipeline = &self.slices[0];
         let is_following = self.cluster.topology.is_replica(pipeline.destination());
         let Some(threshold) = pipeline.brake.filter(|_| is_following) else {
@@ -300,7 +302,7 @@ impl Replica {
         let mut found = Vec::from_iter(shipped.and_then(|brake| brake.hold.clone()));
         found.retain(|hold| hold.before > consent.given_at());
 
-        if let Ok(log) = Log::of(config, pipeline) {
+        if let Ok(log) = ReadOnlyJournal::of(config, pipeline) {
             let accepted = shipped.and_then(|brake| brake.accepted);
             let passed = accepted.max(resumed).max(self.judged_until);
             let rules = judge::rules_of(&pipeline.to_any(), threshold)?;
@@ -318,13 +320,13 @@ impl Replica {
     }
 
     /// Returns up to when the changes in `log` have passed a brake or an operator, on this machine or on another.
-    fn passed_until(&self, log: &Log) -> Option<Timestamp> {
+    fn passed_until(&self, log: &ReadOnlyJournal) -> Option<Timestamp> {
         let download = log.download.as_ref();
         let accepted = download.and_then(|download| download.last.brake.accepted);
         self.applied.max(accepted)
     }
 
-    fn too_late(&self, at: Timestamp, hold: Hold) -> Error {
+    fn too_late(&self, at: Timestamp, hold: BrakeHold) -> Error {
         self.cluster
             .error(&Refusal::AfterDamage(at, hold.into()))
             .during(format!("promote {}", self.slices[0].name))
@@ -357,34 +359,35 @@ impl Replica {
 
         let passed = self.passed_until(&earlier.log);
         // The life cycle compares the time with that of a known disaster.
-        let is_dated = |hold: &Hold| hold.accepted.is_none() && hold.before.is_some();
+        let is_dated = |hold: &BrakeHold| hold.accepted.is_none() && hold.before.is_some();
         if Some(earlier.at) <= passed || self.hold.as_ref().is_some_and(is_dated) {
             return Ok(());
         }
 
         let route =
-            Route::reading(config, pipeline, Arc::clone(&earlier.scratch.pipeline.dst)).await?;
+            OpenPipeline::reading(config, pipeline, Arc::clone(&earlier.scratch.pipeline.dst))
+                .await?;
         let rewind = work::observer(&route, config);
         let damages = removals(&rewind, &census(&rewind, threshold).await?).await?;
-        Hold::naming(damages, earlier.at).map_or(Ok(()), too_late)
+        BrakeHold::naming(damages, earlier.at).map_or(Ok(()), too_late)
     }
 
     /// Returns what the hold has against a promotion.
-    pub(super) fn hold_objection(&self, confirmed: Permissions) -> Option<Fact> {
-        let Held { hold, loss, .. } = self.receipt.held.as_ref()?;
+    pub(super) fn hold_objection(&self, confirmed: Overrides) -> Option<WriteRefusal> {
+        let HeldChanges { hold, loss, .. } = self.receipt.held.as_ref()?;
         if let Some(loss) = loss
             .as_ref()
             .filter(|_| confirmed.accept_held && self.receipt.recovery_point.is_none())
         {
             let why = format!("`--accept-held` would leave no cluster, because the source {loss}");
-            return Some(Fact::Unfit(why.into()));
+            return Some(WriteRefusal::Unfit(why.into()));
         }
         let why = format!("the brake holds changes, because {}", hold.damage);
-        let objection = Objection::new(why)
+        let objection = CommandObjection::new(why)
             .with_remedy("For the state before that, add", "--source-lost")
             .with_remedy("For all changes, add", "--accept-held");
         let is_proposed = self.recovery_point().is_some() && self.receipt.recovery_point.is_none();
-        (self.receipt.awaits_choice() || is_proposed).then_some(Fact::Held(objection))
+        (self.receipt.awaits_choice() || is_proposed).then_some(WriteRefusal::Held(objection))
     }
 
     /// Does what the operator has chosen: sets the replica back, or accepts its held changes.
@@ -399,7 +402,7 @@ impl Replica {
         for pipeline in self.slices.iter().filter(|_| self.receipt.awaits_choice()) {
             resume::accept_all(
                 config,
-                &Route::open(config, pipeline)?,
+                &OpenPipeline::open(config, pipeline)?,
                 self.receipt.source_used,
             )
             .await?;
@@ -409,7 +412,7 @@ impl Replica {
 
     /// Whether the brake has tripped since the receipt was made.
     pub(super) async fn has_new_hold(&self, config: &Config) -> Result<bool> {
-        let is_pending = |(_, hold): (_, Hold)| hold.accepted.is_none();
+        let is_pending = |(_, hold): (_, BrakeHold)| hold.accepted.is_none();
         Ok(self.catches_up()
             && !self.is_follower()
             && first_hold(config, &self.slices)
@@ -422,11 +425,11 @@ impl Replica {
 /// it cannot be read.
 async fn nearest_backed_up(
     config: &Config,
-    route: &Route,
+    route: &OpenPipeline,
     options: &FailoverOptions,
     at: Timestamp,
 ) -> Option<Timestamp> {
-    let backup = Backup {
+    let backup = BackupConfig {
         keys: options.identity.clone()?,
         ..route.pipeline.backup.clone()?
     };
@@ -435,12 +438,15 @@ async fn nearest_backed_up(
 }
 
 /// Returns the replica's hold, with the moment before its damage if a journal shows it.
-pub(super) async fn dated_hold(config: &Config, slices: &[Pipeline]) -> Result<Option<Hold>> {
+pub(super) async fn dated_hold(
+    config: &Config,
+    slices: &[PipelineConfig],
+) -> Result<Option<BrakeHold>> {
     let Some((route, mut hold)) = first_hold(config, slices).await? else {
         return Ok(None);
     };
 
-    match (hold.before, Log::of(config, &route.pipeline)) {
+    match (hold.before, ReadOnlyJournal::of(config, &route.pipeline)) {
         (None, _) => {
             hold = Box::pin(resume::review(config, &route, hold, false))
                 .await?
@@ -460,8 +466,8 @@ pub(super) async fn dated_hold(config: &Config, slices: &[Pipeline]) -> Result<O
 /// Returns the hold that matters most among the partitions of a topic, or that of the only pipeline.
 pub(super) async fn first_hold(
     config: &Config,
-    slices: &[Pipeline],
-) -> Result<Option<(Route, Hold)>> {
+    slices: &[PipelineConfig],
+) -> Result<Option<(OpenPipeline, BrakeHold)>> {
     let Some(control) = config.open_sink(&slices[0])?.control else {
         return Ok(None);
     };
@@ -472,17 +478,17 @@ pub(super) async fn first_hold(
     let first = all.min_by_key(|(_, hold)| {
         (
             hold.accepted.is_some(),
-            matches!(hold.damage, Damage::Deletions { .. }),
+            matches!(hold.damage, DetectedDamage::Deletions { .. }),
             hold.before,
         )
     });
     first
-        .map(|(pipeline, hold)| Ok((Route::open(config, pipeline)?, hold)))
+        .map(|(pipeline, hold)| Ok((OpenPipeline::open(config, pipeline)?, hold)))
         .transpose()
 }
 
 /// Returns the refusal to write into the replica of `route`, if an auth server is known to run there.
-async fn running_cluster(route: &Route) -> Result<Option<Error>> {
+async fn running_cluster(route: &OpenPipeline) -> Result<Option<Error>> {
     let Some(guard) = route.heartbeats() else {
         return Ok(None);
     };
@@ -490,19 +496,22 @@ async fn running_cluster(route: &Route) -> Result<Option<Error>> {
 
     // A write meets any other error again.
     let refusal = guard.before_claim(record.as_ref()).await.err();
-    Ok(refusal.filter(|error| error.fault() == Fault::Live))
+    Ok(refusal.filter(|error| error.fault() == ErrorKind::Live))
 }
 
 /// Restores the state for `--at`. Returns the obstacle if the replica must do as it is, although the brake has
 /// stopped it at that moment.
 pub(super) async fn earlier_state(
     config: &Config,
-    slices: &[Pipeline],
+    slices: &[PipelineConfig],
     at: Timestamp,
     options: &FailoverOptions,
 ) -> Result<Result<EarlierState, RewindObstacle>> {
-    let route = Route::open(config, &slices[0])?;
-    let attempt = format!("set {} back to {at}", Slice::pipeline(&slices[0].name));
+    let route = OpenPipeline::open(config, &slices[0])?;
+    let attempt = format!(
+        "set {} back to {at}",
+        TopicPartition::pipeline(&slices[0].name)
+    );
     let (running, restored) = tokio::join!(
         Box::pin(running_cluster(&route)),
         Box::pin(EarlierState::restore(config, &route, at, options))
@@ -510,7 +519,7 @@ pub(super) async fn earlier_state(
 
     if let Some(refusal) = running? {
         return match first_hold(config, slices).await? {
-            Some((_, hold)) if hold.damage == Damage::Rewind => Err(refusal
+            Some((_, hold)) if hold.damage == DetectedDamage::Rewind => Err(refusal
                 .during(attempt)
                 .with("the replica is set back in part, so that server must stop")),
             Some(_) if options.at.is_none() => Ok(Err(RewindObstacle::ClusterRuns)),
@@ -525,7 +534,7 @@ pub(super) async fn earlier_state(
     let Some((route, hold)) = first_hold(config, slices).await? else {
         return Err(error);
     };
-    if hold.damage == Damage::Rewind {
+    if hold.damage == DetectedDamage::Rewind {
         return Err(error
             .about("the replica is set back in part")
             .with_remedy("Or copy the source again", "driftless resume"));
@@ -540,7 +549,7 @@ pub(super) async fn earlier_state(
     if hold.before != Some(at) || is_unproven {
         return Err(error.with_remedy(
             "For the state before the damage",
-            Advice::PromoteBeforeDamage(None).to_string(),
+            AdvisedCommand::PromoteBeforeDamage(None).to_string(),
         ));
     }
     tracing::warn!(%error, "using the replica as the brake has kept it");

@@ -12,47 +12,49 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use driftless_core::endpoint::{Alignment, Side};
-use driftless_core::error::{Error, Fault, Objection, Result};
+use driftless_core::endpoint::{PipelineSide, SchemaAlignment};
+use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
 use driftless_core::model::{
-    Census, Claim, Damage, Dataset, Finding, Hold, Item, Level, Micros, Owner, PipelineRecord,
-    Slice, commit_time,
+    BackendItem, BrakeHold, CheckFinding, DatasetKind, DetectedDamage, FindingSeverity, ItemCensus,
+    LaneClaim, OwnerId, PipelineRecord, TopicPartition, UnixMicros, commit_time,
 };
 use driftless_core::pages::any_row;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
 use driftless_engine::plan;
-use driftless_engine::reason::Reason;
-use driftless_lifecycle::{Action, Advice, Command, Overrides, Role};
-use driftless_teleport::cluster::{self, Contents};
+use driftless_engine::reason::StatusReason;
+use driftless_lifecycle::{
+    AdvisedCommand, LifecycleCommand, SiteRole, TransitionAction, TransitionOverrides,
+};
+use driftless_teleport::cluster::{self, ClusterSummary};
 use driftless_teleport::rewind::RewindChoices;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
 use self::moves::MoveGuard;
 use self::rewind::EarlierState;
-use self::source::Examination;
+use self::source::SourceProbeDepth;
 use crate::commands::promote::catch_up::catch_up;
 use crate::commands::promote::seal::{drop_slot, seal};
 use crate::commands::{standby, status};
-use crate::config::{Config, Keyring, Pipeline, Snapshot};
+use crate::config::{BackupKeyring, Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::owner;
-use crate::pipeline::probe::{self, Seen};
-use crate::pipeline::reasons::Reasons;
-use crate::pipeline::route::Route;
+use crate::pipeline::probe::{self, ObservedRecord};
+use crate::pipeline::reasons::StatusReasons;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::shared;
-use crate::pipeline::source_health::Source;
-use crate::pipeline::view::{LEFT_OUT, State, View, was_consistent};
+use crate::pipeline::source_health::SourceHealth;
+use crate::pipeline::view::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
 use crate::pitr::resolver::{earliest_commit, last_proven_time};
 use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 
 pub use self::planned::StopServers;
-pub use self::promoted::{Confirmed, Promoted};
-pub use self::receipt::{Objects, Receipt};
-pub use self::steps::Step;
+pub use self::promoted::{PromotedDestinations, RunningClusterEvidence};
+pub use self::receipt::{PromotedObjects, PromotionReceipt};
+pub use self::steps::OperatorStep;
 
 pub(crate) mod catch_up;
 mod held;
@@ -81,14 +83,14 @@ const HALF_FAILED_BACK: &str = "a failback is not finished, so some items are ol
 #[derive(Clone, Debug, Default)]
 pub struct FailoverOptions {
     /// The side of the configuration as it is written, whichever way the pipelines run now.
-    pub to: Option<Side>,
+    pub to: Option<PipelineSide>,
     /// Use no source, whatever it answers.
     pub source_lost: bool,
     /// Set a cluster's state back to this time, from the journal. Implies `source_lost`.
     pub at: Option<Timestamp>,
     /// Take the state of `at` from the backup, which these keys decrypt, and not from the journal.
-    pub identity: Option<Keyring>,
-    /// The auth servers still run, and [`crate::Failover::promote_planned`] will have them stopped.
+    pub identity: Option<BackupKeyring>,
+    /// The auth servers still run, and [`crate::PreparedFailover::promote_planned`] will have them stopped.
     pub planned: bool,
     /// Apply the changes that the brake holds, up to `at`. Without it, `source_lost` chooses the
     /// moment before the damage.
@@ -104,10 +106,10 @@ impl FailoverOptions {
 }
 
 /// One destination, and what its promotion would do.
-pub(crate) struct Replica {
+pub(crate) struct PromotionCandidate {
     /// The pipeline that feeds it, or one for each partition of a topic. Never empty.
-    pub slices: Vec<Pipeline>,
-    pub receipt: Receipt,
+    pub slices: Vec<PipelineConfig>,
+    pub receipt: PromotionReceipt,
     /// Whether it has followed the source up to now, so that both can be compared as they are.
     is_current: bool,
     /// Whether the running process found the source quiet, just before it made way.
@@ -117,47 +119,47 @@ pub(crate) struct Replica {
     /// The state to which it is still to be set back.
     earlier: Option<EarlierState>,
     /// The locks and the like among held changes that are left out, if it is not set back.
-    held_locks: BTreeMap<Vec<u8>, Item>,
+    held_locks: BTreeMap<Vec<u8>, BackendItem>,
     /// In a planned failover, the epoch under which this process has run its only pipeline.
     own_epoch: Option<u64>,
     /// The sites that decide for it.
     pub cluster: ClusterView,
     options: FailoverOptions,
     /// Its hold, or the one that the brake would record.
-    hold: Option<Hold>,
+    hold: Option<BrakeHold>,
     /// What it had when it last caught up with accepted changes.
-    consent: Option<Census>,
+    consent: Option<ItemCensus>,
     /// Up to when it has the changes, if that is known.
     applied: Option<Timestamp>,
     /// Up to when its history was searched for disasters that it has got without a hold.
     judged_until: Option<Timestamp>,
     /// What the life cycle has decided. Audit events follow the decision on their cluster's state.
-    actions: Vec<Action>,
+    actions: Vec<TransitionAction>,
     /// Whether it holds audit events, and is used as it is: they never hold a cluster back.
     is_left_behind: bool,
 }
 
 /// What the destination and the running process say about one pipeline.
-struct Observed {
-    route: Route,
-    view: View,
-    seen: Seen,
+struct ObservedPipeline {
+    route: OpenPipeline,
+    view: PipelineStatus,
+    seen: ObservedRecord,
 }
 
-impl Replica {
+impl PromotionCandidate {
     /// Finds out what a promotion would do. Changes nothing.
     ///
     /// # Errors
     /// When the destination does not answer, or would refuse the record. If the life cycle refuses.
     pub(crate) async fn preview(
         config: &Config,
-        slices: &[Pipeline],
+        slices: &[PipelineConfig],
         cluster: ClusterView,
         options: &FailoverOptions,
     ) -> Result<Self> {
         let mut replica = Self {
             slices: slices.to_vec(),
-            receipt: Receipt::new(&slices[0]),
+            receipt: PromotionReceipt::new(&slices[0]),
             is_current: false,
             was_quiet: false,
             has_topic: false,
@@ -192,7 +194,7 @@ impl Replica {
         let mut obstacles = std::mem::take(&mut replica.receipt.refusals);
         obstacles.append(&mut replica.receipt.replica_errors);
         if let Err(error) = inspected {
-            replica.receipt.source = Source::Silent;
+            replica.receipt.source = SourceHealth::Silent;
             replica.receipt.source_detail = Some("it was not examined".to_owned());
             obstacles.push(error.to_string().into());
         }
@@ -222,7 +224,7 @@ impl Replica {
     fn catches_up(&self) -> bool {
         let is_decided = self
             .actions
-            .contains(&Action::CatchUp(self.slices[0].destination()));
+            .contains(&TransitionAction::CatchUp(self.slices[0].destination()));
         (is_decided || self.receipt.awaits_choice())
             && self.receipt.catches_up()
             && !self.is_left_behind
@@ -234,15 +236,19 @@ impl Replica {
         let to = pipeline.destination();
         let topology = &self.cluster.topology;
         if self.is_follower() {
-            self.actions = Vec::from_iter(topology.is_replica(to).then_some(Action::CatchUp(to)));
+            self.actions = Vec::from_iter(
+                topology
+                    .is_replica(to)
+                    .then_some(TransitionAction::CatchUp(to)),
+            );
             return Ok(());
         }
 
         let facts = CommandFacts {
-            overrides: Overrides {
+            overrides: TransitionOverrides {
                 source_lost: self.options.is_source_lost(),
                 accept_held: self.options.accept_held,
-                ..Overrides::default()
+                ..TransitionOverrides::default()
             },
             hold: self.hold.clone(),
             can_rewind: self.can_rewind(),
@@ -253,24 +259,23 @@ impl Replica {
         let at = self.options.at.filter(|_| !pipeline.is_audit());
         let decided = self
             .cluster
-            .decide_with(Command::Promote { to, at }, facts)
+            .decide_with(LifecycleCommand::Promote { to, at }, facts)
             .await;
         self.actions =
             decided.map_err(|error| error.during(format!("promote {}", self.receipt.pipeline)))?;
 
         if !self.receipt.promoted {
             let lacks_history = self.receipt.recovery_point.is_some() && self.earlier.is_none();
-            let possible = self
-                .actions
-                .iter()
-                .filter(|action| !(lacks_history && matches!(action, Action::Rewind(..))));
-            self.receipt.actions = possible.map(Action::to_string).collect();
+            let possible = self.actions.iter().filter(|action| {
+                !(lacks_history && matches!(action, TransitionAction::Rewind(..)))
+            });
+            self.receipt.actions = possible.map(TransitionAction::to_string).collect();
         }
         Ok(())
     }
 
     /// Returns the role of this side on the current timeline.
-    fn role(&self) -> Option<Role> {
+    fn role(&self) -> Option<SiteRole> {
         self.cluster.topology.role(self.slices[0].destination())
     }
 
@@ -281,14 +286,14 @@ impl Replica {
     /// Returns the time to which the life cycle would rewind the replica.
     fn recovery_point(&self) -> Option<Timestamp> {
         self.actions.iter().find_map(|action| match action {
-            Action::Rewind(_, at) => Some(*at),
+            TransitionAction::Rewind(_, at) => Some(*at),
             _ => None,
         })
     }
 
     /// Whether an earlier command has promoted this replica. A PostgreSQL database has one record for
     /// all pipelines, and one that still has its checkpoint and no receipt was not checked.
-    async fn was_promoted(&self, route: &Route) -> Result<bool> {
+    async fn was_promoted(&self, route: &OpenPipeline) -> Result<bool> {
         let to = route.pipeline.destination();
         let is_checked = self.is_follower()
             || route.is_cluster()
@@ -300,11 +305,11 @@ impl Replica {
     async fn inspect(&mut self, config: &Config) -> Result<()> {
         let begun = Instant::now();
         let slices = &self.slices.clone()[..];
-        let route = Route::open(config, &slices[0])?;
+        let route = OpenPipeline::open(config, &slices[0])?;
         let to = slices[0].destination();
 
         if self.was_promoted(&route).await? {
-            self.receipt = Receipt::of_primary(&slices[0], &self.cluster);
+            self.receipt = PromotionReceipt::of_primary(&slices[0], &self.cluster);
             self.decide().await?;
             if self.receipt.contents.cluster.is_empty() {
                 self.receipt.contents = contents(&route).await?;
@@ -325,7 +330,7 @@ impl Replica {
         self.options.source_lost |= self
             .hold
             .as_ref()
-            .is_some_and(|hold| hold.damage == Damage::Rewind);
+            .is_some_and(|hold| hold.damage == DetectedDamage::Rewind);
         self.decide().await?;
 
         // Until the operator gives up the source, the moment before the damage is only proposed.
@@ -346,9 +351,9 @@ impl Replica {
             ))
         };
         let depth = if self.options.planned {
-            Examination::Servers
+            SourceProbeDepth::Servers
         } else {
-            Examination::Writes
+            SourceProbeDepth::Writes
         };
         let probed = source::probe(config, slices, source_lost, depth);
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
@@ -356,11 +361,12 @@ impl Replica {
         let probed = probed?;
 
         receipt.recovery_point = at;
-        receipt.source_used = probed.state == Source::Healthy && !source_lost;
+        receipt.source_used = probed.state == SourceHealth::Healthy && !source_lost;
         receipt.source = probed.state;
         receipt.source_detail = probed.detail;
         receipt.servers = probed.servers;
-        let is_lost = !receipt.source_used && (source_lost || receipt.source != Source::Written);
+        let is_lost =
+            !receipt.source_used && (source_lost || receipt.source != SourceHealth::Written);
         for one in &observed {
             one.judge(config, is_lost, self.role(), &mut receipt)
                 .await?;
@@ -379,18 +385,18 @@ impl Replica {
             .rewound_from(to)
             .filter(|_| at.is_none() && !self.is_follower())
         {
-            let objection = Objection::new(format!(
+            let objection = CommandObjection::new(format!(
                 "the cluster left this side for its state of {good}, so it may have the damage from after that"
             ))
-            .with_remedy("Give it the newest good state", self.cluster.command(Advice::Restore(to, None)));
+            .with_remedy("Give it the newest good state", self.cluster.command(AdvisedCommand::Restore(to, None)));
             receipt.replica_errors.push(objection);
         }
         for follower in config.unselected.iter().filter(|one| {
-            one.leader.is_some() && one.cluster_name() == Slice::pipeline(&slices[0].name)
+            one.leader.is_some() && one.cluster_name() == TopicPartition::pipeline(&slices[0].name)
         }) {
             receipt.warn(format!(
                 "the last audit events of {} may be missing; `driftless failback` copies them",
-                Slice::pipeline(&follower.name)
+                TopicPartition::pipeline(&follower.name)
             ));
         }
 
@@ -414,7 +420,7 @@ impl Replica {
             ),
             _ if self.receipt.source_used => (Some(wall_clock()), false),
             // The name may lead to a copy, and `run` may have read the old server since its last fresh login.
-            _ if self.receipt.source == Source::RolledBack || probed.has_refused => {
+            _ if self.receipt.source == SourceHealth::RolledBack || probed.has_refused => {
                 let unnoticed = config.timing.periods.fresh_login.as_micros() as u64;
                 (
                     applied.0.map(|at| at.saturating_sub_unsigned(unnoticed)),
@@ -423,7 +429,7 @@ impl Replica {
             }
             _ => applied,
         };
-        let mut until = at.map_or(Micros::MAX, Timestamp::as_microsecond);
+        let mut until = at.map_or(UnixMicros::MAX, Timestamp::as_microsecond);
         let is_before_damage =
             at.is_some() && self.hold.as_ref().is_some_and(|hold| hold.before == at);
         // Without commit times, a hold says when the damage was read, and the source had it by then.
@@ -441,19 +447,24 @@ impl Replica {
     }
 
     /// Fails if the replica cannot be promoted, or if the operator must confirm something first.
-    pub(crate) fn admit(&self, confirmed: Permissions) -> Result<()> {
+    pub(crate) fn admit(&self, confirmed: Overrides) -> Result<()> {
         let receipt = &self.receipt;
         if receipt.promoted {
             return Ok(());
         }
-        let mut facts: Vec<_> = receipt.refusals.iter().cloned().map(Fact::Unfit).collect();
+        let mut facts: Vec<_> = receipt
+            .refusals
+            .iter()
+            .cloned()
+            .map(WriteRefusal::Unfit)
+            .collect();
         facts.extend(
             receipt
                 .standby_errors
                 .iter()
                 .chain(&receipt.replica_errors)
                 .cloned()
-                .map(Fact::Risky),
+                .map(WriteRefusal::Risky),
         );
         facts.extend(self.hold_objection(confirmed));
         facts.extend(
@@ -461,7 +472,7 @@ impl Replica {
                 .filter(|_| !self.is_follower()),
         );
         if !receipt.servers.is_empty() {
-            facts.push(Fact::ServersRunning(format!(
+            facts.push(WriteRefusal::ServersRunning(format!(
                 "an auth server may still write to the source: {}; stop it there with \
                  `systemctl disable --now teleport`",
                 receipt.servers.join(", ")
@@ -472,7 +483,7 @@ impl Replica {
         admit(
             &format!("promote {}", receipt.pipeline),
             facts,
-            Permissions {
+            Overrides {
                 source_lost,
                 ..confirmed
             },
@@ -489,7 +500,7 @@ impl Replica {
         self.cluster.try_to_remember();
 
         for pipeline in &self.slices {
-            let route = Route::open(config, pipeline)?;
+            let route = OpenPipeline::open(config, pipeline)?;
             let finished = async {
                 if probe::inspect(&route).await?.is_none() {
                     return Ok(None);
@@ -519,7 +530,7 @@ impl Replica {
             trusted.push(Box::pin(source::refuse_changed(config, pipeline)));
         }
 
-        let route = Route::open(config, &self.slices[0])?;
+        let route = OpenPipeline::open(config, &self.slices[0])?;
         let quiet =
             async { Ok(self.is_current && !is_planned && sample::is_stream_quiet(&route).await) };
         (_, self.was_quiet) = tokio::try_join!(try_join_all(trusted), quiet)?;
@@ -527,7 +538,7 @@ impl Replica {
     }
 
     /// Compares both sides as the promotion would, if that needs no write.
-    pub(crate) async fn rehearse(&self, config: &Config, confirmed: Permissions) -> Result<()> {
+    pub(crate) async fn rehearse(&self, config: &Config, confirmed: Overrides) -> Result<()> {
         Box::pin(self.foresee_outdated(config, confirmed)).await?;
 
         for pipeline in self
@@ -536,8 +547,8 @@ impl Replica {
             .filter(|_| self.is_current && self.receipt.source_used && !self.is_follower())
         {
             Box::pin(catch_up::align_schema(
-                &Route::open(config, pipeline)?,
-                Alignment::DryRun,
+                &OpenPipeline::open(config, pipeline)?,
+                SchemaAlignment::DryRun,
                 confirmed,
             ))
             .await?;
@@ -549,13 +560,19 @@ impl Replica {
 
 /// Returns what speaks against a replica, whatever becomes of its source.
 #[cfg(feature = "sqlite")]
-pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Receipt> {
+pub(crate) async fn examine(
+    config: &Config,
+    slices: &[PipelineConfig],
+) -> Result<PromotionReceipt> {
     let (mut receipt, observed) = Box::pin(observe(config, slices, None)).await?;
-    if observed.iter().any(|one| one.view.state == State::Promoted) {
+    if observed
+        .iter()
+        .any(|one| one.view.state == PipelineState::Promoted)
+    {
         receipt.refusals.push(
-            Objection::new("that side is the primary, and has no replica").with_remedy(
+            CommandObjection::new("that side is the primary, and has no replica").with_remedy(
                 "Make the other side its replica",
-                Advice::Failback.to_string(),
+                AdvisedCommand::Failback.to_string(),
             ),
         );
         return Ok(receipt);
@@ -570,7 +587,7 @@ pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Rece
         let why = format!("the brake holds all changes, because {}", hold.damage);
         receipt
             .refusals
-            .push(Objection::new(why).with_remedy("See the choices", "driftless status"));
+            .push(CommandObjection::new(why).with_remedy("See the choices", "driftless status"));
     }
     Ok(receipt)
 }
@@ -578,28 +595,28 @@ pub(crate) async fn examine(config: &Config, slices: &[Pipeline]) -> Result<Rece
 /// Reads the replica, or the `earlier` state that it will have, and the state of its pipelines.
 async fn observe(
     config: &Config,
-    slices: &[Pipeline],
+    slices: &[PipelineConfig],
     earlier: Option<&EarlierState>,
-) -> Result<(Receipt, Vec<Observed>)> {
+) -> Result<(PromotionReceipt, Vec<ObservedPipeline>)> {
     let one = |pipeline| async move {
-        let route = Route::open(config, pipeline)?;
+        let route = OpenPipeline::open(config, pipeline)?;
         let (view, seen) = tokio::try_join!(
             Box::pin(status::of_pipeline(config, pipeline)),
-            Seen::read(&route)
+            ObservedRecord::read(&route)
         )?;
-        Ok(Observed { route, view, seen })
+        Ok(ObservedPipeline { route, view, seen })
     };
-    let route = Route::open(config, &slices[0])?;
+    let route = OpenPipeline::open(config, &slices[0])?;
     let state = earlier.map_or(&route, |earlier| &earlier.scratch);
     let (observed, contents, review) = tokio::try_join!(
         try_join_all(slices.iter().map(one)),
         contents(state),
         Box::pin(standby::review(config, &route, Some(state)))
     )?;
-    let mut receipt = Receipt {
+    let mut receipt = PromotionReceipt {
         contents,
         storage: review.storage,
-        ..Receipt::new(&slices[0])
+        ..PromotionReceipt::new(&slices[0])
     };
     if let Some(earlier) = earlier {
         receipt.rewind = Some(earlier.consequences.clone());
@@ -608,8 +625,9 @@ async fn observe(
         receipt.refusals.extend(earlier.questions.clone());
     }
     if route.is_cluster() {
-        let remedy =
-            |why| Objection::new(why).with_remedy("If it was whole earlier, add", "--at TIME");
+        let remedy = |why| {
+            CommandObjection::new(why).with_remedy("If it was whole earlier, add", "--at TIME")
+        };
         receipt
             .refusals
             .extend(receipt.contents.refusals().into_iter().map(remedy));
@@ -621,10 +639,10 @@ async fn observe(
                 .inspector
                 .client_obstacle(&record.frontier())
                 .await?
-                .map(Objection::new),
+                .map(CommandObjection::new),
         );
     }
-    for Finding {
+    for CheckFinding {
         level,
         what,
         advice,
@@ -632,10 +650,10 @@ async fn observe(
     } in review
         .findings
         .into_iter()
-        .filter(|finding| finding.level >= Level::Warning)
+        .filter(|finding| finding.level >= FindingSeverity::Warning)
     {
         let sentence = format!("{what}; {advice}");
-        if level == Level::Error {
+        if level == FindingSeverity::Error {
             receipt.standby_errors.push(sentence.into());
         } else {
             receipt.warnings.push(sentence);
@@ -644,22 +662,22 @@ async fn observe(
     Ok((receipt, observed))
 }
 
-impl Observed {
-    fn why_incomplete(&self) -> Objection {
-        let why: Reasons = self
+impl ObservedPipeline {
+    fn why_incomplete(&self) -> CommandObjection {
+        let why: StatusReasons = self
             .view
             .reasons
             .iter()
-            .filter(|one| **one != Reason::Incomplete)
+            .filter(|one| **one != StatusReason::Incomplete)
             .cloned()
             .collect();
         let colon = if why.is_empty() { "" } else { ": " };
-        Objection::new(format!("the replica is not complete{colon}{why}"))
+        CommandObjection::new(format!("the replica is not complete{colon}{why}"))
     }
 
     /// Returns the objection to a replica whose source can no longer finish its resync, with the way to a whole state.
-    async fn why_mixed(&self, config: &Config, record: &PipelineRecord) -> Objection {
-        let Route {
+    async fn why_mixed(&self, config: &Config, record: &PipelineRecord) -> CommandObjection {
+        let OpenPipeline {
             pipeline, local, ..
         } = &self.route;
         let whole = match local.complete().filter(|_| pipeline.is_journaled()) {
@@ -668,14 +686,14 @@ impl Observed {
         };
 
         let mixed = |more: &str| {
-            Objection::new(format!(
+            CommandObjection::new(format!(
                 "a resync is not finished, so some items are newer than others{more}"
             ))
         };
         match whole {
             Ok(Some(at)) if rewind::is_possible(pipeline) => mixed("").with_remedy(
                 "Bring back its last whole state",
-                Advice::PromoteBeforeDamage(Some(at)).to_string(),
+                AdvisedCommand::PromoteBeforeDamage(Some(at)).to_string(),
             ),
             Ok(Some(at)) => mixed("").with_remedy(
                 "Write its last whole state into an empty destination",
@@ -683,7 +701,7 @@ impl Observed {
             ),
             Ok(None) | Err(_) if pipeline.backup.is_some() => mixed("").with_remedy(
                 "Give it the backup's newest good state",
-                Advice::Restore(pipeline.destination(), None).to_string(),
+                AdvisedCommand::Restore(pipeline.destination(), None).to_string(),
             ),
             Err(error) => mixed(&format!("; only the journal has an earlier state: {error}")),
             Ok(None) => mixed(&format!(
@@ -695,7 +713,7 @@ impl Observed {
 
     /// Adds to `receipt` the left-out changes that no comparison will count, and the stale tables that the promotion
     /// cannot resync.
-    fn judge_omissions(&self, is_lost: bool, receipt: &mut Receipt) {
+    fn judge_omissions(&self, is_lost: bool, receipt: &mut PromotionReceipt) {
         if self.view.left_out > 0 && (is_lost || self.route.pipeline.is_audit()) {
             receipt.warn(format!("{} {LEFT_OUT}", self.view.left_out));
         }
@@ -709,11 +727,11 @@ impl Observed {
             .view
             .reasons
             .iter()
-            .filter(|why| matches!(why, Reason::StoppedTables(..)));
-        let stopped: Reasons = stopped.cloned().collect();
+            .filter(|why| matches!(why, StatusReason::StoppedTables(..)));
+        let stopped: StatusReasons = stopped.cloned().collect();
         // The source may have gone before the running process could record what it has found.
         let found = self.view.reasons.iter().flat_map(|why| match why {
-            Reason::StaleTables(names) | Reason::StoppedTables(names, _) => &names[..],
+            StatusReason::StaleTables(names) | StatusReason::StoppedTables(names, _) => &names[..],
             _ => &[],
         });
         let stale: BTreeSet<_> = frontier
@@ -735,12 +753,12 @@ impl Observed {
         &self,
         config: &Config,
         is_lost: bool,
-        role: Option<Role>,
-        receipt: &mut Receipt,
+        role: Option<SiteRole>,
+        receipt: &mut PromotionReceipt,
     ) -> Result<()> {
         self.judge_omissions(is_lost, receipt);
         let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
-        if view.state == State::Unresponsive {
+        if view.state == PipelineState::Unresponsive {
             receipt.warn(format!(
                 "the process that runs the pipeline does not answer; if it is frozen, end it first: `fuser -k {}`",
                 route.local.file("owner").display()
@@ -750,14 +768,14 @@ impl Observed {
             // A rewind makes the replica complete. But only the record shows that the destination is this pipeline's.
             Some(_) if receipt.rewind.is_some() => {}
             None if receipt.rewind.is_some() => refusals.push(
-                Objection::new("the destination is not this pipeline's replica")
+                CommandObjection::new("the destination is not this pipeline's replica")
                     .with_remedy("Fill an empty one", "driftless restore --at TIME"),
             ),
             // This side has been the primary since. Its record may have come back with a dump, and says nothing about
             // its items.
             Some(record)
                 if is_lost
-                    && role == Some(Role::Demoted)
+                    && role == Some(SiteRole::Demoted)
                     && !probe::is_rejoining(route, record) =>
             {
                 receipt.warn(STALE)
@@ -776,7 +794,7 @@ impl Observed {
                     0 => receipt.warn(STALE),
                     _ => receipt
                         .replica_errors
-                        .push(Objection::new(HALF_FAILED_BACK)),
+                        .push(CommandObjection::new(HALF_FAILED_BACK)),
                 }
             }
             Some(record) if is_lost && probe::resyncs_after_restart(record) => receipt
@@ -790,12 +808,12 @@ impl Observed {
                 refusals.extend(other_writer(route).await?);
             }
             None if route.pipeline.is_reversed() => refusals.push(
-                Objection::new("nothing was copied back yet")
-                    .with_remedy("First", Advice::Failback.to_string()),
+                CommandObjection::new("nothing was copied back yet")
+                    .with_remedy("First", AdvisedCommand::Failback.to_string()),
             ),
             _ => refusals.push(self.why_incomplete()),
         }
-        if route.pipeline.src.dataset() == Dataset::Raw {
+        if route.pipeline.src.dataset() == DatasetKind::Raw {
             let mut unseen = route.local.state().unseen;
             if !is_lost
                 && let Ok(now) = probe::in_time(route, route.source.inspector.unseen(false)).await
@@ -847,16 +865,16 @@ impl Observed {
 }
 
 /// Returns the objection to a replica with these `stale` tables.
-fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> Objection {
-    Objection::new(format!(
+fn lacking_changes<'n>(stale: impl Iterator<Item = &'n str>) -> CommandObjection {
+    CommandObjection::new(format!(
         "these tables lack changes that the others have: {}",
         stale.collect::<Vec<_>>().join(", ")
     ))
 }
 
 /// Whether a destination without a record may be promoted: `restore` has filled it, or it was live before.
-async fn holds_older_state(route: &Route) -> Result<bool> {
-    if route.pipeline.snapshot != Snapshot::Diff {
+async fn holds_older_state(route: &OpenPipeline) -> Result<bool> {
+    if route.pipeline.snapshot != SnapshotConfig::Diff {
         return Ok(route.is_cluster() && route.source.topic.is_none());
     }
     Ok(route.is_cluster()
@@ -865,18 +883,18 @@ async fn holds_older_state(route: &Route) -> Result<bool> {
 }
 
 /// Returns a refusal if a backend that no pipeline has filled holds another cluster than the timeline's.
-fn other_cluster(cluster: &ClusterView, receipt: &Receipt) -> Option<Objection> {
+fn other_cluster(cluster: &ClusterView, receipt: &PromotionReceipt) -> Option<CommandObjection> {
     let expected = cluster.topology.timeline().fork()?.cluster.as_ref()?;
     (*expected != receipt.contents.id?.to_string())
-        .then(|| Objection::new("this backend holds another cluster than the promoted one"))
+        .then(|| CommandObjection::new("this backend holds another cluster than the promoted one"))
 }
 
 /// Returns a refusal if another pipeline has its record in the destination. Only that record says whether the data is
 /// complete.
-async fn other_writer(route: &Route) -> Result<Option<Objection>> {
-    let owner = owner::peek(&route.local).unwrap_or_else(|| Owner("promote".into()));
+async fn other_writer(route: &OpenPipeline) -> Result<Option<CommandObjection>> {
+    let owner = owner::peek(&route.local).unwrap_or_else(|| OwnerId("promote".into()));
     let (pipeline, scope) = (route.id.clone(), route.scope.clone());
-    let claim = Claim {
+    let claim = LaneClaim {
         pipeline,
         lane: 0,
         owner,
@@ -886,10 +904,10 @@ async fn other_writer(route: &Route) -> Result<Option<Objection>> {
         foreign: false,
     };
     let refused = match route.sink.sink.preflight(&claim, &[], false).await {
-        Err(error) if error.fault() == Fault::Config => Some(error.to_string()),
+        Err(error) if error.fault() == ErrorKind::Config => Some(error.to_string()),
         found => found?
             .into_iter()
-            .find(|finding| finding.level == Level::Error)
+            .find(|finding| finding.level == FindingSeverity::Error)
             .map(|finding| finding.what),
     };
     Ok(refused
@@ -898,9 +916,9 @@ async fn other_writer(route: &Route) -> Result<Option<Objection>> {
 
 /// Returns a summary of the cluster in the destination. For `layout: raw`, reads nothing and returns an empty summary:
 /// such a destination holds no cluster, and may be large.
-async fn contents(route: &Route) -> Result<Contents> {
+async fn contents(route: &OpenPipeline) -> Result<ClusterSummary> {
     if !route.is_cluster() {
-        return Ok(Contents::default());
+        return Ok(ClusterSummary::default());
     }
     let [_, codec] = route.codecs()?;
     cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
@@ -909,11 +927,13 @@ async fn contents(route: &Route) -> Result<Contents> {
 /// Returns the time up to which the replica has every change of a lost source, if it is known, and whether that is an
 /// estimate. It is exact if this machine has run all partitions. If it has run none, the newest heartbeat in the
 /// replica gives the time.
-async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)> {
-    let known = observed.iter().filter_map(|Observed { route, seen, .. }| {
-        let is_ours = owner::peek(&route.local).as_ref() == Some(&seen.record.as_ref()?.owner);
-        route.local.complete().filter(|_| is_ours)
-    });
+async fn complete_until(observed: &[ObservedPipeline]) -> Result<(Option<UnixMicros>, bool)> {
+    let known = observed
+        .iter()
+        .filter_map(|ObservedPipeline { route, seen, .. }| {
+            let is_ours = owner::peek(&route.local).as_ref() == Some(&seen.record.as_ref()?.owner);
+            route.local.complete().filter(|_| is_ours)
+        });
     let known: Vec<_> = known.collect();
     let at = match known.iter().min() {
         Some(at) => Some(*at),
@@ -922,17 +942,17 @@ async fn complete_until(observed: &[Observed]) -> Result<(Option<Micros>, bool)>
     Ok((at, known.len() < observed.len()))
 }
 
-/// Promotes `replicas`, which [`Replica::admit`] has let pass. Calls `done` with each receipt.
+/// Promotes `replicas`, which [`PromotionCandidate::admit`] has let pass. Calls `done` with each receipt.
 /// Returns the lock that it has taken, unless all were promoted before.
 ///
 /// # Errors
 /// Config, if a source can no longer be trusted, or differs. Transient, if a side does not answer.
 pub(crate) async fn promote(
     config: &Config,
-    replicas: &mut [Replica],
-    confirmed: Permissions,
+    replicas: &mut [PromotionCandidate],
+    confirmed: Overrides,
     stop_servers: Option<StopServers<'_>>,
-    done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
+    done: &mut (dyn FnMut(&PromotionReceipt) -> Result<()> + Send),
 ) -> Result<Option<CommandLock>> {
     let begun = Instant::now();
     let (earlier, mut open): (Vec<_>, Vec<_>) = replicas
@@ -1009,8 +1029,8 @@ pub(crate) async fn promote(
 /// Gives each replica its last changes, or its earlier state. Returns whether any has changed.
 async fn bring_up_to_date(
     config: &Config,
-    replicas: &mut [&mut Replica],
-    confirmed: Permissions,
+    replicas: &mut [&mut PromotionCandidate],
+    confirmed: Overrides,
     stop_servers: Option<StopServers<'_>>,
 ) -> Result<bool> {
     let mut has_changed = replicas
@@ -1030,7 +1050,7 @@ async fn bring_up_to_date(
                     replica.applied = if replica.receipt.source_used {
                         Some(Timestamp::now())
                     } else {
-                        let local = Route::open(config, &replica.slices[0])?.local;
+                        let local = OpenPipeline::open(config, &replica.slices[0])?.local;
                         local.complete().and_then(commit_time)
                     };
                     Box::pin(replica.refuse_outdated(config, confirmed)).await?;

@@ -3,29 +3,32 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Inspect;
+use driftless_core::endpoint::BackendInspector;
 use driftless_core::error::{Error, Result};
-use driftless_core::timing::Timing;
+use driftless_core::timing::TimingSettings;
 use futures_util::future::try_join_all;
 use tokio::time::{sleep, timeout};
 
-use super::Replica;
+use super::PromotionCandidate;
 use crate::config::Config;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 pub(super) struct MoveGuard {
     /// With their names in messages.
-    servers: Vec<(String, Arc<dyn Inspect>)>,
-    timing: Timing,
+    servers: Vec<(String, Arc<dyn BackendInspector>)>,
+    timing: TimingSettings,
 }
 
 impl MoveGuard {
     /// Notes which servers the `replicas` use now. Audit events never hold a cluster back.
-    pub(super) async fn begin(config: &Config, replicas: &[&mut Replica]) -> Result<Self> {
+    pub(super) async fn begin(
+        config: &Config,
+        replicas: &[&mut PromotionCandidate],
+    ) -> Result<Self> {
         let mut servers = Vec::new();
         for replica in replicas.iter().filter(|replica| !replica.is_follower()) {
             let pipeline = &replica.slices[0];
-            let Route { source, sink, .. } = Route::open(config, pipeline)?;
+            let OpenPipeline { source, sink, .. } = OpenPipeline::open(config, pipeline)?;
 
             // Each login is downtime.
             if replica.receipt.source_used && !pipeline.src.traits().has_fixed_address {

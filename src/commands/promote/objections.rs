@@ -1,25 +1,29 @@
 //! What speaks against the items of a replica.
 
-use driftless_core::error::Objection;
-use driftless_teleport::filter::classes::Class;
-use driftless_teleport::filter::rules::Rules;
+use driftless_core::error::CommandObjection;
+use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::rules::FilterRules;
 use driftless_teleport::rewind::RewindChoices;
 use driftless_teleport::vital::NEEDED;
 
-use super::Receipt;
-use crate::config::Pipeline;
+use super::PromotionReceipt;
+use crate::config::PipelineConfig;
 use crate::pipeline::pins;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
-pub(super) fn check_contents(route: &Route, choices: RewindChoices, receipt: &mut Receipt) {
+pub(super) fn check_contents(
+    route: &OpenPipeline,
+    choices: RewindChoices,
+    receipt: &mut PromotionReceipt,
+) {
     let known = pins::known(&route.local)
         .filter(|_| !receipt.source_used && (choices.ca_keys.is_none() || receipt.rewind.is_none()))
         .unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);
     replaced.retain(|kind| NEEDED.contains(kind));
     if !replaced.is_empty() {
-        let objection = Objection::new(format!(
+        let objection = CommandObjection::new(format!(
             "the replica has other keys than this pipeline first saw, and no rotation explains it: {}",
             replaced.join(", ")
         ))
@@ -39,7 +43,7 @@ pub(super) fn check_contents(route: &Route, choices: RewindChoices, receipt: &mu
             "Teleport cannot read {name}, and perhaps more; the damage may have begun earlier"
         ));
     }
-    for class in [Class::Roles, Class::Users].map(Class::name) {
+    for class in [ItemClass::Roles, ItemClass::Users].map(ItemClass::name) {
         if is_checked && !receipt.contents.classes.contains_key(class) {
             receipt.warn(format!(
                 "this state has no {class}; the damage may have begun earlier"
@@ -49,8 +53,8 @@ pub(super) fn check_contents(route: &Route, choices: RewindChoices, receipt: &mu
 }
 
 /// Adds a refusal if the pipeline's rules change items, and a warning if they leave items out.
-pub(super) fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
-    let Rules {
+pub(super) fn check_filters(pipeline: &PipelineConfig, receipt: &mut PromotionReceipt) {
+    let FilterRules {
         include,
         exclude,
         drop,
@@ -61,11 +65,11 @@ pub(super) fn check_filters(pipeline: &Pipeline, receipt: &mut Receipt) {
     } = &pipeline.rules;
     if profile.is_some() || !rename.is_empty() || !replace.is_empty() {
         let what = "the pipeline changes items (`profile`, `rename` or `replace`), so the replica cannot replace the source";
-        receipt.refusals.push(Objection::new(what));
+        receipt.refusals.push(CommandObjection::new(what));
     }
     if !include.is_empty()
         || !exclude.is_empty()
-        || drop.iter().any(|class| *class != Class::Presence)
+        || drop.iter().any(|class| *class != ItemClass::Presence)
     {
         let what = "the replica lacks the items that the pipeline leaves out (`include`, `exclude` or `drop`)";
         receipt.warnings.push(what.to_owned());

@@ -5,16 +5,16 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::time;
 use driftless_core::timing::wall_clock;
-use driftless_objects::judge::Task;
-use driftless_objects::layout::Layout;
-use driftless_objects::pass::Tally;
+use driftless_objects::judge::SyncTask;
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::pass::SyncTally;
 use jiff::Timestamp;
 
-use crate::commands::promote::{self, Receipt};
+use crate::commands::promote::{self, PromotionReceipt};
 use crate::objects::once::copy_all;
 use crate::objects::{ObjectRoute, check};
 use crate::owner;
-use crate::pipeline::source_health::Source;
+use crate::pipeline::source_health::SourceHealth;
 
 /// Asks both sides whether `promote` can copy the last objects.
 ///
@@ -36,14 +36,14 @@ pub(crate) async fn promote(
     answer: &Result<()>,
     is_used: bool,
     dry_run: bool,
-) -> Receipt {
+) -> PromotionReceipt {
     let (name, begun) = (&route.pipeline.name, Instant::now());
-    let mut receipt = Receipt {
+    let mut receipt = PromotionReceipt {
         pipeline: name.clone(),
         promoted: !dry_run,
         failback: route.pipeline.is_reversed,
         source_used: is_used && answer.is_ok(),
-        ..Receipt::default()
+        ..PromotionReceipt::default()
     };
     let ownership = if dry_run {
         None
@@ -51,16 +51,17 @@ pub(crate) async fn promote(
         // Objects need no claim, so a process that still copies them does no harm.
         Some(owner::acquire(&route.local))
     };
-    let (mut tally, mut known, mut is_whole) = (Tally::default(), route.listed(), false);
+    let (mut tally, mut known, mut is_whole) = (SyncTally::default(), route.listed(), false);
     match (answer, ownership) {
         (Err(error), _) => {
-            (receipt.source, receipt.source_detail) = (Source::Silent, Some(error.to_string()))
+            (receipt.source, receipt.source_detail) =
+                (SourceHealth::Silent, Some(error.to_string()))
         }
         (Ok(()), None) => {}
         (Ok(()), Some(Ok(_))) if !is_used => {}
         (Ok(()), Some(Err(error))) => receipt.warnings.push(error.to_string()),
         (Ok(()), Some(Ok(_ownership))) => {
-            let copy = copy_all(route, Task::COPY, &mut tally, &mut known);
+            let copy = copy_all(route, SyncTask::COPY, &mut tally, &mut known);
             match tokio::time::timeout(route.timing.limits.last_pass, copy).await {
                 Ok(Err(error)) => receipt.warnings.push(error.to_string()),
                 copied => is_whole = copied.is_ok(),
@@ -76,7 +77,7 @@ pub(crate) async fn promote(
         }
     };
     (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
-    receipt.objects = Some(promote::Objects {
+    receipt.objects = Some(promote::PromotedObjects {
         uri: route.pipeline.dst.uri.clone(),
         count: is_whole.then(|| tally.listed.objects - known.left_out),
         left_out: known.left_out,
@@ -88,7 +89,7 @@ pub(crate) async fn promote(
             known.awaited
         )
     }));
-    if !is_whole && route.copier.layout == Layout::Athena {
+    if !is_whole && route.copier.layout == ObjectLayout::Athena {
         let what = "the replica may lack files written in the last hour for days before yesterday";
         receipt.warnings.push(what.to_owned());
     }

@@ -1,40 +1,40 @@
 //! Finds a replica that is older than the journal or the backup: it was away, or its name has moved to an older copy.
 //! `run` mends that from the source, so it matters only if the source is lost too.
 
-use driftless_core::error::{Objection, Result};
-use driftless_core::model::{Checkpoint, Micros, PipelineRecord, commit_time};
-use driftless_engine::admit::{Fact, Permissions, admit};
-use driftless_journal::Reader;
-use driftless_journal::backup::{Entry, LastChange};
+use driftless_core::error::{CommandObjection, Result};
+use driftless_core::model::{Checkpoint, PipelineRecord, UnixMicros, commit_time};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
+use driftless_journal::JournalReader;
+use driftless_journal::backup::{LastDurableChange, LogEntryManifest};
 use driftless_journal::relay::blocking;
-use driftless_lifecycle::Advice;
+use driftless_lifecycle::AdvisedCommand;
 use driftless_teleport::guard::HEARTBEAT_TTL;
 use jiff::Timestamp;
 
-use super::Replica;
+use super::PromotionCandidate;
 use crate::config::Config;
 use crate::pipeline::probe;
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::{self, Log};
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::{self, ReadOnlyJournal};
 use crate::pipeline::view::was_consistent;
 use crate::pitr::resolver::point_at;
 use crate::registry::is_ahead_of_other_reader;
 
 /// Whether the replica has got what this machine's journal can give it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CatchUp {
+enum JournalCatchUp {
     Pending,
     Done,
 }
 
-impl Replica {
+impl PromotionCandidate {
     /// Objects to a replica that has got its last changes, and still lacks some that a history has.
     pub(super) async fn refuse_outdated(
         &mut self,
         config: &Config,
-        confirmed: Permissions,
+        confirmed: Overrides,
     ) -> Result<()> {
-        let Some(why) = self.why_outdated(config, CatchUp::Done).await? else {
+        let Some(why) = self.why_outdated(config, JournalCatchUp::Done).await? else {
             return Ok(());
         };
         self.receipt.set_complete(None, false);
@@ -45,9 +45,9 @@ impl Replica {
     pub(super) async fn foresee_outdated(
         &self,
         config: &Config,
-        confirmed: Permissions,
+        confirmed: Overrides,
     ) -> Result<()> {
-        let why = self.why_outdated(config, CatchUp::Pending).await?;
+        let why = self.why_outdated(config, JournalCatchUp::Pending).await?;
         why.map_or(Ok(()), |why| self.admit_risk(why, confirmed))
     }
 
@@ -92,16 +92,20 @@ impl Replica {
         }
     }
 
-    fn admit_risk(&self, why: Objection, confirmed: Permissions) -> Result<()> {
+    fn admit_risk(&self, why: CommandObjection, confirmed: Overrides) -> Result<()> {
         let attempt = format!("promote {}", self.receipt.pipeline);
-        admit(&attempt, [Fact::Risky(why)], confirmed)
+        admit(&attempt, [WriteRefusal::Risky(why)], confirmed)
     }
 
-    async fn why_outdated(&self, config: &Config, catch_up: CatchUp) -> Result<Option<Objection>> {
+    async fn why_outdated(
+        &self,
+        config: &Config,
+        catch_up: JournalCatchUp,
+    ) -> Result<Option<CommandObjection>> {
         if self.receipt.source_used || !self.can_rewind() || !self.catches_up() {
             return Ok(None);
         }
-        let route = Route::open(config, &self.slices[0])?;
+        let route = OpenPipeline::open(config, &self.slices[0])?;
         let Some(record) = probe::inspect(&route).await? else {
             return self.older_than_backup(&route, None).await;
         };
@@ -112,11 +116,11 @@ impl Replica {
         let mut lost = None;
         let mut will_advance = false;
         // A journal that cannot be read proves nothing. Its end is quicker to find than a time.
-        if let Ok(log) = Log::of(config, &route.pipeline)
+        if let Ok(log) = ReadOnlyJournal::of(config, &route.pipeline)
             && let Ok(Some(end)) = shared::captured(config, &route.pipeline)
             && end.is_ahead_of(&frontier)
         {
-            if catch_up == CatchUp::Pending && continues(&log, &frontier).await {
+            if catch_up == JournalCatchUp::Pending && continues(&log, &frontier).await {
                 reached.merge(&end);
                 will_advance = was_consistent(&frontier);
             } else if let Some(seen) = seen {
@@ -140,9 +144,9 @@ impl Replica {
     /// the stream. Returns the objection, unless something shows that the replica is as new as the backup.
     async fn older_than_backup(
         &self,
-        route: &Route,
+        route: &OpenPipeline,
         record: Option<&PipelineRecord>,
-    ) -> Result<Option<Objection>> {
+    ) -> Result<Option<CommandObjection>> {
         let Some(entry) = self.cluster.current_backup() else {
             return Ok(None);
         };
@@ -163,32 +167,32 @@ impl Replica {
         }
 
         let remedy = match record {
-            Some(_) => Advice::PromoteBeforeDamage(Some(at)),
-            None => Advice::Restore(route.pipeline.destination(), None),
+            Some(_) => AdvisedCommand::PromoteBeforeDamage(Some(at)),
+            None => AdvisedCommand::Restore(route.pipeline.destination(), None),
         };
         let why = format!("the replica may be older than the backup of {at:.0}");
         let command = self
             .cluster
             .command(format_args!("{remedy} --identity FILE"));
         Ok(Some(
-            Objection::new(why).with_remedy("Give it that state", command),
+            CommandObjection::new(why).with_remedy("Give it that state", command),
         ))
     }
 
     /// Returns the objection to a replica that this machine has `seen` beyond its `frontier`.
     async fn lost_changes(
         &self,
-        log: &Log,
+        log: &ReadOnlyJournal,
         frontier: &Checkpoint,
         seen: Timestamp,
-    ) -> Option<Objection> {
+    ) -> Option<CommandObjection> {
         let then = point_at(log, seen.as_microsecond()).await.ok()??;
 
         then.at.is_ahead_of(frontier).then(|| {
             let command = self
                 .cluster
-                .command(Advice::PromoteBeforeDamage(Some(seen)));
-            Objection::new(format!(
+                .command(AdvisedCommand::PromoteBeforeDamage(Some(seen)));
+            CommandObjection::new(format!(
                 "the replica has lost changes that it had at {seen:.0}"
             ))
             .with_remedy("Bring them back", command)
@@ -198,9 +202,9 @@ impl Replica {
     /// Returns the objection to a replica that has not `reached` the backup's last good change.
     async fn behind_backup(
         &self,
-        route: &Route,
+        route: &OpenPipeline,
         reached: &Checkpoint,
-    ) -> Result<Option<Objection>> {
+    ) -> Result<Option<CommandObjection>> {
         let Some(entry) = self.cluster.current_backup() else {
             return Ok(None);
         };
@@ -221,11 +225,11 @@ impl Replica {
                 "the replica lacks changes that the backup has, the last of {:.0}",
                 change.time
             );
-            let remedy = Advice::PromoteBeforeDamage(Some(at));
+            let remedy = AdvisedCommand::PromoteBeforeDamage(Some(at));
             let command = self
                 .cluster
                 .command(format_args!("{remedy} --identity FILE"));
-            Objection::new(why).with_remedy("Bring them", command)
+            CommandObjection::new(why).with_remedy("Bring them", command)
         }))
     }
 }
@@ -240,15 +244,15 @@ fn furthest(record: &PipelineRecord) -> Checkpoint {
 }
 
 /// Whether `log` has the changes that follow `frontier`.
-async fn continues(log: &Log, frontier: &Checkpoint) -> bool {
-    let Log { disk, keys, .. } = log.clone();
+async fn continues(log: &ReadOnlyJournal, frontier: &Checkpoint) -> bool {
+    let ReadOnlyJournal { disk, keys, .. } = log.clone();
     let frontier = frontier.clone();
-    let seek = move || Reader::at_checkpoint(disk, keys, &frontier).map(drop);
+    let seek = move || JournalReader::at_checkpoint(disk, keys, &frontier).map(drop);
     blocking("read the journal", seek).await.is_ok()
 }
 
 /// Returns the time of the backup's newest state without damage.
-fn good_until(entry: &Entry) -> Option<Timestamp> {
+fn good_until(entry: &LogEntryManifest) -> Option<Timestamp> {
     let changed = entry.last_change.as_ref().map(|change| change.time);
     match &entry.brake.hold {
         Some(hold) => hold.before.or(changed.max(entry.last_on_demand)),
@@ -257,7 +261,7 @@ fn good_until(entry: &Entry) -> Option<Timestamp> {
 }
 
 /// Returns when the backup last got anything that the brake has passed: a change, or the snapshot of a new series.
-fn last_news(entry: &Entry) -> Option<Timestamp> {
+fn last_news(entry: &LogEntryManifest) -> Option<Timestamp> {
     let changed = entry.last_change.as_ref().map(|change| change.time);
     match entry.brake.hold {
         Some(_) => changed.max(entry.last_on_demand).or(good_until(entry)),
@@ -266,7 +270,7 @@ fn last_news(entry: &Entry) -> Option<Timestamp> {
 }
 
 /// Whether a replica lacks `change`. `None` if it has not begun that partition, or has finished it long ago.
-fn is_missing_by_position(change: &LastChange, reached: &Checkpoint) -> Option<bool> {
+fn is_missing_by_position(change: &LastDurableChange, reached: &Checkpoint) -> Option<bool> {
     if is_ahead_of_other_reader(&change.position, reached) {
         return Some(true);
     }
@@ -275,8 +279,8 @@ fn is_missing_by_position(change: &LastChange, reached: &Checkpoint) -> Option<b
         .then_some(false)
 }
 
-/// The same by the replica's [last heartbeat](Route::last_heartbeat): the server that made the change had a valid one then.
-fn is_missing_by_heartbeat(change: &LastChange, heartbeat: Option<Micros>) -> bool {
+/// The same by the replica's [last heartbeat](OpenPipeline::last_heartbeat): the server that made the change had a valid one then.
+fn is_missing_by_heartbeat(change: &LastDurableChange, heartbeat: Option<UnixMicros>) -> bool {
     heartbeat.is_some_and(|at| at + HEARTBEAT_TTL < change.time.as_microsecond())
 }
 
@@ -293,7 +297,7 @@ mod tests {
     #[test]
     fn positions_decide_within_a_partition_and_heartbeats_across_them() {
         let time = 10 * HEARTBEAT_TTL;
-        let change = LastChange {
+        let change = LastDurableChange {
             time: Timestamp::from_microsecond(time).unwrap(),
             position: at("shard-2", "5"),
         };

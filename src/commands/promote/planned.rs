@@ -3,25 +3,25 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Dataset, Micros, Op};
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, ChangeOp, DatasetKind, UnixMicros};
+use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_core::transform::Transform;
+use driftless_core::transform::RowTransform;
 use driftless_engine::preflight::holds_records;
 use driftless_engine::status::StatusHandle;
 use futures_util::future::try_join_all;
 
-use super::catch_up::{Goal, compare, wait_for_goal};
+use super::catch_up::{CatchUpGoal, compare, wait_for_goal};
 use super::source;
 use crate::config::Config;
 use crate::pipeline::probe;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// Has the auth servers of the source stopped, and returns when they are. It is called again, with `true`, if the source
 /// is written after that. An error ends the promotion, and the destination stays a replica.
-pub type StopServers<'a> = &'a (dyn Fn(bool) -> Fut<'a, ()> + Sync);
+pub type StopServers<'a> = &'a (dyn Fn(bool) -> BoxedFuture<'a, ()> + Sync);
 
 /// Refuses a `TRUNCATE` after the comparison. The operator has not seen it, and a raw pipeline may have no brake.
 #[derive(Default)]
@@ -33,11 +33,11 @@ impl TruncateGuard {
     }
 }
 
-impl Transform for TruncateGuard {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for TruncateGuard {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         match batch
             .rows()
-            .find(|row| row.op == Op::Clear && self.0.get().is_some())
+            .find(|row| row.op == ChangeOp::Clear && self.0.get().is_some())
         {
             Some(row) => Err(emptied(&row.table.name)),
             None => Ok(()),
@@ -55,13 +55,13 @@ fn emptied(what: &str) -> Error {
 /// servers were said to be stopped.
 pub(super) async fn last_changes(
     config: &Config,
-    running: &[(&Route, &StatusHandle)],
+    running: &[(&OpenPipeline, &StatusHandle)],
     stop_servers: StopServers<'_>,
-) -> Result<Micros> {
+) -> Result<UnixMicros> {
     let mut filled = Vec::new();
     for (route, _) in running
         .iter()
-        .filter(|(route, _)| route.pipeline.src.dataset() == Dataset::Raw)
+        .filter(|(route, _)| route.pipeline.src.dataset() == DatasetKind::Raw)
     {
         if holds_records(&*route.sink.followed).await? {
             filled.push(route);
@@ -96,14 +96,14 @@ pub(super) async fn last_changes(
 }
 
 /// Compares the state of clusters for a quarter of the time, because the operator may take long. Returns a difference.
-async fn keep_comparing(config: &Config, running: &[(&Route, &StatusHandle)]) -> Error {
+async fn keep_comparing(config: &Config, running: &[(&OpenPipeline, &StatusHandle)]) -> Error {
     let mut took = Duration::ZERO;
     loop {
         tokio::time::sleep(config.timing.periods.guard.max(took * 3)).await;
         let begun = Instant::now();
         for (route, _) in running.iter().filter(|(route, _)| route.is_cluster()) {
             if let Err(error) = compare(config, &route.pipeline).await
-                && error.fault() == Fault::Config
+                && error.fault() == ErrorKind::Config
             {
                 return error;
             }
@@ -114,16 +114,20 @@ async fn keep_comparing(config: &Config, running: &[(&Route, &StatusHandle)]) ->
 
 /// Waits until the replica has all that the source has now, and until the source's last write is some seconds old.
 /// Returns false if there was another one meanwhile.
-async fn is_drained(config: &Config, route: &Route, status: &StatusHandle) -> Result<bool> {
+async fn is_drained(config: &Config, route: &OpenPipeline, status: &StatusHandle) -> Result<bool> {
     if route.source.topic.is_some() {
         // Other processes may apply the topic, so `status` does not show its writes.
         let is_quiet = source::is_quiet(config, route).await?;
-        return wait_for_goal(route, status, &Goal::Topic(probe::head(route).await?))
-            .await
-            .map(|()| is_quiet);
+        return wait_for_goal(
+            route,
+            status,
+            &CatchUpGoal::Topic(probe::head(route).await?),
+        )
+        .await
+        .map(|()| is_quiet);
     }
     let (reached, trusted) = (
-        Goal::Head(wall_clock()),
+        CatchUpGoal::Head(wall_clock()),
         Box::pin(source::refuse_harmed(config, route)),
     );
     tokio::try_join!(wait_for_goal(route, status, &reached), trusted)?;
@@ -131,6 +135,6 @@ async fn is_drained(config: &Config, route: &Route, status: &StatusHandle) -> Re
         return Ok(true);
     };
     let quiet = written.saturating_add_unsigned(route.timing.periods.quiet.as_micros() as u64);
-    wait_for_goal(route, status, &Goal::Head(quiet)).await?;
+    wait_for_goal(route, status, &CatchUpGoal::Head(quiet)).await?;
     Ok(status.get().last_write == Some(written))
 }

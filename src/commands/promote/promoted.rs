@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result, root_cause};
-use driftless_core::model::{Layout, Micros};
+use driftless_core::model::{DataLayout, UnixMicros};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_teleport::cluster::{self, ClusterSettings};
@@ -18,13 +18,13 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use uzers::os::unix::UserExt as _;
 
-use super::steps::{self, Step};
-use crate::commands::promote::{Receipt, Replica};
+use super::steps::{self, OperatorStep};
+use crate::commands::promote::{PromotionCandidate, PromotionReceipt};
 use crate::commands::standby::{SHELL, server_findings};
 use crate::config::Config;
-use crate::notify::{Notice, Notifier};
+use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::pipeline::probe::in_time;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 
 /// LIMIT: how long `on_promote` may take. A change in Route 53 takes about a minute.
 const HOOK: Duration = Duration::from_secs(300);
@@ -33,15 +33,15 @@ const HOOK: Duration = Duration::from_secs(300);
 const CAUSES: &str = "the usual causes are a wrong address in its `storage` (it then starts a new, empty \
     cluster elsewhere: stop it) and missing permissions (see its log, and `driftless check --print-iam`)";
 
-/// The destinations that a [`crate::Failover`] has made live.
-pub struct Promoted {
+/// The destinations that a [`crate::PreparedFailover`] has made live.
+pub struct PromotedDestinations {
     pub(crate) config: Config,
-    pub(crate) replicas: Vec<Replica>,
+    pub(crate) replicas: Vec<PromotionCandidate>,
 }
 
 /// The evidence that a cluster runs on a promoted backend. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Serialize)]
-pub struct Confirmed {
+pub struct RunningClusterEvidence {
     /// The cluster's name.
     pub cluster: String,
     /// An auth server that has written a heartbeat there since the promotion, and has left the authorities as they
@@ -55,8 +55,8 @@ pub struct Confirmed {
     pub proxy_server: Option<String>,
 }
 
-impl Promoted {
-    fn clusters(&self) -> Vec<&Replica> {
+impl PromotedDestinations {
+    fn clusters(&self) -> Vec<&PromotionCandidate> {
         self.replicas
             .iter()
             .filter(|replica| !replica.receipt.contents.cluster.is_empty())
@@ -67,20 +67,20 @@ impl Promoted {
     ///
     /// # Errors
     /// When a promoted backend does not answer.
-    pub async fn steps(&self) -> Result<Vec<Step>> {
+    pub async fn steps(&self) -> Result<Vec<OperatorStep>> {
         let mut all = Vec::new();
         for replica in self.clusters() {
-            let route = Route::open(&self.config, &replica.slices[0])?;
+            let route = OpenPipeline::open(&self.config, &replica.slices[0])?;
             let roles = cluster::writing_roles(&*route.whole_sink, &*route.codecs()?[1]).await?;
             all.extend(steps::all(&self.config, &replica.receipt, &roles));
         }
         let pipelines = self.replicas.iter().map(|replica| &replica.slices[0]);
-        for raw in pipelines.filter(|one| one.dst.layout() == Layout::Raw && !one.is_audit()) {
+        for raw in pipelines.filter(|one| one.dst.layout() == DataLayout::Raw && !one.is_audit()) {
             let what = format!(
                 "Point the application at {}.",
                 self.config.open_sink(raw)?.place
             );
-            all.push(Step {
+            all.push(OperatorStep {
                 what,
                 commands: Vec::new(),
             });
@@ -91,7 +91,8 @@ impl Promoted {
     /// Tells the webhook of `notify`, unless an earlier promotion has. A failure is only logged.
     pub async fn notify(&self) {
         let first = self.clusters().first().copied().or(self.replicas.first());
-        let Some(Replica { receipt, .. }) = first.filter(|one| one.receipt.promoted_at.is_none())
+        let Some(PromotionCandidate { receipt, .. }) =
+            first.filter(|one| one.receipt.promoted_at.is_none())
         else {
             return;
         };
@@ -99,8 +100,10 @@ impl Promoted {
         if let Err(error) = self.config.notify.require_readable() {
             tracing::warn!(%error, "nobody may be told of this promotion");
         }
-        let notice = Notice::of_promotion(&self.config, receipt);
-        Notifier::new(&self.config).deliver_briefly(&notice).await;
+        let notice = WebhookPayload::of_promotion(&self.config, receipt);
+        WebhookNotifier::new(&self.config)
+            .deliver_briefly(&notice)
+            .await;
     }
 
     /// Runs the command `on_promote`, if there is one. Its output goes to standard error.
@@ -113,13 +116,13 @@ impl Promoted {
             .config
             .unselected
             .iter()
-            .any(|one| one.dst.layout() == Layout::Cluster);
+            .any(|one| one.dst.layout() == DataLayout::Cluster);
         let replica = self
             .clusters()
             .first()
             .copied()
             .or(self.replicas.first().filter(|_| !is_left_out));
-        let (Some(script), Some(Replica { receipt, .. })) =
+        let (Some(script), Some(PromotionCandidate { receipt, .. })) =
             (&self.config.standby.on_promote, replica)
         else {
             return Ok(());
@@ -170,7 +173,7 @@ impl Promoted {
     ///
     /// # Errors
     /// Transient, if none comes within `patience`. Corrupt, if it has replaced an authority.
-    pub async fn wait(&self, patience: Duration) -> Result<Vec<Confirmed>> {
+    pub async fn wait(&self, patience: Duration) -> Result<Vec<RunningClusterEvidence>> {
         try_join_all(
             self.clusters()
                 .into_iter()
@@ -181,13 +184,13 @@ impl Promoted {
 
     async fn confirm(
         &self,
-        Replica {
+        PromotionCandidate {
             slices, receipt, ..
-        }: &Replica,
+        }: &PromotionCandidate,
         patience: Duration,
-    ) -> Result<Confirmed> {
+    ) -> Result<RunningClusterEvidence> {
         let (route, cluster) = (
-            Route::open(&self.config, &slices[0])?,
+            OpenPipeline::open(&self.config, &slices[0])?,
             receipt.contents.cluster.clone(),
         );
         let (place, store, bodies) = (&route.sink.place, &*route.whole_sink, &*route.codecs()?[1]);
@@ -243,7 +246,7 @@ impl Promoted {
             }
             tokio::time::sleep(route.timing.periods.tick).await;
         }
-        Ok(Confirmed {
+        Ok(RunningClusterEvidence {
             cluster,
             server,
             proxy,
@@ -254,12 +257,12 @@ impl Promoted {
 }
 
 /// Whether a server's heartbeat is newer than the one that was replicated, and has not expired.
-fn is_new((server, until): &(String, Micros), receipt: &Receipt) -> bool {
+fn is_new((server, until): &(String, UnixMicros), receipt: &PromotionReceipt) -> bool {
     receipt.heartbeats.get(server) < Some(until) && *until > wall_clock()
 }
 
 /// Returns the first auth server that runs on the promoted backend.
-async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
+async fn new_server(route: &OpenPipeline, receipt: &PromotionReceipt) -> Result<String> {
     let guard = route
         .heartbeats()
         .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
@@ -282,7 +285,7 @@ async fn new_server(route: &Route, receipt: &Receipt) -> Result<String> {
 
 /// Waits until an auth server follows the changes of the promoted backend. Returns the sign that none does, if that is
 /// still so after `patience`.
-async fn wait_for_change_feed(route: &Route, patience: Duration) -> Result<Option<String>> {
+async fn wait_for_change_feed(route: &OpenPipeline, patience: Duration) -> Result<Option<String>> {
     let begun = Instant::now();
     let mut hint_after = Some(route.timing.limits.progress);
     loop {
@@ -311,8 +314,8 @@ async fn wait_for_change_feed(route: &Route, patience: Duration) -> Result<Optio
 /// answers, or if its server does not run on the promoted backend.
 async fn server_behind(
     address: &str,
-    route: &Route,
-    receipt: &Receipt,
+    route: &OpenPipeline,
+    receipt: &PromotionReceipt,
 ) -> Result<Option<String>, String> {
     let cluster = &receipt.contents.cluster;
     let limit = route.timing.limits.answer;

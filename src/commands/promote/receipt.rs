@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use driftless_core::error::Objection;
-use driftless_core::model::{Micros, Slice, time};
+use driftless_core::error::CommandObjection;
+use driftless_core::model::{TopicPartition, UnixMicros, time};
 use driftless_core::timing::wall_clock;
-use driftless_teleport::cluster::Contents;
-use driftless_teleport::rewind::Consequences;
+use driftless_teleport::cluster::ClusterSummary;
+use driftless_teleport::rewind::RewindConsequences;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::commands::resume::Held;
-use crate::config::Pipeline;
-use crate::pipeline::replaced::LostItems;
-use crate::pipeline::source_health::Source;
+use crate::commands::resume::HeldChanges;
+use crate::config::PipelineConfig;
+use crate::pipeline::replaced::OverwrittenItems;
+use crate::pipeline::source_health::SourceHealth;
 use crate::recovery::observe::ClusterView;
 
 /// What a promotion did, or would do. Field names are stable: scripts read them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Receipt {
+pub struct PromotionReceipt {
     /// Pipeline name.
     pub pipeline: String,
     /// Whether the destination is the live store now.
@@ -30,7 +30,7 @@ pub struct Receipt {
     /// Whether the destination is the file's `src`, because a failback has turned the pipeline.
     pub failback: bool,
     /// The state of the source.
-    pub source: Source,
+    pub source: SourceHealth,
     /// The evidence for that state: the error, the sign of harm, or what was written.
     pub source_detail: Option<String>,
     /// Whether the replica gets the source's last changes, and is compared with it.
@@ -44,7 +44,7 @@ pub struct Receipt {
     pub data_at_risk_estimated: bool,
     /// What the brake holds, if it has tripped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub held: Option<Held>,
+    pub held: Option<HeldChanges>,
     /// Whether the replica does without the held changes.
     #[serde(default)]
     pub held_left_out: bool,
@@ -57,30 +57,30 @@ pub struct Receipt {
     pub(crate) recovery_point: Option<Timestamp>,
     /// What it means to go back to `last_change`; set only by `--at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rewind: Option<Consequences>,
+    pub rewind: Option<RewindConsequences>,
     /// What the replica has, going back removes, and the history lacks: an auth server may have run there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replaced: Option<LostItems>,
+    pub replaced: Option<OverwrittenItems>,
     /// What the copy holds.
     #[serde(flatten)]
-    pub contents: Contents,
+    pub contents: ClusterSummary,
     /// What the copy holds, if the pipeline copies objects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub objects: Option<Objects>,
+    pub objects: Option<PromotedObjects>,
     /// The keys of `storage:` that auth servers must change to use the replica, or null. Contains no password.
     pub storage: Value,
     /// What would stop the standby's auth servers or other clients, or make them harm the cluster.
-    pub standby_errors: Vec<Objection>,
+    pub standby_errors: Vec<CommandObjection>,
     /// Why the replica may be harmed. `--accept-risk` overrides these too.
     #[serde(default)]
-    pub replica_errors: Vec<Objection>,
+    pub replica_errors: Vec<CommandObjection>,
     /// The heartbeats of auth servers in the replica at its promotion, each with its expiry in microseconds.
-    pub heartbeats: BTreeMap<String, Micros>,
+    pub heartbeats: BTreeMap<String, UnixMicros>,
     /// The steps of the promotion, in order and in a few words each.
     #[serde(default)]
     pub actions: Vec<String>,
     /// Why the copy cannot be promoted, in one sentence each.
-    pub refusals: Vec<Objection>,
+    pub refusals: Vec<CommandObjection>,
     /// Auth servers of the source whose last heartbeat is still valid.
     pub servers: Vec<String>,
     /// What the operator should know, in one sentence each.
@@ -89,23 +89,23 @@ pub struct Receipt {
     pub seconds: f64,
 }
 
-impl Receipt {
-    pub(super) fn new(pipeline: &Pipeline) -> Self {
+impl PromotionReceipt {
+    pub(super) fn new(pipeline: &PipelineConfig) -> Self {
         Self {
-            pipeline: Slice::pipeline(&pipeline.name).to_owned(),
+            pipeline: TopicPartition::pipeline(&pipeline.name).to_owned(),
             failback: pipeline.is_reversed(),
             ..Self::default()
         }
     }
 
     /// Returns the receipt of the command that has made the destination of `pipeline` the primary.
-    pub(super) fn of_primary(pipeline: &Pipeline, cluster: &ClusterView) -> Self {
+    pub(super) fn of_primary(pipeline: &PipelineConfig, cluster: &ClusterView) -> Self {
         let own = Self::new(pipeline);
         let stored = cluster
             .receipt(pipeline.destination(), &own.pipeline)
             .and_then(|stored| Self::deserialize(stored).ok());
         let known = stored.unwrap_or_else(|| Self {
-            source: Source::Silent,
+            source: SourceHealth::Silent,
             source_detail: Some("it was not asked".to_owned()),
             warnings: vec![
                 "no receipt is on record, so driftless does not know what this backend lacks"
@@ -175,9 +175,9 @@ impl Receipt {
     }
 
     /// Says up to which time the replica has every change.
-    pub(super) fn set_complete(&mut self, complete: Option<Micros>, is_estimate: bool) {
+    pub(super) fn set_complete(&mut self, complete: Option<UnixMicros>, is_estimate: bool) {
         self.data_at_risk_estimated = is_estimate && complete.is_some();
-        let age = |complete: Micros| {
+        let age = |complete: UnixMicros| {
             if self.source_used {
                 0.0
             } else {
@@ -190,7 +190,7 @@ impl Receipt {
 
 /// The objects in a copy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Objects {
+pub struct PromotedObjects {
     /// The URI of the copy.
     pub uri: String,
     /// Number of the source's objects that the copy has, if `promote` has listed all of them; null otherwise.

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Objection, Result};
-use driftless_core::model::{Damage, Hold, Layout};
+use driftless_core::error::{CommandObjection, Error, Result};
+use driftless_core::model::{BrakeHold, DataLayout, DetectedDamage};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::plan;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::Window;
-use driftless_teleport::rewind::Consequences;
+use driftless_journal::backup::RestoreWindow;
+use driftless_teleport::rewind::RewindConsequences;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
@@ -19,39 +19,39 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::backup::{read, save_replaced};
 use crate::commands::promote::FailoverOptions;
-use crate::commands::review::{EncodedLog, Reviewer, add_kept, scratch_route};
-use crate::config::{Backup, Config, Pipeline};
+use crate::commands::review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
+use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
-use crate::pipeline::replaced::{LostItems, UnrecordedItems};
-use crate::pipeline::route::Route;
-use crate::pipeline::scratch::Scratch;
-use crate::pipeline::shared::Log;
+use crate::pipeline::replaced::{OverwrittenItems, UnrecordedItems};
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::scratch::ScratchFolder;
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::pipeline::{copy, hold, probe, work};
-use crate::pitr::journal::Bound;
+use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, TimeOrigin, offer_backup, own_journal};
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::state_dir::StateDir;
 
 /// Whether the replica of `pipeline` can be set to another state.
-pub(super) fn is_possible(pipeline: &Pipeline) -> bool {
-    pipeline.dst.layout() == Layout::Cluster && !pipeline.src.is_topic()
+pub(super) fn is_possible(pipeline: &PipelineConfig) -> bool {
+    pipeline.dst.layout() == DataLayout::Cluster && !pipeline.src.is_topic()
 }
 
 /// An earlier state, ready to be written.
 pub(super) struct EarlierState {
     /// The moment that the operator has asked for.
     pub at: Timestamp,
-    pub consequences: Consequences,
+    pub consequences: RewindConsequences,
     pub warning: Option<String>,
     /// The choices that the operator has yet to make.
-    pub questions: Vec<Objection>,
+    pub questions: Vec<CommandObjection>,
     /// What the replica has, and neither this state nor its history.
     pub unrecorded: UnrecordedItems,
     /// Its destination is the scratch backend.
-    pub scratch: Route,
+    pub scratch: OpenPipeline,
     /// The history that it came from.
-    pub log: Log,
-    _folder: Scratch,
+    pub log: ReadOnlyJournal,
+    _folder: ScratchFolder,
 }
 
 impl EarlierState {
@@ -59,7 +59,7 @@ impl EarlierState {
     /// from its journal if that cannot help. Changes neither side.
     pub(super) async fn restore(
         config: &Config,
-        route: &Route,
+        route: &OpenPipeline,
         at: Timestamp,
         options: &FailoverOptions,
     ) -> Result<Self> {
@@ -70,10 +70,10 @@ impl EarlierState {
             ));
         }
         let busy = || Error::transient("another `promote --at` of this pipeline is running");
-        let folder = Scratch::after_cleanup(&route.local, "rewind")
+        let folder = ScratchFolder::after_cleanup(&route.local, "rewind")
             .await?
             .ok_or_else(busy)?;
-        let mut fill = Pipeline {
+        let mut fill = PipelineConfig {
             dst: folder.backend()?,
             ..route.pipeline.clone()
         };
@@ -87,8 +87,8 @@ impl EarlierState {
             Some((backup, keys)) => {
                 let downloading = async {
                     let history =
-                        BackupHistory::open(config, Backup { keys, ..backup }, None).await?;
-                    let download = history.download(Window::at(at), origin).await?;
+                        BackupHistory::open(config, BackupConfig { keys, ..backup }, None).await?;
+                    let download = history.download(RestoreWindow::at(at), origin).await?;
                     newest = Some(history.end().await.and_then(EncodedLog::of_download));
                     Ok::<_, Error>(download)
                 };
@@ -104,7 +104,7 @@ impl EarlierState {
             }
         };
         let (bound, status) = (
-            Bound::Time(at.as_microsecond()),
+            HistoryBound::Time(at.as_microsecond()),
             StatusHandle::new(&fill.name),
         );
         let restoring = Box::pin(restore(
@@ -146,7 +146,7 @@ impl EarlierState {
             log: log.clone(),
             source: Arc::clone(&fill.src),
         };
-        let reviewer = Reviewer::finding_unrecorded()
+        let reviewer = RewindReviewer::finding_unrecorded()
             .with_site(&scratch, route, keeps_foreign)
             .await?;
         let mut reviewer = reviewer
@@ -172,8 +172,8 @@ impl EarlierState {
     pub(super) async fn save_replaced(
         &self,
         config: &Config,
-        pipeline: &Pipeline,
-    ) -> Result<Option<LostItems>> {
+        pipeline: &PipelineConfig,
+    ) -> Result<Option<OverwrittenItems>> {
         let local = StateDir::new(&config.state_dir, &pipeline.name);
         let has_secrets = self
             .unrecorded
@@ -189,19 +189,19 @@ impl EarlierState {
     }
 
     /// Makes the replica of `pipeline` equal to this state. May be repeated.
-    pub(super) async fn write(&self, config: &Config, pipeline: &Pipeline) -> Result<()> {
+    pub(super) async fn write(&self, config: &Config, pipeline: &PipelineConfig) -> Result<()> {
         let route =
-            Route::reading(config, pipeline, Arc::clone(&self.scratch.pipeline.dst)).await?;
+            OpenPipeline::reading(config, pipeline, Arc::clone(&self.scratch.pipeline.dst)).await?;
         let ownership = own(&route.local, &route.timing.limits).await?;
         // The pipeline's own lanes write it. That fences its process, and drops its positions.
         let gone = || Error::transient("another process has just removed the pipeline's record");
         let record = probe::inspect(&route).await?.ok_or_else(gone)?;
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
         let gap_in = Some(plan::generation(&record.checkpoints()));
-        let hold = Hold {
+        let hold = BrakeHold {
             before: Some(self.at),
             gap_in,
-            ..Hold::new(Damage::Rewind, Timestamp::now())
+            ..BrakeHold::new(DetectedDamage::Rewind, Timestamp::now())
         };
         hold::edit(&route, |_| Some(hold.clone())).await?;
         let status = StatusHandle::new(&pipeline.name);

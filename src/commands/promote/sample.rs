@@ -8,16 +8,16 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Position};
-use driftless_core::pages::Pages;
-use driftless_core::store::Range;
-use driftless_teleport::filter::classes::{self, Class};
+use driftless_core::model::{DatasetKind, Position};
+use driftless_core::pages::PageReader;
+use driftless_core::store::ScanRange;
+use driftless_teleport::filter::classes::{self, ItemClass};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::pipeline::control::{self, Request};
-use crate::pipeline::route::Route;
+use crate::pipeline::control::{self, ControlRequest};
+use crate::pipeline::route::OpenPipeline;
 
 /// LIMIT: rows in a sample. Each takes about 40 bytes.
 const ROWS: usize = 200_000;
@@ -26,7 +26,7 @@ const PAGE_BYTES: usize = 1 << 20;
 const AT_ONCE: usize = 4;
 
 /// What has happened at a source while it was watched.
-pub(super) enum Activity {
+pub(super) enum SourceActivity {
     Quiet,
     /// Nothing has changed in this number of rows, and the source has more.
     QuietSample(usize),
@@ -36,7 +36,7 @@ pub(super) enum Activity {
 
 /// The beginning of a range, in the order of a scan.
 #[derive(Default)]
-struct Sample {
+struct RangeSample {
     rows: Vec<RowDigest>,
     pages: usize,
     is_whole: bool,
@@ -46,11 +46,11 @@ struct RowDigest {
     key: u64,
     value: u64,
     expires: bool,
-    class: Option<Class>,
+    class: Option<ItemClass>,
 }
 
-/// Watches the source of `route` for [`driftless_core::timing::Periods::quiet`].
-pub(super) async fn watch(route: &Route) -> Result<Activity> {
+/// Watches the source of `route` for [`driftless_core::timing::TaskPeriods::quiet`].
+pub(super) async fn watch(route: &OpenPipeline) -> Result<SourceActivity> {
     // The sample ends between two pages: a read that is dropped costs its connection.
     let needless = CancellationToken::new();
     let mut sampling = Box::pin(read_twice(route, &needless));
@@ -62,20 +62,20 @@ pub(super) async fn watch(route: &Route) -> Result<Activity> {
 }
 
 /// Asks the running process. A raw source has changes that its stream does not show at once.
-pub(super) async fn is_stream_quiet(route: &Route) -> bool {
-    if route.pipeline.src.dataset() == Dataset::Raw
+pub(super) async fn is_stream_quiet(route: &OpenPipeline) -> bool {
+    if route.pipeline.src.dataset() == DatasetKind::Raw
         || route.source.topic.is_some()
         || route.local.sides() != route.sides()
     {
         return false;
     }
     let patience = route.timing.periods.quiet + route.timing.limits.status;
-    let answer = control::ask(&route.local, Request::Quiet, patience).await;
+    let answer = control::ask(&route.local, ControlRequest::Quiet, patience).await;
     matches!(answer, Ok(Some(Value::Bool(true))))
 }
 
 /// `needless` is cancelled once the source is known to be quiet.
-async fn read_twice(route: &Route, needless: &CancellationToken) -> Result<Activity> {
+async fn read_twice(route: &OpenPipeline, needless: &CancellationToken) -> Result<SourceActivity> {
     let (quiet, ranges) = (
         route.timing.periods.quiet,
         route.source.followed.ranges(1).await?,
@@ -89,19 +89,19 @@ async fn read_twice(route: &Route, needless: &CancellationToken) -> Result<Activ
             })
         })
         .collect();
-    let before: Vec<Sample> = stream::iter(first).buffered(AT_ONCE).try_collect().await?;
+    let before: Vec<RangeSample> = stream::iter(first).buffered(AT_ONCE).try_collect().await?;
     if tokio::time::timeout(quiet, needless.cancelled())
         .await
         .is_ok()
     {
-        return Ok(Activity::Quiet);
+        return Ok(SourceActivity::Quiet);
     }
     let second: Vec<_> = ranges
         .iter()
         .zip(&before)
         .map(|(range, known)| read(route, range, move |sample| sample.pages > known.pages))
         .collect();
-    let after: Vec<Sample> = stream::iter(second).buffered(AT_ONCE).try_collect().await?;
+    let after: Vec<RangeSample> = stream::iter(second).buffered(AT_ONCE).try_collect().await?;
     let mut counts = BTreeMap::<&str, usize>::new();
     for (range, (before, after)) in ranges.iter().zip(before.iter().zip(&after)) {
         let table = if range.table.name.is_empty() {
@@ -124,24 +124,28 @@ async fn read_twice(route: &Route, needless: &CancellationToken) -> Result<Activ
             counts.is_empty(),
             before.iter().all(|sample| sample.is_whole),
         ) {
-            (false, _) => Activity::Changed(format!(
+            (false, _) => SourceActivity::Changed(format!(
                 "{} changed within {} s",
                 counts.join(", "),
                 quiet.as_secs_f64()
             )),
-            (true, true) => Activity::Quiet,
+            (true, true) => SourceActivity::Quiet,
             (true, false) => {
-                Activity::QuietSample(before.iter().map(|sample| sample.rows.len()).sum())
+                SourceActivity::QuietSample(before.iter().map(|sample| sample.rows.len()).sum())
             }
         },
     )
 }
 
 /// Reads at least one page of `range`, and goes on until the sample `is_enough`.
-async fn read(route: &Route, range: &Range, is_enough: impl Fn(&Sample) -> bool) -> Result<Sample> {
+async fn read(
+    route: &OpenPipeline,
+    range: &ScanRange,
+    is_enough: impl Fn(&RangeSample) -> bool,
+) -> Result<RangeSample> {
     let (mut pages, mut sample) = (
-        Pages::new(&*route.source.followed, range, PAGE_BYTES),
-        Sample::default(),
+        PageReader::new(&*route.source.followed, range, PAGE_BYTES),
+        RangeSample::default(),
     );
     let hash = |bytes: &[u8]| BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes);
     while let Some(page) = pages.next().await? {
@@ -171,8 +175,11 @@ async fn read(route: &Route, range: &Range, is_enough: impl Fn(&Sample) -> bool)
 }
 
 /// Returns the rows that were added, changed or deleted, within the part that both samples cover. Pure.
-fn changes<'s>(before: &'s Sample, after: &'s Sample) -> impl Iterator<Item = &'s RowDigest> {
-    let values = |sample: &Sample| {
+fn changes<'s>(
+    before: &'s RangeSample,
+    after: &'s RangeSample,
+) -> impl Iterator<Item = &'s RowDigest> {
+    let values = |sample: &RangeSample| {
         sample
             .rows
             .iter()
@@ -180,7 +187,7 @@ fn changes<'s>(before: &'s Sample, after: &'s Sample) -> impl Iterator<Item = &'
             .collect::<HashMap<_, _>>()
     };
     let (old, new) = (values(before), values(after));
-    let covered = |sample: &'s Sample, other: &Sample, keys: &HashMap<u64, u64>| {
+    let covered = |sample: &'s RangeSample, other: &RangeSample, keys: &HashMap<u64, u64>| {
         let last = sample
             .rows
             .iter()
@@ -212,7 +219,7 @@ mod tests {
                 expires: byte.is_ascii_digit(),
                 class: None,
             };
-            Sample {
+            RangeSample {
                 rows: text.trim_end_matches('+').bytes().map(row).collect(),
                 pages: 1,
                 is_whole: !text.ends_with('+'),

@@ -6,21 +6,21 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Level, PipelineRecord};
-use driftless_lifecycle::{Action, Role};
-use driftless_teleport::cluster::{self, Contents};
+use driftless_core::model::{FindingSeverity, PipelineRecord};
+use driftless_lifecycle::{SiteRole, TransitionAction};
+use driftless_teleport::cluster::{self, ClusterSummary};
 use futures_util::future::try_join_all;
 
-use super::Replica;
-use crate::commands::promote::{Receipt, contents};
+use super::PromotionCandidate;
+use crate::commands::promote::{PromotionReceipt, contents};
 use crate::config::Config;
 use crate::daemon::command_lock::own;
-use crate::owner::Ownership;
-use crate::pipeline::route::Route;
+use crate::owner::PipelineOwnership;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::shared::unchosen_readers;
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::{probe, schema};
-use crate::recovery::execute::{Receipts, fence, release};
+use crate::recovery::execute::{PromotionReceipts, fence, release};
 
 /// Fences every writer, records the new timelines, and removes the pipelines' records. `has_run` says whether the
 /// replicas have changed since the receipts were made. Calls `done` with each receipt.
@@ -29,17 +29,17 @@ use crate::recovery::execute::{Receipts, fence, release};
 /// Config, if a replica can no longer carry its cluster. Transient, if it does not answer.
 pub(super) async fn seal(
     config: &Config,
-    replicas: Vec<&mut Replica>,
+    replicas: Vec<&mut PromotionCandidate>,
     has_run: bool,
     begun: Instant,
-    done: &mut (dyn FnMut(&Receipt) -> Result<()> + Send),
+    done: &mut (dyn FnMut(&PromotionReceipt) -> Result<()> + Send),
 ) -> Result<()> {
     let mut all = Vec::new();
     for replica in replicas {
         // While these live, no other process of this machine can write to the replica.
         let mut owned = Vec::new();
         for pipeline in replica.slices.iter().filter(|_| !replica.is_left_behind) {
-            let route = Route::open(config, pipeline)?;
+            let route = OpenPipeline::open(config, pipeline)?;
             let ownership = own(&route.local, &route.timing.limits).await?;
             owned.push((route, ownership));
         }
@@ -55,7 +55,7 @@ pub(super) async fn seal(
         all.push((replica, owned, fenced));
     }
 
-    let mut receipts = BTreeMap::<String, Receipts>::new();
+    let mut receipts = BTreeMap::<String, PromotionReceipts>::new();
     for (replica, owned, _) in all
         .iter_mut()
         .filter(|(replica, ..)| !replica.receipt.promoted)
@@ -110,11 +110,11 @@ pub(super) async fn seal(
     Ok(())
 }
 
-impl Replica {
+impl PromotionCandidate {
     /// Fences the pipelines in `owned`, and returns their records.
     async fn fence(
         &mut self,
-        owned: &[(Route, Ownership)],
+        owned: &[(OpenPipeline, PipelineOwnership)],
         has_run: bool,
     ) -> Result<Vec<Option<PipelineRecord>>> {
         let Some((route, _)) = owned.first() else {
@@ -127,7 +127,7 @@ impl Replica {
 
         // Another `promote` may have finished since the preview. Only its receipt saw the pipeline's records.
         if self.was_promoted(route).await? {
-            self.receipt = Receipt::of_primary(&route.pipeline, &self.cluster);
+            self.receipt = PromotionReceipt::of_primary(&route.pipeline, &self.cluster);
             self.decide().await?;
             return Ok(vec![None; owned.len()]);
         }
@@ -147,7 +147,7 @@ impl Replica {
         });
         let records = try_join_all(fencing).await?;
         // No resync runs in a demoted side, whatever a record from its time as the replica says.
-        if self.receipt.source_used || self.role() != Some(Role::Demoted) {
+        if self.receipt.source_used || self.role() != Some(SiteRole::Demoted) {
             refuse_resync(route, &records, &self.receipt)?;
         }
 
@@ -156,7 +156,7 @@ impl Replica {
     }
 
     /// Records the new timeline. From here on, the gate is open.
-    async fn commit(&mut self, receipts: &Receipts) -> Result<()> {
+    async fn commit(&mut self, receipts: &PromotionReceipts) -> Result<()> {
         self.decide().await?;
         let warnings = self.cluster.record(&self.actions, receipts).await?;
         self.receipt.warnings.extend(warnings);
@@ -164,7 +164,7 @@ impl Replica {
         if !self
             .actions
             .iter()
-            .any(|action| matches!(action, Action::Record(..)))
+            .any(|action| matches!(action, TransitionAction::Record(..)))
         {
             self.cluster
                 .add_receipts(self.slices[0].destination(), receipts)
@@ -176,9 +176,9 @@ impl Replica {
 
 /// Fails if the `records` of the fenced pipelines show that a resync has begun since the preview.
 fn refuse_resync(
-    route: &Route,
+    route: &OpenPipeline,
     records: &[Option<PipelineRecord>],
-    receipt: &Receipt,
+    receipt: &PromotionReceipt,
 ) -> Result<()> {
     let name = &receipt.pipeline;
     for record in records.iter().flatten() {
@@ -198,7 +198,11 @@ fn refuse_resync(
 }
 
 /// Reads the fenced replica again, because its last change may have come after the preview.
-async fn check_contents(route: &Route, has_run: bool, receipt: &mut Receipt) -> Result<()> {
+async fn check_contents(
+    route: &OpenPipeline,
+    has_run: bool,
+    receipt: &mut PromotionReceipt,
+) -> Result<()> {
     let Some(guard) = route.heartbeats().filter(|_| route.is_cluster()) else {
         return Ok(());
     };
@@ -207,8 +211,8 @@ async fn check_contents(route: &Route, has_run: bool, receipt: &mut Receipt) -> 
         if has_run {
             return contents(route).await;
         }
-        let Contents { items, classes, .. } = receipt.contents.clone();
-        Ok(Contents {
+        let ClusterSummary { items, classes, .. } = receipt.contents.clone();
+        Ok(ClusterSummary {
             items,
             classes,
             ..cluster::read_authorities(&*route.whole_sink, &*route.codecs()?[1]).await?
@@ -226,7 +230,11 @@ async fn check_contents(route: &Route, has_run: bool, receipt: &mut Receipt) -> 
 
 /// Removes the slot that the pipeline has at its source. Returns what the operator must do if that is not possible now.
 /// Does not wait for a source that `is_lost`.
-pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> Option<String> {
+pub(crate) async fn drop_slot(
+    config: &Config,
+    route: &OpenPipeline,
+    is_lost: bool,
+) -> Option<String> {
     let pipeline = &route.pipeline;
     let slot = route
         .source
@@ -235,7 +243,7 @@ pub(crate) async fn drop_slot(config: &Config, route: &Route, is_lost: bool) -> 
         .filter(|_| unchosen_readers(config, pipeline).is_empty())?;
     let dropped = tokio::time::timeout(route.timing.limits.answer, slot.remove());
     let is_gone = !is_lost
-        && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != Level::Error));
+        && matches!(dropped.await, Ok(Ok(found)) if found.iter().all(|finding| finding.level != FindingSeverity::Error));
     (!is_gone).then(|| {
         format!(
             "the old source still keeps its log for this pipeline; when it answers again, run \

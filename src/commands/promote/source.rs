@@ -1,25 +1,25 @@
 //! Finds out which state a source is in: healthy, silent, still written, or no longer the cluster. Only reads.
 
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Micros, time};
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::{UnixMicros, time};
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
 use futures_util::future::try_join_all;
 
-use super::Source;
-use super::sample::{self, Activity};
-use crate::config::{Config, Pipeline};
+use super::SourceHealth;
+use super::sample::{self, SourceActivity};
+use crate::config::{Config, PipelineConfig};
 use crate::pipeline::probe;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::source_health::harm;
 
 /// LIMIT: microseconds without news after which a topic's capture counts as gone. It sends some every three seconds.
-const CAPTURE_SILENCE: Micros = 10_000_000;
+const CAPTURE_SILENCE: UnixMicros = 10_000_000;
 
 /// The state of a source, with the evidence.
 #[derive(Default)]
-pub(super) struct Probed {
-    pub state: Source,
+pub(super) struct ProbedSource {
+    pub state: SourceHealth,
     pub detail: Option<String>,
     /// Its auth servers whose last heartbeat is still valid.
     pub servers: Vec<String>,
@@ -29,15 +29,15 @@ pub(super) struct Probed {
     pub has_refused: bool,
 }
 
-impl Probed {
-    fn set(&mut self, state: Source, detail: impl Into<Option<String>>) {
+impl ProbedSource {
+    fn set(&mut self, state: SourceHealth, detail: impl Into<Option<String>>) {
         (self.state, self.detail) = (state, detail.into());
     }
 }
 
 /// How much is asked of a source. Each includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Examination {
+pub(super) enum SourceProbeDepth {
     /// Whether it answers, and is still what the replica was made from.
     Trust,
     /// Which auth servers it has.
@@ -50,16 +50,24 @@ pub(super) enum Examination {
 /// only news, and may take no longer than a silent source does.
 pub(super) async fn probe(
     config: &Config,
-    slices: &[Pipeline],
+    slices: &[PipelineConfig],
     source_lost: bool,
-    depth: Examination,
-) -> Result<Probed> {
+    depth: SourceProbeDepth,
+) -> Result<ProbedSource> {
     let one = |pipeline| async move {
-        Result::Ok(ask(config, &Route::open(config, pipeline)?, source_lost, depth).await)
+        Result::Ok(
+            ask(
+                config,
+                &OpenPipeline::open(config, pipeline)?,
+                source_lost,
+                depth,
+            )
+            .await,
+        )
     };
     let all = try_join_all(slices.iter().map(one)).await?;
     let has_topic = all.iter().all(|one| one.has_topic);
-    Ok(Probed {
+    Ok(ProbedSource {
         has_topic,
         ..all
             .into_iter()
@@ -69,71 +77,70 @@ pub(super) async fn probe(
 }
 
 /// Fails if a source that was healthy can no longer be trusted.
-pub(super) async fn refuse_changed(config: &Config, pipeline: &Pipeline) -> Result<()> {
+pub(super) async fn refuse_changed(config: &Config, pipeline: &PipelineConfig) -> Result<()> {
     let found = ask(
         config,
-        &Route::open(config, pipeline)?,
+        &OpenPipeline::open(config, pipeline)?,
         false,
-        Examination::Trust,
+        SourceProbeDepth::Trust,
     )
     .await;
     let fact = objection(found.state, found.detail.as_deref());
     admit(
         &format!("promote {}", pipeline.name),
         fact,
-        Permissions::default(),
+        Overrides::default(),
     )
 }
 
 /// Like [`refuse_changed`], beside a running pipeline, which notices a silent source.
-pub(super) async fn refuse_harmed(config: &Config, route: &Route) -> Result<()> {
+pub(super) async fn refuse_harmed(config: &Config, route: &OpenPipeline) -> Result<()> {
     let fact = harm(config, route)
         .await?
         .and_then(|(state, detail)| objection(state, detail.as_deref()));
-    admit(
-        &format!("promote {}", route.id),
-        fact,
-        Permissions::default(),
-    )
+    admit(&format!("promote {}", route.id), fact, Overrides::default())
 }
 
 /// Watches a source, and returns whether nothing writes there. Fails if it can no longer be trusted.
-pub(super) async fn is_quiet(config: &Config, route: &Route) -> Result<bool> {
-    let found = ask(config, route, false, Examination::Writes).await;
-    let fact =
-        objection(found.state, found.detail.as_deref()).filter(|_| found.state != Source::Written);
-    admit(
-        &format!("promote {}", route.id),
-        fact,
-        Permissions::default(),
-    )
-    .map(|()| found.state == Source::Healthy)
+pub(super) async fn is_quiet(config: &Config, route: &OpenPipeline) -> Result<bool> {
+    let found = ask(config, route, false, SourceProbeDepth::Writes).await;
+    let fact = objection(found.state, found.detail.as_deref())
+        .filter(|_| found.state != SourceHealth::Written);
+    admit(&format!("promote {}", route.id), fact, Overrides::default())
+        .map(|()| found.state == SourceHealth::Healthy)
 }
 
 /// Returns what speaks against a promotion that uses a source in this state.
-pub(super) fn objection(state: Source, detail: Option<&str>) -> Option<Fact> {
+pub(super) fn objection(state: SourceHealth, detail: Option<&str>) -> Option<WriteRefusal> {
     match state {
-        Source::Healthy => None,
-        Source::Written => Some(Fact::SourceWritten(detail.unwrap_or_default().to_owned())),
-        Source::RolledBack => Some(Fact::SourceUnusable(format!(
+        SourceHealth::Healthy => None,
+        SourceHealth::Written => Some(WriteRefusal::SourceWritten(
+            detail.unwrap_or_default().to_owned(),
+        )),
+        SourceHealth::RolledBack => Some(WriteRefusal::SourceUnusable(format!(
             "{} (if it has lost nothing, `run` follows it within a minute)",
             state.describe(detail)
         ))),
-        _ => Some(Fact::SourceUnusable(state.describe(detail))),
+        _ => Some(WriteRefusal::SourceUnusable(state.describe(detail))),
     }
 }
 
-async fn ask(config: &Config, route: &Route, is_lost: bool, depth: Examination) -> Probed {
+async fn ask(
+    config: &Config,
+    route: &OpenPipeline,
+    is_lost: bool,
+    depth: SourceProbeDepth,
+) -> ProbedSource {
     /// LIMIT: how often a source that still answers gets more time. A far one needs it.
     const EXTENSIONS: u32 = 3;
-    let (limits, mut found) = (config.timing.limits, Probed::default());
+    let (limits, mut found) = (config.timing.limits, ProbedSource::default());
     let (limit, extensions) = if is_lost {
         (limits.answer, 0)
     } else {
         (limits.progress, EXTENSIONS)
     };
     found.set(
-        Source::Silent,
+        SourceHealth::Silent,
         format!("no answer within {} s", limit.as_secs_f64()),
     );
     let late = async {
@@ -149,12 +156,12 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, depth: Examination) 
         () = late => Ok(()),
     };
     if let Err(error) = examined {
-        found.has_refused = error.fault() == Fault::Refused;
+        found.has_refused = error.fault() == ErrorKind::Refused;
         found.set(
-            if error.fault() == Fault::Corrupt {
-                Source::Damaged
+            if error.fault() == ErrorKind::Corrupt {
+                SourceHealth::Damaged
             } else {
-                Source::Silent
+                SourceHealth::Silent
             },
             error.to_string(),
         );
@@ -165,9 +172,9 @@ async fn ask(config: &Config, route: &Route, is_lost: bool, depth: Examination) 
 /// Keeps `found` at what is known so far, because time may run out at any step.
 async fn examine(
     config: &Config,
-    route: &Route,
-    depth: Examination,
-    found: &mut Probed,
+    route: &OpenPipeline,
+    depth: SourceProbeDepth,
+    found: &mut ProbedSource,
 ) -> Result<()> {
     let begun = wall_clock();
     probe::head(route).await?;
@@ -183,7 +190,7 @@ async fn examine(
                 .map(|at| format!(" since {}", time(at)))
                 .unwrap_or_default();
             found.set(
-                Source::Silent,
+                SourceHealth::Silent,
                 format!("its topic answers, but has had no news from the capture{since}"),
             );
             if topic
@@ -196,19 +203,22 @@ async fn examine(
             probe::head(route).await?;
         }
     }
-    if let Some(guard) = route.heartbeats().filter(|_| depth >= Examination::Servers) {
+    if let Some(guard) = route
+        .heartbeats()
+        .filter(|_| depth >= SourceProbeDepth::Servers)
+    {
         found.servers = guard.source_servers().await?;
     }
-    found.set(Source::Healthy, None);
+    found.set(SourceHealth::Healthy, None);
     // The state of a cluster shows the same writers, and is far smaller than its audit log.
-    if depth == Examination::Writes && !route.pipeline.is_audit() {
+    if depth == SourceProbeDepth::Writes && !route.pipeline.is_audit() {
         // For the comparison that follows.
         route.source.inspector.open_ahead(2);
         found.detail = Some("it was not watched long enough to rule out writes".to_owned());
         match sample::watch(route).await? {
-            Activity::Changed(what) => found.set(Source::Written, what),
-            Activity::Quiet => found.detail = None,
-            Activity::QuietSample(rows) => {
+            SourceActivity::Changed(what) => found.set(SourceHealth::Written, what),
+            SourceActivity::Quiet => found.detail = None,
+            SourceActivity::QuietSample(rows) => {
                 found.detail = Some(format!("no write was seen in a sample of {rows} rows"))
             }
         }

@@ -2,34 +2,38 @@
 
 use std::path::Path;
 
-use driftless_objects::layout::Layout as ObjectLayout;
-use driftless_teleport::authority::Authority;
-use driftless_teleport::cluster::Contents;
-use driftless_teleport::filter::classes::Class;
+use driftless_objects::layout::ObjectLayout;
+use driftless_teleport::authority::CertAuthority;
+use driftless_teleport::cluster::ClusterSummary;
+use driftless_teleport::filter::classes::ItemClass;
 use driftless_teleport::freeze::{WritingRole, shell_word, unlock};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::commands::promote::Receipt;
+use crate::commands::promote::PromotionReceipt;
 use crate::config::Config;
 
 /// One thing that the operator must do.
 #[derive(Clone, Debug, Serialize)]
-pub struct Step {
+pub struct OperatorStep {
     /// What to do, and where.
     pub what: String,
     /// Lines to paste.
     pub commands: Vec<String>,
 }
 
-fn step(what: impl Into<String>, commands: impl IntoIterator<Item = String>) -> Step {
-    Step {
+fn step(what: impl Into<String>, commands: impl IntoIterator<Item = String>) -> OperatorStep {
+    OperatorStep {
         what: what.into(),
         commands: commands.into_iter().collect(),
     }
 }
 
-pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> Vec<Step> {
+pub(super) fn all(
+    config: &Config,
+    receipt: &PromotionReceipt,
+    roles: &[WritingRole],
+) -> Vec<OperatorStep> {
     let mut all = Vec::new();
     let host = receipt.contents.own().find(|one| one.kind == "host");
     let data_dir = config.standby.servers.config()["teleport"]["data_dir"]
@@ -68,7 +72,12 @@ pub(super) fn all(config: &Config, receipt: &Receipt, roles: &[WritingRole]) -> 
     if config.standby.on_promote.is_none() {
         all.push(step(DNS, []));
     }
-    if !receipt.source_used && receipt.contents.classes.contains_key(Class::Bots.name()) {
+    if !receipt.source_used
+        && receipt
+            .contents
+            .classes
+            .contains_key(ItemClass::Bots.name())
+    {
         all.push(bots());
     }
     all.extend(freeze(
@@ -93,7 +102,7 @@ fn remove_proc_in(data_dir: Option<&str>) -> String {
     )
 }
 
-fn bots() -> Step {
+fn bots() -> OperatorStep {
     step(
         "Teleport locks a bot whose last renewal was lost. Remove such a lock, and join the bot again:",
         ["tctl get locks".to_owned()],
@@ -113,10 +122,10 @@ pub(crate) enum RestoredRole {
 
 /// Returns the steps after a restore of `contents`. `server` has the restored `teleport.yaml`, and its `data_dir`.
 pub(crate) fn after_restore(
-    contents: &Contents,
+    contents: &ClusterSummary,
     role: RestoredRole,
     server: Option<(&Path, &Path)>,
-) -> Vec<Step> {
+) -> Vec<OperatorStep> {
     let remove_proc = remove_proc_in(server.and_then(|(_, data_dir)| data_dir.to_str()));
     let mut all = vec![step(
         "Only on an auth server that has since run with an empty backend, or with other keys, \
@@ -163,7 +172,7 @@ pub(crate) fn after_restore(
     all
 }
 
-fn start(config: &Config, receipt: &Receipt) -> Vec<Step> {
+fn start(config: &Config, receipt: &PromotionReceipt) -> Vec<OperatorStep> {
     let standby = &config.standby;
     if receipt.failback {
         return vec![step(
@@ -256,7 +265,7 @@ fn start(config: &Config, receipt: &Receipt) -> Vec<Step> {
 }
 
 /// An auth server without `proc` cannot follow a rotation from `update_clients` to `update_servers`.
-fn rotation(host: &Authority, remove_proc: Option<String>) -> Option<Step> {
+fn rotation(host: &CertAuthority, remove_proc: Option<String>) -> Option<OperatorStep> {
     let phase = host
         .rotation
         .as_deref()
@@ -278,7 +287,7 @@ fn rotation(host: &Authority, remove_proc: Option<String>) -> Option<Step> {
     ))
 }
 
-fn freeze(operator: Option<&str>, roles: &[WritingRole], is_failback: bool) -> Vec<Step> {
+fn freeze(operator: Option<&str>, roles: &[WritingRole], is_failback: bool) -> Vec<OperatorStep> {
     let locks: Vec<_> = roles
         .iter()
         .filter(|role| Some(&*role.name) != operator)

@@ -4,18 +4,18 @@
 //! With any doubt the pipeline runs after all, and reports what is wrong.
 
 use driftless_core::error::Result;
-use driftless_core::guard::Guard as _;
+use driftless_core::guard::LiveClusterGuard as _;
 use driftless_core::model::Checkpoint;
-use driftless_engine::plan::Plan;
+use driftless_engine::plan::SessionPlan;
 
 use crate::owner;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::pipeline::view::was_consistent;
 use crate::pipeline::{hold, probe, verify};
 
 /// Whether the replica has all that its source has. A cluster's state is also compared.
 /// Call it only if [the stream was quiet](super::sample::is_stream_quiet), which rules out sources with inexact heads.
-pub(super) async fn is_up_to_date(route: &Route) -> bool {
+pub(super) async fn is_up_to_date(route: &OpenPipeline) -> bool {
     let silent = async {
         loop {
             tokio::time::sleep(route.timing.limits.answer).await;
@@ -31,7 +31,7 @@ pub(super) async fn is_up_to_date(route: &Route) -> bool {
 }
 
 /// Whether nothing was written to the source since [`is_up_to_date`].
-pub(super) async fn is_still_up_to_date(route: &Route) -> bool {
+pub(super) async fn is_still_up_to_date(route: &OpenPipeline) -> bool {
     match probe::inspect(route).await {
         Ok(Some(record)) => covers_head(route, &record.frontier())
             .await
@@ -40,14 +40,14 @@ pub(super) async fn is_still_up_to_date(route: &Route) -> bool {
     }
 }
 
-async fn prove(route: &Route) -> Result<bool> {
+async fn prove(route: &OpenPipeline) -> Result<bool> {
     let Some(record) = probe::inspect(route).await? else {
         return Ok(false);
     };
     let frontier = record.frontier();
     let has_followed = owner::peek(&route.local).as_ref() == Some(&record.owner)
         && was_consistent(&frontier)
-        && probe::next_step(&record, route.extent_in(&record)) == Plan::Follow;
+        && probe::next_step(&record, route.extent_in(&record)) == SessionPlan::Follow;
     if !has_followed
         || !covers_head(route, &frontier).await?
         || hold::pending(route).await?.is_some()
@@ -71,7 +71,7 @@ async fn prove(route: &Route) -> Result<bool> {
     Ok(is_equal)
 }
 
-async fn covers_head(route: &Route, frontier: &Checkpoint) -> Result<bool> {
+async fn covers_head(route: &OpenPipeline, frontier: &Checkpoint) -> Result<bool> {
     let head = probe::head(route).await?;
     let is_lasting = head
         .iter()

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::Result;
-use driftless_core::guard::Guard;
+use driftless_core::guard::LiveClusterGuard;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, HistoryRange, Layout, Owner, PartitionId, PipelineId,
-    PipelineRecord, Position, Row,
+    ChangeSelection, CheckpointEntry, DataLayout, HistoryRange, LaneCommit, OwnerId, PartitionId,
+    PipelineId, PipelineRecord, Position, RowChange,
 };
 use driftless_core::pages;
 use driftless_core::sink::Sink;
-use driftless_engine::admit::{Fact, Permissions, admit};
+use driftless_engine::admit::{Overrides, WriteRefusal, admit};
 use driftless_engine::plan;
-use driftless_teleport::filter::{Filter, Verdict, classes};
+use driftless_teleport::filter::{FilterDecision, ItemFilter, classes};
 
 use super::PastRun;
-use crate::pipeline::route::Route;
+use crate::pipeline::route::OpenPipeline;
 use crate::recovery::execute::claims;
 
 impl PastRun<'_> {
@@ -27,7 +27,7 @@ impl PastRun<'_> {
     /// Config, with the reason.
     pub(crate) async fn admit(
         &self,
-        route: &Route,
+        route: &OpenPipeline,
         covers: &HistoryRange,
         begins: bool,
     ) -> Result<()> {
@@ -37,13 +37,13 @@ impl PastRun<'_> {
         let mut facts = Vec::from_iter(
             is_source(route, covers)
                 .await?
-                .then_some(Fact::JournalSource),
+                .then_some(WriteRefusal::JournalSource),
         );
-        let permissions = Permissions {
+        let permissions = Overrides {
             force: self.force,
-            ..Permissions::default()
+            ..Overrides::default()
         };
-        if begins && facts.is_empty() && !permissions.overrides(&Fact::ForeignAuthorities) {
+        if begins && facts.is_empty() && !permissions.overrides(&WriteRefusal::ForeignAuthorities) {
             facts.extend(self.contents(route).await?);
         }
         admit(&self.attempt(), facts, permissions)
@@ -52,7 +52,7 @@ impl PastRun<'_> {
     /// Fails where a restore would before its first write. Creates nothing.
     pub(crate) async fn admit_dry_run(
         &self,
-        route: &Route,
+        route: &OpenPipeline,
         covers: &HistoryRange,
         begins: bool,
     ) -> Result<()> {
@@ -76,7 +76,7 @@ impl PastRun<'_> {
     /// Whether the destination is the journal's source, or the configured pipeline's replica.
     pub(crate) async fn is_source_or_replica(
         &self,
-        route: &Route,
+        route: &OpenPipeline,
         covers: &HistoryRange,
     ) -> Result<bool> {
         let own = route
@@ -91,7 +91,10 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// Live, if a cluster runs there.
-    pub(crate) async fn refuse_live(&self, route: &Route) -> Result<Option<Arc<dyn Guard>>> {
+    pub(crate) async fn refuse_live(
+        &self,
+        route: &OpenPipeline,
+    ) -> Result<Option<Arc<dyn LiveClusterGuard>>> {
         let guard = route.guard();
         // Heartbeats on the destination may be copies that the pipeline itself made.
         let own = route
@@ -107,30 +110,30 @@ impl PastRun<'_> {
     }
 
     /// Returns a fact if the destination is the configured pipeline's copy, or holds another cluster.
-    async fn contents(&self, route: &Route) -> Result<Option<Fact>> {
+    async fn contents(&self, route: &OpenPipeline) -> Result<Option<WriteRefusal>> {
         let own = route
             .sink
             .sink
             .inspect(&PipelineId::new(self.configured.name.as_str()))
             .await?;
         if own.as_ref().is_some_and(follows) {
-            return Ok(Some(Fact::OwnReplica(self.configured.name.clone())));
+            return Ok(Some(WriteRefusal::OwnReplica(self.configured.name.clone())));
         }
         if !route.is_cluster() {
             return Ok(None);
         }
-        let filter = Filter::new(&self.configured.rules)?;
+        let filter = ItemFilter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
-        let is_foreign = |row: Row<'_>| {
+        let is_foreign = |row: RowChange<'_>| {
             let takes = matches!(
                 filter.verdict_of_image(row.key, &mut scratch),
-                Some(Verdict::Take)
+                Some(FilterDecision::Take)
             );
             Ok(classes::is_authority(row.key) && !(own.is_some() && takes))
         };
         Ok(pages::any_row(&*route.whole_sink, is_foreign)
             .await?
-            .then_some(Fact::ForeignAuthorities))
+            .then_some(WriteRefusal::ForeignAuthorities))
     }
 
     /// Fails if the destination holds items that the current filters leave out. Call it before you restart an
@@ -139,15 +142,15 @@ impl PastRun<'_> {
     /// # Errors
     /// Config, if there are such items.
     pub(crate) async fn refuse_leftovers(&self, sink: &SinkEndpoint) -> Result<()> {
-        if self.configured.dst.layout() != Layout::Cluster {
+        if self.configured.dst.layout() != DataLayout::Cluster {
             return Ok(());
         }
-        let filter = Filter::new(&self.configured.rules)?;
+        let filter = ItemFilter::new(&self.configured.rules)?;
         let mut scratch = Vec::new();
-        let is_left_out = |row: Row<'_>| {
+        let is_left_out = |row: RowChange<'_>| {
             Ok(!matches!(
                 filter.verdict_of_image(row.key, &mut scratch),
-                Some(Verdict::Take)
+                Some(FilterDecision::Take)
             ))
         };
         if !pages::any_row(&*sink.store, is_left_out).await? {
@@ -164,7 +167,7 @@ impl PastRun<'_> {
     ///
     /// # Errors
     /// When the destination cannot be written.
-    pub(crate) async fn mark_replica(&self, sink: &dyn Sink, owner: &Owner) -> Result<()> {
+    pub(crate) async fn mark_replica(&self, sink: &dyn Sink, owner: &OwnerId) -> Result<()> {
         let id = PipelineId::new(self.configured.name.as_str());
         let Some(record) = sink.inspect(&id).await?.filter(follows) else {
             return Ok(());
@@ -186,9 +189,9 @@ impl PastRun<'_> {
             let upto = [(CheckpointEntry::Replaced.id(), Position::End)]
                 .into_iter()
                 .collect();
-            let commit = Commit {
+            let commit = LaneCommit {
                 number: known.number + 1,
-                changes: Changes::default(),
+                changes: ChangeSelection::default(),
                 forget: Vec::new(),
                 upto,
             };
@@ -205,7 +208,7 @@ fn follows(record: &PipelineRecord) -> bool {
 
 /// Whether the destination has the identity of the journal's own source. So has a server that was restored from its
 /// files.
-async fn is_source(route: &Route, covers: &HistoryRange) -> Result<bool> {
+async fn is_source(route: &OpenPipeline, covers: &HistoryRange) -> Result<bool> {
     let Some(place) = route.sink.inspector.identity().await? else {
         return Ok(false);
     };

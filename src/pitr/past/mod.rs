@@ -11,25 +11,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::endpoint::SourceEndpoint;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{HistoryRange, Item, PipelineId, Table};
-use driftless_core::store::Store;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{BackendItem, HistoryRange, PipelineId, SourceTable};
+use driftless_core::store::RowStore;
 use driftless_core::timing::wall_clock;
-use driftless_engine::mode::Mode;
+use driftless_engine::mode::ReplicationMode;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{Past, RecoveryPoint, Span, Speed, find_point};
+use driftless_journal::past::{RecoveryPoint, ReplaySource, ReplaySpan, ReplaySpeed, find_point};
 use driftless_journal::relay::blocking;
 use driftless_journal::time_range;
-use driftless_journal::{Cursor, Disk, Keys, Reader};
+use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, ReaderCursor};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, Pipeline as Configured};
+use crate::config::{Config, PipelineConfig as Configured};
 use crate::owner;
 use crate::pipeline::lane_writer::LaneWriter;
-use crate::pipeline::route::Route;
-use crate::pipeline::shared::Log;
+use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::shared::ReadOnlyJournal;
 use crate::pipeline::work::{self, halt_on};
-use crate::pitr::journal::Bound;
+use crate::pitr::journal::HistoryBound;
 use crate::recovery::execute::claims;
 use crate::state_dir::StateDir;
 
@@ -39,14 +39,14 @@ pub(crate) struct PastRun<'c> {
     pub(crate) configured: &'c Configured,
     /// `replay` or `restore`.
     pub(crate) verb: &'static str,
-    pub(crate) log: &'c Log,
+    pub(crate) log: &'c ReadOnlyJournal,
     pub(crate) id: PipelineId,
     /// Whether the user passed `--force`.
     pub(crate) force: bool,
     /// Whether the destination may already hold data.
     pub(crate) may_hold_data: bool,
     /// Later items to write at the end.
-    pub(crate) kept: BTreeMap<Vec<u8>, Item>,
+    pub(crate) kept: BTreeMap<Vec<u8>, BackendItem>,
 }
 
 impl<'c> PastRun<'c> {
@@ -57,7 +57,7 @@ impl<'c> PastRun<'c> {
     pub(crate) fn new(
         config: &'c Config,
         configured: &'c Configured,
-        log: &'c Log,
+        log: &'c ReadOnlyJournal,
         verb: &'static str,
         force: bool,
     ) -> Result<Self> {
@@ -102,7 +102,7 @@ impl<'c> PastRun<'c> {
     /// Those of `read`.
     pub(crate) async fn reading<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Arc<dyn Disk>, &Keys) -> Result<T> + Send + 'static,
+        read: impl FnOnce(&Arc<dyn JournalDisk>, &JournalKeyring) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (disk, keys) = (Arc::clone(&self.log.disk), self.log.keys.clone());
         blocking("read the journal", move || read(&disk, &keys))
@@ -111,11 +111,11 @@ impl<'c> PastRun<'c> {
     }
 
     /// Returns the range of the journal to write to the destination.
-    pub(crate) fn span(&self, covers: &HistoryRange) -> Span {
-        Span {
+    pub(crate) fn span(&self, covers: &HistoryRange) -> ReplaySpan {
+        ReplaySpan {
             disk: Arc::clone(&self.log.disk),
             keys: self.log.keys.clone(),
-            through: Reader::settled(&*self.log.disk),
+            through: JournalReader::settled(&*self.log.disk),
             begin: covers.begin.clone(),
             frame: covers.frame,
             whole: covers.whole.clone(),
@@ -124,7 +124,7 @@ impl<'c> PastRun<'c> {
     }
 
     /// Makes this process the owner of the pipeline, until the result is dropped.
-    pub(crate) fn own(&self) -> Result<owner::Ownership> {
+    pub(crate) fn own(&self) -> Result<owner::PipelineOwnership> {
         let local = StateDir::new(&self.config.state_dir, self.id.as_str());
         owner::acquire(&local)?
             .ok_or_else(|| self.refusal("the command is already running on this machine"))
@@ -207,13 +207,13 @@ impl<'c> PastRun<'c> {
     /// Config, if the destination cannot be opened.
     pub(crate) fn route(
         &self,
-        past: Arc<Past>,
-        store: Arc<dyn Store>,
-        tables: &[Arc<Table>],
+        past: Arc<ReplaySource>,
+        store: Arc<dyn RowStore>,
+        tables: &[Arc<SourceTable>],
         covers: &HistoryRange,
-    ) -> Result<Route> {
+    ) -> Result<OpenPipeline> {
         let place = format!("journal {}", self.log.name);
-        let mut route = Route::between(
+        let mut route = OpenPipeline::between(
             self.config,
             self.configured,
             SourceEndpoint::new(place, past, store),
@@ -236,8 +236,8 @@ impl<'c> PastRun<'c> {
     /// The error that ended the pipeline.
     pub(crate) async fn run(
         &self,
-        route: Route,
-        past: &Past,
+        route: OpenPipeline,
+        past: &ReplaySource,
         needs: u64,
         status: StatusHandle,
         stop: CancellationToken,
@@ -254,7 +254,7 @@ impl<'c> PastRun<'c> {
         pipeline.settings.permissions.starts_with_diff = false;
         pipeline.settings.permissions.force = false;
         if self.may_hold_data {
-            pipeline.settings.mode = Mode::Overlay;
+            pipeline.settings.mode = ReplicationMode::Overlay;
         }
         self.mark_replica(&*route.sink.sink, ownership.owner())
             .await?;
@@ -300,11 +300,11 @@ impl<'c> PastRun<'c> {
     }
 
     /// Adds context for the operator to the error that ended the pipeline.
-    fn explained(&self, error: Error, past: &Past) -> Error {
+    fn explained(&self, error: Error, past: &ReplaySource) -> Error {
         if let Some(wrong) = past.last_error() {
             return wrong.during(self.attempt());
         }
-        if error.fault() != Fault::Corrupt || self.verb != "replay" {
+        if error.fault() != ErrorKind::Corrupt || self.verb != "replay" {
             return error.during(self.attempt());
         }
         Error::corrupt(format!(
@@ -316,7 +316,7 @@ impl<'c> PastRun<'c> {
 
     /// Registers the pipeline as a reader of the journal, so that retention keeps the segments that the pipeline needs.
     async fn register(&self, needs: u64) {
-        let cursor = Cursor::new(self.id.to_string(), needs, wall_clock());
+        let cursor = ReaderCursor::new(self.id.to_string(), needs, wall_clock());
         let written = self.reading(move |disk, _| cursor.write(&**disk)).await;
         if let Err(error) = written {
             tracing::warn!(
@@ -329,7 +329,7 @@ impl<'c> PastRun<'c> {
     async fn unregister(&self) {
         let name = self.id.to_string();
         if let Err(error) = self
-            .reading(move |disk, _| Cursor::remove(&**disk, &name))
+            .reading(move |disk, _| ReaderCursor::remove(&**disk, &name))
             .await
         {
             tracing::warn!(
@@ -344,18 +344,18 @@ impl<'c> PastRun<'c> {
 /// Finds a time or position in a journal. Returns `None` if the journal does not reach back that far.
 ///
 /// # Errors
-/// Config, if the time is in the future. Those of [`Bound::resolve`], and of reading the journal.
+/// Config, if the time is in the future. Those of [`HistoryBound::resolve`], and of reading the journal.
 pub(crate) fn seek(
-    bound: &Bound,
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
+    bound: &HistoryBound,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
     through: u64,
 ) -> Result<Option<RecoveryPoint>> {
-    if matches!(bound, Bound::Time(time) if *time > wall_clock()) {
+    if matches!(bound, HistoryBound::Time(time) if *time > wall_clock()) {
         return Err(Error::config(format!("{bound} is in the future")));
     }
     let is_before_journal = || {
-        let Bound::Time(time) = bound else {
+        let HistoryBound::Time(time) = bound else {
             return Ok(false);
         };
         time_range(disk).map(|range| range.is_some_and(|(made, _)| *time < made.as_microsecond()))
@@ -363,7 +363,7 @@ pub(crate) fn seek(
     match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
         // The journal does not know what happened before it was created.
         Ok(found) if found.latest.is_none() && is_before_journal()? => Ok(None),
-        Err(error) if error.fault() == Fault::PositionLost => Ok(None),
+        Err(error) if error.fault() == ErrorKind::PositionLost => Ok(None),
         found => found.map(Some),
     }
 }
@@ -372,15 +372,15 @@ pub(crate) fn seek(
 ///
 /// # Errors
 /// Config, for any other text.
-pub(crate) fn speed(text: &str) -> Result<Speed> {
+pub(crate) fn speed(text: &str) -> Result<ReplaySpeed> {
     if text == "max" {
-        return Ok(Speed::Max);
+        return Ok(ReplaySpeed::Max);
     }
     let times = text
         .strip_suffix('x')
         .and_then(|times| times.parse::<f64>().ok());
     match times.filter(|times| times.is_finite() && *times > 0.0) {
-        Some(times) => Ok(Speed::Times(times)),
+        Some(times) => Ok(ReplaySpeed::Times(times)),
         None => Err(Error::config(format!(
             "cannot read the speed {text:?}: write `max`, or a factor such as `10x`"
         ))),

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::link::Link;
+use driftless_testkit::link::LatencyLink;
 use driftless_testkit::scale::{self, figure, pick};
 
 use super::*;
-use crate::prove::sides::Writer;
+use crate::prove::sides::ClusterWorkload;
 
 /// Lets each of so many `nodes` announce itself so many `times`.
-pub(super) fn beat(case: &Case, nodes: usize, times: usize) {
-    let Side::Pg(db) = &case.source else {
+pub(super) fn beat(case: &BackupFixture, nodes: usize, times: usize) {
+    let RouteSide::Pg(db) = &case.source else {
         unreachable!()
     };
     db.run(&format!(
@@ -25,7 +25,7 @@ pub(super) fn beat(case: &Case, nodes: usize, times: usize) {
     ));
 }
 
-pub(super) fn until_rolled_up(site: &Site, count: usize) {
+pub(super) fn until_rolled_up(site: &TestSite, count: usize) {
     site.wait("the journal is rolled up", PATIENCE, || {
         site.log().matches("rolled up the journal").count() >= count
     });
@@ -40,9 +40,11 @@ fn seconds(work: impl FnOnce()) -> f64 {
 #[test]
 #[ignore = "make test-long"]
 fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
-    let case = Case::new("rolled_up", "postgresql", None, REPLICA);
-    let Case { site, source, .. } = &case;
-    let Side::Pg(db) = source else { unreachable!() };
+    let case = BackupFixture::new("rolled_up", "postgresql", None, REPLICA);
+    let BackupFixture { site, source, .. } = &case;
+    let RouteSide::Pg(db) = source else {
+        unreachable!()
+    };
     db.run(
         "insert into kv (key, value, revision) select '/large', \
      convert_to(string_agg(md5(n::text), ''), 'UTF8'), gen_random_uuid() from \
@@ -71,7 +73,7 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
             &["--at", at, "--to", &format!("sqlite://{}", copy.display())],
         );
         assert!(done["changes"].as_u64().unwrap() < 2_000, "{done}");
-        assert_same(items, &Side::sqlite(&copy, None).dump(now_us()));
+        assert_same(items, &RouteSide::sqlite(&copy, None).dump(now_us()));
     }
     assert_eq!(site.log().matches("has a new snapshot").count(), 1);
     assert_eq!(
@@ -110,10 +112,10 @@ fn roll_ups_are_exact_and_a_search_leaves_heartbeats_unread() {
 #[test]
 #[ignore = "make test-long"]
 fn a_roll_up_of_etcd_under_load_is_shipped_exactly() {
-    let case = Case::new("rolled_etcd", "etcd", None, "brake: { enabled: false }");
+    let case = BackupFixture::new("rolled_etcd", "etcd", None, "brake: { enabled: false }");
     case.site.timing("backup=5ms,tick=20ms");
     let _running = case.start();
-    let writer = Writer::start(&case.source, Duration::from_millis(20));
+    let writer = ClusterWorkload::start(&case.source, Duration::from_millis(20));
     until_rolled_up(&case.site, 1);
     writer.finish();
     until_shipped(&case.site);
@@ -125,8 +127,8 @@ fn a_roll_up_of_etcd_under_load_is_shipped_exactly() {
 #[test]
 #[ignore = "make test-long"]
 fn a_roll_up_of_dynamodb_is_exact() {
-    let case = Case::new("rolled_dynamodb", "dynamodb", None, "");
-    let Side::Dynamo(db, _) = &case.source else {
+    let case = BackupFixture::new("rolled_dynamodb", "dynamodb", None, "");
+    let RouteSide::Dynamo(db, _) = &case.source else {
         unreachable!()
     };
     let _running = case.start();
@@ -144,7 +146,7 @@ fn a_roll_up_of_dynamodb_is_exact() {
         &["--to", &format!("sqlite://{}", copy.display())],
     );
     assert_eq!(done["snapshot"], 2);
-    case.source.assert_in(&Side::sqlite(&copy, None));
+    case.source.assert_in(&RouteSide::sqlite(&copy, None));
 }
 
 /// Returns the ages at which to measure. `DRIFTLESS_BENCH_DAYS=1,7` chooses them.
@@ -160,7 +162,7 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
     const BEATS_A_DAY: usize = 240;
 
     // A week passes in minutes here, and roll-ups keep their pace by `retain`.
-    let case = Case::new(
+    let case = BackupFixture::new(
         "aged",
         "postgresql",
         None,
@@ -247,7 +249,7 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
 #[test]
 #[ignore = "make test-long"]
 fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
-    let case = Case::new("shipments", "sqlite", None, "");
+    let case = BackupFixture::new("shipments", "sqlite", None, "");
     let site = &case.site;
     site.timing("backup=2ms,tick=2ms");
     let running = case.start();
@@ -270,13 +272,13 @@ fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
     assert_eq!(listed.matches("/step").count(), steps, "{listed}");
     assert_eq!(listed.matches("this part").count() > 1, is_full, "{listed}");
 
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     s3.create("far");
     let bucket = s3.folder("far").display().to_string();
     sh(site, &format!("cp -r bucket/* {bucket}"));
-    let link = Link::to(s3.port);
+    let link = LatencyLink::to(s3.port);
     link.set(Duration::from_millis(100));
-    let far = Case {
+    let far = BackupFixture {
         uri: s3
             .uri("far")
             .replace(&format!(":{}", s3.port), &format!(":{}", link.port)),

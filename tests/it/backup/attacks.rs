@@ -5,12 +5,12 @@ use std::time::Duration;
 use driftless_testkit::scale::figure;
 
 use super::*;
-use crate::prove::sides::Writer;
+use crate::prove::sides::ClusterWorkload;
 
 /// Starts a server with the bucket `locked`, in which no version can be deleted.
-pub(super) fn locked() -> S3 {
+pub(super) fn locked() -> S3Server {
     let (s3, rule) = (
-        S3::start(),
+        S3Server::start(),
         json!({"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}),
     );
     s3.call(
@@ -30,7 +30,7 @@ pub(super) fn entry(number: usize) -> String {
 #[ignore = "make test-long"]
 fn overwritten_deleted_and_forged_objects_of_a_locked_bucket_change_nothing() {
     let s3 = locked();
-    let case = Case::new("attacked", "sqlite", Some(s3.uri("locked")), "");
+    let case = BackupFixture::new("attacked", "sqlite", Some(s3.uri("locked")), "");
     assert!(!case.site.run("check", &["-v"]).stdout.contains("retention"));
     assert!(case.start().stop(PATIENCE).success());
     let names = s3.versions("locked");
@@ -88,7 +88,7 @@ fn overwritten_deleted_and_forged_objects_of_a_locked_bucket_change_nothing() {
 #[ignore = "make test-long"]
 fn after_a_missing_cut_or_changed_object_a_restore_names_the_last_moment_that_it_can_prove() {
     let s3 = locked();
-    let case = Case::new("harmed", "postgresql", Some(s3.uri("locked")), "");
+    let case = BackupFixture::new("harmed", "postgresql", Some(s3.uri("locked")), "");
     let (running, bucket) = (case.start(), s3.folder("locked").display().to_string());
     for name in ["one", "two", "three"] {
         case.source.set(&format!("/steps/{name}"), "{}");
@@ -165,14 +165,14 @@ END"#;
 fn a_hundred_kills_and_two_writers_leave_one_unbroken_chain() {
     let s3 = locked();
     let more = "journal: { snapshot_every: 3s }\nbrake: { enabled: false }";
-    let case = Case::new("killed", "sqlite", Some(s3.uri("locked")), more);
+    let case = BackupFixture::new("killed", "sqlite", Some(s3.uri("locked")), more);
     let (rival, log) = (
         s3::site("rival", &case.yaml, &[]),
         s3.folder("locked").join("log"),
     );
     case.site.timing("backup=20ms,tick=20ms");
     let (writer, other) = (
-        Writer::start(&case.source, Duration::from_millis(50)),
+        ClusterWorkload::start(&case.source, Duration::from_millis(50)),
         rival.start("run", &[]),
     );
     let entries = || fs::read_dir(&log).map_or(0, Iterator::count);
@@ -214,10 +214,10 @@ fn a_hundred_kills_and_two_writers_leave_one_unbroken_chain() {
 #[ignore = "make test-long"]
 fn a_bucket_that_is_down_or_silent_never_delays_the_replica() {
     let mut s3 = locked();
-    let case = Case::new("bucket-down", "sqlite", Some(s3.uri("locked")), REPLICA);
+    let case = BackupFixture::new("bucket-down", "sqlite", Some(s3.uri("locked")), REPLICA);
     let (_running, replica) = (
         case.start(),
-        Side::sqlite(&case.site.folder().join("replica"), None),
+        RouteSide::sqlite(&case.site.folder().join("replica"), None),
     );
     s3.kill();
     case.source.set("/apps/down", "{}");
@@ -239,7 +239,7 @@ fn a_bucket_that_is_down_or_silent_never_delays_the_replica() {
 #[test]
 #[ignore = "make test-long"]
 fn a_backup_in_gcs_comes_back() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     s3.create("google");
     let (mut gcs, port) = s3.as_gcs();
     round_trip(
@@ -253,7 +253,7 @@ fn a_backup_in_gcs_comes_back() {
 #[ignore = "make test-long"]
 fn an_archived_backup_is_not_called_forged() {
     let [uri, _] = s3::odd_bucket(&json!([[entry(1), "GLACIER", 403]]));
-    let case = Case::new("archived", "sqlite", Some(uri), "");
+    let case = BackupFixture::new("archived", "sqlite", Some(uri), "");
     assert_says(
         &case.restore(&[]).0,
         2,

@@ -11,10 +11,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use driftless_testkit::etcd::Weather;
-use driftless_testkit::program::{Finished, Running, Site};
-use driftless_testkit::s3::{self, S3};
-use driftless_testkit::teleport::{Item, PgDb, assert_same, now_us};
+use driftless_testkit::etcd::NetworkFault;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{boto, etcddb, pg};
 use jiff::{SignedDuration, Timestamp};
@@ -22,20 +22,20 @@ use serde_json::{Value, json};
 
 use crate::brake::{held, side, user};
 use crate::promote::{assert_says, cluster_items, event, item, receipt};
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 const ROLE: &str = r#"{"kind":"role","version":"v6","metadata":{"name":"dev"},"spec":{"allow":{"logins":["dev"]}}}"#;
 
 /// A cluster with twelve users, and its backup.
-struct Case {
-    site: Site,
-    source: Side,
+struct BackupFixture {
+    site: TestSite,
+    source: RouteSide,
     uri: String,
     yaml: String,
 }
 
 /// Runs a script in the site's folder, and returns what it prints.
-fn sh(site: &Site, script: &str) -> String {
+fn sh(site: &TestSite, script: &str) -> String {
     let done = Command::new("bash")
         .args(["-eo", "pipefail", "-c", script])
         .current_dir(site.folder())
@@ -50,7 +50,7 @@ fn sh(site: &Site, script: &str) -> String {
 }
 
 /// Waits until the backup has all that the source has now. Returns that time, once it is over by any source's clock.
-pub fn until_shipped(site: &Site) -> String {
+pub fn until_shipped(site: &TestSite) -> String {
     let now = Timestamp::now();
     site.until("the backup is complete", PATIENCE, |status| {
         status["backup"]["complete"]
@@ -63,7 +63,7 @@ pub fn until_shipped(site: &Site) -> String {
     now.to_string()
 }
 
-impl Case {
+impl BackupFixture {
     /// Backs up to `uri`, or to a folder. `more` may name the folder `{site}`.
     fn new(name: &str, backend: &str, uri: Option<String>, more: &str) -> Self {
         let site = s3::site(name, "", &[]);
@@ -99,7 +99,7 @@ impl Case {
         }
     }
 
-    fn start(&self) -> Running {
+    fn start(&self) -> RunningProgram {
         let running = self.site.start("run", &[]);
         until_shipped(&self.site);
         running
@@ -114,7 +114,7 @@ impl Case {
     }
 
     /// Runs a command that has only the bucket and the identity.
-    fn read(&self, verb: &str, options: &[&str]) -> Finished {
+    fn read(&self, verb: &str, options: &[&str]) -> CommandOutput {
         self.site.run_alone(
             verb,
             &[&["--from", &self.uri, "--identity", "identity"], options].concat(),
@@ -122,7 +122,7 @@ impl Case {
     }
 
     /// Restores into a new SQLite backend.
-    fn restore(&self, options: &[&str]) -> (Finished, Side) {
+    fn restore(&self, options: &[&str]) -> (CommandOutput, RouteSide) {
         let folder = self.site.folder().join(format!("restored-{}", now_us()));
         let done = self.read(
             "restore",
@@ -132,19 +132,19 @@ impl Case {
             ]
             .concat(),
         );
-        (done, Side::sqlite(&folder, None))
+        (done, RouteSide::sqlite(&folder, None))
     }
 
-    fn restored_from_journal(&self, name: &str) -> Side {
+    fn restored_from_journal(&self, name: &str) -> RouteSide {
         let copy = self.site.folder().join(name);
         self.site.done(
             "restore",
             &["--to", &format!("sqlite://{}", copy.display())],
         );
-        Side::sqlite(&copy, None)
+        RouteSide::sqlite(&copy, None)
     }
 
-    fn restored(&self, options: &[&str]) -> Side {
+    fn restored(&self, options: &[&str]) -> RouteSide {
         let (done, side) = self.restore(options);
         assert_says(&done, 0, &["restored the state"]);
         side
@@ -155,11 +155,11 @@ const REPLICA: &str = "dst: { type: sqlite, path: {site}/replica }";
 
 #[test]
 fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_driftless() {
-    let case = Case::new("on-demand", "sqlite", None, "");
-    let Side::Sqlite(db) = &case.source else {
+    let case = BackupFixture::new("on-demand", "sqlite", None, "");
+    let RouteSide::Sqlite(db) = &case.source else {
         unreachable!()
     };
-    db.put(&Item {
+    db.put(&TeleportItem {
         key: "/nodes/default/beats".into(),
         ..crate::promote::heartbeat("beats")
     });
@@ -197,7 +197,7 @@ fn a_backup_on_demand_is_restored_without_a_configuration_and_read_without_drift
 #[test]
 #[ignore = "make test-long"]
 fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     s3.create("all");
     for [from, to] in [
         ["sqlite", "postgresql"],
@@ -206,7 +206,7 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
         ["dynamodb", "sqlite"],
         ["firestore", "firestore"],
     ] {
-        let case = Case::new(
+        let case = BackupFixture::new(
             &format!("from_{from}"),
             from,
             Some(s3.uri(&format!("all/{from}"))),
@@ -225,19 +225,19 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
         etcddb::assert_near(&earlier, &case.restored(&["--at", &at]).lines(), false);
         let sink = side(&case.site, to, &format!("to_{to}"), None);
         let uri = match &sink {
-            Side::Sqlite(db) => format!("sqlite://{}", db.folder.display()),
-            Side::Pg(db) => db.url(),
-            Side::Firestore(db, _) => {
+            RouteSide::Sqlite(db) => format!("sqlite://{}", db.folder.display()),
+            RouteSide::Pg(db) => db.url(),
+            RouteSide::Firestore(db, _) => {
                 format!(
                     "firestore://teleport?projectID={}&endpoint=127.0.0.1:{}",
                     db.project, db.port
                 )
             }
-            Side::Etcd(db, _) => format!(
+            RouteSide::Etcd(db, _) => format!(
                 "etcd://127.0.0.1:{}{}?insecure=true",
                 db.server.port, db.prefix
             ),
-            Side::Dynamo(db, _) => {
+            RouteSide::Dynamo(db, _) => {
                 format!(
                     "dynamodb://{}?region=us-east-1&endpoint={}",
                     db.table,
@@ -277,7 +277,8 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
         ];
         assert_says(&case.read("replay", &fill), 0, &["replayed 2 changes"]);
         assert_eq!(
-            ["/web/", "/authorities/"].map(|prefix| Side::sqlite(&test, None).keys(prefix).len()),
+            ["/web/", "/authorities/"]
+                .map(|prefix| RouteSide::sqlite(&test, None).keys(prefix).len()),
             [12, 0]
         );
     }
@@ -287,7 +288,7 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
 #[ignore = "make test-long"]
 fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
     for (name, more) in [("held", REPLICA), ("alone", "")] {
-        let case = Case::new(name, "postgresql", None, more);
+        let case = BackupFixture::new(name, "postgresql", None, more);
         let (running, site) = (case.start(), &case.site);
         // The brake of a replica is armed only once that is consistent.
         site.until("the pipeline is consistent", PATIENCE, |status| {
@@ -331,8 +332,8 @@ fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
-    let case = Case::new("held_gap", "sqlite", None, REPLICA);
-    let (running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else {
+    let case = BackupFixture::new("held_gap", "sqlite", None, REPLICA);
+    let (running, site, RouteSide::Sqlite(db)) = (case.start(), &case.site, &case.source) else {
         unreachable!()
     };
     site.until("the pipeline is consistent", PATIENCE, |status| {
@@ -354,14 +355,15 @@ fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
 #[ignore = "make test-long"]
 fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
     for name in ["unjudged", "unjudged_gap"] {
-        let sink = Side::dynamo(boto::simulated(&json!({})), name, None);
-        let case = Case::new(
+        let sink = RouteSide::dynamo(boto::simulated(&json!({})), name, None);
+        let case = BackupFixture::new(
             name,
             "sqlite",
             None,
             &format!("dst: {}\njournal: {{ snapshot_every: 2s }}", sink.yaml()),
         );
-        let (mut running, site, Side::Sqlite(db)) = (case.start(), &case.site, &case.source) else {
+        let (mut running, site, RouteSide::Sqlite(db)) = (case.start(), &case.site, &case.source)
+        else {
             unreachable!()
         };
         let until_snapshot_after = |time: Timestamp| {
@@ -385,7 +387,7 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
         site.until_caught_up(PATIENCE);
         until_snapshot_after(soon());
         let (good, time) = if name == "unjudged" {
-            sink.way().set(Weather::Cut);
+            sink.way().set(NetworkFault::Cut);
             case.source.set("/apps/last", "{}");
             site.wait("the replica is away", PATIENCE, || {
                 site.log().contains("did not accept a commit")
@@ -418,7 +420,7 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
         assert_says(&done, 0, &["before the damage: ", "items in users"]);
         assert_same(&good, &restored.dump(now_us()));
         case.source.assert_in(&case.restored(&["--at", "end"]));
-        sink.way().set(Weather::Fair);
+        sink.way().set(NetworkFault::Fair);
         site.done("backup", &[]);
         assert_same(&good, &case.restored(&[]).dump(now_us()));
     }
@@ -427,8 +429,8 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
 #[test]
 #[ignore = "make test-long"]
 fn without_a_replica_a_disaster_in_a_gap_is_not_restored_either() {
-    let case = Case::new("hidden", "sqlite", None, "");
-    let (Side::Sqlite(db), good) = (&case.source, case.source.dump(now_us())) else {
+    let case = BackupFixture::new("hidden", "sqlite", None, "");
+    let (RouteSide::Sqlite(db), good) = (&case.source, case.source.dump(now_us())) else {
         unreachable!()
     };
     case.start().kill();
@@ -450,8 +452,8 @@ fn without_a_replica_a_disaster_in_a_gap_is_not_restored_either() {
 #[test]
 #[ignore = "make test-long"]
 fn without_a_replica_forget_keeps_the_journal_until_its_disaster_is_accepted() {
-    let case = Case::new("forgotten", "postgresql", None, "reader: other_name");
-    let (running, site, Side::Pg(db)) = (case.start(), &case.site, &case.source) else {
+    let case = BackupFixture::new("forgotten", "postgresql", None, "reader: other_name");
+    let (running, site, RouteSide::Pg(db)) = (case.start(), &case.site, &case.source) else {
         unreachable!()
     };
     (0..12).for_each(|n| case.source.unset(&user(n)));
@@ -470,7 +472,7 @@ fn without_a_replica_forget_keeps_the_journal_until_its_disaster_is_accepted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_lost_end_of_the_log_and_a_removed_snapshot_are_noticed() {
-    let case = Case::new("removed", "sqlite", None, "");
+    let case = BackupFixture::new("removed", "sqlite", None, "");
     let times = [(); 3].map(|()| {
         case.site.done("backup", &[])["at"]
             .as_str()
@@ -497,7 +499,7 @@ fn a_hole_is_healed_by_a_restart_after_verify_and_in_time() {
         ("truncate -s -9", "verify"),
         ("rm", "time"),
     ] {
-        let case = Case::new("hole", "sqlite", None, "");
+        let case = BackupFixture::new("hole", "sqlite", None, "");
         let site = &case.site;
         let running = case.start();
         for key in ["/apps/one", "/apps/two"] {
@@ -535,7 +537,7 @@ fn a_hole_is_healed_by_a_restart_after_verify_and_in_time() {
 #[ignore = "make test-long"]
 fn the_status_of_a_quiet_cluster_claims_only_what_the_bucket_proves() {
     for backend in ["sqlite", "dynamodb"] {
-        let case = Case::new("quiet_proof", backend, None, "");
+        let case = BackupFixture::new("quiet_proof", backend, None, "");
         let _running = case.start();
         let time = |value: &Value| {
             value["complete"]
@@ -558,7 +560,7 @@ fn the_status_of_a_quiet_cluster_claims_only_what_the_bucket_proves() {
 #[test]
 #[ignore = "make test-long"]
 fn a_time_at_which_nobody_followed_etcd_is_refused_if_anything_changed() {
-    let case = Case::new("paused", "etcd", None, "");
+    let case = BackupFixture::new("paused", "etcd", None, "");
     case.start().kill();
     let quiet = Timestamp::now().to_string();
     let running = case.start();
@@ -576,8 +578,11 @@ fn a_time_at_which_nobody_followed_etcd_is_refused_if_anything_changed() {
 #[test]
 #[ignore = "make test-long"]
 fn a_time_at_which_the_watch_of_etcd_was_lost_or_silent_is_refused() {
-    for (name, weather, millis) in [("cut", Weather::Cut, 0), ("mute", Weather::Silent, 1_500)] {
-        let case = Case::new(&format!("watch_{name}"), "etcd", None, "");
+    for (name, weather, millis) in [
+        ("cut", NetworkFault::Cut, 0),
+        ("mute", NetworkFault::Silent, 1_500),
+    ] {
+        let case = BackupFixture::new(&format!("watch_{name}"), "etcd", None, "");
         // The outage is far shorter than a round of the backup.
         case.site.timing("backup=3s");
         let _running = case.start();
@@ -588,7 +593,7 @@ fn a_time_at_which_the_watch_of_etcd_was_lost_or_silent_is_refused() {
         case.source.set("/roles/dev/params", r#"{"revoked":true}"#);
         let unseen = Timestamp::now().to_string();
         until("the outage is over", || Timestamp::now() > over);
-        case.source.way().set(Weather::Fair);
+        case.source.way().set(NetworkFault::Fair);
 
         until_shipped(&case.site);
         let reported = case.site.status()["backup"]["complete"].clone();
@@ -599,7 +604,7 @@ fn a_time_at_which_the_watch_of_etcd_was_lost_or_silent_is_refused() {
 }
 
 /// Checks that both histories refuse the time `unseen`, when the role was revoked already, and name two that they know.
-fn assert_revocation_has_no_time(case: &Case, quiet: &str, unseen: &str) {
+fn assert_revocation_has_no_time(case: &BackupFixture, quiet: &str, unseen: &str) {
     for history in [&[][..], &["-i", "identity"]] {
         let show = |at: &str| {
             case.site
@@ -619,7 +624,7 @@ fn assert_revocation_has_no_time(case: &Case, quiet: &str, unseen: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn a_killed_restore_continues_although_the_backup_has_grown() {
-    let case = Case::new("resumed", "sqlite", None, "memory: 96MiB");
+    let case = BackupFixture::new("resumed", "sqlite", None, "memory: 96MiB");
     case.source.put_much(30_000, "/apps/middle");
     let at = case.site.done("backup", &[])["at"]
         .as_str()
@@ -643,17 +648,17 @@ fn a_killed_restore_continues_although_the_backup_has_grown() {
     );
     case.site
         .done("restore", &[&options[..], &["--at", &at]].concat());
-    case.source.assert_in(&Side::sqlite(&folder, None));
+    case.source.assert_in(&RouteSide::sqlite(&folder, None));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
-    let case = Case::new("rewound", "sqlite", None, REPLICA);
+    let case = BackupFixture::new("rewound", "sqlite", None, REPLICA);
     let (running, site, replica) = (
         case.start(),
         &case.site,
-        Side::sqlite(&case.site.folder().join("replica"), None),
+        RouteSide::sqlite(&case.site.folder().join("replica"), None),
     );
     let at = until_shipped(site);
     case.source.unset("/roles/dev/params");
@@ -687,8 +692,8 @@ fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
 #[test]
 #[ignore = "make test-long"]
 fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
-    let case = Case::new("series", "sqlite", None, "");
-    let (Side::Sqlite(db), site) = (&case.source, &case.site) else {
+    let case = BackupFixture::new("series", "sqlite", None, "");
+    let (RouteSide::Sqlite(db), site) = (&case.source, &case.site) else {
         unreachable!()
     };
     case.start().kill();
@@ -730,7 +735,7 @@ fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
 #[test]
 #[ignore = "make test-long"]
 fn a_transaction_of_several_objects_is_restored_whole_or_not_at_all() {
-    let case = Case::new("large", "postgresql", None, "");
+    let case = BackupFixture::new("large", "postgresql", None, "");
     let (running, before) = (case.start(), case.source.dump(now_us()));
     case.source.put_much(6_000, "/apps/middle");
     until_shipped(&case.site);
@@ -760,7 +765,7 @@ fn raw_tables_come_back_with_their_definitions() {
         "create table t (id bigserial primary key, n int, large text); create table none (id int primary key);
          alter table t alter large set storage external; insert into t (n, large) values (1, repeat('x', 9000)), (2, null)",
     );
-    let site = Site::new("raw-backup", "");
+    let site = TestSite::new("raw-backup", "");
     site.timing("tables=300ms");
     let src = format!(
         "{{ type: postgresql, conn_string: {:?}, layout: raw, tables: ['public.*'] }}",
@@ -801,7 +806,7 @@ fn raw_tables_come_back_with_their_definitions() {
 
 #[test]
 fn init_shows_the_identity_once_and_lists_the_files() {
-    let site = Site::new("init-backup", "");
+    let site = TestSite::new("init-backup", "");
     let (source, folder) = (
         side(&site, "sqlite", "backend", Some(&cluster_items())),
         site.folder().display(),
@@ -877,7 +882,7 @@ fn init_shows_the_identity_once_and_lists_the_files() {
 
 /// Ships a snapshot and a change to `uri`, and restores them. `variables` has the credentials.
 pub fn round_trip(uri: &str, variables: Vec<String>) {
-    let mut case = Case::new("round-trip", "sqlite", Some(uri.to_owned()), "");
+    let mut case = BackupFixture::new("round-trip", "sqlite", Some(uri.to_owned()), "");
     case.site
         .start_within([vec!["env".to_owned()], variables].concat());
     case.start().kill();
@@ -888,7 +893,10 @@ pub fn round_trip(uri: &str, variables: Vec<String>) {
 
 #[test]
 fn a_restore_creates_its_database_once_it_has_something_to_write() {
-    let (case, server) = (Case::new("new-database", "sqlite", None, ""), pg::primary());
+    let (case, server) = (
+        BackupFixture::new("new-database", "sqlite", None, ""),
+        pg::primary(),
+    );
     case.start().kill();
     let sink = PgDb {
         server,
@@ -901,13 +909,13 @@ fn a_restore_creates_its_database_once_it_has_something_to_write() {
     );
     assert!(server.try_psql(&sink.name, "select").is_err());
     assert_says(&case.read("restore", &["--to", &sink.url()]), 0, &[]);
-    case.source.assert_in(&Side::Pg(sink.into()));
+    case.source.assert_in(&RouteSide::Pg(sink.into()));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn an_undo_from_a_backup_alone_sees_the_latest_change_or_is_refused() {
-    let case = Case::new("undo", "sqlite", None, "");
+    let case = BackupFixture::new("undo", "sqlite", None, "");
     let running = case.start();
     let before = until_shipped(&case.site);
     let undo = || case.read("show", &["--changed", "--at", &before]);

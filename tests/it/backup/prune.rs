@@ -6,22 +6,22 @@ use super::attacks::{entry, locked};
 use super::*;
 
 /// A time that `status` has reported, and the items then.
-type Point = (String, Vec<String>);
+type ReportedPoint = (String, Vec<String>);
 
-fn next_point(case: &Case) -> Point {
+fn next_point(case: &BackupFixture) -> ReportedPoint {
     case.source.set("/apps/step", &now_us().to_string());
     (until_shipped(&case.site), case.source.dump(now_us()))
 }
 
-fn assert_restores(case: &Case, (at, items): &Point) {
+fn assert_restores(case: &BackupFixture, (at, items): &ReportedPoint) {
     assert_same(items, &case.restored(&["--at", at]).dump(now_us()));
 }
 
-fn prune(case: &Case, options: &[&str]) -> Finished {
+fn prune(case: &BackupFixture, options: &[&str]) -> CommandOutput {
     case.read("backup prune", &[&["--keep-within"], options].concat())
 }
 
-fn objects(case: &Case) -> String {
+fn objects(case: &BackupFixture) -> String {
     sh(&case.site, "find bucket -type f | sort")
 }
 
@@ -31,7 +31,7 @@ fn earliest(status: &Value) -> Option<Timestamp> {
 
 #[test]
 fn the_last_good_state_stays_and_a_hold_or_damage_stops_a_prune() {
-    let case = Case::new("pruned", "sqlite", None, "");
+    let case = BackupFixture::new("pruned", "sqlite", None, "");
     let first = case.back_up();
     let second = Timestamp::now().as_second();
     until("the clock moves on", || {
@@ -79,7 +79,7 @@ fn in_s3_a_prune_removes_versions_beside_a_writer_but_no_locked_ones() {
     let s3 = locked();
     s3.create("open");
     for bucket in ["open", "locked"] {
-        let case = Case::new(
+        let case = BackupFixture::new(
             bucket,
             "sqlite",
             Some(s3.uri(bucket)),
@@ -114,7 +114,7 @@ fn in_s3_a_prune_removes_versions_beside_a_writer_but_no_locked_ones() {
 #[test]
 #[ignore = "make test-long"]
 fn an_old_object_that_is_unreadable_gets_its_name_and_stops_no_later_restore() {
-    let case = Case::new(
+    let case = BackupFixture::new(
         "old_hole",
         "sqlite",
         None,
@@ -142,14 +142,14 @@ fn an_old_object_that_is_unreadable_gets_its_name_and_stops_no_later_restore() {
 #[test]
 #[ignore = "make test-long"]
 fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() {
-    let case = Case::new("killed_thrice", "postgresql", None, REPLICA);
+    let case = BackupFixture::new("killed_thrice", "postgresql", None, REPLICA);
     let site = &case.site;
     site.timing("backup=200ms,tick=100ms,takeover=1s,owner_watch=200ms");
     let rounds =
         std::env::var("DRIFTLESS_BENCH_ROUNDS").map_or(pick(5, 34), |text| text.parse().unwrap());
 
-    let without_nodes = |case: &Case| {
-        let Side::Pg(db) = &case.source else {
+    let without_nodes = |case: &BackupFixture| {
+        let RouteSide::Pg(db) = &case.source else {
             unreachable!()
         };
         db.run("delete from kv where expires is not null");
@@ -213,7 +213,7 @@ fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() 
 #[test]
 #[ignore = "make test-long"]
 fn an_idle_writer_keeps_its_snapshot() {
-    let case = Case::new("idle", "sqlite", None, "");
+    let case = BackupFixture::new("idle", "sqlite", None, "");
     assert!(case.start().stop(PATIENCE).success());
     let second = Timestamp::now().as_second();
     until("the clock moves on", || {

@@ -12,20 +12,20 @@ const IN_PLACE: [&str; 6] = [
     "identity",
 ];
 
-fn lock(source: &Side, user: &str) {
+fn lock(source: &RouteSide, user: &str) {
     let lock = json!({"kind": "lock", "spec": {"target": {"user": user}}});
     source.set(&format!("/locks/{user}"), &lock.to_string());
 }
 
-fn rotate(source: &Side) {
+fn rotate(source: &RouteSide) {
     let mut host: Value =
         serde_json::from_slice(cluster_items()[0].value.as_ref().unwrap()).unwrap();
     host["spec"]["rotation"] = json!({"phase": "standby", "last_rotated": Timestamp::now()});
     source.set(HOST, &host.to_string());
 }
 
-fn is_rotated(side: &Side) -> bool {
-    let Side::Sqlite(db) = side else {
+fn is_rotated(side: &RouteSide) -> bool {
+    let RouteSide::Sqlite(db) = side else {
         unreachable!()
     };
     db.query(&format!("select value from kv where key = '{HOST}'"))
@@ -34,7 +34,7 @@ fn is_rotated(side: &Side) -> bool {
 
 #[test]
 fn going_back_names_revived_users_keeps_locks_and_asks_about_a_rotation() {
-    let case = Case::new("reviewed", "sqlite", None, "");
+    let case = BackupFixture::new("reviewed", "sqlite", None, "");
     let at = case.back_up();
     let earlier = case.source.dump(now_us());
     case.source.unset(&user(3));
@@ -66,7 +66,7 @@ fn going_back_names_revived_users_keeps_locks_and_asks_about_a_rotation() {
 
 #[test]
 fn going_back_names_each_kind_of_access_and_each_bot() {
-    let case = Case::new("all_kinds", "sqlite", None, "");
+    let case = BackupFixture::new("all_kinds", "sqlite", None, "");
     let source = &case.source;
     let removed = [
         ("/access_list_member/ops/eve", "access_list_member/ops/eve"),
@@ -125,7 +125,7 @@ fn no_snapshot_of_a_small_disaster_is_what_a_restore_takes() {
         (recordings, None),
         (jwt, None),
     ] {
-        let case = Case::new("small_disaster", "sqlite", None, "");
+        let case = BackupFixture::new("small_disaster", "sqlite", None, "");
         case.source.set(
             recordings,
             r#"{"spec":{"activeKeyPairs":[{"keyPair":{"privateKey":"AAAA"}}]}}"#,
@@ -151,7 +151,7 @@ fn no_snapshot_of_a_small_disaster_is_what_a_restore_takes() {
 #[test]
 #[ignore = "make test-long"]
 fn locks_on_every_administrator_need_a_choice() {
-    let case = Case::new("locked_out", "sqlite", None, "");
+    let case = BackupFixture::new("locked_out", "sqlite", None, "");
     let rules = json!([{"resources": ["*"], "verbs": ["*"]}]);
     let admin =
         json!({"kind": "role", "metadata": {"name": "admin"}, "spec": {"allow": {"rules": rules}}});
@@ -177,7 +177,7 @@ fn locks_on_every_administrator_need_a_choice() {
 #[ignore = "make test-long"]
 fn a_rotation_during_a_hold_leaves_both_choices() {
     for choice in ["earlier", "later"] {
-        let case = Case::new("held_rotation", "sqlite", None, REPLICA);
+        let case = BackupFixture::new("held_rotation", "sqlite", None, REPLICA);
         let site = &case.site;
         let _running = case.start();
         site.until_caught_up(PATIENCE);
@@ -192,7 +192,7 @@ fn a_rotation_during_a_hold_leaves_both_choices() {
             &[&format!("--ca-keys {choice}")],
         );
         site.done("promote", &["--source-lost", "--ca-keys", choice]);
-        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
         assert_eq!(is_rotated(&replica), choice == "later");
         assert_eq!(replica.keys("/web/users/").len(), 12);
     }
@@ -207,8 +207,8 @@ fn an_upgrade_is_rolled_back_in_place_and_what_it_replaces_is_saved() {
         ("etcd", REPLICA),
         ("dynamodb", REPLICA),
     ] {
-        let case = Case::new(&format!("downgraded_{backend}"), backend, None, more);
-        let Case { site, source, .. } = &case;
+        let case = BackupFixture::new(&format!("downgraded_{backend}"), backend, None, more);
+        let BackupFixture { site, source, .. } = &case;
         let set_version = |version| {
             let info = json!({"kind": "backend_info", "spec": {"teleport_version": version}});
             source.set("/backend_info/backend-info", &info.to_string());
@@ -248,7 +248,7 @@ fn an_upgrade_is_rolled_back_in_place_and_what_it_replaces_is_saved() {
             0,
             &[],
         );
-        etcddb::assert_near(&upgraded, &Side::sqlite(&copy, None).lines(), false);
+        etcddb::assert_near(&upgraded, &RouteSide::sqlite(&copy, None).lines(), false);
 
         if more == REPLICA {
             site.done("failback", &[]);
@@ -263,7 +263,7 @@ fn an_upgrade_is_rolled_back_in_place_and_what_it_replaces_is_saved() {
 #[test]
 #[ignore = "make test-long"]
 fn a_wiped_source_is_restored_by_its_address() {
-    let case = Case::new("wiped", "sqlite", None, "");
+    let case = BackupFixture::new("wiped", "sqlite", None, "");
     assert!(case.start().stop(PATIENCE).success());
     let good = case.source.dump(now_us());
     sh(&case.site, "rm -r wiped");
@@ -287,7 +287,7 @@ fn a_wiped_source_is_restored_by_its_address() {
 #[test]
 #[ignore = "make test-long"]
 fn a_key_that_is_added_later_keeps_the_history_and_ctrl_c_leaves_no_copy() {
-    let case = Case::new("keyed", "sqlite", None, REPLICA);
+    let case = BackupFixture::new("keyed", "sqlite", None, REPLICA);
     let site = &case.site;
     let running = case.start();
     let at = until_shipped(site);
@@ -323,7 +323,7 @@ fn a_key_that_is_added_later_keeps_the_history_and_ctrl_c_leaves_no_copy() {
 #[test]
 #[ignore = "make test-long"]
 fn an_unfinished_restore_without_a_replica_is_not_backed_up() {
-    let case = Case::new("unfinished", "sqlite", None, "");
+    let case = BackupFixture::new("unfinished", "sqlite", None, "");
     let site = &case.site;
     case.back_up();
     let good = case.source.dump(now_us());
@@ -331,7 +331,7 @@ fn an_unfinished_restore_without_a_replica_is_not_backed_up() {
     site.spawn_until(site.command("restore", &IN_PLACE), "resync-page", 1)
         .kill();
 
-    let pod = Site::new("other-pod", &case.yaml);
+    let pod = TestSite::new("other-pod", &case.yaml);
     assert_says(&pod.run("backup", &[]), 2, &["has not finished"]);
     let running = pod.start("run", &[]);
     pod.wait("`run` says so", PATIENCE, || {

@@ -1,11 +1,11 @@
 //! Audit events, recordings and files in the backup of a cluster's state.
 
-use driftless_testkit::audit::{Kind, Log, events};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
 
 use super::*;
 
 /// Writes a recording of `size` bytes into the site's `folder`.
-fn record(site: &Site, folder: &str, n: u64, size: usize) {
+fn record(site: &TestSite, folder: &str, n: u64, size: usize) {
     let folder = site.folder().join(folder);
     fs::create_dir_all(&folder).unwrap();
     fs::write(
@@ -15,7 +15,7 @@ fn record(site: &Site, folder: &str, n: u64, size: usize) {
     .unwrap();
 }
 
-fn until_members_are_shipped(site: &Site) {
+fn until_members_are_shipped(site: &TestSite) {
     let now = Timestamp::now();
     site.until("the members are complete", PATIENCE, |status| {
         ["audit", "recordings"].iter().all(|name| {
@@ -25,11 +25,11 @@ fn until_members_are_shipped(site: &Site) {
     });
 }
 
-fn uri_of(log: &Log) -> String {
+fn uri_of(log: &TestAuditLog) -> String {
     match log {
-        Log::Files(_) => format!("file://{}", log.folder().display()),
-        Log::Postgresql(db) => db.url(),
-        Log::Dynamodb(server) => format!(
+        TestAuditLog::Files(_) => format!("file://{}", log.folder().display()),
+        TestAuditLog::Postgresql(db) => db.url(),
+        TestAuditLog::Dynamodb(server) => format!(
             "dynamodb://events?region=us-east-1&endpoint={}",
             server.service.url()
         ),
@@ -38,7 +38,7 @@ fn uri_of(log: &Log) -> String {
 
 #[test]
 fn init_covers_the_whole_cluster_and_one_restore_brings_it_to_other_paths() {
-    let site = Site::new("whole", "");
+    let site = TestSite::new("whole", "");
     let home = format!("{}/home", site.folder().display());
     let source = side(&site, "sqlite", "home/backend", Some(&cluster_items()));
     let yaml = format!(
@@ -50,7 +50,7 @@ fn init_covers_the_whole_cluster_and_one_restore_brings_it_to_other_paths() {
             "rm clone.yaml; cd home; echo planted > token; echo id > host_uuid; echo '{yaml}' > teleport.yaml"
         ),
     );
-    let log = Log::create(Kind::Files);
+    let log = TestAuditLog::create(AuditBackend::Files);
     log.emit(&events(0..20));
     sh(&site, &format!("cp -r {} home/log", log.folder().display()));
     record(&site, "home/log/records", 1, 1000);
@@ -91,7 +91,7 @@ fn init_covers_the_whole_cluster_and_one_restore_brings_it_to_other_paths() {
         ],
     );
     assert_says(&done, 0, &["audit: added 20", "recordings: added 1"]);
-    source.assert_in(&Side::sqlite(format!("{new}/backend").as_ref(), None));
+    source.assert_in(&RouteSide::sqlite(format!("{new}/backend").as_ref(), None));
     sh(
         &site,
         &format!(
@@ -110,13 +110,13 @@ fn init_covers_the_whole_cluster_and_one_restore_brings_it_to_other_paths() {
 
 #[test]
 fn a_renamed_pipeline_is_restored_under_both_names() {
-    let case = Case::new("renamed_members", "sqlite", None, "");
+    let case = BackupFixture::new("renamed_members", "sqlite", None, "");
     let site = &case.site;
     let folder = site.folder().display();
     let all = events(0..4);
 
     for (round, suffix) in ["", "-back"].into_iter().enumerate() {
-        let log = Log::create(Kind::Files);
+        let log = TestAuditLog::create(AuditBackend::Files);
         log.emit(&all[round..round + 3]);
         record(site, &format!("records{suffix}"), round as u64, 100);
         site.configure(&format!(
@@ -129,7 +129,7 @@ fn a_renamed_pipeline_is_restored_under_both_names() {
         case.back_up();
     }
 
-    let restored = Log::absent(Kind::Postgresql);
+    let restored = TestAuditLog::absent(AuditBackend::Postgresql);
     let recordings = format!("file://{folder}/new");
     let rest = [
         "--to-audit",
@@ -146,17 +146,17 @@ fn a_renamed_pipeline_is_restored_under_both_names() {
 #[ignore = "make test-long"]
 fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
     for (index, [from, to]) in [
-        [Kind::Files, Kind::Postgresql],
-        [Kind::Postgresql, Kind::Dynamodb],
-        [Kind::Dynamodb, Kind::Postgresql],
+        [AuditBackend::Files, AuditBackend::Postgresql],
+        [AuditBackend::Postgresql, AuditBackend::Dynamodb],
+        [AuditBackend::Dynamodb, AuditBackend::Postgresql],
     ]
     .into_iter()
     .enumerate()
     {
-        let case = Case::new(&format!("members_{index}"), "sqlite", None, "");
+        let case = BackupFixture::new(&format!("members_{index}"), "sqlite", None, "");
         let site = &case.site;
         let folder = site.folder().display();
-        let log = Log::create(from);
+        let log = TestAuditLog::create(from);
         site.configure(&format!(
             "pipelines:\n- {}\n- {{ name: audit, src: {} }}\n\
              - {{ name: recordings, src: {{ type: objects, layout: recordings, uri: 'file://{folder}/records' }} }}",
@@ -174,7 +174,7 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
         running.kill();
 
         sh(site, "rm -r state; mv records expected");
-        if !matches!(log, Log::Files(_)) {
+        if !matches!(log, TestAuditLog::Files(_)) {
             log.delete(all.iter().find_map(|event| event["sid"].as_str()).unwrap());
         }
         log.emit(&all[40..]);
@@ -189,7 +189,7 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
             &["`--to-audit URI`", "`--to-recordings URI`"],
         );
 
-        let restored = Log::absent(to);
+        let restored = TestAuditLog::absent(to);
         for _ in 0..2 {
             let rest = [
                 "--to-audit",
@@ -226,7 +226,10 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
         sh(site, "rm $(ls bucket/members/audit/log/* | head -1)");
         assert_says(&case.read("backup verify", &[]), 4, &["members/audit"]);
         assert_says(
-            &case.read("restore", &["--to-audit", &uri_of(&Log::absent(to))]),
+            &case.read(
+                "restore",
+                &["--to-audit", &uri_of(&TestAuditLog::absent(to))],
+            ),
             1,
             &["missing"],
         );
@@ -235,7 +238,7 @@ fn events_and_recordings_outlive_their_deletion_and_a_new_pod() {
 
 #[test]
 fn files_follow_the_links_of_debian_are_never_programs_and_never_stop_the_state() {
-    let case = Case::new("linked", "sqlite", None, "");
+    let case = BackupFixture::new("linked", "sqlite", None, "");
     let site = &case.site;
     let folder = site.folder().display().to_string();
     sh(

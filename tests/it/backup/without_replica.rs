@@ -1,11 +1,11 @@
 //! P16: capture, brake and backup need no replica, and only production adds to its backup.
 
-use driftless_testkit::etcd::Proxy;
+use driftless_testkit::etcd::FaultProxy;
 
 use super::*;
 use crate::promote::{advised_time, follow_advice, remedy_of};
 
-fn purge_users(case: &Case) {
+fn purge_users(case: &BackupFixture) {
     (0..12).for_each(|n| case.source.unset(&user(n)));
 }
 
@@ -13,7 +13,7 @@ fn purge_users(case: &Case) {
 #[ignore = "make test-long"]
 fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later() {
     for backend in ["sqlite", "postgresql", "etcd", "dynamodb"] {
-        let case = Case::new(&format!("away_{backend}"), backend, None, "");
+        let case = BackupFixture::new(&format!("away_{backend}"), backend, None, "");
         let site = &case.site;
         let replica = side(site, "etcd", "away", None);
         site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
@@ -22,7 +22,7 @@ fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later
         site.until_caught_up(PATIENCE);
         assert!(running.stop(PATIENCE).success());
 
-        replica.way().set(Weather::Cut);
+        replica.way().set(NetworkFault::Cut);
         case.source.set("/apps/stopped", "{}");
         let _running = site.start("run", &[]);
         site.wait("it captures", PATIENCE, || {
@@ -32,7 +32,7 @@ fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later
         until_shipped(site);
         case.source.assert_in(&case.restored(&[]));
 
-        replica.way().set(Weather::Fair);
+        replica.way().set(NetworkFault::Fair);
         site.until_caught_up(PATIENCE);
         case.source.assert_in(&replica);
     }
@@ -42,7 +42,7 @@ fn a_process_that_starts_without_its_replica_ships_and_the_replica_follows_later
 #[ignore = "make test-long"]
 fn a_new_pod_ships_while_its_replica_refuses_it() {
     let dst = "dst: { type: sqlite, path: {site}/disk/replica }";
-    let case = Case::new("refused_pod", "sqlite", None, dst);
+    let case = BackupFixture::new("refused_pod", "sqlite", None, dst);
     let site = &case.site;
     let running = case.start();
     site.until_caught_up(PATIENCE);
@@ -60,7 +60,7 @@ fn a_new_pod_ships_while_its_replica_refuses_it() {
 
     sh(site, "rm disk; mv away disk");
     site.until_caught_up(PATIENCE);
-    let replica = Side::sqlite(&site.folder().join("disk/replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("disk/replica"), None);
     case.source.assert_in(&replica);
     assert!(running.stop(PATIENCE).success());
 
@@ -74,7 +74,7 @@ fn a_new_pod_ships_while_its_replica_refuses_it() {
 #[ignore = "make test-long"]
 fn a_replica_that_is_older_than_the_backup_gets_its_changes_on_any_pod() {
     for backend in ["sqlite", "postgresql", "etcd", "dynamodb"] {
-        let case = Case::new(&format!("outdated_{backend}"), backend, None, "");
+        let case = BackupFixture::new(&format!("outdated_{backend}"), backend, None, "");
         let site = &case.site;
         let replica = side(site, "etcd", "outdated", None);
         site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
@@ -82,11 +82,11 @@ fn a_replica_that_is_older_than_the_backup_gets_its_changes_on_any_pod() {
         let running = case.start();
         site.until_caught_up(PATIENCE);
 
-        replica.way().set(Weather::Cut);
+        replica.way().set(NetworkFault::Cut);
         case.source.unset(&user(0));
         until_shipped(site);
         running.kill();
-        replica.way().set(Weather::Fair);
+        replica.way().set(NetworkFault::Fair);
 
         // This pod's journal has the change.
         let dry_run = || site.run("promote", &["--source-lost", "--dry-run"]);
@@ -108,12 +108,12 @@ fn a_replica_that_is_older_than_the_backup_gets_its_changes_on_any_pod() {
 #[test]
 #[ignore = "make test-long"]
 fn a_new_pod_waits_for_a_slow_backup_before_it_promotes_and_does_without_a_silent_one() {
-    let s3 = S3::start();
+    let s3 = S3Server::start();
     s3.create("slow");
-    let way = Proxy::to(s3.port);
+    let way = FaultProxy::to(s3.port);
     let [direct, slow] = [s3.port, way.port].map(|port| format!(":{port}"));
     let uri = s3.uri("slow").replace(&direct, &slow);
-    let case = Case::new("slow_backup", "sqlite", Some(uri), REPLICA);
+    let case = BackupFixture::new("slow_backup", "sqlite", Some(uri), REPLICA);
     let site = &case.site;
     let running = case.start();
     site.until_caught_up(PATIENCE);
@@ -122,7 +122,7 @@ fn a_new_pod_waits_for_a_slow_backup_before_it_promotes_and_does_without_a_silen
     case.source.unset(&user(0));
     case.back_up();
     sh(site, "rm -r state");
-    way.set(Weather::Silent);
+    way.set(NetworkFault::Silent);
 
     site.timing("answer=2s,progress=2s,takeover=1s,owner_watch=200ms");
     let dry_run = site.run("promote", &["--source-lost", "--dry-run"]);
@@ -135,7 +135,7 @@ fn a_new_pod_waits_for_a_slow_backup_before_it_promotes_and_does_without_a_silen
         assert!(promote.is_running(), "{}", site.log());
         site.log()[before..].contains("the backup is slow")
     });
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
 
     assert_eq!(promote.ended(PATIENCE).code(), Some(2));
     assert!(site.log().contains("may be older than the backup"));
@@ -145,7 +145,7 @@ fn a_new_pod_waits_for_a_slow_backup_before_it_promotes_and_does_without_a_silen
 #[ignore = "make test-long"]
 fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
     for backend in ["sqlite", "postgresql", "etcd", "dynamodb"] {
-        let case = Case::new(&format!("unseen_gap_{backend}"), backend, None, "");
+        let case = BackupFixture::new(&format!("unseen_gap_{backend}"), backend, None, "");
         let site = &case.site;
         let replica = side(site, "etcd", "unseen_gap", None);
         site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
@@ -154,7 +154,7 @@ fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
         site.until_caught_up(PATIENCE);
         assert!(running.stop(PATIENCE).success());
 
-        replica.way().set(Weather::Cut);
+        replica.way().set(NetworkFault::Cut);
         case.source.make_gap("/apps/in-the-gap");
         let running = site.start("run", &[]);
         site.wait("it captures", PATIENCE, || {
@@ -162,7 +162,7 @@ fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
         });
         until_shipped(site);
         running.kill();
-        replica.way().set(Weather::Fair);
+        replica.way().set(NetworkFault::Fair);
         site.timing("answer=60s");
 
         let why = "lacks changes that the backup has";
@@ -184,7 +184,7 @@ fn changes_that_the_backup_has_only_in_a_snapshot_are_not_lost_in_a_failover() {
 #[test]
 #[ignore = "make test-long"]
 fn a_new_pod_knows_which_purge_in_the_backup_was_accepted() {
-    let case = Case::new("accepted_elsewhere", "sqlite", None, "");
+    let case = BackupFixture::new("accepted_elsewhere", "sqlite", None, "");
     let site = &case.site;
     let replica = side(site, "etcd", "accepted_elsewhere", None);
     site.configure(&format!("{}dst: {}", case.yaml, replica.yaml()));
@@ -202,11 +202,11 @@ fn a_new_pod_knows_which_purge_in_the_backup_was_accepted() {
         case.restored(&[]).keys(&user(0)).is_empty()
     });
 
-    replica.way().set(Weather::Cut);
+    replica.way().set(NetworkFault::Cut);
     case.source.set("/apps/later", "{}");
     until_shipped(site);
     running.kill();
-    replica.way().set(Weather::Fair);
+    replica.way().set(NetworkFault::Fair);
     sh(site, "rm -r state");
 
     let refused = site.run("promote", &["--source-lost"]);
@@ -217,11 +217,11 @@ fn a_new_pod_knows_which_purge_in_the_backup_was_accepted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_receipt_does_not_claim_the_state_of_the_time_at_which_the_damage_was_read() {
-    let case = Case::new("read_time", "etcd", None, REPLICA);
+    let case = BackupFixture::new("read_time", "etcd", None, REPLICA);
     let site = &case.site;
     let _running = case.start();
     site.until_caught_up(PATIENCE);
-    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
     let good = replica.dump(now_us());
 
     case.source.unset(&user(0));
@@ -243,7 +243,7 @@ fn a_receipt_does_not_claim_the_state_of_the_time_at_which_the_damage_was_read()
 #[test]
 #[ignore = "make test-long"]
 fn damage_that_may_be_older_than_the_backup_is_undone_back_to_its_first_state() {
-    let case = Case::new("young_backup", "sqlite", None, REPLICA);
+    let case = BackupFixture::new("young_backup", "sqlite", None, REPLICA);
     let site = &case.site;
     let lines = case.yaml.lines();
     let no_backup: Vec<_> = lines.filter(|line| !line.starts_with("backup")).collect();
@@ -267,15 +267,15 @@ fn damage_that_may_be_older_than_the_backup_is_undone_back_to_its_first_state() 
 
     let refused = site.run("promote", &["--source-lost", "--identity", "identity"]);
     assert_says(&follow_advice(site, &refused, &[]), 0, &["PROMOTED"]);
-    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
     assert_same(&good, &replica.dump(now_us()));
 }
 
 /// Checks that `promote` objects to the replica, and that its advice brings what the lost source had.
-fn assert_recovers_from_the_backup(case: &Case, replica: &Side) {
+fn assert_recovers_from_the_backup(case: &BackupFixture, replica: &RouteSide) {
     let site = &case.site;
     let why = "may be older than the backup";
-    case.source.way().set(Weather::Cut);
+    case.source.way().set(NetworkFault::Cut);
 
     let dry_run = site.run("promote", &["--source-lost", "--dry-run"]);
     assert_says(&dry_run, 2, &[why]);
@@ -291,7 +291,7 @@ fn assert_recovers_from_the_backup(case: &Case, replica: &Side) {
 #[ignore = "make test-long"]
 fn changes_that_only_a_backup_on_demand_has_are_not_lost_in_a_failover() {
     for pod in ["same", "new"] {
-        let case = Case::new(&format!("demand_{pod}_pod"), "etcd", None, REPLICA);
+        let case = BackupFixture::new(&format!("demand_{pod}_pod"), "etcd", None, REPLICA);
         let site = &case.site;
         site.timing("takeover=1s,owner_watch=200ms");
         let running = case.start();
@@ -304,7 +304,7 @@ fn changes_that_only_a_backup_on_demand_has_are_not_lost_in_a_failover() {
             sh(site, "rm -r state");
         }
 
-        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
         assert_recovers_from_the_backup(&case, &replica);
     }
 }
@@ -312,7 +312,7 @@ fn changes_that_only_a_backup_on_demand_has_are_not_lost_in_a_failover() {
 #[test]
 #[ignore = "make test-long"]
 fn a_backup_on_demand_counts_in_a_failover_although_the_next_one_has_found_damage() {
-    let case = Case::new("demand_then_purge", "etcd", None, REPLICA);
+    let case = BackupFixture::new("demand_then_purge", "etcd", None, REPLICA);
     let site = &case.site;
     let running = case.start();
     site.until_caught_up(PATIENCE);
@@ -323,11 +323,11 @@ fn a_backup_on_demand_counts_in_a_failover_although_the_next_one_has_found_damag
     let good = case.source.lines();
     purge_users(&case);
     site.run("backup", &[]);
-    case.source.way().set(Weather::Cut);
+    case.source.way().set(NetworkFault::Cut);
 
     let refused = site.run("promote", &["--source-lost"]);
     assert_says(&follow_advice(site, &refused, &[]), 0, &["PROMOTED"]);
-    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
     etcddb::assert_near(&good, &replica.lines(), false);
 }
 
@@ -335,10 +335,10 @@ fn a_backup_on_demand_counts_in_a_failover_although_the_next_one_has_found_damag
 #[ignore = "make test-long"]
 fn a_copy_that_never_followed_the_stream_is_held_against_the_backup() {
     for made_by in ["clone", "others"] {
-        let case = Case::new(&format!("copy_by_{made_by}"), "etcd", None, "");
+        let case = BackupFixture::new(&format!("copy_by_{made_by}"), "etcd", None, "");
         let site = &case.site;
         let items = (made_by == "others").then(cluster_items);
-        let replica = Side::sqlite(&site.folder().join("replica"), items.as_deref());
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), items.as_deref());
         let with_replica = format!("{}dst: {}", case.yaml, replica.yaml());
         if made_by == "clone" {
             site.configure(&with_replica);
@@ -358,7 +358,7 @@ fn a_copy_that_never_followed_the_stream_is_held_against_the_backup() {
 #[ignore = "make test-long"]
 fn promote_names_the_ways_on_if_the_promoted_side_is_lost_before_a_failback() {
     for (remedy, keeps_changes) in [(0, true), (1, false)] {
-        let case = Case::new(&format!("lost_again_{remedy}"), "sqlite", None, "");
+        let case = BackupFixture::new(&format!("lost_again_{remedy}"), "sqlite", None, "");
         let site = &case.site;
         let promoted = side(site, "etcd", "lost_again", None);
         site.configure(&format!("{}dst: {}", case.yaml, promoted.yaml()));
@@ -369,7 +369,7 @@ fn promote_names_the_ways_on_if_the_promoted_side_is_lost_before_a_failback() {
         assert_says(&site.run("promote", &[]), 0, &["PROMOTED"]);
         promoted.set("/apps/later", "{}");
         case.back_up();
-        promoted.way().set(Weather::Cut);
+        promoted.way().set(NetworkFault::Cut);
         sh(site, "rm -r state");
 
         let failed = site.run("promote", &["--source-lost", "--json"]);
@@ -392,8 +392,8 @@ fn promote_names_the_ways_on_if_the_promoted_side_is_lost_before_a_failback() {
 #[ignore = "make test-long"]
 fn a_purge_between_two_pods_is_held_and_later_changes_are_shipped() {
     for (name, more) in [("pod_change", REPLICA), ("pod_change_alone", "")] {
-        let case = Case::new(name, "sqlite", None, more);
-        let Side::Sqlite(db) = &case.source else {
+        let case = BackupFixture::new(name, "sqlite", None, more);
+        let RouteSide::Sqlite(db) = &case.source else {
             unreachable!()
         };
         let running = case.start();
@@ -418,7 +418,7 @@ fn a_purge_between_two_pods_is_held_and_later_changes_are_shipped() {
 #[test]
 #[ignore = "make test-long"]
 fn resume_does_not_accept_a_wipe_unasked() {
-    let case = Case::new("wiped_alone", "sqlite", None, "");
+    let case = BackupFixture::new("wiped_alone", "sqlite", None, "");
     let _running = case.start();
     let good = case.source.dump(now_us());
     case.source
@@ -433,12 +433,12 @@ fn resume_does_not_accept_a_wipe_unasked() {
 
 #[test]
 fn a_rehearsal_with_the_file_of_production_is_a_branch_until_it_is_declared() {
-    let case = Case::new("rehearsed", "sqlite", None, "");
+    let case = BackupFixture::new("rehearsed", "sqlite", None, "");
     case.back_up();
     let copy = case.restored(&[]);
     copy.set("/apps/rehearsal", "{}");
 
-    let rehearsal = Site::new(
+    let rehearsal = TestSite::new(
         "rehearsal",
         &case.yaml.replace(&case.source.yaml(), &copy.yaml()),
     );
@@ -462,12 +462,12 @@ fn a_rehearsal_with_the_file_of_production_is_a_branch_until_it_is_declared() {
 #[test]
 #[ignore = "make test-long"]
 fn revisions_that_an_etcd_uses_again_continue_no_old_history() {
-    let case = Case::new("reused", "etcd", None, REPLICA);
+    let case = BackupFixture::new("reused", "etcd", None, REPLICA);
     let site = &case.site;
-    let Side::Etcd(db, _) = &case.source else {
+    let RouteSide::Etcd(db, _) = &case.source else {
         unreachable!()
     };
-    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
 
     let mut old_revision = 0;
     db.server.restore_after(&[], || {
@@ -498,7 +498,7 @@ fn revisions_that_an_etcd_uses_again_continue_no_old_history() {
 #[test]
 #[ignore = "make test-long"]
 fn a_time_within_a_backlog_of_sqlite_is_refused() {
-    let case = Case::new("backlog", "sqlite", None, "");
+    let case = BackupFixture::new("backlog", "sqlite", None, "");
     assert!(case.start().stop(PATIENCE).success());
     case.source.unset("/roles/dev/params");
     let at = Timestamp::now() + SignedDuration::from_secs(1);
@@ -528,7 +528,7 @@ fn a_time_within_a_backlog_of_sqlite_is_refused() {
 #[test]
 #[ignore = "make test-long"]
 fn resume_reaches_the_backup_without_a_process() {
-    let case = Case::new("resumed", "sqlite", None, "");
+    let case = BackupFixture::new("resumed", "sqlite", None, "");
     case.back_up();
     purge_users(&case);
     case.back_up();
@@ -540,7 +540,7 @@ fn resume_reaches_the_backup_without_a_process() {
 #[test]
 #[ignore = "make test-long"]
 fn the_path_of_a_silent_production_is_refused_on_another_host() {
-    let mut case = Case::new("namesake", "sqlite", None, "");
+    let mut case = BackupFixture::new("namesake", "sqlite", None, "");
     case.back_up();
     let good = case.source.dump(now_us());
     sh(&case.site, "rm -r namesake");
@@ -575,7 +575,7 @@ fn the_path_of_a_silent_production_is_refused_on_another_host() {
 #[ignore = "make test-long"]
 fn after_a_purge_in_a_backlog_the_receipt_claims_no_later_time_than_the_replica_has() {
     for (backend, filter) in [("sqlite", ""), ("sqlite", "drop: [presence]"), ("etcd", "")] {
-        let case = Case::new(
+        let case = BackupFixture::new(
             &format!("dated_{backend}{}", filter.len()),
             backend,
             None,
@@ -601,7 +601,7 @@ fn after_a_purge_in_a_backlog_the_receipt_claims_no_later_time_than_the_replica_
 
         let receipt = receipt(&site.run("promote", &["--source-lost", "--json"]));
         let claimed: Timestamp = receipt["last_change"].as_str().unwrap().parse().unwrap();
-        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
         assert!(replica.keys("/").contains(&user(0)));
         if backend == "etcd" {
             assert_eq!(replica.keys("/apps/good").len(), 1);
@@ -615,7 +615,7 @@ fn after_a_purge_in_a_backlog_the_receipt_claims_no_later_time_than_the_replica_
 #[test]
 #[ignore = "make test-long"]
 fn damage_that_begins_between_two_pods_leads_to_the_last_state_of_the_first() {
-    let case = Case::new("between_pods", "sqlite", None, REPLICA);
+    let case = BackupFixture::new("between_pods", "sqlite", None, REPLICA);
     let site = &case.site;
     let running = case.start();
     site.until_caught_up(PATIENCE);
@@ -635,14 +635,14 @@ fn damage_that_begins_between_two_pods_leads_to_the_last_state_of_the_first() {
     site.done("promote", &["--at", at, "-i", "identity"]);
     assert_same(
         &good,
-        &Side::sqlite(&site.folder().join("replica"), None).dump(now_us()),
+        &RouteSide::sqlite(&site.folder().join("replica"), None).dump(now_us()),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_backlog_of_etcd_that_only_a_promotion_has_read_is_a_pause_too() {
-    let case = Case::new("open_pause", "etcd", None, REPLICA);
+    let case = BackupFixture::new("open_pause", "etcd", None, REPLICA);
     let site = &case.site;
     site.timing("backup=500ms,tick=200ms");
     let running = case.start();
@@ -671,7 +671,7 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
         ("new_everything", "replica state"),
         ("copied_elsewhere", "replica state"),
     ] {
-        let case = Case::new(name, "sqlite", None, REPLICA);
+        let case = BackupFixture::new(name, "sqlite", None, REPLICA);
         let site = &case.site;
         let catch_up = || {
             let running = case.start();
@@ -724,14 +724,14 @@ fn the_first_copy_into_a_new_replica_accepts_no_disaster() {
 #[ignore = "make test-long"]
 fn a_replica_that_has_lost_the_same_items_accepts_no_disaster() {
     for (name, prefix) in [("both_wiped", "/"), ("both_purged", "/web/users/")] {
-        let case = Case::new(name, "sqlite", None, REPLICA);
+        let case = BackupFixture::new(name, "sqlite", None, REPLICA);
         let site = &case.site;
         let running = case.start();
         site.until_caught_up(PATIENCE);
         assert!(running.stop(PATIENCE).success());
         let good = case.source.dump(now_us());
 
-        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
         for key in case.source.keys(prefix) {
             replica.unset(&key);
             case.source.unset(&key);
@@ -760,7 +760,7 @@ fn a_promotion_takes_no_purge_of_both_sites_unasked() {
         ("both_no_backup", false),
         ("both_unread", false),
     ] {
-        let case = Case::new(name, "sqlite", None, REPLICA);
+        let case = BackupFixture::new(name, "sqlite", None, REPLICA);
         let site = &case.site;
         let catch_up = || {
             let running = case.start();
@@ -770,7 +770,7 @@ fn a_promotion_takes_no_purge_of_both_sites_unasked() {
         };
         catch_up();
 
-        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
         (0..12).for_each(|n| replica.unset(&user(n)));
         purge_users(&case);
         if name != "both_unread" {
@@ -804,7 +804,7 @@ fn a_promotion_takes_no_purge_of_both_sites_unasked() {
 #[test]
 #[ignore = "make test-long"]
 fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
-    let case = Case::new("purged_twice", "sqlite", None, REPLICA);
+    let case = BackupFixture::new("purged_twice", "sqlite", None, REPLICA);
     let site = &case.site;
     let role = |n: usize| format!("/roles/team-{n}/params");
     (0..60).for_each(|n| case.source.set(&role(n), ROLE));
@@ -824,7 +824,7 @@ fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
         .assert_in(&case.restored_from_journal("after-one"));
 
     // The replica loses them too, so its brake sees nothing.
-    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
     for key in (14..60).map(role) {
         replica.unset(&key);
         case.source.unset(&key);
@@ -845,7 +845,7 @@ fn consent_to_a_purge_covers_stragglers_and_no_second_purge() {
 #[test]
 #[ignore = "make test-long"]
 fn a_snapshot_of_etcd_has_the_damage_before_the_replica_has_read_it() {
-    let case = Case::new("read_late", "etcd", None, REPLICA);
+    let case = BackupFixture::new("read_late", "etcd", None, REPLICA);
     let site = &case.site;
     let running = case.start();
     site.until_caught_up(PATIENCE);
@@ -862,7 +862,7 @@ fn a_snapshot_of_etcd_has_the_damage_before_the_replica_has_read_it() {
         assert_says(&refused, 2, &[&format!("--at {good}")]);
     }
     site.done("promote", &["--at", &good, "-i", "identity"]);
-    let replica = Side::sqlite(&site.folder().join("replica"), None);
+    let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
     assert!(replica.keys("/").contains(&user(0)));
 }
 
@@ -870,7 +870,7 @@ fn a_snapshot_of_etcd_has_the_damage_before_the_replica_has_read_it() {
 #[ignore = "make test-long"]
 fn records_that_dynamodb_repeats_after_a_restart_date_no_damage() {
     for pod in ["same", "new"] {
-        let case = Case::new(&format!("repeated_{pod}"), "dynamodb", None, REPLICA);
+        let case = BackupFixture::new(&format!("repeated_{pod}"), "dynamodb", None, REPLICA);
         let site = &case.site;
         site.timing("takeover=1s,owner_watch=200ms");
         let later = Timestamp::now() + SignedDuration::from_secs(3);
@@ -894,7 +894,7 @@ fn records_that_dynamodb_repeats_after_a_restart_date_no_damage() {
 
         assert_same(&good, &case.restored(&[]).dump(now_us()));
         site.done("promote", &["--source-lost", "--identity", "identity"]);
-        let replica = Side::sqlite(&site.folder().join("replica"), None);
+        let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
         assert_same(&good, &replica.dump(now_us()));
     }
 }

@@ -2,21 +2,21 @@
 
 use std::ops::Range;
 
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-use super::{Case, HOST, held, side, user};
+use super::{BrakeFixture, HOST, held, side, user};
 use crate::promote::{assert_says, cluster_items, item};
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 const USERS: &str = "/web/users/";
 /// 30 of the 100 users.
 const SOME_USERS: &str = "/web/users/u1";
 const ROLES: &str = "/roles/team-";
 
-fn cluster(name: &str, source: &str) -> (Case, Running) {
-    let site = Site::new(name, "");
+fn cluster(name: &str, source: &str) -> (BrakeFixture, RunningProgram) {
+    let site = TestSite::new(name, "");
     let users = |numbers: Range<usize>| numbers.map(user);
     let roles = (0..20).map(|n| format!("{ROLES}{n}/params"));
     let keys = users(100..130).chain(users(200..270)).chain(roles);
@@ -31,7 +31,7 @@ fn cluster(name: &str, source: &str) -> (Case, Running) {
         source.yaml(),
         sink.yaml()
     );
-    Case {
+    BrakeFixture {
         site,
         source,
         sink,
@@ -41,20 +41,20 @@ fn cluster(name: &str, source: &str) -> (Case, Running) {
     .run()
 }
 
-fn held_for_some_users(name: &str, source: &str) -> (Case, Running) {
+fn held_for_some_users(name: &str, source: &str) -> (BrakeFixture, RunningProgram) {
     let (case, running) = cluster(name, source);
     case.delete(SOME_USERS);
     held(&case.site);
     (case, running)
 }
 
-impl Case {
+impl BrakeFixture {
     /// Deletes all keys with `prefix`, in one transaction.
     fn delete(&self, prefix: &str) {
         let rows = format!("from kv where key like '{prefix}%'");
         match &self.source {
-            Side::Pg(db) => drop(db.run(&format!("delete {rows}"))),
-            Side::Sqlite(db) => db.run(&format!(
+            RouteSide::Pg(db) => drop(db.run(&format!("delete {rows}"))),
+            RouteSide::Sqlite(db) => db.run(&format!(
                 "begin immediate; insert into events (type, created, kv_key, kv_modified) \
                  select 2, strftime('%Y-%m-%d %H:%M:%f+00:00', 'now'), key, modified {rows}; delete {rows}; commit"
             )),
@@ -101,7 +101,7 @@ fn deleted_after_resume(source: &str, prefix: &str, class: &str, has_gap: bool) 
     running.stop(PATIENCE);
     case.site.done("resume", &[]);
     case.delete(prefix);
-    if let (Side::Sqlite(db), true) = (&case.source, has_gap) {
+    if let (RouteSide::Sqlite(db), true) = (&case.source, has_gap) {
         db.run("delete from events");
     }
     let _running = case.site.start("run", &[]);

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{Codec, Largest};
-use driftless_core::endpoint::Settings as _;
-use driftless_core::model::{Batch, Damage, Item, Op, Position, Row};
-use driftless_engine::brake::{Brake, BrakeRules, Threshold};
+use driftless_core::convert::{ItemCodec, ItemSizeLimit};
+use driftless_core::endpoint::EndpointSettings as _;
+use driftless_core::model::{
+    BackendItem, ChangeBatch, ChangeOp, DetectedDamage, Position, RowChange,
+};
+use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake};
 use driftless_teleport::damage::ClusterPolicy;
 use serde_json::{Value, json};
 
@@ -14,17 +16,17 @@ const NAME: &str = "/cluster_configuration/name";
 
 /// One change in a transaction of its own, with its commit time in seconds.
 #[derive(Clone)]
-pub(super) struct Change {
-    pub op: Op,
+pub(super) struct TimedChange {
+    pub op: ChangeOp,
     pub key: String,
     pub value: Value,
     pub expires: bool,
     pub second: i64,
 }
 
-fn put(key: &str, value: Value) -> Vec<Change> {
-    vec![Change {
-        op: Op::Put,
+fn put(key: &str, value: Value) -> Vec<TimedChange> {
+    vec![TimedChange {
+        op: ChangeOp::Put,
         key: key.to_owned(),
         value,
         expires: false,
@@ -32,9 +34,9 @@ fn put(key: &str, value: Value) -> Vec<Change> {
     }]
 }
 
-fn each(op: Op, prefix: &str, numbers: std::ops::Range<i64>, pause: i64) -> Vec<Change> {
+fn each(op: ChangeOp, prefix: &str, numbers: std::ops::Range<i64>, pause: i64) -> Vec<TimedChange> {
     numbers
-        .map(|n| Change {
+        .map(|n| TimedChange {
             op,
             key: match prefix {
                 "/roles/" => format!("{prefix}{n}/params"),
@@ -47,14 +49,14 @@ fn each(op: Op, prefix: &str, numbers: std::ops::Range<i64>, pause: i64) -> Vec<
         .collect()
 }
 
-fn delete(key: &str) -> Vec<Change> {
-    vec![Change {
-        op: Op::Delete,
+fn delete(key: &str) -> Vec<TimedChange> {
+    vec![TimedChange {
+        op: ChangeOp::Delete,
         ..put(key, json!({})).remove(0)
     }]
 }
 
-fn authority(keys: &[&str], rotation: &Value) -> Vec<Change> {
+fn authority(keys: &[&str], rotation: &Value) -> Vec<TimedChange> {
     let pairs: Vec<_> = keys.iter().map(|key| json!({"key": key})).collect();
     put(
         HOST,
@@ -62,24 +64,24 @@ fn authority(keys: &[&str], rotation: &Value) -> Vec<Change> {
     )
 }
 
-pub(super) fn codec() -> Arc<dyn Codec> {
-    (driftless::sqlite::Options::new("unused")
+pub(super) fn codec() -> Arc<dyn ItemCodec> {
+    (driftless::sqlite::SqliteOptions::new("unused")
         .registration()
-        .codec)(&Largest::default())
+        .codec)(&ItemSizeLimit::default())
     .unwrap()
 }
 
-pub(super) fn batch(changes: &[Change]) -> Batch {
+pub(super) fn batch(changes: &[TimedChange]) -> ChangeBatch {
     with_backlog(changes, 1)
 }
 
 /// The first `backlog` changes are one transaction.
-fn with_backlog(changes: &[Change], backlog: usize) -> Batch {
-    let (mut batch, table, codec) = (Batch::unpooled(), Arc::default(), codec());
+fn with_backlog(changes: &[TimedChange], backlog: usize) -> ChangeBatch {
+    let (mut batch, table, codec) = (ChangeBatch::unpooled(), Arc::default(), codec());
     let number = batch.table(&table);
     for (
         index,
-        Change {
+        TimedChange {
             op,
             key,
             value,
@@ -88,7 +90,7 @@ fn with_backlog(changes: &[Change], backlog: usize) -> Batch {
         },
     ) in changes.iter().enumerate()
     {
-        let item = Item {
+        let item = BackendItem {
             value: value.to_string().into(),
             expires: expires.then_some(1 << 61),
             revision: Vec::new(),
@@ -96,7 +98,7 @@ fn with_backlog(changes: &[Change], backlog: usize) -> Batch {
         let (key, mut body) = (key.as_bytes(), Vec::new());
         codec
             .encode(
-                Row {
+                RowChange {
                     op: *op,
                     fresh: false,
                     by_client: false,
@@ -119,27 +121,27 @@ fn with_backlog(changes: &[Change], backlog: usize) -> Batch {
     batch
 }
 
-fn cluster() -> Vec<Change> {
+fn cluster() -> Vec<TimedChange> {
     [
         put(
             NAME,
             json!({"spec": {"cluster_name": "root", "cluster_id": "a"}}),
         ),
         authority(&["AAAA"], &json!({"last_rotated": "2026-01-01T00:00:00Z"})),
-        each(Op::Put, "/authorities/host/leaf", 0..20, 0),
-        each(Op::Put, "/roles/", 0..100, 0),
-        each(Op::Put, "/tokens/", 0..12, 0),
-        each(Op::Put, "/nodes/", 0..100, 0),
+        each(ChangeOp::Put, "/authorities/host/leaf", 0..20, 0),
+        each(ChangeOp::Put, "/roles/", 0..100, 0),
+        each(ChangeOp::Put, "/tokens/", 0..12, 0),
+        each(ChangeOp::Put, "/nodes/", 0..100, 0),
     ]
     .concat()
 }
 
 /// Also counts tokens.
-fn brake(replica: &[Change]) -> Brake {
+fn brake(replica: &[TimedChange]) -> DamageBrake {
     let policy = ClusterPolicy::new([codec(), codec()], vec!["token".to_owned()]);
-    let mut brake = Brake::new(BrakeRules {
+    let mut brake = DamageBrake::new(BrakeRules {
         policy: Arc::new(policy),
-        threshold: Threshold::default(),
+        threshold: BrakeThreshold::default(),
     });
     batch(replica).rows().for_each(|row| brake.note(row, true));
     brake.is_armed = true;
@@ -148,7 +150,7 @@ fn brake(replica: &[Change]) -> Brake {
 
 #[test]
 fn only_a_disaster_trips_the_brake() {
-    let deletes = |prefix, count, pause| each(Op::Delete, prefix, 0..count, pause);
+    let deletes = |prefix, count, pause| each(ChangeOp::Delete, prefix, 0..count, pause);
     let phase = |keys, phase| {
         authority(
             keys,
@@ -158,7 +160,7 @@ fn only_a_disaster_trips_the_brake() {
     let rotated = |keys, at| authority(keys, &json!({"last_rotated": format!("{at}T00:00:00Z")}));
     let churn = (20..60)
         .flat_map(|n| {
-            [Op::Put, Op::Delete]
+            [ChangeOp::Put, ChangeOp::Delete]
                 .map(|op| each(op, "/tokens/", n..n + 1, 0))
                 .concat()
         })
@@ -190,7 +192,11 @@ fn only_a_disaster_trips_the_brake() {
             deletes("/authorities/host/leaf", 20, 0),
             "",
         ),
-        ("truncate", each(Op::Clear, "", 0..1, 0), "host authority"),
+        (
+            "truncate",
+            each(ChangeOp::Clear, "", 0..1, 0),
+            "host authority",
+        ),
         ("no name", delete(NAME), "the cluster's name"),
         (
             "another id",
@@ -203,7 +209,7 @@ fn only_a_disaster_trips_the_brake() {
         ("no authority", delete(HOST), "host authority"),
         (
             "an authority that expires",
-            vec![Change {
+            vec![TimedChange {
                 expires: true,
                 ..cluster().remove(1)
             }],
@@ -258,13 +264,13 @@ fn only_a_disaster_trips_the_brake() {
 fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
     let mut brake = brake(&cluster());
     assert_eq!(
-        brake.judge(&mut batch(&each(Op::Delete, "/tokens/", 4..7, 1)), 1),
+        brake.judge(&mut batch(&each(ChangeOp::Delete, "/tokens/", 4..7, 1)), 1),
         None
     );
     let mut changes = batch(
         &[
             put("/locks/a", json!({})),
-            each(Op::Delete, "/roles/", 10..90, 1),
+            each(ChangeOp::Delete, "/roles/", 10..90, 1),
         ]
         .concat(),
     );
@@ -278,7 +284,7 @@ fn a_hold_names_the_start_of_the_damage_and_lets_earlier_changes_pass() {
 
 #[test]
 fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
-    let at = |second, mut changes: Vec<Change>| Change {
+    let at = |second, mut changes: Vec<TimedChange>| TimedChange {
         second,
         ..changes.remove(0)
     };
@@ -291,7 +297,7 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
         ),
         (at(200, garbage("/authorities/db/root")), garbage(NAME), 200),
         (
-            Change {
+            TimedChange {
                 expires: true,
                 ..at(200, garbage("/tokens/short"))
             },
@@ -309,7 +315,7 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
             400,
         ),
         (
-            at(200, each(Op::Put, "/nodes/", 0..1, 0)),
+            at(200, each(ChangeOp::Put, "/nodes/", 0..1, 0)),
             garbage(HOST),
             400,
         ),
@@ -329,14 +335,14 @@ fn an_overwrite_has_begun_with_the_first_one_of_the_last_five_minutes() {
 
 #[test]
 fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
-    let large = brake(&[cluster(), each(Op::Put, "/roles/", 0..30_000, 0)].concat());
-    for role in each(Op::Put, "/roles/", 0..20, 0) {
+    let large = brake(&[cluster(), each(ChangeOp::Put, "/roles/", 0..30_000, 0)].concat());
+    for role in each(ChangeOp::Put, "/roles/", 0..20, 0) {
         let changes = [
-            Change {
+            TimedChange {
                 second: 200,
                 ..role
             },
-            Change {
+            TimedChange {
                 second: 400,
                 ..put(HOST, json!("encrypted")).remove(0)
             },
@@ -356,7 +362,7 @@ fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
 
 #[test]
 fn a_resync_of_a_large_class_is_judged_by_a_sample() {
-    let roles = each(Op::Put, "/roles/", 0..30_000, 0);
+    let roles = each(ChangeOp::Put, "/roles/", 0..30_000, 0);
     let (brake, source) = (brake(&roles), batch(&roles));
     for (kept, trips) in [(24_600, false), (23_400, true)] {
         let mut removed = brake.clone();
@@ -364,7 +370,7 @@ fn a_resync_of_a_large_class_is_judged_by_a_sample() {
         assert_eq!(
             matches!(
                 brake.judge_resync(&removed).pop(),
-                Some(Damage::Deletions {
+                Some(DetectedDamage::Deletions {
                     of: 29_000..31_000,
                     ..
                 })
@@ -377,8 +383,8 @@ fn a_resync_of_a_large_class_is_judged_by_a_sample() {
 #[test]
 fn a_purge_that_begins_at_the_end_of_a_long_backlog_counts_as_one() {
     let mut changes = put("/apps/first", json!({}));
-    let purge = each(Op::Delete, "/tokens/", 0..12, 0).into_iter();
-    changes.extend(purge.map(|change| Change {
+    let purge = each(ChangeOp::Delete, "/tokens/", 0..12, 0).into_iter();
+    changes.extend(purge.map(|change| TimedChange {
         second: 3600,
         ..change
     }));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn assert_follows(case: &Case) {
+fn assert_follows(case: &BrakeFixture) {
     case.source.set("/locks/next", LOCK);
     case.site.wait("the next lock arrives", PATIENCE, || {
         assert_ne!(case.site.status()["state"], "held", "{}", case.site.log());
@@ -13,7 +13,7 @@ fn assert_follows(case: &Case) {
 }
 
 /// Lets `count` items reach the replica, and deletes them. `pattern` has a `*` for the number.
-fn create_and_delete(case: &Case, pattern: &str, count: usize) {
+fn create_and_delete(case: &BrakeFixture, pattern: &str, count: usize) {
     let keys: Vec<_> = (0..count)
         .map(|n| pattern.replace('*', &n.to_string()))
         .collect();
@@ -25,7 +25,7 @@ fn create_and_delete(case: &Case, pattern: &str, count: usize) {
 #[test]
 #[ignore = "make test-long"]
 fn housekeeping_passes_unless_its_kind_is_named() {
-    let (case, _running) = Case::sqlite("housekeeping", "");
+    let (case, _running) = BrakeFixture::sqlite("housekeeping", "");
     for pattern in [
         "/access_requests/*/params",
         "/locks/freeze-*",
@@ -40,7 +40,8 @@ fn housekeeping_passes_unless_its_kind_is_named() {
     assert_follows(&case);
 
     for (kind, pattern) in [("app", "/applications/*"), ("/future/", "/future/*")] {
-        let (case, _running) = Case::sqlite("named_kind", &format!("brake: {{ kinds: [{kind}] }}"));
+        let (case, _running) =
+            BrakeFixture::sqlite("named_kind", &format!("brake: {{ kinds: [{kind}] }}"));
         create_and_delete(&case, pattern, 12);
         assert_eq!(held(&case.site)["damage"]["deletions"]["class"], kind);
     }
@@ -48,7 +49,7 @@ fn housekeeping_passes_unless_its_kind_is_named() {
 
 #[test]
 fn a_hold_for_the_last_role_names_all_and_offers_the_undo_first() {
-    let (case, _running) = Case::sqlite("last_role", "");
+    let (case, _running) = BrakeFixture::sqlite("last_role", "");
     create_and_delete(&case, "/roles/r*/params", 3);
     held(&case.site);
 
@@ -79,8 +80,9 @@ fn a_hold_for_the_last_role_names_all_and_offers_the_undo_first() {
 }
 
 /// Lets `write` reach the replica, and sets the source back to before that.
-fn roll_back(backend: &str, write: impl Fn(&Side)) -> (Case, Running) {
-    let (case, running) = Case::start(&format!("went_back_{backend}"), [backend, "sqlite"], "");
+fn roll_back(backend: &str, write: impl Fn(&RouteSide)) -> (BrakeFixture, RunningProgram) {
+    let (case, running) =
+        BrakeFixture::start(&format!("went_back_{backend}"), [backend, "sqlite"], "");
     assert!(running.stop(PATIENCE).success());
     let replicate = || {
         let running = case.site.start("run", &[]);
@@ -90,8 +92,8 @@ fn roll_back(backend: &str, write: impl Fn(&Side)) -> (Case, Running) {
     };
 
     match &case.source {
-        Side::Etcd(db, _) => db.server.restore_after(&[], replicate),
-        Side::Pg(db) => {
+        RouteSide::Etcd(db, _) => db.server.restore_after(&[], replicate),
+        RouteSide::Pg(db) => {
             db.run("create table dump (like kv including all); insert into dump select * from kv");
             replicate();
             db.run("drop table kv; alter table dump rename to kv");

@@ -6,10 +6,10 @@ mod kinds;
 mod unfinished_resync;
 mod year;
 
-use driftless_testkit::etcd::Release;
+use driftless_testkit::etcd::EtcdRelease;
 use driftless_testkit::etcddb::assert_near;
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::teleport::{Item, assert_same, now_us};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{TeleportItem, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{boto, pg};
 use serde_json::{Value, json};
@@ -17,18 +17,18 @@ use serde_json::{Value, json};
 use crate::history::proven_now;
 use crate::lifecycle::outlives_promotion;
 use crate::promote::{advised_time, assert_says, cluster_items, event, item, receipt};
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 const HOST: &str = "/authorities/host/example.com";
 const NAME: &str = "/cluster_configuration/name";
 const LOCK: &str = r#"{"kind":"lock"}"#;
 
 /// A cluster with twelve users, and its replica.
-struct Case {
-    site: Site,
-    source: Side,
-    sink: Side,
-    items: Vec<Item>,
+struct BrakeFixture {
+    site: TestSite,
+    source: RouteSide,
+    sink: RouteSide,
+    items: Vec<TeleportItem>,
     yaml: String,
 }
 
@@ -36,19 +36,24 @@ pub fn user(n: usize) -> String {
     format!("/web/users/u{n}/params")
 }
 
-pub fn side(site: &Site, backend: &str, name: &str, items: Option<&[Item]>) -> Side {
+pub fn side(
+    site: &TestSite,
+    backend: &str,
+    name: &str,
+    items: Option<&[TeleportItem]>,
+) -> RouteSide {
     match backend {
-        "sqlite" => Side::sqlite(&site.folder().join(name), items),
-        "postgresql" => Side::pg(pg::primary(), name, items),
-        "etcd" => Side::own_etcd(name, Release::usual(), items.unwrap_or_default()),
-        "firestore" => Side::firestore(items.unwrap_or_default()),
-        _ => Side::dynamo(boto::simulated(&json!({})), name, items),
+        "sqlite" => RouteSide::sqlite(&site.folder().join(name), items),
+        "postgresql" => RouteSide::pg(pg::primary(), name, items),
+        "etcd" => RouteSide::own_etcd(name, EtcdRelease::usual(), items.unwrap_or_default()),
+        "firestore" => RouteSide::firestore(items.unwrap_or_default()),
+        _ => RouteSide::dynamo(boto::simulated(&json!({})), name, items),
     }
 }
 
-impl Case {
-    fn start(name: &str, [from, to]: [&str; 2], more: &str) -> (Self, Running) {
-        let site = Site::new(name, "");
+impl BrakeFixture {
+    fn start(name: &str, [from, to]: [&str; 2], more: &str) -> (Self, RunningProgram) {
+        let site = TestSite::new(name, "");
         let items: Vec<_> = (0..12)
             .map(|n| item(&user(n), &json!({"kind": "user"})))
             .chain(cluster_items())
@@ -72,7 +77,7 @@ impl Case {
         .run()
     }
 
-    fn run(self) -> (Self, Running) {
+    fn run(self) -> (Self, RunningProgram) {
         let Self {
             site, source, yaml, ..
         } = &self;
@@ -86,7 +91,7 @@ impl Case {
         (self, running)
     }
 
-    fn sqlite(name: &str, more: &str) -> (Self, Running) {
+    fn sqlite(name: &str, more: &str) -> (Self, RunningProgram) {
         Self::start(name, ["sqlite"; 2], more)
     }
 
@@ -115,7 +120,7 @@ impl Case {
 
     fn wipe(&self) {
         match &self.source {
-            Side::Pg(db) => drop(db.run("delete from kv")),
+            RouteSide::Pg(db) => drop(db.run("delete from kv")),
             source => source
                 .keys("/")
                 .iter()
@@ -124,7 +129,7 @@ impl Case {
         }
     }
 
-    fn fill(&self, items: &[Item]) {
+    fn fill(&self, items: &[TeleportItem]) {
         fill(&self.source, items);
     }
 
@@ -150,7 +155,7 @@ impl Case {
     }
 }
 
-fn fill(side: &Side, items: &[Item]) {
+fn fill(side: &RouteSide, items: &[TeleportItem]) {
     items.iter().for_each(|one| {
         side.set(
             &one.key,
@@ -160,7 +165,7 @@ fn fill(side: &Side, items: &[Item]) {
 }
 
 /// Waits until the pipeline is held, and returns the hold.
-pub fn held(site: &Site) -> Value {
+pub fn held(site: &TestSite) -> Value {
     let status = site.until("the brake holds", PATIENCE, |status| {
         status["state"] == "held"
     });
@@ -173,7 +178,7 @@ pub fn held(site: &Site) -> Value {
 
 fn survives(backends: [&str; 2], damage: &str) {
     // Only a comparison shows what bypasses SQLite's events.
-    let (case, running) = Case::start(
+    let (case, running) = BrakeFixture::start(
         &format!("{}_{damage}", backends[0]),
         backends,
         if (backends[0], damage) == ("sqlite", "truncate") {
@@ -183,7 +188,7 @@ fn survives(backends: [&str; 2], damage: &str) {
         },
     );
     let (
-        Case {
+        BrakeFixture {
             site, source, sink, ..
         },
         at,
@@ -194,10 +199,12 @@ fn survives(backends: [&str; 2], damage: &str) {
     source.set("/locks/newer", LOCK);
     site.until_caught_up(PATIENCE);
     match (damage, source) {
-        ("truncate", Side::Sqlite(db)) => db.run("delete from kv"),
-        ("truncate", Side::Pg(db)) => drop(db.run("truncate kv")),
-        ("truncate", Side::Etcd(db, _)) => drop(db.server.ctl(&["del", "--prefix", &db.prefix])),
-        ("truncate", Side::Dynamo(db, _)) => {
+        ("truncate", RouteSide::Sqlite(db)) => db.run("delete from kv"),
+        ("truncate", RouteSide::Pg(db)) => drop(db.run("truncate kv")),
+        ("truncate", RouteSide::Etcd(db, _)) => {
+            drop(db.server.ctl(&["del", "--prefix", &db.prefix]))
+        }
+        ("truncate", RouteSide::Dynamo(db, _)) => {
             db.server
                 .call("delete_table", &json!({"TableName": db.table}));
             db.server.teleport(&db.table);
@@ -247,7 +254,7 @@ fn survives(backends: [&str; 2], damage: &str) {
     );
     assert_says(&site.run("gate", &[]), 0, &["open"]);
     for side in [source, sink] {
-        if let Side::Etcd(db, _) = side {
+        if let RouteSide::Etcd(db, _) = side {
             db.server.kill();
         }
     }
@@ -293,7 +300,7 @@ fn every_damage_to_dynamodb_is_undone() {
 
 #[test]
 fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
-    let (case, _running) = Case::sqlite("held-ransom", "");
+    let (case, _running) = BrakeFixture::sqlite("held-ransom", "");
     let (site, before, _) = (&case.site, case.sink.dump(now_us()), case.moment());
     (0..3).for_each(|n| case.source.set(&user(n), "planted-ransom"));
     case.source.set("/locks/old.enc", "planted-ransom");
@@ -320,7 +327,7 @@ fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
 
 #[test]
 fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
-    let (case, _running) = Case::start("held_wipe", ["postgresql", "sqlite"], "");
+    let (case, _running) = BrakeFixture::start("held_wipe", ["postgresql", "sqlite"], "");
     let (site, before) = (&case.site, case.sink.dump(now_us()));
     case.wipe();
     held(site);
@@ -346,13 +353,13 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
 #[test]
 #[ignore = "make test-long"]
 fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
-    let (case, running) = Case::sqlite("held-takeover", "");
+    let (case, running) = BrakeFixture::sqlite("held-takeover", "");
     case.delete_slowly();
     let (hold, users) = (held(&case.site), case.users());
     running.kill();
     assert_says(&case.site.run("clone", &[]), 2, &["the brake holds"]);
     assert_says(&case.site.run("forget", &[]), 2, &["the brake holds"]);
-    let other = Site::new("held-other", &case.yaml);
+    let other = TestSite::new("held-other", &case.yaml);
     let _running = other.start("run", &["--takeover"]);
     other.until(
         "the other machine has read the deletes",
@@ -379,7 +386,7 @@ fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
 #[ignore = "make test-long"]
 fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
     for source in ["--servers-stopped", "--source-lost"] {
-        let (case, _running) = Case::sqlite("held-choice", "");
+        let (case, _running) = BrakeFixture::sqlite("held-choice", "");
         case.delete_slowly();
         let rewind = format!(
             "rewind dst to {}",
@@ -411,7 +418,7 @@ fn promote_wants_a_choice_if_the_hold_may_be_a_false_alarm() {
 #[test]
 #[ignore = "make test-long"]
 fn the_last_changes_of_a_promotion_pass_the_brake_too() {
-    let (case, running) = Case::sqlite("held-late", "");
+    let (case, running) = BrakeFixture::sqlite("held-late", "");
     running.stop(PATIENCE);
     (0..12).for_each(|n| case.source.unset(&user(n)));
     assert_says(
@@ -425,9 +432,9 @@ fn the_last_changes_of_a_promotion_pass_the_brake_too() {
 #[test]
 #[ignore = "make test-long"]
 fn a_resync_is_held_before_its_first_write() {
-    let (case, running) = Case::sqlite("held-resync", "");
+    let (case, running) = BrakeFixture::sqlite("held-resync", "");
     running.stop(PATIENCE);
-    let (Side::Sqlite(db), before) = (&case.source, case.sink.dump(now_us())) else {
+    let (RouteSide::Sqlite(db), before) = (&case.source, case.sink.dump(now_us())) else {
         panic!()
     };
     case.source.set("/roles/late", "planted-other");
@@ -446,8 +453,8 @@ fn a_resync_is_held_before_its_first_write() {
 #[test]
 #[ignore = "make test-long"]
 fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
-    let (case, running) = Case::sqlite("rewind", "");
-    let Case {
+    let (case, running) = BrakeFixture::sqlite("rewind", "");
+    let BrakeFixture {
         site, source, sink, ..
     } = &case;
     source.set("/bot_instance/ci/1", "generation 1");
@@ -490,7 +497,7 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
 #[test]
 #[ignore = "make test-long"]
 fn a_rewind_does_not_cross_a_rotation() {
-    let (case, _running) = Case::sqlite("rewind-rotation", "");
+    let (case, _running) = BrakeFixture::sqlite("rewind-rotation", "");
     let at = case.moment();
     let mut host: Value =
         serde_json::from_slice(cluster_items()[0].value.as_ref().unwrap()).unwrap();
@@ -508,7 +515,7 @@ fn a_rewind_does_not_cross_a_rotation() {
 #[test]
 #[ignore = "make test-long"]
 fn a_snapshot_without_authorities_never_replaces_one_with_them() {
-    let (case, _running) = Case::sqlite(
+    let (case, _running) = BrakeFixture::sqlite(
         "last-snapshot",
         "brake: { enabled: false }\njournal: { snapshot_every: 2s }",
     );
@@ -534,13 +541,13 @@ fn what_others_write_into_the_replica_is_repaired_and_remembered() {
         ("1h", &[]),
     ] {
         let (
-            Case {
+            BrakeFixture {
                 site, source, sink, ..
             },
             _running,
-        ) = &Case::sqlite("watched", &format!("verify_every: {every}"));
+        ) = &BrakeFixture::sqlite("watched", &format!("verify_every: {every}"));
         fill(sink, tamper);
-        if let (Side::Sqlite(db), []) = (sink, tamper) {
+        if let (RouteSide::Sqlite(db), []) = (sink, tamper) {
             db.run("delete from kv");
         }
         site.wait("the replica is repaired", PATIENCE, || {
@@ -558,8 +565,8 @@ fn what_others_write_into_the_replica_is_repaired_and_remembered() {
 #[test]
 #[ignore = "make test-long"]
 fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
-    let (case, running) = Case::sqlite("unwatched", "");
-    let Case {
+    let (case, running) = BrakeFixture::sqlite("unwatched", "");
+    let BrakeFixture {
         site, source, sink, ..
     } = &case;
     until("the pins are noted", || {
@@ -586,7 +593,7 @@ fn a_replica_that_was_changed_while_nothing_ran_is_not_trusted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
-    let (mut case, _running) = Case::sqlite("held-terminal", "");
+    let (mut case, _running) = BrakeFixture::sqlite("held-terminal", "");
     case.moment();
     case.delete_slowly();
     held(&case.site);
@@ -608,7 +615,7 @@ fn a_terminal_offers_the_state_before_the_damage_and_shows_it_first() {
 
 #[test]
 fn yes_promotes_the_state_before_the_damage_and_a_dry_run_foresees_that() {
-    let (case, _running) = Case::sqlite("held-yes", "");
+    let (case, _running) = BrakeFixture::sqlite("held-yes", "");
     case.moment();
     case.delete_slowly();
     held(&case.site);
@@ -643,7 +650,7 @@ fn raw_tables_with_a_journal_may_have_the_brake() {
 }
 
 fn hold_raw_tables(name: &str, more: &str) {
-    let site = Site::new(name, "");
+    let site = TestSite::new(name, "");
     let (source, sink) = (
         side(&site, "postgresql", name, Some(&cluster_items())),
         side(&site, "postgresql", &format!("{name}_dst"), None),
@@ -659,7 +666,7 @@ fn hold_raw_tables(name: &str, more: &str) {
     ));
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let Side::Pg(db) = &source else { panic!() };
+    let RouteSide::Pg(db) = &source else { panic!() };
     db.run("delete from kv where key like '/authorities/%'");
     assert_eq!(
         held(&site)["damage"]["deletions"],
@@ -690,7 +697,7 @@ fn hold_raw_tables(name: &str, more: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn a_stop_just_after_a_trip_records_the_hold() {
-    let (case, running) = Case::sqlite("held-stop", "");
+    let (case, running) = BrakeFixture::sqlite("held-stop", "");
     running.stop(PATIENCE);
     (0..12).for_each(|n| case.source.unset(&user(n)));
     let running = case.site.start_until("brake-tripped", 1);
@@ -703,7 +710,7 @@ fn a_stop_just_after_a_trip_records_the_hold() {
 #[test]
 #[ignore = "make test-long"]
 fn the_resync_for_another_number_of_lanes_is_braked() {
-    let (case, running) = Case::start("held_lanes", ["sqlite", "dynamodb"], "lanes: 3");
+    let (case, running) = BrakeFixture::start("held_lanes", ["sqlite", "dynamodb"], "lanes: 3");
     running.stop(PATIENCE);
     (0..12).for_each(|n| case.source.unset(&user(n)));
     case.site
@@ -715,7 +722,7 @@ fn the_resync_for_another_number_of_lanes_is_braked() {
 #[test]
 #[ignore = "make test-long"]
 fn without_a_journal_an_overwritten_replica_needs_force() {
-    let (case, running) = Case::sqlite("held-overwritten", "");
+    let (case, running) = BrakeFixture::sqlite("held-overwritten", "");
     case.source.set(&user(0), "planted-ransom");
     case.site.until_caught_up(PATIENCE);
     case.source.set(HOST, "planted-ransom");
@@ -741,7 +748,7 @@ fn without_a_journal_an_overwritten_replica_needs_force() {
 #[ignore = "make test-long"]
 fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
     for prune in [false, true] {
-        let site = Site::new("rewind-foreign", "");
+        let site = TestSite::new("rewind-foreign", "");
         let source = side(&site, "sqlite", "src", Some(&cluster_items()));
         let sink = side(
             &site,
@@ -754,7 +761,7 @@ fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
             source.yaml(),
             sink.yaml()
         );
-        let (case, _running) = Case {
+        let (case, _running) = BrakeFixture {
             site,
             source,
             sink,
@@ -783,7 +790,7 @@ fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
 #[test]
 #[ignore = "make test-long"]
 fn the_moment_before_a_wipe_has_the_good_changes_that_arrived_together_with_it() {
-    let (case, running) = Case::start("backlog", ["etcd", "sqlite"], "");
+    let (case, running) = BrakeFixture::start("backlog", ["etcd", "sqlite"], "");
     running.kill();
     case.source.set("/roles/good", "planted-role");
     (0..12).for_each(|n| case.source.unset(&user(n)));

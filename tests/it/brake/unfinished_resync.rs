@@ -1,29 +1,30 @@
 //! The source is lost while a resync has left the replica between two states. The printed command leads on (P17).
 
-use driftless_testkit::program::{Finished, Running};
+use driftless_testkit::program::{CommandOutput, RunningProgram};
 use driftless_testkit::teleport::{assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 
-use super::Case;
+use super::BrakeFixture;
 use crate::backup::until_shipped;
 use crate::promote::{assert_says, follow_advice};
 
 /// Kills a resync, and wipes its source.
-fn interrupt_resync(case: &Case, running: Running) {
+fn interrupt_resync(case: &BrakeFixture, running: RunningProgram) {
     assert!(running.stop(PATIENCE).success());
     case.source.make_gap("/apps/in-the-gap");
     case.site.start_until("resync-page", 1).kill();
     case.wipe();
 }
 
-fn refused_promotion(case: &Case) -> Finished {
+fn refused_promotion(case: &BrakeFixture) -> CommandOutput {
     let refused = case.site.run("promote", &["--source-lost"]);
     assert_says(&refused, 2, &["a resync is not finished"]);
     refused
 }
 
 fn rewinds_to_the_last_whole_state(source: &str) {
-    let (case, running) = Case::start(&format!("unfinished_{source}"), [source, "sqlite"], "");
+    let (case, running) =
+        BrakeFixture::start(&format!("unfinished_{source}"), [source, "sqlite"], "");
     let whole = case.sink.dump(now_us());
     interrupt_resync(&case, running);
 
@@ -49,7 +50,7 @@ fn so_it_does_with_the_other_sources() {
 #[test]
 #[ignore = "make test-long"]
 fn a_new_pod_is_sent_to_the_backup() {
-    let (mut case, running) = Case::sqlite("unfinished_pod", "");
+    let (mut case, running) = BrakeFixture::sqlite("unfinished_pod", "");
     assert!(running.stop(PATIENCE).success());
     case.yaml += &format!("backup: {}\n", case.site.backup());
     case.site.configure(&case.yaml);

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use driftless_core::model::Op;
-use driftless_engine::brake::{Brake, BrakeRules, Threshold};
+use driftless_core::model::ChangeOp;
+use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake};
 use driftless_teleport::damage::ClusterPolicy;
 use driftless_testkit::random::SplitMix;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::NAME;
-use super::decisions::{Change, batch, codec};
+use super::decisions::{TimedChange, batch, codec};
 
 const RECORDINGS: &str = "/recording_encryption/recording-encryption";
 const AUTHORITIES: [&str; 5] = ["host", "user", "db", "jwt", "openssh"];
@@ -32,16 +32,16 @@ struct SimulatedCluster {
     random: SplitMix,
     second: i64,
     serial: usize,
-    items: BTreeMap<String, Change>,
-    brake: Brake,
+    items: BTreeMap<String, TimedChange>,
+    brake: DamageBrake,
 }
 
 impl SimulatedCluster {
     fn new(users: usize, seed: u64) -> Self {
         let policy = Arc::new(ClusterPolicy::new([codec(), codec()], Vec::new()));
-        let mut brake = Brake::new(BrakeRules {
+        let mut brake = DamageBrake::new(BrakeRules {
             policy,
-            threshold: Threshold::default(),
+            threshold: BrakeThreshold::default(),
         });
         brake.is_armed = true;
         let mut cluster = Self {
@@ -75,8 +75,8 @@ impl SimulatedCluster {
         cluster
     }
 
-    fn change(&self, op: Op, key: &str, value: Value) -> Change {
-        Change {
+    fn change(&self, op: ChangeOp, key: &str, value: Value) -> TimedChange {
+        TimedChange {
             op,
             key: key.to_owned(),
             value,
@@ -85,7 +85,7 @@ impl SimulatedCluster {
         }
     }
 
-    fn commit(&mut self, changes: Vec<Change>) {
+    fn commit(&mut self, changes: Vec<TimedChange>) {
         assert_eq!(
             self.brake.judge(&mut batch(&changes), 1),
             None,
@@ -94,32 +94,32 @@ impl SimulatedCluster {
         );
         for change in changes {
             match change.op {
-                Op::Put => self.items.insert(change.key.clone(), change),
+                ChangeOp::Put => self.items.insert(change.key.clone(), change),
                 _ => self.items.remove(&change.key),
             };
         }
     }
 
     fn put(&mut self, key: &str, value: Value) {
-        self.commit(vec![self.change(Op::Put, key, value)]);
+        self.commit(vec![self.change(ChangeOp::Put, key, value)]);
     }
 
     fn create(&mut self, pattern: &str, count: usize, value: &Value) {
         let keys = (self.serial..self.serial + count).map(|n| pattern.replace('*', &n.to_string()));
         self.commit(
-            keys.map(|key| self.change(Op::Put, &key, value.clone()))
+            keys.map(|key| self.change(ChangeOp::Put, &key, value.clone()))
                 .collect(),
         );
         self.serial += count;
     }
 
     /// Returns the deletion of `percent` of the items that begin like `pattern`, rounded up.
-    fn deletions(&self, pattern: &str, percent: usize) -> Vec<Change> {
+    fn deletions(&self, pattern: &str, percent: usize) -> Vec<TimedChange> {
         let prefix = pattern.split('*').next().unwrap();
         let keys = self.items.range(prefix.to_owned()..).map(|(key, _)| key);
         let mut all: Vec<_> = keys
             .take_while(|key| key.starts_with(prefix))
-            .map(|key| self.change(Op::Delete, key, Value::Null))
+            .map(|key| self.change(ChangeOp::Delete, key, Value::Null))
             .collect();
         all.truncate((all.len() * percent).div_ceil(100));
         all
@@ -238,7 +238,7 @@ impl SimulatedCluster {
         self.put(RECORDINGS, next);
     }
 
-    fn disasters(&mut self) -> Vec<Vec<Change>> {
+    fn disasters(&mut self) -> Vec<Vec<TimedChange>> {
         let kind = self.random.pick(&AUTHORITIES);
         let key = format!("/authorities/{kind}/root");
         let rotation = &self.items[&key].value["spec"]["rotation"];
@@ -261,16 +261,21 @@ impl SimulatedCluster {
 
         let mut all = vec![
             vec![self.change(
-                Op::Put,
+                ChangeOp::Put,
                 NAME,
                 json!({"spec": {"cluster_name": "root", "cluster_id": "b"}}),
             )],
-            vec![self.change(Op::Put, &key, authority(kind, "other", rotation))],
-            vec![self.change(Op::Put, RECORDINGS, recording_keys(&[("other", "ACTIVE")]))],
+            vec![self.change(ChangeOp::Put, &key, authority(kind, "other", rotation))],
+            vec![self.change(
+                ChangeOp::Put,
+                RECORDINGS,
+                recording_keys(&[("other", "ACTIVE")]),
+            )],
         ];
         for loss in losses {
-            let garble = |one: &Change| self.change(Op::Put, &one.key, json!("encrypted"));
-            let expire = |one: &Change| Change {
+            let garble =
+                |one: &TimedChange| self.change(ChangeOp::Put, &one.key, json!("encrypted"));
+            let expire = |one: &TimedChange| TimedChange {
                 expires: true,
                 second: self.second,
                 ..self.items[&one.key].clone()
@@ -283,12 +288,12 @@ impl SimulatedCluster {
     }
 
     /// Whether the replica of `brake` would hold a resync from this cluster after `changes`.
-    fn holds_resync(&self, brake: &Brake, changes: &[Change]) -> bool {
+    fn holds_resync(&self, brake: &DamageBrake, changes: &[TimedChange]) -> bool {
         let mut items = self.items.clone();
         items.extend(changes.iter().map(|one| (one.key.clone(), one.clone())));
         let left: Vec<_> = items
             .into_values()
-            .filter(|one| one.op == Op::Put)
+            .filter(|one| one.op == ChangeOp::Put)
             .collect();
 
         let mut removed = brake.clone();
@@ -331,7 +336,7 @@ fn live_a_year(users: usize, seed: u64, moments: usize) {
             "a false hold after a gap, in step {step}"
         );
         for disaster in cluster.disasters() {
-            let Change { key, value, .. } = &disaster[0];
+            let TimedChange { key, value, .. } = &disaster[0];
             let hold = cluster.brake.clone().judge(&mut batch(&disaster), 1);
             assert!(hold.is_some(), "step {step}: {key} {value}");
             assert!(

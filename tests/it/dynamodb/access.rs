@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::mpsc::{Receiver, channel};
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, items};
 use driftless_testkit::until::PATIENCE;
 
@@ -51,8 +51,8 @@ const CONFIG: &str = "[profile dr]\nregion = eu-west-1\n\n[profile people]\nsso_
                       sso_region = eu-west-1\nsso_account_id = 123456789012\nsso_role_name = reader\n";
 
 /// A pipeline into a table, with `keys` added to its `dst`. The program finds no AWS settings except those given here.
-fn site(hint: &str, keys: &str, environment: &[&str]) -> Site {
-    let mut site = Site::new(&format!("dynamodb-access-{hint}"), "");
+fn site(hint: &str, keys: &str, environment: &[&str]) -> TestSite {
+    let mut site = TestSite::new(&format!("dynamodb-access-{hint}"), "");
     SqliteDb::create(site.folder().join("src"), &items(3));
     let (shared, config) = (site.folder().join("shared"), site.folder().join("config"));
     std::fs::write(

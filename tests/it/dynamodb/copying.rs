@@ -1,11 +1,11 @@
 //! `clone`, `verify`, `check` and `run` of the real program between DynamoDB and the other backends. Only independent
 //! programs inspect the results.
 
-use driftless_testkit::boto::{self, DynamoDb, Lines, assert_exact, server, simulated};
+use driftless_testkit::boto::{self, DynamoDb, DynamoDump, assert_exact, server, simulated};
 use driftless_testkit::etcddb::{self, EtcdDb};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, long, pick};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, hex, items, now_us};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, hex, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{etcd, pg};
 
@@ -14,14 +14,14 @@ fn count() -> usize {
 }
 
 /// Uses one lane: in DynamoDB Local, transactions wait for each other, whatever they write.
-fn site(name: &str, src: &str, dst: &str) -> Site {
-    Site::new(
+fn site(name: &str, src: &str, dst: &str) -> TestSite {
+    TestSite::new(
         &format!("dynamodb-{name}"),
         &format!("src: {src}\ndst: {dst}\nparallel: 4\nlanes: 1\n"),
     )
 }
 
-fn copied(name: &str, site: &Site, items: usize) {
+fn copied(name: &str, site: &TestSite, items: usize) {
     let begun = std::time::Instant::now();
     let done = site.done("clone", &[]);
     let seconds = begun.elapsed().as_secs_f64();
@@ -201,7 +201,7 @@ fn etcd_is_copied_to_dynamodb_and_back() {
     let source = EtcdDb::create(etcd::source(), "to_dynamodb", &items(pick(500, 20_000)));
     let sink = DynamoDb::absent("etcd");
     site("from_etcd", &source.yaml(), &sink.yaml()).done("clone", &[]);
-    let micros = |lines: Lines| -> etcddb::Lines {
+    let micros = |lines: DynamoDump| -> etcddb::EtcdDump {
         lines
             .into_iter()
             .map(|(key, (value, at, revision))| {
@@ -237,13 +237,13 @@ fn run_refuses_a_table_without_a_stream_and_prints_the_fix() {
 fn leaves_out_what_is_too_large(name: &str, dst: &str, holds: &dyn Fn(&str) -> bool) {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(50));
-    let large = |key: &str| Item {
+    let large = |key: &str| TeleportItem {
         key: key.into(),
         value: Some(vec![b'x'; 2_500_000]),
         ..items(1)[0].clone()
     };
     let put = |key: &str| {
-        source.put(&Item {
+        source.put(&TeleportItem {
             key: key.into(),
             ..items(1)[0].clone()
         })

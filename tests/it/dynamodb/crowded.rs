@@ -1,9 +1,9 @@
 //! A table whose stream two auth servers read. `tests/teleport/two_servers.py` has real ones.
 
-use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::simulated::{OtherReader, Simulated};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::simulated::{OtherReader, SimulatedDynamo};
 use driftless_testkit::teleport::{PgDb, SqliteDb, now_us};
 use driftless_testkit::until::PATIENCE;
 use jiff::Timestamp;
@@ -11,19 +11,19 @@ use serde_json::{Value, json};
 
 use crate::promote::{assert_says, follow_advice};
 
-struct Cluster {
-    source: Simulated,
+struct ReaderLimitFixture {
+    source: SimulatedDynamo,
     sink: SqliteDb,
-    site: Site,
+    site: TestSite,
 }
 
-impl Cluster {
+impl ReaderLimitFixture {
     /// The clock stands still, so the first two readers keep their places until the test moves it.
     fn new(name: &str, readers: u32, more: &str) -> Self {
         let limits = json!({"readers_per_shard": readers, "get_records_per_second": 0, "describe_stream_per_second": 0});
         let (source, site) = (
-            Simulated::start(&limits, 0),
-            Site::new(&format!("dynamodb-crowded-{name}"), ""),
+            SimulatedDynamo::start(&limits, 0),
+            TestSite::new(&format!("dynamodb-crowded-{name}"), ""),
         );
         let sink = SqliteDb::at(site.folder().join("dst"));
         let src = source.yaml(&format!(", stream_settle: 100ms, reader_budget: 20{more}"));
@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     /// Starts a server, driftless, and a second server.
-    fn grow(&self) -> Running {
+    fn grow(&self) -> RunningProgram {
         let mut first = self.start_server("a");
         assert!(first.is_served());
         let running = self.site.start("run", &[]);
@@ -77,7 +77,7 @@ impl Cluster {
 
 #[test]
 fn driftless_leaves_the_stream_to_two_servers_and_comes_back_to_one() {
-    let cluster = Cluster::new("refused", 2, "");
+    let cluster = ReaderLimitFixture::new("refused", 2, "");
     let _running = cluster.grow();
     assert_eq!(cluster.assert_follows("compare", 2)["gaps"], 1);
     let (status, check) = (
@@ -97,14 +97,14 @@ fn driftless_leaves_the_stream_to_two_servers_and_comes_back_to_one() {
 
 #[test]
 fn driftless_stays_on_a_stream_that_takes_three_readers() {
-    let cluster = Cluster::new("served", 3, "");
+    let cluster = ReaderLimitFixture::new("served", 3, "");
     let _running = cluster.grow();
     assert_eq!(cluster.assert_follows("stream", 2)["gaps"], 0);
 }
 
 #[test]
 fn passes_begin_without_a_gap_and_outlast_an_outage_and_a_restart() {
-    let cluster = Cluster::new("last", 2, "");
+    let cluster = ReaderLimitFixture::new("last", 2, "");
     assert!(cluster.start_server("a").is_served() && cluster.start_server("b").is_served());
     let running = cluster.site.start("run", &[]);
     cluster.assert_follows("compare", 1);
@@ -129,7 +129,7 @@ fn passes_begin_without_a_gap_and_outlast_an_outage_and_a_restart() {
 
 #[test]
 fn changes_compare_never_touches_the_stream() {
-    let cluster = Cluster::new("compare", 2, ", changes: compare");
+    let cluster = ReaderLimitFixture::new("compare", 2, ", changes: compare");
     let _running = cluster.site.start("run", &[]);
     cluster.assert_follows("compare", 1);
     let calls = &cluster.source.world()["calls"];
@@ -143,7 +143,8 @@ fn changes_compare_never_touches_the_stream() {
 
 #[test]
 fn a_replica_catches_up_with_passes_that_outlast_a_tick() {
-    let Cluster { source, sink, site } = &Cluster::new("slow", 2, ", changes: compare");
+    let ReaderLimitFixture { source, sink, site } =
+        &ReaderLimitFixture::new("slow", 2, ", changes: compare");
     site.timing("tick=20ms");
     let _running = site.start("run", &[]);
 
@@ -163,8 +164,8 @@ fn a_source_that_is_lost_during_the_resync_leaves_a_state_to_promote() {
 
 /// The machine dies before it has recorded that the last passes were complete.
 fn promote_during_resync(wanted: &str) {
-    let cluster = Cluster::new(wanted, 2, ", changes: compare");
-    let Cluster { source, sink, site } = &cluster;
+    let cluster = ReaderLimitFixture::new(wanted, 2, ", changes: compare");
+    let ReaderLimitFixture { source, sink, site } = &cluster;
     site.timing("backup=1m");
     crate::promote::cluster_items()
         .iter()
@@ -229,13 +230,13 @@ fn promote_during_resync(wanted: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
-    let Cluster { source, sink, site } = &Cluster::new("between", 2, "");
+    let ReaderLimitFixture { source, sink, site } = &ReaderLimitFixture::new("between", 2, "");
     for item in crate::promote::cluster_items() {
         source.put(&item.key, item.value.as_ref().unwrap(), None);
     }
     let late = PgDb::create(pg::primary(), "late", &[]);
-    let way = Proxy::to(late.server.port);
-    way.set(Weather::Cut);
+    let way = FaultProxy::to(late.server.port);
+    way.set(NetworkFault::Cut);
     let src = source.yaml(", changes: compare");
     site.configure(&format!(
         "pipelines:\n- {{name: early, reader: early, src: {src}, dst: {}}}\n- {{name: late, reader: early, src: {src}, dst: {}}}\n",
@@ -250,7 +251,7 @@ fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
 
     let ann = || late.run("select encode(value, 'escape') from kv where key = '/users/ann'");
     source.put("/users/ann", b"good", None);
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     site.wait("the user arrives", PATIENCE, || ann() == "good");
     let good = Timestamp::now().to_string();
     source.put("/users/ann", b"evil", None);
@@ -263,7 +264,8 @@ fn a_rewind_keeps_what_the_replica_held_during_its_initial_snapshot() {
 
 #[test]
 fn an_initial_snapshot_is_never_ahead_of_the_passes() {
-    let Cluster { source, sink, site } = &Cluster::new("ahead", 2, ", changes: compare");
+    let ReaderLimitFixture { source, sink, site } =
+        &ReaderLimitFixture::new("ahead", 2, ", changes: compare");
     source.put("/roles/1", b"old", None);
     // No pass follows the first.
     site.timing("rescan=1h");

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use driftless_testkit::boto::{self, DynamoDb, simulated};
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, SqliteDb, items, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, now_us};
 use serde_json::json;
 
 /// A low rate for each temporary fault.
@@ -22,7 +22,7 @@ fn a_copy_converges_despite_random_temporary_faults() {
     let server = simulated(&json!({"faults": now_and_then(), "write_units_per_second": 600}));
     let source = SqliteDb::create(folder.path().join("src"), &items(800));
     let sink = DynamoDb::absent_at(server, "flaky");
-    let site = Site::new(
+    let site = TestSite::new(
         "dynamodb-flaky",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -43,7 +43,7 @@ fn a_copy_converges_despite_random_temporary_faults() {
             "too few transactions were refused\n{}",
             site.log()
         );
-        source.put(&Item {
+        source.put(&TeleportItem {
             value: Some(format!("v{n}").into_bytes()),
             ..item.clone()
         });
@@ -76,7 +76,7 @@ fn an_interrupted_table_creation_is_finished_at_the_next_start() {
     let server = simulated(&json!({}));
     let source = SqliteDb::create(folder.path().join("src"), &items(50));
     let sink = DynamoDb::absent_at(server, "halfway");
-    let site = Site::new(
+    let site = TestSite::new(
         "dynamodb-halfway",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -140,7 +140,7 @@ fn an_unfollowed_copy_is_repaired_from_a_table_without_a_stream() {
         DynamoDb::create("mended", &items(30)),
         DynamoDb::absent("mended"),
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "dynamodb-mended",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );

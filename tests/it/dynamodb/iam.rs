@@ -1,10 +1,10 @@
 //! The policies of `--print-iam`, enforced by the simulator.
 
-use driftless_testkit::audit::{Kind, Log, events};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
 use driftless_testkit::boto::DynamoDb;
 use driftless_testkit::dynamodb::teleport_key;
 use driftless_testkit::kafka::streams;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -13,8 +13,8 @@ use crate::promote::{assert_says, cluster_items};
 #[test]
 #[ignore = "make test-long"]
 fn two_policies_are_enough_for_a_failover_and_no_more() {
-    let log = Log::create(Kind::Dynamodb);
-    let Log::Dynamodb(server) = &log else {
+    let log = TestAuditLog::create(AuditBackend::Dynamodb);
+    let TestAuditLog::Dynamodb(server) = &log else {
         panic!("the log is a table")
     };
     let (old, new) = (
@@ -28,7 +28,7 @@ fn two_policies_are_enough_for_a_failover_and_no_more() {
         log.yaml(),
         log.yaml().replace("events", "standby-events")
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "iam",
         &format!(
             "pipelines:\n- {{name: state, src: {}, dst: {}}}\n- {{name: audit, {audit}}}",

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use aws_sdk_dynamodbstreams::types::{AttributeValue, ShardIteratorType};
 use driftless_testkit::boto::{DynamoDb, lines, simulated};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-use crate::prove::sides::{Side, Writer};
+use crate::prove::sides::{ClusterWorkload, RouteSide};
 
 /// All values of each key, in order, from the table's own stream. `None` is a delete.
 async fn history(sink: &DynamoDb) -> BTreeMap<String, Vec<Option<String>>> {
@@ -115,7 +115,7 @@ fn records(sink: &DynamoDb) -> usize {
 fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
     let folder = tempfile::tempdir().unwrap();
     let server = simulated(&json!({"get_records_per_second": 0}));
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(400)));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(400)));
     let sink = DynamoDb::absent_at(server, "lanes");
     let yaml = |lanes: u16| {
         format!(
@@ -124,11 +124,11 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
             sink.yaml()
         )
     };
-    let site = Site::new("dynamodb-lanes", &yaml(4));
+    let site = TestSite::new("dynamodb-lanes", &yaml(4));
     let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     assert_eq!(records(&sink), 4);
-    let writer = Writer::start(&source, Duration::from_millis(2));
+    let writer = ClusterWorkload::start(&source, Duration::from_millis(2));
     let mut written = 0;
     let more = |than: u64| {
         while writer.versions.load(std::sync::atomic::Ordering::Relaxed) < than {
@@ -199,7 +199,7 @@ fn a_stream_keeps_its_lane_count_with_lanes_auto() {
     for (begun, has) in [("lanes: 3\n", 3), ("", 4)] {
         let sink = DynamoDb::absent("auto-lanes");
         let yaml = |lanes: &str| format!("src: {}\ndst: {}\n{lanes}", source.yaml(), sink.yaml());
-        let site = Site::new("dynamodb-auto-lanes", &yaml(begun));
+        let site = TestSite::new("dynamodb-auto-lanes", &yaml(begun));
         site.done("clone", &[]);
         assert_eq!(records(&sink), has);
         site.configure(&yaml("lanes: auto\n"));
@@ -212,12 +212,12 @@ fn a_stream_keeps_its_lane_count_with_lanes_auto() {
 #[test]
 fn lanes_share_the_write_units_of_a_partition() {
     let (site, server) = (
-        Site::new("dynamodb-budget", ""),
+        TestSite::new("dynamodb-budget", ""),
         simulated(&json!({"write_units_per_second": 1000})),
     );
     let (source, sink) = (
-        Side::sqlite(&site.folder().join("src"), Some(&items(2_500))),
-        Side::dynamo(server, "budget", None),
+        RouteSide::sqlite(&site.folder().join("src"), Some(&items(2_500))),
+        RouteSide::dynamo(server, "budget", None),
     );
     site.configure(&format!(
         "src: {}\ndst: {}\nlanes: 8\n",
@@ -236,11 +236,11 @@ fn lanes_share_the_write_units_of_a_partition() {
 }
 
 /// A pipeline of 24 items into a table that is provisioned with 40 write units, and serves `served` without a burst.
-fn small_table(served: u32) -> (Site, Side, Side) {
-    let site = Site::new(&format!("dynamodb-small-{served}"), "");
-    let source = Side::sqlite(&site.folder().join("src"), Some(&[]));
+fn small_table(served: u32) -> (TestSite, RouteSide, RouteSide) {
+    let site = TestSite::new(&format!("dynamodb-small-{served}"), "");
+    let source = RouteSide::sqlite(&site.folder().join("src"), Some(&[]));
     (0..24).for_each(|n| source.set(&format!("/apps/{n}"), &"x".repeat(1_100)));
-    let sink = Side::dynamo(
+    let sink = RouteSide::dynamo(
         simulated(&json!({"write_units_per_second": served})),
         "small",
         None,

@@ -1,7 +1,7 @@
 //! Tables that have one name and one region, as in two accounts.
 
 use driftless_testkit::boto::{DynamoDb, simulated};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use serde_json::json;
 
 use crate::promote::{assert_says, cluster_items};
@@ -16,7 +16,7 @@ fn a_restore_tells_the_sites_from_each_other_and_from_a_rehearsal() {
     src.server.teleport(&src.table);
     src.fill(&cluster_items());
 
-    let site = Site::new("namesakes", "");
+    let site = TestSite::new("namesakes", "");
     site.configure(&format!(
         "src: {}\ndst: {}\nbackup: {{ uri: 'file://{}/bucket', recipients: [{}] }}\n",
         src.yaml(),

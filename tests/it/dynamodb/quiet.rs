@@ -1,23 +1,23 @@
 //! A stream with long quiet stretches, which a reader cannot tell from its end.
 
-use driftless_testkit::program::Site;
-use driftless_testkit::simulated::Simulated;
+use driftless_testkit::program::TestSite;
+use driftless_testkit::simulated::SimulatedDynamo;
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 const HOUR: u64 = 3600;
 
-struct Story {
-    source: Simulated,
+struct QuietTableFixture {
+    source: SimulatedDynamo,
     sink: SqliteDb,
-    site: Site,
+    site: TestSite,
 }
 
-impl Story {
+impl QuietTableFixture {
     /// Ann was an admin, and was revoked after a `pause`. That is `ago` seconds ago.
     fn new(page_seconds: u64, pause: u64, ago: u64) -> Self {
-        let source = Simulated::start(
+        let source = SimulatedDynamo::start(
             &json!({"page_seconds": page_seconds, "get_records_per_second": 0}),
             1,
         );
@@ -25,7 +25,7 @@ impl Story {
             source.put("/users/ann", value.as_bytes(), None);
             source.service.advance(seconds);
         }
-        let site = Site::new(&format!("dynamodb-quiet-{page_seconds}-{pause}"), "");
+        let site = TestSite::new(&format!("dynamodb-quiet-{page_seconds}-{pause}"), "");
         let sink = SqliteDb::at(site.folder().join("dst"));
         let src = source.yaml(", stream_settle: 100ms, reader_budget: 300");
         site.configure(&format!("src: {src}\ndst: {}\n", sink.yaml()));
@@ -75,12 +75,12 @@ impl Story {
 
 #[test]
 fn records_from_before_the_snapshot_are_not_replayed() {
-    Story::new(120, 3 * HOUR, 600).play(0);
+    QuietTableFixture::new(120, 3 * HOUR, 600).play(0);
 }
 
 #[test]
 fn a_replica_is_not_consistent_while_a_change_may_wait_behind_empty_pages() {
-    Story::new(10, 100, 0).play(HOUR);
+    QuietTableFixture::new(10, 100, 0).play(HOUR);
 }
 
 #[test]
@@ -93,15 +93,15 @@ fn no_old_value_is_consistent_whatever_the_pages_and_pauses() {
         (720, 60),
         (720, 23 * HOUR),
     ] {
-        Story::new(page_seconds, pause, 600).play(pause);
+        QuietTableFixture::new(page_seconds, pause, 600).play(pause);
     }
 }
 
 #[test]
 fn a_comparison_confirms_the_replica_and_the_lag_stays_an_estimate() {
-    let story = Story::new(720, 3 * HOUR, 0);
+    let story = QuietTableFixture::new(720, 3 * HOUR, 0);
     story.assert_consistent_with("revoked");
-    let Story { source, sink, site } = &story;
+    let QuietTableFixture { source, sink, site } = &story;
     site.configure(&format!(
         "src: {}\ndst: {}\n",
         source.yaml(", stream_settle: 100ms, reader_budget: 8"),
@@ -124,9 +124,10 @@ fn a_comparison_confirms_the_replica_and_the_lag_stays_an_estimate() {
 #[test]
 fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() {
     // A record from the snapshot's own second would show the reader that another one must follow.
-    let story = Story::new(10, 100, 10);
+    let story = QuietTableFixture::new(10, 100, 10);
     story.assert_consistent_with("revoked");
-    let (Story { source, sink, site }, listen) = (&story, driftless_testkit::port::address());
+    let (QuietTableFixture { source, sink, site }, listen) =
+        (&story, driftless_testkit::port::address());
     let src = source.yaml(", stream_settle: 100ms, reader_budget: 8");
     site.configure(&format!(
         "listen: {listen}\nsrc: {src}\ndst: {}\n",
@@ -154,9 +155,9 @@ fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() 
 #[test]
 #[ignore = "make test-long"]
 fn a_stream_that_serves_empty_pages_is_not_silent() {
-    let story = Story::new(10, 100, 0);
+    let story = QuietTableFixture::new(10, 100, 0);
     story.assert_consistent_with("revoked");
-    let Story { source, sink, site } = &story;
+    let QuietTableFixture { source, sink, site } = &story;
     site.configure(&format!(
         "src: {}\ndst: {}\n",
         source.yaml(", stream_settle: 100ms, reader_budget: 1"),

@@ -1,8 +1,8 @@
 //! Any table, copied unchanged: every type of attribute and key, indexes and settings.
 
 use driftless_testkit::attributes::{audit, event, everything, put, put_at, sorted_at};
-use driftless_testkit::boto::{Dynamo, bytes, name, server, simulated};
-use driftless_testkit::program::Site;
+use driftless_testkit::boto::{DynamoServer, bytes, name, server, simulated};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::pick;
 use driftless_testkit::teleport::now_us;
 use serde_json::{Value, json};
@@ -19,18 +19,18 @@ fn sorted(table: &str) -> Vec<String> {
     sorted_at(server(), table)
 }
 
-fn site(hint: &str, from: &str, to: &str) -> Site {
+fn site(hint: &str, from: &str, to: &str) -> TestSite {
     site_at(server(), hint, from, to)
 }
 
-fn site_at(server: &Dynamo, hint: &str, from: &str, to: &str) -> Site {
+fn site_at(server: &DynamoServer, hint: &str, from: &str, to: &str) -> TestSite {
     // DynamoDB Local serves more than the table's ten units.
     let raw = |table: &str| {
         server
             .yaml(table)
             .replace(" }", ", layout: raw, read_limit: 100000 }")
     };
-    Site::new(
+    TestSite::new(
         &format!("dynamodb-raw-{hint}"),
         &format!("src: {}\ndst: {}\nparallel: 4\n", raw(from), raw(to)),
     )

@@ -2,8 +2,8 @@
 //! another table and still exists. Also a source table whose stream was replaced.
 
 use driftless_testkit::boto::{DynamoDb, lines, simulated};
-use driftless_testkit::program::Site;
-use driftless_testkit::teleport::{Item, SqliteDb, items, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -28,12 +28,12 @@ fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
     let all = items(40);
     let source = SqliteDb::create(folder.path().join("src"), &all);
     let sink = DynamoDb::absent("replaced");
-    let site = Site::new(
+    let site = TestSite::new(
         "dynamodb-replaced",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
-    let put = |item: &Item, value: &str| {
-        source.put(&Item {
+    let put = |item: &TeleportItem, value: &str| {
+        source.put(&TeleportItem {
             value: Some(value.into()),
             ..item.clone()
         })
@@ -73,7 +73,7 @@ fn changes_made_while_the_stream_was_off_are_resynced() {
         SqliteDb::at(folder.path().join("dst")),
     );
     source.stream(true);
-    let site = Site::new(
+    let site = TestSite::new(
         "dynamodb-off",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );
@@ -111,7 +111,7 @@ fn tables_that_are_not_found_for_a_while_end_no_process() {
     let source = SqliteDb::create(folder.path().join("src"), &all[1..]);
     let server = simulated(&json!({}));
     let sink = DynamoDb::absent_at(server, "not-found");
-    let site = Site::new(
+    let site = TestSite::new(
         "not-found",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),
     );

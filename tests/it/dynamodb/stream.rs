@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 
 use driftless_testkit::boto::{self, DynamoDb, name, server};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::full;
-use driftless_testkit::simulated::{Simulated, TABLE};
+use driftless_testkit::simulated::{SimulatedDynamo, TABLE};
 use driftless_testkit::teleport::{SqliteDb, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-fn site(name: &str, src: &str, dst: &str) -> Site {
-    Site::new(
+fn site(name: &str, src: &str, dst: &str) -> TestSite {
+    TestSite::new(
         &format!("dynamodb-stream-{name}"),
         &format!("src: {src}\ndst: {dst}\nparallel: 4\n"),
     )
@@ -41,7 +41,7 @@ fn held(db: &SqliteDb) -> BTreeMap<String, Vec<u8>> {
     db.dump(now_us()).into_iter().map(line).collect()
 }
 
-fn assert_equal(source: &Simulated, sink: &SqliteDb) {
+fn assert_equal(source: &SimulatedDynamo, sink: &SqliteDb) {
     let (from, to) = (source.items(), held(sink));
     let differ: Vec<_> = from
         .keys()
@@ -61,7 +61,7 @@ fn assert_equal(source: &Simulated, sink: &SqliteDb) {
 #[test]
 #[ignore = "make test-long"]
 fn a_resync_of_many_pages_does_not_wait_at_each_page() {
-    let source = Simulated::start(&json!({"seed": 3, "get_records_per_second": 0}), 1);
+    let source = SimulatedDynamo::start(&json!({"seed": 3, "get_records_per_second": 0}), 1);
     for n in 0..800 {
         source.put(&format!("/nodes/{n}"), &[b'x'; 10_000], None);
     }
@@ -73,7 +73,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
         source.source("2s"),
         sink.yaml()
     );
-    let site = Site::new("dynamodb-stream-healed", &yaml);
+    let site = TestSite::new("dynamodb-stream-healed", &yaml);
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     running.kill();
@@ -94,7 +94,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
 #[test]
 #[ignore = "make test-long"]
 fn spiceai_10754_an_outdated_checkpoint_causes_only_one_gap() {
-    let source = Simulated::start(&json!({"seed": 5, "get_records_per_second": 0}), 1);
+    let source = SimulatedDynamo::start(&json!({"seed": 5, "get_records_per_second": 0}), 1);
     source.put("/a", b"1", None);
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
@@ -116,21 +116,21 @@ fn spiceai_10754_an_outdated_checkpoint_causes_only_one_gap() {
 #[test]
 #[ignore = "make test-long"]
 fn manage_stream_enables_a_missing_stream() {
-    let source = Simulated::start(&json!({"seed": 6, "get_records_per_second": 0}), 1);
+    let source = SimulatedDynamo::start(&json!({"seed": 6, "get_records_per_second": 0}), 1);
     source.put("/a", b"1", None);
     let off = json!({"TableName": TABLE, "StreamSpecification": {"StreamEnabled": false}});
     assert_eq!(source.service.call("UpdateTable", &off).status, 200);
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let yaml = format!("src: {}\ndst: {}\n", source.source("100ms"), sink.yaml());
-    let refused = Site::new("dynamodb-stream-unmanaged", &yaml).run("run", &[]);
+    let refused = TestSite::new("dynamodb-stream-unmanaged", &yaml).run("run", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     assert!(
         refused.stderr.contains("manage: { stream: true }"),
         "{}",
         refused.stderr
     );
-    let site = Site::new(
+    let site = TestSite::new(
         "dynamodb-stream-managed",
         &format!("{yaml}manage: {{ stream: true }}\n"),
     );

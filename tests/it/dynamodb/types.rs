@@ -2,15 +2,15 @@
 //! settings. boto3 must show equal tables, in the simulator and, in the long tier, in DynamoDB Local.
 
 use driftless_testkit::attributes::{item, keys, put_at, servers, sorted_at, table};
-use driftless_testkit::boto::{Dynamo, bytes, name};
-use driftless_testkit::program::Site;
+use driftless_testkit::boto::{DynamoServer, bytes, name};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 use serde_json::{Value, json};
 
 const KINDS: [&str; 3] = ["S", "N", "B"];
 
 /// The settings in a table's description, without its counters.
-fn settings(server: &Dynamo, table: &str) -> Value {
+fn settings(server: &DynamoServer, table: &str) -> Value {
     let all = server.call("describe_table", &json!({"TableName": table}))["Table"].clone();
     let units = |of: &Value| json!([of["ReadCapacityUnits"], of["WriteCapacityUnits"]]);
     let index = |index: &Value| {
@@ -43,9 +43,9 @@ fn settings(server: &Dynamo, table: &str) -> Value {
     })
 }
 
-fn raw_site(server: &Dynamo, hint: &str, from: &str, to: &str) -> Site {
+fn raw_site(server: &DynamoServer, hint: &str, from: &str, to: &str) -> TestSite {
     let side = |table: &str| server.yaml(table).replace(" }", ", layout: raw }");
-    Site::new(
+    TestSite::new(
         &format!("dynamodb-{hint}"),
         &format!("src: {}\ndst: {}\nparallel: 3\n", side(from), side(to)),
     )

@@ -1,19 +1,25 @@
 //! `clone` and `verify` of the real program from etcd into the other backends. Only independent programs
 //! inspect the results.
 
-use driftless_testkit::etcd::{self, Etcd};
-use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcd::{self, EtcdServer};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, assert_near, lines};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
-use driftless_testkit::teleport::{Item, SqliteDb, items, now_us, uuid};
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, now_us, uuid};
 
 fn count() -> usize {
     pick(2_000, 50_000)
 }
 
-fn copy(name: &str, server: &'static Etcd, dst: &str, sink: impl Fn() -> Lines, revisions: bool) {
+fn copy(
+    name: &str,
+    server: &'static EtcdServer,
+    dst: &str,
+    sink: impl Fn() -> EtcdDump,
+    revisions: bool,
+) {
     let source = EtcdDb::create(server, name, &items(count()));
-    let site = Site::new(
+    let site = TestSite::new(
         &format!("etcd-{name}"),
         &format!("src: {}\ndst: {dst}\nparallel: 4\n", source.yaml()),
     );
@@ -76,7 +82,7 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
             dst.display().to_string()
         )
     };
-    let site = Site::new(
+    let site = TestSite::new(
         "etcd-wrong",
         &yaml(&EtcdDb::empty(etcd::source(), "wrong").yaml()),
     );
@@ -126,8 +132,8 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
 #[test]
 #[ignore = "make test-long"]
 fn a_comparison_finds_a_renewal_of_a_few_seconds() {
-    let (site, now) = (Site::new("renewed", ""), now_us());
-    let item = |seconds: i128| Item {
+    let (site, now) = (TestSite::new("renewed", ""), now_us());
+    let item = |seconds: i128| TeleportItem {
         key: "/nodes/a".into(),
         value: Some(b"{}".into()),
         expires: Some((now + seconds * 1_000_000) * 1_000),

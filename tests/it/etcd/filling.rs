@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use driftless_testkit::etcd::{self, Etcd, Release, Setup};
-use driftless_testkit::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, are_near, assert_near, lines};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items, now_us};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{pg, port};
 
@@ -15,25 +15,25 @@ fn count() -> usize {
 }
 
 /// A pipeline with a unique name, because all destinations in one cluster store their stream records side by side.
-fn site(sink: &EtcdDb, src: &str, rest: &str) -> Site {
+fn site(sink: &EtcdDb, src: &str, rest: &str) -> TestSite {
     let name = format!("into-{}", sink.prefix.trim_matches('/').replace('_', "-"));
     let yaml = format!(
         "name: {name}\nsrc: {src}\ndst: {}\nparallel: 4\nlag_budget: 500ms\n{rest}",
         sink.yaml()
     );
-    Site::new(&name, &yaml)
+    TestSite::new(&name, &yaml)
 }
 
 /// The items that Teleport on etcd can read. For Teleport, an item without a value does not exist.
-fn readable(dump: &[String]) -> Lines {
+fn readable(dump: &[String]) -> EtcdDump {
     lines(dump)
         .into_iter()
         .filter(|(_, line)| !line.0.is_empty())
         .collect()
 }
 
-fn item(key: &str, value: &str, expires: Option<i128>) -> Item {
-    Item {
+fn item(key: &str, value: &str, expires: Option<i128>) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(value.into()),
         expires: expires.map(|us| us * 1_000),
@@ -42,7 +42,7 @@ fn item(key: &str, value: &str, expires: Option<i128>) -> Item {
 }
 
 /// Copies, compares, copies later changes, and repairs foreign writes to the destination.
-fn copy(what: &str, src: &str, expected: &dyn Fn() -> Lines, change: &dyn Fn(), sink: &EtcdDb) {
+fn copy(what: &str, src: &str, expected: &dyn Fn() -> EtcdDump, change: &dyn Fn(), sink: &EtcdDb) {
     let site = site(sink, src, "");
     let begun = std::time::Instant::now();
     let done = site.done("clone", &[]);
@@ -143,14 +143,14 @@ fn raw_keys_are_copied_byte_for_byte_under_another_prefix() {
     );
     let lease = from.grant(600);
     from.put_leased(&format!("{source}leased"), "v", &lease);
-    let side = |server: &Etcd, prefix: &str| {
+    let side = |server: &EtcdServer, prefix: &str| {
         format!(
             "{{ type: etcd, peers: [{:?}], layout: raw, prefix: {prefix:?} }}",
             server.url()
         )
     };
     let name = sink.trim_matches('/');
-    let site = Site::new(
+    let site = TestSite::new(
         name,
         &format!(
             "name: {name}\nsrc: {}\ndst: {}\n",
@@ -258,7 +258,7 @@ fn a_row_that_expired_before_it_was_read_deletes_the_older_one() {
 fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(20));
-    let server: &'static Etcd = etcd::own("emptied", Release::usual(), &[]);
+    let server: &'static EtcdServer = etcd::own("emptied", EtcdRelease::usual(), &[]);
     let sink = EtcdDb::empty(server, "emptied");
     let site = site(&sink, &sqlite.yaml(), "");
     let program = site.start("run", &[]);
@@ -282,11 +282,11 @@ fn an_emptied_destination_is_not_reported_as_claimed_by_another_process() {
 #[test]
 #[ignore = "make test-long"]
 fn restore_and_replay_into_etcd_leave_no_stream_records() {
-    use crate::restore::{Db, Past};
+    use crate::restore::{FinishedJournal, RestoreBackend};
     let folder = tempfile::tempdir().unwrap();
-    let source = Db::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
-    let past = Past::made("restore-into-etcd", source, 3, Db::write);
-    let server: &'static Etcd = etcd::own("past", Release::usual(), &[]);
+    let source = RestoreBackend::Sqlite(SqliteDb::create(folder.path().join("src"), &items(200)));
+    let past = FinishedJournal::made("restore-into-etcd", source, 3, RestoreBackend::write);
+    let server: &'static EtcdServer = etcd::own("past", EtcdRelease::usual(), &[]);
     let sink = EtcdDb::empty(server, "past");
     past.aim_at(&sink.yaml(), "");
     let (first, last) = (&past.moments[0], &past.moments[2]);
@@ -484,11 +484,11 @@ fn changing_the_lane_count_loses_nothing() {
 fn check_reports_missing_permissions_and_limits_without_writing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(50));
-    let server = Etcd::start("checked", Release::usual(), &Setup::default());
+    let server = EtcdServer::start("checked", EtcdRelease::usual(), &EtcdSetup::default());
     server.ask_for_users("writer", "/checked/", true);
     let password = folder.path().join("password");
     std::fs::write(&password, etcd::PASSWORD).unwrap();
-    let site = Site::new(
+    let site = TestSite::new(
         "etcd-check",
         &format!(
             "name: checked\nsrc: {{ type: sqlite, path: {:?} }}\n\
@@ -550,17 +550,17 @@ fn check_reports_missing_permissions_and_limits_without_writing() {
 fn killing_members_of_the_destination_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let sqlite = SqliteDb::create(folder.path().join("src"), &items(500));
-    let members: &'static Vec<Etcd> = Box::leak(Box::new(Etcd::cluster(
+    let members: &'static Vec<EtcdServer> = Box::leak(Box::new(EtcdServer::cluster(
         "members",
-        Release::usual(),
-        &Setup::default(),
+        EtcdRelease::usual(),
+        &EtcdSetup::default(),
     )));
-    let peers: Vec<String> = members.iter().map(Etcd::url).collect();
+    let peers: Vec<String> = members.iter().map(EtcdServer::url).collect();
     let yaml = format!(
         "name: members\nsrc: {{ type: sqlite, path: {:?} }}\ndst: {{ type: etcd, peers: {peers:?}, prefix: /m/ }}\n",
         sqlite.folder.display().to_string()
     );
-    let site = Site::new("etcd-members", &yaml);
+    let site = TestSite::new("etcd-members", &yaml);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     for round in 0..6usize {
@@ -587,7 +587,7 @@ fn killing_members_of_the_destination_loses_nothing() {
         are_near(&readable(&sqlite.dump(now_us())), &sink.dump())
     });
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
-    members.iter().for_each(Etcd::stop);
+    members.iter().for_each(EtcdServer::stop);
 }
 
 /// `verify` tolerates about this much, so it would call the key equal at one reading of its lease, and not at the next.

@@ -5,22 +5,22 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::etcd::{self, Etcd, Proxy, Release, Setup, Weather};
-use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, assert_near, lines};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::pick;
 use driftless_testkit::teleport::{SqliteDb, hex, items, now_us};
 use driftless_testkit::until::{PATIENCE, until, within};
 
 /// A pipeline from an etcd prefix into a new SQLite file.
-struct Case {
+struct EtcdFollowFixture {
     source: EtcdDb,
     sink: SqliteDb,
-    site: Site,
+    site: TestSite,
     _folder: tempfile::TempDir,
 }
 
-impl Case {
+impl EtcdFollowFixture {
     fn new(name: &str, source: EtcdDb) -> Self {
         let yaml = source.yaml();
         Self::with(name, source, &yaml, "")
@@ -30,7 +30,7 @@ impl Case {
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
         let dst = sink.yaml();
-        let site = Site::watched(
+        let site = TestSite::watched(
             &format!("etcd-run-{name}"),
             &format!("src: {src}\ndst: {dst}\nparallel: 4\n{more}"),
         );
@@ -42,7 +42,7 @@ impl Case {
         }
     }
 
-    fn lines(&self) -> Lines {
+    fn lines(&self) -> EtcdDump {
         lines(&self.sink.dump(now_us()))
     }
 
@@ -70,8 +70,8 @@ impl Case {
     }
 }
 
-fn settle(source: &EtcdDb, sink: impl Fn() -> Lines, revisions: bool) {
-    let values = |lines: &Lines| {
+fn settle(source: &EtcdDb, sink: impl Fn() -> EtcdDump, revisions: bool) {
+    let values = |lines: &EtcdDump| {
         lines
             .iter()
             .map(|(key, line)| (key.clone(), line.0.clone()))
@@ -115,7 +115,7 @@ fn change(db: &EtcdDb, round: usize) {
 #[ignore = "make test-long"]
 fn a_cluster_is_copied_and_followed_into_sqlite() {
     for server in etcd::each_version() {
-        let case = Case::new(
+        let case = EtcdFollowFixture::new(
             "follow",
             EtcdDb::create(server, "follow", &items(pick(500, 20_000))),
         );
@@ -142,7 +142,7 @@ fn a_cluster_is_followed_into_another_one_with_atomic_transactions() {
     for (from, to) in etcd::across_versions() {
         let source = EtcdDb::create(from, "follow_etcd", &items(200));
         let sink = EtcdDb::empty(to, "followed");
-        let site = Site::watched(
+        let site = TestSite::watched(
             "etcd-run-to-etcd",
             &format!(
                 "name: to-etcd\nsrc: {}\ndst: {}\n",
@@ -188,7 +188,7 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
     server.write_leased(&[(source.stored("/alive"), value("v"), Some(&lease))]);
     let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]);
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
-    let site = Site::watched(
+    let site = TestSite::watched(
         "etcd-run-alive-copy",
         &format!(
             "name: alive-copy\nsrc: {}\ndst: {}\n",
@@ -223,10 +223,10 @@ fn a_lease_that_is_kept_alive_also_lives_on_in_the_copy() {
 /// Without changes and without leases, etcd sends no events at all.
 #[test]
 fn a_cluster_without_any_events_is_copied_and_followed() {
-    let server = etcd::own("mute", Release::usual(), &[]);
+    let server = etcd::own("mute", EtcdRelease::usual(), &[]);
     let source = EtcdDb::empty(server, "mute");
     source.put("/only", b"1");
-    let case = Case::new("mute", source);
+    let case = EtcdFollowFixture::new("mute", source);
     let program = case.site.start("run", &[]);
     case.consistent();
     case.settle();
@@ -245,10 +245,10 @@ fn a_cluster_without_any_events_is_copied_and_followed() {
 #[test]
 #[ignore = "make test-long"]
 fn a_killed_and_restarted_server_causes_no_gap() {
-    for release in Release::tested() {
+    for release in EtcdRelease::tested() {
         let name = &format!("killed-{release:?}");
         let server = etcd::own(name, release, &[]);
-        let case = Case::new(name, EtcdDb::create(server, "killed", &items(200)));
+        let case = EtcdFollowFixture::new(name, EtcdDb::create(server, "killed", &items(200)));
         let mut program = case.site.start("run", &[]);
         case.consistent();
         for round in 0..3 {
@@ -270,12 +270,12 @@ fn a_killed_and_restarted_server_causes_no_gap() {
 #[test]
 #[ignore = "make test-long"]
 fn fragmented_large_transactions_are_committed_whole() {
-    for release in Release::tested() {
+    for release in EtcdRelease::tested() {
         let name = &format!("large-{release:?}");
         let server = etcd::own(name, release, &[]);
         let source = EtcdDb::create(server, "large", &items(20));
         let yaml = source.yaml();
-        let case = Case::with(name, source, &yaml, "memory: 16MiB\n");
+        let case = EtcdFollowFixture::with(name, source, &yaml, "memory: 16MiB\n");
         let write = |round: usize| {
             let large = format!("{round:03}").repeat(66_000);
             let stored = |n: usize| case.source.stored(&format!("/large/{n}"));
@@ -310,8 +310,8 @@ fn fragmented_large_transactions_are_committed_whole() {
 
 #[test]
 fn a_compacted_history_is_a_gap_and_is_resynced() {
-    let server = etcd::own("compacted", Release::usual(), &[]);
-    let case = Case::new(
+    let server = etcd::own("compacted", EtcdRelease::usual(), &[]);
+    let case = EtcdFollowFixture::new(
         "compacted",
         EtcdDb::create(server, "compacted", &items(300)),
     );
@@ -383,10 +383,10 @@ fn churn(db: &EtcdDb, rounds: usize) {
 #[test]
 #[ignore = "make test-long"]
 fn a_long_backlog_is_read_in_order_by_several_watches() {
-    for release in Release::tested() {
+    for release in EtcdRelease::tested() {
         let name = &format!("behind-{release:?}");
         let server = etcd::own(name, release, &[]);
-        let case = Case::new(name, EtcdDb::create(server, "behind", &items(50)));
+        let case = EtcdFollowFixture::new(name, EtcdDb::create(server, "behind", &items(50)));
         let program = case.site.start("run", &[]);
         case.consistent();
         let changes_over = || {
@@ -429,10 +429,10 @@ fn a_long_backlog_is_read_in_order_by_several_watches() {
 #[test]
 #[ignore = "make test-long"]
 fn a_quiet_prefix_in_a_busy_cluster_opens_no_gap() {
-    for release in Release::tested() {
+    for release in EtcdRelease::tested() {
         let name = &format!("quiet-{release:?}");
         let server = etcd::own(name, release, &[]);
-        let case = Case::new(name, EtcdDb::create(server, "quiet", &items(50)));
+        let case = EtcdFollowFixture::new(name, EtcdDb::create(server, "quiet", &items(50)));
         let program = case.site.start("run", &[]);
         case.consistent();
         for round in 0..pick(10, 300) {
@@ -455,7 +455,7 @@ fn a_quiet_prefix_in_a_busy_cluster_opens_no_gap() {
 }
 
 /// The expiry of a key at the sink in microseconds, even if it has passed.
-fn expiry(case: &Case, key: &str) -> Option<i128> {
+fn expiry(case: &EtcdFollowFixture, key: &str) -> Option<i128> {
     let text = case
         .sink
         .query(&format!("select expires from kv where key = '{key}'"));
@@ -465,8 +465,8 @@ fn expiry(case: &Case, key: &str) -> Option<i128> {
 #[test]
 #[ignore = "make test-long"]
 fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
-    let server = etcd::own("alive", Release::usual(), &[]);
-    let case = Case::new("alive", EtcdDb::create(server, "alive", &items(20)));
+    let server = etcd::own("alive", EtcdRelease::usual(), &[]);
+    let case = EtcdFollowFixture::new("alive", EtcdDb::create(server, "alive", &items(20)));
     let lease = server.grant(6);
     for n in 0..5 {
         server.write_leased(&[(
@@ -517,10 +517,10 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
 #[ignore = "make test-long"]
 fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
     const LEASES: usize = 8;
-    let server = etcd::own("sweep", Release::usual(), &[]);
+    let server = etcd::own("sweep", EtcdRelease::usual(), &[]);
     let source = EtcdDb::create(server, "sweep", &items(5));
     let src = source.yaml().replace(" }", ", lease_budget: 2 }");
-    let case = Case::with("sweep", source, &src, "");
+    let case = EtcdFollowFixture::with("sweep", source, &src, "");
     let leases: Vec<String> = (0..LEASES).map(|_| server.grant(10)).collect();
     for (n, lease) in leases.iter().enumerate() {
         server.write_leased(&[(
@@ -573,18 +573,18 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
 #[test]
 #[ignore = "make test-long"]
 fn lease_extensions_by_a_new_leader_are_copied() {
-    let members: &'static Vec<Etcd> = Box::leak(Box::new(Etcd::cluster(
+    let members: &'static Vec<EtcdServer> = Box::leak(Box::new(EtcdServer::cluster(
         "leaders",
-        Release::usual(),
-        &Setup::default(),
+        EtcdRelease::usual(),
+        &EtcdSetup::default(),
     )));
     let source = EtcdDb::create(&members[0], "leaders", &items(100));
-    let peers: Vec<String> = members.iter().map(Etcd::url).collect();
+    let peers: Vec<String> = members.iter().map(EtcdServer::url).collect();
     let src = format!(
         "{{ type: etcd, peers: {peers:?}, prefix: {:?} }}",
         source.prefix
     );
-    let case = Case::with("leaders", source, &src, "");
+    let case = EtcdFollowFixture::with("leaders", source, &src, "");
     // A member does not answer a request that it had passed to the dead leader.
     case.site.timing("watch=10s,request=20s");
     let mut program = case.site.start("run", &[]);
@@ -619,28 +619,28 @@ fn lease_extensions_by_a_new_leader_are_copied() {
     assert!(program.is_running());
     assert_eq!(case.gaps(), 0, "{}", case.site.log());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
-    members.iter().for_each(Etcd::stop);
+    members.iter().for_each(EtcdServer::stop);
 }
 
 /// A silent network path keeps its connection open. Only the watchdog can tell it from a quiet cluster.
 #[test]
 #[ignore = "make test-long"]
 fn a_silent_peer_is_replaced_by_another_one() {
-    let server = etcd::own("silent", Release::usual(), &[]);
+    let server = etcd::own("silent", EtcdRelease::usual(), &[]);
     let source = EtcdDb::create(server, "silent", &items(50));
-    let first = Proxy::to(server.port);
+    let first = FaultProxy::to(server.port);
     let peers = [first.url(), server.url()];
     let src = format!(
         "{{ type: etcd, peers: {peers:?}, prefix: {:?}, dial_timeout: 2s }}",
         source.prefix
     );
-    let case = Case::with("silent", source, &src, "");
+    let case = EtcdFollowFixture::with("silent", source, &src, "");
     case.site.timing("watch=3s,request=5s");
     let program = case.site.start("run", &[]);
     case.consistent();
     case.source.put("/before", b"1");
     until("the key arrives", || case.has("/before"));
-    first.set(Weather::Silent);
+    first.set(NetworkFault::Silent);
     case.source.put("/behind/silence", b"1");
     case.site.until(
         "the next key arrives through the other peer",
@@ -661,7 +661,7 @@ fn a_silent_peer_is_replaced_by_another_one() {
 #[test]
 #[ignore = "make test-long"]
 fn an_expired_login_is_renewed() {
-    for release in Release::tested() {
+    for release in EtcdRelease::tested() {
         let name = &format!("token-{release:?}");
         let server = etcd::own(name, release, &["--auth-token-ttl=2"]);
         let prefix = etcd::prefix("token");
@@ -677,7 +677,7 @@ fn an_expired_login_is_renewed() {
             source.prefix,
             password.display().to_string()
         );
-        let case = Case::with(name, source, &src, "");
+        let case = EtcdFollowFixture::with(name, source, &src, "");
         let mut program = case.site.start("run", &[]);
         case.consistent();
         assert!(case.has("/first"));
@@ -711,10 +711,10 @@ fn an_expired_login_is_renewed() {
 #[test]
 #[ignore = "make test-long"]
 fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
-    let server = etcd::own("unkept", Release::usual(), &[]);
+    let server = etcd::own("unkept", EtcdRelease::usual(), &[]);
     let source = EtcdDb::create(server, "unkept", &items(5));
     let yaml = source.yaml();
-    let case = Case::with("unkept", source, &yaml, "journal: { enabled: false }\n");
+    let case = EtcdFollowFixture::with("unkept", source, &yaml, "journal: { enabled: false }\n");
     let warns = || {
         let checked = case.site.run("check", &["-v"]);
         checked.stdout.contains("the cluster keeps only the last")
@@ -745,16 +745,16 @@ fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
 #[test]
 #[ignore = "make test-long"]
 fn a_replaced_member_is_followed_at_its_old_address() {
-    let mut members = Etcd::cluster("renewed", Release::usual(), &Setup::default());
+    let mut members = EtcdServer::cluster("renewed", EtcdRelease::usual(), &EtcdSetup::default());
     let first = members.remove(0);
-    let members: &'static Vec<Etcd> = Box::leak(Box::new(members));
+    let members: &'static Vec<EtcdServer> = Box::leak(Box::new(members));
     let source = EtcdDb::create(&members[0], "renewed", &items(30));
     let src = format!(
         "{{ type: etcd, peers: [{:?}], prefix: {:?} }}",
         first.url(),
         source.prefix
     );
-    let case = Case::with("renewed", source, &src, "");
+    let case = EtcdFollowFixture::with("renewed", source, &src, "");
     let program = case.site.start("run", &[]);
     case.consistent();
     let first = first.replaced(&members[0]);
@@ -766,18 +766,18 @@ fn a_replaced_member_is_followed_at_its_old_address() {
     assert_eq!(case.gaps(), 0, "{}", case.site.log());
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
     first.kill();
-    members.iter().for_each(Etcd::kill);
+    members.iter().for_each(EtcdServer::kill);
 }
 
 /// etcd's history returns the put of a key whose lease has ended long before it returns the delete.
 #[test]
 #[ignore = "make test-long"]
 fn keys_that_ended_while_no_replicator_ran_never_appear() {
-    let server = etcd::own("ended", Release::usual(), &[]);
+    let server = etcd::own("ended", EtcdRelease::usual(), &[]);
     let source = EtcdDb::create(server, "ended", &items(20));
     let src = source.yaml();
     // `churn` can delete a quarter of all keys at once.
-    let case = Case::with("ended", source, &src, "brake: { enabled: false }\n");
+    let case = EtcdFollowFixture::with("ended", source, &src, "brake: { enabled: false }\n");
     let program = case.site.start("run", &[]);
     case.consistent();
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
@@ -808,7 +808,7 @@ fn keys_that_ended_while_no_replicator_ran_never_appear() {
 #[ignore = "make test-long"]
 fn leases_that_also_hold_unreadable_keys_are_read_again() {
     const LEASES: i64 = 4;
-    let server = etcd::own("shared", Release::usual(), &[]);
+    let server = etcd::own("shared", EtcdRelease::usual(), &[]);
     let source = EtcdDb::empty(server, "shared");
     server.ask_for_users("reader", &source.prefix, false);
     let folder = tempfile::tempdir().unwrap();
@@ -820,7 +820,7 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
         source.prefix,
         password.display().to_string()
     );
-    let case = Case::with("shared", source, &src, "");
+    let case = EtcdFollowFixture::with("shared", source, &src, "");
     let keys = |n: i64| {
         [
             case.source.stored(&format!("/leased/{n}")),
@@ -900,8 +900,8 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 #[ignore = "make test-long"]
 fn another_cluster_at_the_same_address_is_held_while_running() {
     let (first, second) = (
-        etcd::own("replaced-1", Release::usual(), &[]),
-        etcd::own("replaced-2", Release::usual(), &[]),
+        etcd::own("replaced-1", EtcdRelease::usual(), &[]),
+        etcd::own("replaced-2", EtcdRelease::usual(), &[]),
     );
     let source = EtcdDb::create(first, "replaced", &items(30));
     source.put("/only/first", b"1");
@@ -910,12 +910,12 @@ fn another_cluster_at_the_same_address_is_held_while_running() {
         prefix: source.prefix.clone(),
     };
     other.put("/only/second", b"1");
-    let (way, prefix) = (Proxy::to(first.port), source.prefix.clone());
+    let (way, prefix) = (FaultProxy::to(first.port), source.prefix.clone());
     let src = format!(
         "{{ type: etcd, peers: [{:?}], prefix: {prefix:?} }}",
         way.url()
     );
-    let case = Case::with("replaced", source, &src, "");
+    let case = EtcdFollowFixture::with("replaced", source, &src, "");
     let program = case.site.start("run", &[]);
     case.consistent();
     assert!(case.has("/only/first"));
@@ -931,8 +931,8 @@ fn another_cluster_at_the_same_address_is_held_while_running() {
 #[test]
 fn another_cluster_is_resynced_only_on_request() {
     let (first, second) = (
-        etcd::own("lineage-1", Release::usual(), &[]),
-        etcd::own("lineage-2", Release::usual(), &[]),
+        etcd::own("lineage-1", EtcdRelease::usual(), &[]),
+        etcd::own("lineage-2", EtcdRelease::usual(), &[]),
     );
     let source = EtcdDb::create(first, "lineage", &items(30));
     source.put("/only/first", b"1");
@@ -941,7 +941,7 @@ fn another_cluster_is_resynced_only_on_request() {
         prefix: source.prefix.clone(),
     };
     other.put("/only/second", b"1");
-    let case = Case::new("lineage", source);
+    let case = EtcdFollowFixture::new("lineage", source);
     let program = case.site.start("run", &[]);
     case.consistent();
     assert!(program.stop(PATIENCE).success(), "{}", case.site.log());

@@ -2,8 +2,8 @@
 //! cluster is gone.
 
 use driftless_testkit::etcd::{self};
-use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, assert_near, lines};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
@@ -34,7 +34,7 @@ fn captured_changes_reach_the_sink_after_the_cluster_compacted_them() {
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let dst = sink.yaml();
-    let site = Site::new(
+    let site = TestSite::new(
         "etcd-capture",
         &format!("name: away\nsrc: {}\ndst: {dst}\n", source.yaml()),
     );
@@ -74,7 +74,7 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
             folder.path().join(dst).display().to_string()
         )
     };
-    let site = Site::new("etcd-restore", &yaml(&source.yaml(), "live"));
+    let site = TestSite::new("etcd-restore", &yaml(&source.yaml(), "live"));
     let program = site.start("run", &[]);
     let journal = site.folder().join("state/s/journal");
     site.wait("a snapshot is complete", PATIENCE, || {
@@ -83,7 +83,7 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
     site.until_caught_up(PATIENCE);
     let lease = server.grant(3_600);
     let mut changes = shown(&site);
-    let mut moments: Vec<(String, Lines)> = Vec::new();
+    let mut moments: Vec<(String, EtcdDump)> = Vec::new();
     for round in 1..6 {
         changes += change(&source, round, &lease);
         site.wait("the changes are captured", PATIENCE, || {
@@ -122,7 +122,7 @@ fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
             sink.yaml()
         )
     };
-    let site = Site::new("etcd-prefixes", &into(&replica));
+    let site = TestSite::new("etcd-prefixes", &into(&replica));
     let program = site.start("run", &[]);
     let journal = site.folder().join(format!("state/{name}/journal"));
     site.wait("a snapshot is complete", PATIENCE, || {

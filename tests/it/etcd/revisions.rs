@@ -1,23 +1,23 @@
 //! Clients that keep running through the promotion of raw keys.
 
-use driftless_testkit::etcd::{self, Etcd, Release};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::until::PATIENCE;
 
 #[test]
 #[ignore = "make test-long"]
 fn no_watch_waits_for_a_revision_of_the_old_cluster() {
     let [source, sink] =
-        ["revisions-from", "revisions-to"].map(|name| etcd::own(name, Release::New, &[]));
+        ["revisions-from", "revisions-to"].map(|name| etcd::own(name, EtcdRelease::New, &[]));
     source.put("/registry/a", "1");
     source.restore(&["--bump-revision", "1000000000", "--mark-compacted"]);
-    let side = |server: &Etcd| {
+    let side = |server: &EtcdServer| {
         format!(
             "{{ type: etcd, peers: ['{}'], prefix: /registry/, layout: raw }}",
             server.url()
         )
     };
-    let site = Site::new(
+    let site = TestSite::new(
         "revisions",
         &format!("src: {}\ndst: {}\n", side(source), side(sink)),
     );

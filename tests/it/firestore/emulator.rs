@@ -4,31 +4,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_testkit::audit::{Kind, Log, events};
-use driftless_testkit::etcd::{Release, Weather};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
+use driftless_testkit::etcd::{EtcdRelease, NetworkFault};
 use driftless_testkit::firestore::{FirestoreDb, bytes, document, id};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
-use driftless_testkit::teleport::{Item, items, uuid};
+use driftless_testkit::teleport::{TeleportItem, items, uuid};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{boto, kafka, pg};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::promote::cluster_items;
-use crate::prove::kills::{Histogram, killed};
-use crate::prove::observer::Observer;
-use crate::prove::sides::{Side, Writer};
+use crate::prove::kills::{KillsByPhase, killed};
+use crate::prove::observer::DestinationObserver;
+use crate::prove::sides::{ClusterWorkload, RouteSide};
 
-fn db(side: &Side) -> &Arc<FirestoreDb> {
-    let Side::Firestore(db, _) = side else {
+fn db(side: &RouteSide) -> &Arc<FirestoreDb> {
+    let RouteSide::Firestore(db, _) = side else {
         unreachable!()
     };
     db
 }
 
-fn site(name: &str, source: &Side, sink: &Side) -> Site {
-    Site::new(
+fn site(name: &str, source: &RouteSide, sink: &RouteSide) -> TestSite {
+    TestSite::new(
         name,
         &format!(
             "src: {}\ndst: {}\nmemory: 16MiB\n",
@@ -38,8 +38,8 @@ fn site(name: &str, source: &Side, sink: &Side) -> Site {
     )
 }
 
-fn route(name: &str, middle: &Side) {
-    let kills = Histogram {
+fn route(name: &str, middle: &RouteSide) {
+    let kills = KillsByPhase {
         snapshot: 1,
         tail: pick(2, 37),
         commit_in_flight: pick(1, 12),
@@ -47,7 +47,7 @@ fn route(name: &str, middle: &Side) {
     };
     let there = killed(
         &format!("firestore→{name}"),
-        &Side::firestore(&items(60)),
+        &RouteSide::firestore(&items(60)),
         middle,
         kills,
         |_| {},
@@ -56,7 +56,7 @@ fn route(name: &str, middle: &Side) {
     let back = killed(
         &format!("{name}→firestore back"),
         middle,
-        &Side::firestore(&[]),
+        &RouteSide::firestore(&[]),
         kills,
         |_| {},
     );
@@ -72,7 +72,7 @@ fn route(name: &str, middle: &Side) {
 fn route_through_sqlite() {
     route(
         "sqlite",
-        &Side::sqlite(&tempfile::tempdir().unwrap().path().join("middle"), None),
+        &RouteSide::sqlite(&tempfile::tempdir().unwrap().path().join("middle"), None),
     );
 }
 
@@ -81,7 +81,7 @@ fn route_through_sqlite() {
 fn route_through_postgresql() {
     route(
         "postgresql",
-        &Side::pg(pg::primary(), "firestore_middle", None),
+        &RouteSide::pg(pg::primary(), "firestore_middle", None),
     );
 }
 
@@ -90,7 +90,7 @@ fn route_through_postgresql() {
 fn route_through_etcd() {
     route(
         "etcd",
-        &Side::own_etcd("firestore-middle", Release::Old, &[]),
+        &RouteSide::own_etcd("firestore-middle", EtcdRelease::Old, &[]),
     );
 }
 
@@ -99,22 +99,22 @@ fn route_through_etcd() {
 fn route_through_dynamodb() {
     route(
         "dynamodb",
-        &Side::dynamo(boto::simulated(&json!({})), "middle", None),
+        &RouteSide::dynamo(boto::simulated(&json!({})), "middle", None),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn route_through_firestore() {
-    route("firestore", &Side::firestore(&[]));
+    route("firestore", &RouteSide::firestore(&[]));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn route_through_kafka() {
     let (source, sink, name) = (
-        Side::firestore(&items(60)),
-        Side::firestore(&[]),
+        RouteSide::firestore(&items(60)),
+        RouteSide::firestore(&[]),
         kafka::name("firestore"),
     );
     let topic = kafka::shared().yaml(&name, ", partitions: 2");
@@ -122,7 +122,7 @@ fn route_through_kafka() {
         kafka::site(&name, &source.yaml(), &topic, ""),
         kafka::site("apply", &topic, &sink.yaml(), ""),
     );
-    let writer = Writer::start(&source, Duration::from_millis(80));
+    let writer = ClusterWorkload::start(&source, Duration::from_millis(80));
     let _running = [&capture, &applier].map(|site| {
         for failpoint in ["commit-landed", "commit-built"]
             .into_iter()
@@ -145,25 +145,25 @@ fn route_through_kafka() {
 fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
     let folder = tempfile::tempdir().unwrap();
     let (source, sink) = (
-        Side::firestore(&items(pick(60, 300))),
-        Side::sqlite(&folder.path().join("dst"), None),
+        RouteSide::firestore(&items(pick(60, 300))),
+        RouteSide::sqlite(&folder.path().join("dst"), None),
     );
     let yaml = format!(
         "src: {}\ndst: {}\nbrake: {{ percent: 100 }}\n",
         source.yaml(),
         sink.yaml()
     );
-    let site = Site::new("firestore-reconnects", &yaml);
+    let site = TestSite::new("firestore-reconnects", &yaml);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let (observer, writer) = (
-        Observer::start(&sink),
-        Writer::start(&source, Duration::from_millis(pick(80, 20))),
+        DestinationObserver::start(&sink),
+        ClusterWorkload::start(&source, Duration::from_millis(pick(80, 20))),
     );
     let cuts = pick(3, 60);
     for _ in 0..cuts {
-        source.way().set(Weather::Cut);
-        source.way().set(Weather::Fair);
+        source.way().set(NetworkFault::Cut);
+        source.way().set(NetworkFault::Fair);
         let position = observer.position();
         site.wait("changes arrive again", PATIENCE, || {
             observer.position() > position + 1
@@ -188,7 +188,10 @@ fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
 #[test]
 #[ignore = "make test-long"]
 fn old_forms_are_rewritten_and_strangers_are_counted() {
-    let (source, sink) = (Side::firestore(&cluster_items()), Side::firestore(&[]));
+    let (source, sink) = (
+        RouteSide::firestore(&cluster_items()),
+        RouteSide::firestore(&[]),
+    );
     db(&source).write([
         (id("/a"), Some(json!({"key": "/a", "value": "old", "expires": 0, "id": 7, "timestamp": 5, "revision": "r"}))),
         (id("/b"), Some(json!({"key": b"/b"}))),
@@ -223,7 +226,10 @@ fn old_forms_are_rewritten_and_strangers_are_counted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_document_that_loses_its_key_is_deleted_and_stops_nothing() {
-    let (source, sink) = (Side::firestore(&cluster_items()), Side::firestore(&[]));
+    let (source, sink) = (
+        RouteSide::firestore(&cluster_items()),
+        RouteSide::firestore(&[]),
+    );
     source.set("/apps/keyless", "{}");
     let site = site("firestore-keyless", &source, &sink);
     let _running = site.start("run", &[]);
@@ -238,11 +244,14 @@ fn a_document_that_loses_its_key_is_deleted_and_stops_nothing() {
 #[test]
 #[ignore = "make test-long"]
 fn a_step_larger_than_its_room_arrives_and_a_wipe_is_held() {
-    let (source, sink) = (Side::firestore(&cluster_items()), Side::firestore(&[]));
+    let (source, sink) = (
+        RouteSide::firestore(&cluster_items()),
+        RouteSide::firestore(&[]),
+    );
     let site = site("firestore-wipe", &source, &sink);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let large = |n| Item {
+    let large = |n| TeleportItem {
         key: format!("/large/{n}"),
         value: Some(vec![n; 100_000]),
         expires: None,
@@ -262,18 +271,21 @@ fn a_step_larger_than_its_room_arrives_and_a_wipe_is_held() {
 #[test]
 #[ignore = "make test-long"]
 fn a_silent_source_is_failed_over_and_back() {
-    let (source, sink) = (Side::firestore(&cluster_items()), Side::firestore(&[]));
+    let (source, sink) = (
+        RouteSide::firestore(&cluster_items()),
+        RouteSide::firestore(&[]),
+    );
     let site = site("firestore-silent", &source, &sink);
     site.timing("answer=2s,facts=2s,silence=2s");
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    source.way().set(Weather::Silent);
+    source.way().set(NetworkFault::Silent);
     site.until("the source is silent", PATIENCE, |status| {
         status["state"] == "source_silent"
     });
     assert_eq!(site.done("promote", &["--source-lost"])["promoted"], true);
     assert_eq!(site.run("gate", &[]).code, Some(0));
-    source.way().set(Weather::Fair);
+    source.way().set(NetworkFault::Fair);
     site.timing("");
     sink.set("/roles/early", "{}");
     site.done("failback", &[]);
@@ -314,25 +326,29 @@ fn assert_holds(db: &FirestoreDb, events: &[Value]) {
     );
 }
 
-fn audit(side: &Side) -> String {
+fn audit(side: &RouteSide) -> String {
     side.yaml().replace(" }", ", layout: audit }")
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn events_keep_their_ids_through_each_other_store() {
-    for kind in [Kind::Dynamodb, Kind::Postgresql, Kind::Files] {
+    for kind in [
+        AuditBackend::Dynamodb,
+        AuditBackend::Postgresql,
+        AuditBackend::Files,
+    ] {
         let (first, middle, last) = (
-            Side::firestore(&items(30)),
-            Log::absent(kind),
-            Side::firestore(&[]),
+            RouteSide::firestore(&items(30)),
+            TestAuditLog::absent(kind),
+            RouteSide::firestore(&[]),
         );
         emit(db(&first), &events(0..40));
         for (src, dst) in [
             (audit(&first), middle.yaml()),
             (middle.yaml(), audit(&last)),
         ] {
-            let site = Site::new("firestore-events", &format!("src: {src}\ndst: {dst}\n"));
+            let site = TestSite::new("firestore-events", &format!("src: {src}\ndst: {dst}\n"));
             site.done("clone", &[]);
             assert_eq!(site.done("verify", &[])["equal"], true);
         }
@@ -351,14 +367,14 @@ fn events_keep_their_ids_through_each_other_store() {
 #[test]
 #[ignore = "make test-long"]
 fn events_share_a_collection_with_state_and_resume_with_the_late_ones() {
-    let (source, sink) = (Side::firestore(&items(30)), Side::firestore(&[]));
+    let (source, sink) = (RouteSide::firestore(&items(30)), RouteSide::firestore(&[]));
     // All but these are days old.
     let mut all = events(0..30);
     all[10..20]
         .iter_mut()
         .for_each(|event| event["time"] = json!(Timestamp::now()));
     emit(db(&source), &all[..10]);
-    let log = Site::new(
+    let log = TestSite::new(
         "firestore-shared",
         &format!("src: {}\ndst: {}\n", audit(&source), audit(&sink)),
     );

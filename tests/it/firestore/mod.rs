@@ -2,11 +2,11 @@
 
 mod emulator;
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 
 #[test]
 fn unusable_credentials_are_named_and_not_quoted() {
-    let site = Site::new("firestore-credentials", "");
+    let site = TestSite::new("firestore-credentials", "");
     let (file, dst) = (site.folder().join("key.json"), site.folder().join("dst"));
     std::fs::write(
         &file,

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use driftless_testkit::kafka::{Kafka, name, shared, streams};
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::kafka::{KafkaServer, name, shared, streams};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
 
@@ -11,7 +11,10 @@ use crate::lifecycle::outlives_promotion;
 use crate::promote::{assert_says, cluster_items};
 
 /// Captures a cluster into a topic of `broker`. Returns both backends, the capture, and three appliers with one file.
-fn chain(broker: &Kafka, folder: &Path) -> (SqliteDb, SqliteDb, Vec<Site>, Vec<Running>) {
+fn chain(
+    broker: &KafkaServer,
+    folder: &Path,
+) -> (SqliteDb, SqliteDb, Vec<TestSite>, Vec<RunningProgram>) {
     let (old, new) = (
         SqliteDb::create(folder.join("old"), &cluster_items()),
         SqliteDb::at(folder.join("new")),
@@ -23,10 +26,10 @@ fn chain(broker: &Kafka, folder: &Path) -> (SqliteDb, SqliteDb, Vec<Site>, Vec<R
         old.yaml()
     );
     let sites: Vec<_> = (0..4)
-        .map(|n| Site::new(&format!("failover-{n}"), &yaml))
+        .map(|n| TestSite::new(&format!("failover-{n}"), &yaml))
         .collect();
-    let start = |site: &Site, name| site.start("run", &["-p", name]);
-    let is_consistent = |site: &Site, name| {
+    let start = |site: &TestSite, name| site.start("run", &["-p", name]);
+    let is_consistent = |site: &TestSite, name| {
         site.run("status", &["--json", "-p", name]).json()["pipelines"][0]["consistent"] == true
     };
     let capture = start(&sites[3], "capture");
@@ -38,7 +41,7 @@ fn chain(broker: &Kafka, folder: &Path) -> (SqliteDb, SqliteDb, Vec<Site>, Vec<R
         .map(|site| start(site, "apply"))
         .chain([capture])
         .collect();
-    let applies_one = |site: &Site| {
+    let applies_one = |site: &TestSite| {
         streams(site)
             .iter()
             .filter(|one| one["heads"].as_u64() > Some(2))
@@ -58,7 +61,7 @@ fn add(db: &SqliteDb, prefix: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn a_cluster_fails_over_and_back_without_its_broker() {
-    let (broker, folder) = (Kafka::start(), tempfile::tempdir().unwrap());
+    let (broker, folder) = (KafkaServer::start(), tempfile::tempdir().unwrap());
     let (old, new, sites, mut running) = chain(&broker, folder.path());
     let site = &sites[0];
     assert_eq!(

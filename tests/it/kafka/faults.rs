@@ -4,16 +4,16 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
-use driftless_testkit::kafka::{self, Kafka, PATIENCE, site, streams, until_applied};
+use driftless_testkit::kafka::{self, KafkaServer, PATIENCE, site, streams, until_applied};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Finished, Site};
+use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::scale::figure;
-use driftless_testkit::teleport::{Item, SqliteDb, assert_same, now_us, sqlite_time};
+use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, now_us, sqlite_time};
 use serde_json::{Value, json};
 
-use super::{Chain, item};
+use super::{KafkaFixture, item};
 
-pub(super) fn assert_refused(finished: &Finished, code: i32, text: &str) {
+pub(super) fn assert_refused(finished: &CommandOutput, code: i32, text: &str) {
     let said = format!("{}{}", finished.stdout, finished.stderr);
     assert!(
         finished.code == Some(code) && said.contains(text),
@@ -22,7 +22,7 @@ pub(super) fn assert_refused(finished: &Finished, code: i32, text: &str) {
     );
 }
 
-pub(super) fn gaps(site: &Site) -> u64 {
+pub(super) fn gaps(site: &TestSite) -> u64 {
     streams(site)
         .iter()
         .map(|stream| stream["gaps"].as_u64().unwrap())
@@ -30,7 +30,7 @@ pub(super) fn gaps(site: &Site) -> u64 {
 }
 
 /// Returns how many partitions the process of `site` applies.
-fn applied_by(site: &Site) -> usize {
+fn applied_by(site: &TestSite) -> usize {
     streams(site)
         .iter()
         .filter(|stream| stream["heads"] != 0 && stream["consistent"] == true)
@@ -40,7 +40,7 @@ fn applied_by(site: &Site) -> usize {
 #[test]
 #[ignore = "make test-long"]
 fn two_groups_that_write_to_one_destination_are_told_so() {
-    let chain = Chain::new("groups");
+    let chain = KafkaFixture::new("groups");
     let _running = chain.start();
     let side = kafka::shared().yaml(&chain.topic, ", partitions: 3, group: another");
     let other = kafka::site("apply", &side, &chain.sink.yaml(), "");
@@ -55,7 +55,7 @@ fn two_groups_that_write_to_one_destination_are_told_so() {
 #[test]
 #[ignore = "make test-long"]
 fn after_a_gap_of_the_capture_every_consumer_gets_the_deletes() {
-    let chain = Chain::new("gap");
+    let chain = KafkaFixture::new("gap");
     let (capture, _applier) = chain.start();
     assert!(capture.stop(PATIENCE).success());
     chain.capture.done("forget --slot-only", &[]);
@@ -89,7 +89,7 @@ fn after_a_gap_of_the_capture_every_consumer_gets_the_deletes() {
 #[test]
 #[ignore = "make test-long"]
 fn a_delete_that_compaction_has_removed_is_a_gap() {
-    let chain = Chain::new("compacted");
+    let chain = KafkaFixture::new("compacted");
     let (_capture, applier) = chain.start();
     assert!(applier.stop(PATIENCE).success());
     let (broker, eager) = (
@@ -131,7 +131,7 @@ fn a_delete_that_compaction_has_removed_is_a_gap() {
 #[test]
 #[ignore = "make test-long"]
 fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
-    let chain = Chain::new("retention");
+    let chain = KafkaFixture::new("retention");
     let (capture, applier) = chain.start();
     assert!(applier.stop(PATIENCE).success());
     let (broker, before) = (kafka::shared(), chain.sink.dump(now_us()));
@@ -185,7 +185,7 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
 #[test]
 #[ignore = "make test-long"]
 fn more_partitions_are_refused_and_keys_stay_where_they_are() {
-    let chain = Chain::new("grown");
+    let chain = KafkaFixture::new("grown");
     let (capture, applier) = chain.start();
     let broker = kafka::shared();
     broker.grow(&chain.topic, 5);
@@ -231,7 +231,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
 #[test]
 #[ignore = "make test-long"]
 fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
-    let (chain, broker) = (Chain::new("large"), kafka::shared());
+    let (chain, broker) = (KafkaFixture::new("large"), kafka::shared());
     broker.create(
         &chain.topic,
         3,
@@ -268,7 +268,7 @@ fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
 #[test]
 #[ignore = "make test-long"]
 fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() {
-    let (chain, broker) = (Chain::new("copied"), kafka::shared());
+    let (chain, broker) = (KafkaFixture::new("copied"), kafka::shared());
     let _running = chain.start();
     let folder = tempfile::tempdir().unwrap();
     let forged = folder.path().join("forged");
@@ -346,7 +346,7 @@ fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() 
 #[test]
 #[ignore = "make test-long"]
 fn a_frozen_applier_is_followed_and_fenced_and_so_is_a_capture() {
-    let chain = Chain::new("frozen");
+    let chain = KafkaFixture::new("frozen");
     let (mut capture, mut first) = chain.start();
     let other = chain.another_applier();
     let _second = other.start("run", &[]);
@@ -405,15 +405,15 @@ fn a_frozen_applier_is_followed_and_fenced_and_so_is_a_capture() {
 }
 
 /// The same pipeline on another machine.
-fn rival_of(capture: &Site) -> Site {
+fn rival_of(capture: &TestSite) -> TestSite {
     let config = std::fs::read_to_string(capture.config()).unwrap();
-    Site::new("rival", config.split("state_dir").next().unwrap())
+    TestSite::new("rival", config.split("state_dir").next().unwrap())
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_capture_that_was_about_to_claim_again_does_not_undo_a_takeover() {
-    let chain = Chain::new("undone");
+    let chain = KafkaFixture::new("undone");
     let (capture, _applier) = chain.start();
     capture.kill();
     let late = chain.capture.start_until("kafka-claim-admitted", 1);
@@ -440,13 +440,13 @@ fn a_capture_that_was_about_to_claim_again_does_not_undo_a_takeover() {
 }
 
 /// The heartbeat that this auth server writes now.
-fn heartbeat(server: &str) -> Item {
+fn heartbeat(server: &str) -> TeleportItem {
     let expires = (now_us() + 600_000_000) * 1_000;
     let time = sqlite_time(expires)
         .replace(' ', "T")
         .replace("+00:00", "Z");
     let value = json!({"kind": "auth_server", "metadata": {"name": server, "expires": time}});
-    Item {
+    TeleportItem {
         expires: Some(expires),
         ..item(
             &format!("/authservers/{server}"),
@@ -458,8 +458,8 @@ fn heartbeat(server: &str) -> Item {
 #[test]
 #[ignore = "make test-long"]
 fn no_partition_writes_over_a_live_cluster_and_none_takes_a_copied_heartbeat_for_one() {
-    let broker = Kafka::start();
-    let chain = Chain::at(&broker, "live");
+    let broker = KafkaServer::start();
+    let chain = KafkaFixture::at(&broker, "live");
     chain.applier.timing("silence=5s,broker=5s,answer=5s");
     let (_capture, mut applier) = chain.start();
     chain.source.put(&heartbeat("old"));

@@ -1,12 +1,12 @@
 //! A program without the key reads and writes both topics.
 
 use driftless_testkit::kafka::{PATIENCE, RawRecord, name, shared, site};
-use driftless_testkit::program::{Site, get};
+use driftless_testkit::program::{TestSite, get};
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, now_us};
 use driftless_testkit::{pg, port};
 
 use super::faults::{assert_refused, gaps};
-use super::{Chain, item};
+use super::{KafkaFixture, item};
 
 const KEY: &str = ", key: planted-kafka-key-000000000000000000000000A";
 const OTHER_KEY: &str = ", key: planted-kafka-key-111111111111111111111111A";
@@ -53,7 +53,7 @@ fn forgeries(real: &RawRecord, partitions: i32) -> Vec<RawRecord> {
 }
 
 /// Makes the broker compact `topic` until it has none of the records `gone`.
-fn compact(site: &Site, topic: &str, gone: &[RawRecord]) {
+fn compact(site: &TestSite, topic: &str, gone: &[RawRecord]) {
     let eager = [
         ("segment.ms", "50"),
         ("delete.retention.ms", "0"),
@@ -85,7 +85,7 @@ fn compact(site: &Site, topic: &str, gone: &[RawRecord]) {
 }
 
 /// Checks that a new replica gets exactly the source's items from the topic.
-fn assert_new_replica_is_equal(chain: &Chain, key: &str) {
+fn assert_new_replica_is_equal(chain: &KafkaFixture, key: &str) {
     let folder = tempfile::tempdir().unwrap();
     let (side, sink) = (
         shared().yaml(&chain.topic, &format!(", partitions: 3{key}")),
@@ -100,7 +100,7 @@ fn assert_new_replica_is_equal(chain: &Chain, key: &str) {
 fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
     for key in ["", KEY] {
         let (chain, listen) = (
-            Chain::with(shared(), "forged", key),
+            KafkaFixture::with(shared(), "forged", key),
             format!("127.0.0.1:{}", port::free()),
         );
         let config = std::fs::read_to_string(chain.applier.config()).unwrap();
@@ -182,7 +182,7 @@ fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
 #[test]
 #[ignore = "make test-long"]
 fn rows_that_were_compacted_away_stay_in_the_replica_and_are_written_again() {
-    let chain = Chain::with(shared(), "displaced", KEY);
+    let chain = KafkaFixture::with(shared(), "displaced", KEY);
     let (capture, applier) = chain.start();
     assert!(applier.stop(PATIENCE).success());
     let (before, old) = (chain.sink.dump(now_us()), records(&chain.topic));
@@ -291,7 +291,7 @@ fn a_running_capture_writes_covered_rows_and_tables_again_before_compaction() {
 #[test]
 #[ignore = "make test-long"]
 fn a_replay_of_an_aborted_transaction_hides_no_later_change() {
-    let (chain, broker) = (Chain::with(shared(), "aborted", KEY), shared());
+    let (chain, broker) = (KafkaFixture::with(shared(), "aborted", KEY), shared());
     broker.create(
         &chain.topic,
         3,
@@ -332,7 +332,7 @@ fn a_replay_of_an_aborted_transaction_hides_no_later_change() {
 #[ignore = "make test-long"]
 fn a_wrong_or_missing_key_is_refused_and_not_taken_for_an_empty_topic() {
     for (right, wrong) in [(KEY, OTHER_KEY), (KEY, ""), ("", KEY)] {
-        let chain = Chain::with(shared(), "wrong", right);
+        let chain = KafkaFixture::with(shared(), "wrong", right);
         drop(chain.start());
         let (side, before) = (
             shared().yaml(&chain.topic, &format!(", partitions: 3{wrong}")),

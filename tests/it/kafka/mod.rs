@@ -12,15 +12,17 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_testkit::boto::{self, DynamoDb};
 use driftless_testkit::etcddb::{self, EtcdDb};
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::teleport::{Item, PgDb, REVISION, SqliteDb, assert_same, items, now_us};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{
+    PgDb, REVISION, SqliteDb, TeleportItem, assert_same, items, now_us,
+};
 use driftless_testkit::{etcd, pg};
 use serde_json::json;
 
 use crate::history::proven_now;
 
-fn item(key: &str, value: &[u8]) -> Item {
-    Item {
+fn item(key: &str, value: &[u8]) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(value.to_vec()),
         expires: None,
@@ -29,26 +31,26 @@ fn item(key: &str, value: &[u8]) -> Item {
 }
 
 /// A cluster in PostgreSQL, its topic with three partitions, and a copy in SQLite.
-struct Chain {
+struct KafkaFixture {
     source: PgDb,
     topic: String,
-    capture: Site,
+    capture: TestSite,
     sink: SqliteDb,
-    applier: Site,
+    applier: TestSite,
     _folder: tempfile::TempDir,
 }
 
-impl Chain {
+impl KafkaFixture {
     fn new(hint: &str) -> Self {
         Self::at(kafka::shared(), hint)
     }
 
-    fn at(broker: &kafka::Kafka, hint: &str) -> Self {
+    fn at(broker: &kafka::KafkaServer, hint: &str) -> Self {
         Self::with(broker, hint, "")
     }
 
     /// `more` has further keys of the topic, each after a comma.
-    fn with(broker: &kafka::Kafka, hint: &str, more: &str) -> Self {
+    fn with(broker: &kafka::KafkaServer, hint: &str, more: &str) -> Self {
         let (source, topic) = (PgDb::create(pg::primary(), hint, &items(60)), name(hint));
         let folder = tempfile::tempdir().unwrap();
         let (sink, side) = (
@@ -68,7 +70,7 @@ impl Chain {
     }
 
     /// Starts the capture and the applier, and waits until the copy is equal.
-    fn start(&self) -> (Running, Running) {
+    fn start(&self) -> (RunningProgram, RunningProgram) {
         let capture = self.capture.start("run", &[]);
         self.capture
             .until("the topic is complete", PATIENCE, |status| {
@@ -80,7 +82,7 @@ impl Chain {
     }
 
     /// Creates the site of another process that applies the topic to the same copy.
-    fn another_applier(&self) -> Site {
+    fn another_applier(&self) -> TestSite {
         site(
             "apply",
             &kafka::shared().yaml(&self.topic, ", partitions: 3"),
@@ -108,7 +110,7 @@ impl Chain {
 
 #[test]
 fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
-    let chain = Chain::new("envelope");
+    let chain = KafkaFixture::new("envelope");
     let checked = chain.capture.run("check", &["-v"]);
     assert!(
         checked.code == Some(0) && checked.stdout.contains("creates topic"),
@@ -209,7 +211,7 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
 #[test]
 #[ignore = "make test-long"]
 fn the_partitions_of_a_topic_share_every_kind_of_destination() {
-    let chain = Chain::new("kinds");
+    let chain = KafkaFixture::new("kinds");
     let side = kafka::shared().yaml(&chain.topic, ", partitions: 3");
     let (postgres, etcd) = (
         PgDb::empty(pg::secondary(), "kinds"),
@@ -224,7 +226,7 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     let one = |(hint, dst): &(&str, String)| {
         format!("- {{ name: {}, src: {side}, dst: {dst} }}\n", name(hint))
     };
-    let appliers = Site::new(
+    let appliers = TestSite::new(
         "kinds",
         &format!("pipelines:\n{}", sinks.iter().map(one).collect::<String>()),
     );
@@ -308,9 +310,9 @@ fn clone_works_in_every_format_and_compression() {
 #[test]
 #[ignore = "make test-long"]
 fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
-    let chain = Chain::new("past");
+    let chain = KafkaFixture::new("past");
     let (broker, source) = (kafka::shared(), chain.source.yaml_by(pg::primary().port));
-    let aim = |site: &Site, name: &str, src: &str, dst: &str| {
+    let aim = |site: &TestSite, name: &str, src: &str, dst: &str| {
         site.configure(&format!(
             "name: {name}\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n"
         ));

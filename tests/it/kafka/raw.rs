@@ -1,14 +1,14 @@
 //! Any tables and keys go through a topic.
 
-use driftless_testkit::boto::{self, Dynamo};
+use driftless_testkit::boto::{self, DynamoServer};
 use driftless_testkit::kafka::{self, PATIENCE, name, site, until_applied};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::{etcd, pg};
 use serde_json::json;
 
 /// Returns the capture and the applier of a new topic in the raw layout, and the topic.
-fn sites(hint: &str, src: &str, dst: &str) -> (Site, Site, String) {
+fn sites(hint: &str, src: &str, dst: &str) -> (TestSite, TestSite, String) {
     let topic = name(hint);
     let side = kafka::shared().yaml(&topic, ", partitions: 3, layout: raw");
     (
@@ -18,7 +18,7 @@ fn sites(hint: &str, src: &str, dst: &str) -> (Site, Site, String) {
     )
 }
 
-fn tables(hint: &str, source: &PgDb, sink: &PgDb) -> (Site, Site, String) {
+fn tables(hint: &str, source: &PgDb, sink: &PgDb) -> (TestSite, TestSite, String) {
     let side = |db: &PgDb, more| {
         format!(
             "{{ type: postgresql, conn_string: '{}', layout: raw{more} }}",
@@ -168,7 +168,7 @@ fn keys_of_etcd_keep_their_bytes() {
     );
     capture.done("clone", &[]);
     applier.done("clone", &[]);
-    let values = |server: &etcd::Etcd, prefix: &str| {
+    let values = |server: &etcd::EtcdServer, prefix: &str| {
         server
             .dump(prefix)
             .into_iter()
@@ -188,7 +188,7 @@ fn keys_of_etcd_keep_their_bytes() {
 #[test]
 #[ignore = "make test-long"]
 fn items_of_dynamodb_keep_their_types() {
-    let (server, from, to): (&Dynamo, _, _) = (
+    let (server, from, to): (&DynamoServer, _, _) = (
         boto::simulated(&json!({})),
         boto::name("from"),
         boto::name("to"),
@@ -308,8 +308,10 @@ fn a_mirrored_topic_is_refused() {
         PgDb::empty(pg::secondary(), "mirrored"),
     );
     source.run("create table t (id int primary key); insert into t select generate_series(1, 20)");
-    let ((capture, applier, topic), other) =
-        (tables("mirrored", &source, &sink), kafka::Kafka::start());
+    let ((capture, applier, topic), other) = (
+        tables("mirrored", &source, &sink),
+        kafka::KafkaServer::start(),
+    );
     capture.done("clone", &[]);
     for (topic, partitions) in [(format!("{topic}.driftless"), 1), (topic, 3)] {
         other.create(&topic, partitions, &[("cleanup.policy", "compact")]);

@@ -7,12 +7,12 @@ mod timelines;
 use std::path::Path;
 use std::process::Command;
 
-use driftless::config::Keyring;
-use driftless::{Error, Permissions, Replicator, RestoreOptions, Side};
-use driftless_testkit::audit::{Kind, Log, events};
+use driftless::config::BackupKeyring;
+use driftless::{Error, Overrides, PipelineSide, Replicator, RestoreOptions};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
 use driftless_testkit::port;
-use driftless_testkit::program::{Finished, Running, Site, get};
-use driftless_testkit::sqlite::Locked;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite, get};
+use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use serde_json::json;
@@ -28,7 +28,7 @@ const IN_PLACE: [&str; 4] = ["--to", "dst", "--force", "--servers-stopped"];
 
 /// A cluster on `a` with its replica on `b`, and the machine that has set them up.
 struct Installation {
-    pod: Site,
+    pod: TestSite,
     a: SqliteDb,
     b: SqliteDb,
     yaml: String,
@@ -36,7 +36,7 @@ struct Installation {
 
 impl Installation {
     fn new(name: &str) -> Self {
-        let pod = Site::new(name, "");
+        let pod = TestSite::new(name, "");
         let roles = (0..ROLES).map(|n| item(&role(n), &json!({"kind": "role"})));
         let a = SqliteDb::create(
             pod.folder().join("a"),
@@ -68,7 +68,7 @@ impl Installation {
         self.with(&backup)
     }
 
-    fn with_audit(self, [old, new]: &[Log; 2]) -> Self {
+    fn with_audit(self, [old, new]: &[TestAuditLog; 2]) -> Self {
         self.with(&format!(
             "- {{ name: audit, src: {}, dst: {} }}\n",
             old.yaml(),
@@ -85,14 +85,14 @@ impl Installation {
     }
 
     /// A machine with an empty `state_dir`, which does not wait long for a dead owner.
-    fn new_pod(&self) -> Site {
-        let pod = Site::new("new-pod", &self.yaml);
+    fn new_pod(&self) -> TestSite {
+        let pod = TestSite::new("new-pod", &self.yaml);
         pod.timing("takeover=1s,owner_watch=200ms");
         pod
     }
 
     /// Starts `run`, and waits until the replica and the journal have the cluster.
-    fn run(&self) -> Running {
+    fn run(&self) -> RunningProgram {
         let running = self.pod.start("run", &[]);
         self.pod.wait("the journal has a snapshot", PATIENCE, || {
             self.pod.log().contains("has a new snapshot")
@@ -106,7 +106,7 @@ impl Installation {
     }
 
     /// Restores the backup without a file, into `to`.
-    fn restore(&self, to: &SqliteDb) -> Finished {
+    fn restore(&self, to: &SqliteDb) -> CommandOutput {
         let to = format!("sqlite://{}", to.folder.display());
         self.pod.run_alone(
             "restore",
@@ -151,7 +151,7 @@ fn roles(db: &SqliteDb) -> usize {
 }
 
 /// Writes `key` to `from`, and waits until some process has brought it to `to`.
-fn replicates(pod: &Site, from: &SqliteDb, to: &SqliteDb, key: &str) {
+fn replicates(pod: &TestSite, from: &SqliteDb, to: &SqliteDb, key: &str) {
     put(from, key);
     pod.wait(key, PATIENCE, || has(to, key));
 }
@@ -178,7 +178,7 @@ fn replace_folder(from: &Path, to: &Path) {
 }
 
 /// Runs a command that must be refused with `why`, and then its remedy number `index`.
-fn follow_advice(pod: &Site, command: &[&str], why: &str, index: usize) {
+fn follow_advice(pod: &TestSite, command: &[&str], why: &str, index: usize) {
     let refused = pod.run(command[0], &[&command[1..], &["--json"]].concat());
     assert_says(&refused, 2, &[why]);
 
@@ -188,14 +188,14 @@ fn follow_advice(pod: &Site, command: &[&str], why: &str, index: usize) {
 }
 
 /// Waits until the `running` process says that its primary has no replica, and then stops it.
-pub fn outlives_promotion(pod: &Site, running: Running) {
+pub fn outlives_promotion(pod: &TestSite, running: RunningProgram) {
     pod.wait("the process has seen the promotion", PATIENCE, || {
         pod.log()[running.log_start..].contains("not replicating")
     });
     assert!(running.stop(PATIENCE).success(), "{}", pod.log());
 }
 
-fn gate(pod: &Site) -> Option<i32> {
+fn gate(pod: &TestSite) -> Option<i32> {
     pod.run("gate", &[]).code
 }
 
@@ -817,7 +817,7 @@ fn a_stalled_replica_does_not_keep_the_process_from_making_way() {
         "promote-confirmed",
         1,
     );
-    let lock = Locked::by_another_process(&b.file(), "begin immediate");
+    let lock = SqliteLockHolder::by_another_process(&b.file(), "begin immediate");
     put(a, "/backlog");
     pod.wait("the journal has it", PATIENCE, || {
         crate::history::count(pod, "/backlog") > 0
@@ -843,11 +843,11 @@ fn a_program_backs_up_restores_and_forgets() {
     let identity = std::fs::read_to_string(pod.folder().join("identity")).unwrap();
     let restore = RestoreOptions {
         choices: Default::default(),
-        to: Side::Sink,
+        to: PipelineSide::Sink,
         at: None,
         timeline: None,
-        identity: Keyring::of_identities(&identity),
-        permissions: Permissions::default(),
+        identity: BackupKeyring::of_identities(&identity),
+        permissions: Overrides::default(),
     };
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -1118,8 +1118,11 @@ fn the_old_side_can_be_promoted_after_a_killed_failback() {
     assert_eq!((roles(a), gate(pod)), (ROLES, Some(1)));
 }
 
-fn audit_logs() -> [Log; 2] {
-    let logs = [Log::create(Kind::Files), Log::absent(Kind::Files)];
+fn audit_logs() -> [TestAuditLog; 2] {
+    let logs = [
+        TestAuditLog::create(AuditBackend::Files),
+        TestAuditLog::absent(AuditBackend::Files),
+    ];
     logs[0].emit(&events(0..5));
     logs
 }
@@ -1132,7 +1135,7 @@ fn the_owner_of_the_state_owns_the_audit_events() {
     all.pod.until_caught_up(PATIENCE);
 
     // Nobody has claimed the audit events, and the second process must not either.
-    let second = Site::new("one-owner-second", &all.yaml);
+    let second = TestSite::new("one-owner-second", &all.yaml);
     let _second = second.start("run", &[]);
     second.wait("both of its pipelines stand by", PATIENCE, || {
         let status = second.done("status", &[]);

@@ -8,7 +8,7 @@ use super::*;
 const SNAPSHOT: &str = "src/cli/message/snapshots/command-refusals.txt";
 
 struct RefusalLog<'s> {
-    pod: &'s Site,
+    pod: &'s TestSite,
     text: String,
 }
 

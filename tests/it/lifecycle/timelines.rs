@@ -9,14 +9,14 @@ fn set_login(db: &SqliteDb, login: &str) {
 }
 
 /// Returns the word that follows `lead` in a refusal.
-fn word_after(refused: &Finished, lead: &str) -> String {
+fn word_after(refused: &CommandOutput, lead: &str) -> String {
     assert_says(refused, 2, &[lead]);
     let rest = refused.stderr.rsplit(lead).next().unwrap();
     rest.split([' ', ',', '`', '\n']).next().unwrap().to_owned()
 }
 
 /// Asks `show` and `restore` for the role at a time. Both must give its `expected` login, or the refusal and no state.
-fn assert_answer(pod: &Site, options: &[&str], expected: Result<&str, &str>) {
+fn assert_answer(pod: &TestSite, options: &[&str], expected: Result<&str, &str>) {
     let folder = tempfile::tempdir().unwrap();
     let copy = SqliteDb::at(folder.path());
     let to = format!("sqlite://{}", folder.path().display());

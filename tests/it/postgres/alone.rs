@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::Stdio;
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
@@ -16,7 +16,7 @@ pub(super) const TABLES: &str =
 pub(super) const ROWS: &str = "select to_jsonb(t) from t order by 1";
 
 /// Waits until the status says that a table is stopped, and has `statement` as the remedy.
-pub(super) fn until_stopped(site: &Site, statement: &str) {
+pub(super) fn until_stopped(site: &TestSite, statement: &str) {
     let status = site.until(statement, PATIENCE, |status| {
         status["reason"]
             .as_str()
@@ -26,7 +26,7 @@ pub(super) fn until_stopped(site: &Site, statement: &str) {
 }
 
 /// Runs the statements of those findings of `check` that have one of these `words`.
-pub(super) fn paste((source, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
+pub(super) fn paste((source, sink, site): &(PgDb, PgDb, TestSite), words: &[&str]) {
     for finding in site
         .run("check", &["--json"])
         .stdout
@@ -43,13 +43,13 @@ pub(super) fn paste((source, sink, site): &(PgDb, PgDb, Site), words: &[&str]) {
     }
 }
 
-pub(super) fn others_continue(route: &(PgDb, PgDb, Site)) {
+pub(super) fn others_continue(route: &(PgDb, PgDb, TestSite)) {
     route.0.run("insert into beside default values");
     until_alike(route, "select count(*) from beside");
 }
 
 /// Returns a route with `more` lines of configuration.
-pub(super) fn route_with(name: &str, more: &str) -> (PgDb, PgDb, Site) {
+pub(super) fn route_with(name: &str, more: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink, site) = route(name);
     writeln!(
         std::fs::File::options()
@@ -76,7 +76,7 @@ fn a_new_table_has_no_other_table_compared() {
     }
 }
 
-fn add_a_table(route @ (source, sink, site): &(PgDb, PgDb, Site)) {
+fn add_a_table(route @ (source, sink, site): &(PgDb, PgDb, TestSite)) {
     source.run(TABLES);
     site.timing("tables=300ms");
     let _program = site.start("run", &[]);
@@ -231,7 +231,7 @@ fn statements_remove_what_is_in_their_way_and_it_comes_back() {
 }
 
 /// Runs `migration` beside a pipeline that has caught up, and then `then`.
-fn after(name: &str, setup: &str, migration: &str, then: impl Fn(&(PgDb, PgDb, Site))) {
+fn after(name: &str, setup: &str, migration: &str, then: impl Fn(&(PgDb, PgDb, TestSite))) {
     let route @ (source, _, site) = &route(name);
     source.run(&format!("{TABLES}; {setup}"));
     site.timing("tables=300ms,slot=300ms");

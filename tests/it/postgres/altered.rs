@@ -3,19 +3,19 @@
 use std::io::Write as _;
 use std::process::Stdio;
 
-use driftless_testkit::pg::{self, Pg};
-use driftless_testkit::program::Site;
+use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 use super::alone::until_stopped;
 
 /// An empty destination, a source with a table `t` of one row, and a site that replicates between them.
-fn route(name: &str) -> (PgDb, PgDb, Site) {
+fn route(name: &str) -> (PgDb, PgDb, TestSite) {
     route_from(pg::primary(), name)
 }
 
-fn route_from(server: &'static Pg, name: &str) -> (PgDb, PgDb, Site) {
+fn route_from(server: &'static PostgresServer, name: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink) = (
         PgDb::empty(server, name),
         PgDb::empty(pg::secondary(), name),
@@ -28,7 +28,7 @@ fn route_from(server: &'static Pg, name: &str) -> (PgDb, PgDb, Site) {
         source.url(),
         sink.url()
     );
-    (source, sink, Site::new(name, &yaml))
+    (source, sink, TestSite::new(name, &yaml))
 }
 
 /// Fails unless `t` has the same rows, column defaults and nullability on both sides.
@@ -41,7 +41,7 @@ fn assert_alike(source: &PgDb, sink: &PgDb) {
 }
 
 /// Waits until these queries give the same result on both sides. A gap and its resync can take a minute.
-fn until_alike(source: &PgDb, sink: &PgDb, site: &Site, rows: &[&str]) {
+fn until_alike(source: &PgDb, sink: &PgDb, site: &TestSite, rows: &[&str]) {
     for sql in rows {
         site.wait(sql, PATIENCE, || {
             sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql))

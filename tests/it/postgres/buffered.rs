@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use driftless_testkit::kafka::{self, until_applied};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ fn a_migration_within_a_large_transaction_loses_no_row() {
 }
 
 /// Restores the state `at` a time into a new database. Returns that, and the command's summary.
-fn restore((source, _, site): &(PgDb, PgDb, Site), name: &str, at: &str) -> (PgDb, Value) {
+fn restore((source, _, site): &(PgDb, PgDb, TestSite), name: &str, at: &str) -> (PgDb, Value) {
     let (restored, yaml) = (
         PgDb::empty(pg::secondary(), "restored"),
         std::fs::read(site.config()).unwrap(),
@@ -387,7 +387,7 @@ fn a_migration_stops_only_its_table_behind_a_topic() {
     let name = kafka::name("alone");
     let topic = kafka::shared().yaml(&name, ", partitions: 2, layout: raw");
     let capture = kafka::site(&name, &side(&source, ALL), &topic, "");
-    let applier: Site = kafka::site(&kafka::name("apply"), &topic, &side(&sink, ""), "");
+    let applier: TestSite = kafka::site(&kafka::name("apply"), &topic, &side(&sink, ""), "");
     [&capture, &applier]
         .iter()
         .for_each(|site| site.timing("tables=1s"));

@@ -3,16 +3,16 @@
 use std::io::Write as _;
 use std::process::{Child, Stdio};
 
-use driftless_testkit::pg::{self, Pg};
-use driftless_testkit::program::Site;
+use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::until;
 
 use crate::promote::{assert_says, cluster_items, heartbeat};
 
 /// A cluster in SQLite with the destination `url`.
-fn site_for(url: &str, more: &str) -> Site {
-    let site = Site::new("feed", "");
+fn site_for(url: &str, more: &str) -> TestSite {
+    let site = TestSite::new("feed", "");
     let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
     site.configure(&format!(
         "src: {src}\ndst: {{ type: postgresql, conn_string: {url:?} }}\n{more}"
@@ -22,7 +22,7 @@ fn site_for(url: &str, more: &str) -> Site {
 
 /// Fails unless `check` and the dry run refuse for this `reason`. Returns the remedy that `check` prints.
 #[track_caller]
-fn remedy_for(site: &Site, reason: &str) -> String {
+fn remedy_for(site: &TestSite, reason: &str) -> String {
     let checked = site.run("check", &[]);
     assert_says(&checked, 1, &[reason]);
     assert_says(
@@ -37,7 +37,7 @@ fn remedy_for(site: &Site, reason: &str) -> String {
     lines.nth(1).unwrap().to_owned()
 }
 
-fn restart_after(server: &Pg, statement: &str) {
+fn restart_after(server: &PostgresServer, statement: &str) {
     server.psql("postgres", statement);
     server.stop();
     server.spawn(&[]);

@@ -1,7 +1,7 @@
 //! `check` and `clone` agree about databases and tables.
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
 
 /// Teleport creates its backend's database itself, so a configuration that works for Teleport must work here, too.
@@ -14,7 +14,7 @@ fn a_missing_destination_database_is_created_as_teleport_does() {
         name: format!("unmade_{}", std::process::id()),
     };
     let dst = sink.yaml_by(sink.server.port);
-    let site = Site::new("unmade", &format!("src: {}\ndst: {dst}\n", source.yaml()));
+    let site = TestSite::new("unmade", &format!("src: {}\ndst: {dst}\n", source.yaml()));
     let checked = site.run("check", &["-v"]);
     assert_eq!(checked.code, Some(0), "{}", checked.stdout);
     assert!(
@@ -56,7 +56,7 @@ fn a_table_excluded_by_a_pattern_is_not_copied() {
     source.run("create table kept (id int primary key); insert into kept values (1); create table left_out (id int)");
     let [src, dst] =
         [&source, &sink].map(|db| db.yaml_by(db.server.port).replace(" }", ", layout: raw }"));
-    let site = Site::new("left-out", "");
+    let site = TestSite::new("left-out", "");
     let configure = |tables: &str| {
         let src = src.replace(" }", &format!(", tables: [{tables}] }}"));
         site.configure(&format!("src: {src}\ndst: {dst}\n"));

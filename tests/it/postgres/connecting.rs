@@ -3,11 +3,11 @@
 use std::any::Any;
 use std::process::Command;
 
-use driftless_core::error::Fault;
-use driftless_postgres::{Endpoint, Options, Session};
+use driftless_core::error::ErrorKind;
+use driftless_postgres::{PostgresConnector, PostgresOptions, SessionSettings};
 use driftless_testkit::pg::{self};
 use driftless_testkit::pg_tls::{elsewhere, secure};
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 
 #[test]
 fn a_remote_server_is_verified_with_the_systems_roots() {
@@ -51,25 +51,29 @@ async fn a_rotated_password_is_read_from_its_file() {
     let yaml = format!(
         "src: {{type: sqlite, path: /src}}\ndst: {{type: postgresql, conn_string: '{url}'}}"
     );
-    let config =
-        driftless::config::parse("clone.yaml", &yaml, &driftless_core::yaml::Process).unwrap();
-    let options: &Options = (&*config.pipelines[0].dst as &dyn Any)
+    let config = driftless::config::parse(
+        "clone.yaml",
+        &yaml,
+        &driftless_core::yaml::ProcessEnvironment,
+    )
+    .unwrap();
+    let options: &PostgresOptions = (&*config.pipelines[0].dst as &dyn Any)
         .downcast_ref()
         .unwrap();
-    let endpoint = Endpoint::new(options).unwrap();
+    let endpoint = PostgresConnector::new(options).unwrap();
     assert_eq!(
         endpoint.replication().await.err().unwrap().fault(),
-        Fault::Refused
+        ErrorKind::Refused
     );
-    let error = endpoint.session(&Session::ADMIN).await.unwrap_err();
+    let error = endpoint.session(&SessionSettings::ADMIN).await.unwrap_err();
     assert!(
-        error.fault() == Fault::Refused && !error.to_string().contains("planted"),
+        error.fault() == ErrorKind::Refused && !error.to_string().contains("planted"),
         "{error}"
     );
     std::fs::write(&file, pg::PASSWORD).unwrap();
     for endpoint in [endpoint.to_database("postgres"), endpoint] {
         endpoint.replication().await.unwrap();
-        endpoint.session(&Session::ADMIN).await.unwrap();
+        endpoint.session(&SessionSettings::ADMIN).await.unwrap();
     }
 }
 
@@ -99,6 +103,6 @@ fn the_schema_is_copied_over_verified_tls() {
         side(&from),
         side(&to)
     );
-    Site::new("tls", &yaml).done("clone", &[]);
+    TestSite::new("tls", &yaml).done("clone", &[]);
     assert_eq!(server.psql(&to, "table v"), "1");
 }

@@ -1,12 +1,12 @@
 //! Temporary failures never end a stream that has worked: a failover of either side, a password rotation.
 
-use driftless_testkit::pg::{self, Pg};
-use driftless_testkit::program::{Running, Site};
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, items};
+use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items};
 use driftless_testkit::until::{PATIENCE, until};
 
-fn item(key: &str) -> Item {
-    Item {
+fn item(key: &str) -> TeleportItem {
+    TeleportItem {
         key: key.into(),
         value: Some(b"planted-item".to_vec()),
         ..items(1).remove(0)
@@ -14,7 +14,7 @@ fn item(key: &str) -> Item {
 }
 
 /// How many items a PostgreSQL backend has under this key.
-fn count(server: &Pg, database: &str, key: &str) -> String {
+fn count(server: &PostgresServer, database: &str, key: &str) -> String {
     server.psql(
         database,
         &format!("select count(*) from kv where key = convert_to('{key}', 'UTF8')"),
@@ -22,7 +22,7 @@ fn count(server: &Pg, database: &str, key: &str) -> String {
 }
 
 /// A connection string with both servers, which works before and after a failover.
-fn either(servers: [&Pg; 2], database: &str) -> String {
+fn either(servers: [&PostgresServer; 2], database: &str) -> String {
     let [one, two] = servers.map(|server| server.port);
     format!(
         "{{ type: postgresql, conn_string: 'host=127.0.0.1,127.0.0.1 port={one},{two} user=postgres password={} \
@@ -31,8 +31,8 @@ fn either(servers: [&Pg; 2], database: &str) -> String {
     )
 }
 
-fn follow(name: &str, src: &str, dst: &str) -> (Site, Running) {
-    let site = Site::new(
+fn follow(name: &str, src: &str, dst: &str) -> (TestSite, RunningProgram) {
+    let site = TestSite::new(
         name,
         &format!(
             "name: {name}-{}\nsrc: {src}\ndst: {dst}\n",
@@ -69,7 +69,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
         "{{ type: postgresql, conn_string: {:?} }}",
         standby.url(&read.name)
     );
-    let found = Site::new(
+    let found = TestSite::new(
         "fo-away",
         &format!("name: fo-away\nsrc: {src}\ndst: {}\n", copy.yaml()),
     )
@@ -229,8 +229,8 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
         sink.url()
     );
     let (first, second) = (
-        Site::new("taken-first", &yaml),
-        Site::new("taken-second", &yaml),
+        TestSite::new("taken-first", &yaml),
+        TestSite::new("taken-second", &yaml),
     );
     let frozen = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
@@ -297,14 +297,14 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
 
 /// A pipeline whose slot is copied to the standby of its source.
 struct SynchronizedSlot {
-    site: Site,
+    site: TestSite,
     primary: PgDb,
     standby: PgDb,
     copy: PgDb,
 }
 
 impl SynchronizedSlot {
-    fn follow(name: &str) -> (Self, Running) {
+    fn follow(name: &str) -> (Self, RunningProgram) {
         let primary = PgDb::create(pg::recent(name), name, &items(5));
         let standby = PgDb {
             server: primary.server.synchronizing_standby("standby"),

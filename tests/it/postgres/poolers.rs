@@ -1,9 +1,9 @@
 //! No session state of driftless, or of `pg_dump`, reaches another client of a connection pooler.
 
-use driftless_testkit::etcd::Proxy;
+use driftless_testkit::etcd::FaultProxy;
 use driftless_testkit::pg;
 use driftless_testkit::pgbouncer::PgBouncer;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
@@ -47,7 +47,7 @@ fn a_cluster_behind_poolers_fails_over_and_back_and_leaves_their_sessions_alone(
     let sink_pooler = PgBouncer::start(sink.server, IN_TURN);
     let src = beside(&source_pooler, &source);
     let dst = beside(&sink_pooler, &sink);
-    let site = Site::new(
+    let site = TestSite::new(
         "pooled",
         &format!("name: pooled\nsrc: {{ {src} }}\ndst: {{ {dst} }}"),
     );
@@ -87,7 +87,7 @@ fn pg_dump_and_pg_restore_go_around_a_pooler() {
         "src: {{ {src}, layout: raw, tables: ['public.*'] }}\ndst: {{ {dst}, layout: raw }}"
     );
 
-    Site::new("dumped", &yaml).done("clone", &[]);
+    TestSite::new("dumped", &yaml).done("clone", &[]);
     assert_untouched(&source_pooler, &source);
     assert_untouched(&sink_pooler, &sink);
     assert_eq!(sink_pooler.psql(&sink.name, "table v"), "1");
@@ -115,7 +115,7 @@ fn every_command_refuses_a_pooler_that_shares_sessions() {
             (source.yaml_by(direct), format!("{{ {misled} }}")),
             (source.yaml_by(pooler.port), sink.yaml_by(direct)),
         ] {
-            let site = Site::new("shared", &format!("src: {src}\ndst: {dst}"));
+            let site = TestSite::new("shared", &format!("src: {src}\ndst: {dst}"));
             for (verb, code) in [("check", 1), ("clone", 2), ("run", 2)] {
                 let refused = site.run(verb, &[]);
                 assert_untouched(&pooler, &source);
@@ -141,7 +141,7 @@ fn a_pooler_in_session_mode_is_used() {
         sink.yaml_by(pooler.port)
     );
 
-    Site::new("session", &yaml).done("clone", &[]);
+    TestSite::new("session", &yaml).done("clone", &[]);
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert_untouched(&pooler, &source);
 }
@@ -154,10 +154,10 @@ fn a_pooler_that_moves_without_the_change_feed_ends_every_claim() {
         let sink = PgDb::empty(pg::secondary(), "apart");
         let green = copy_of(&blue);
         let [old, new] = [&blue, &green].map(|db| PgBouncer::start(db.server, IN_TURN));
-        let name = Proxy::to(old.port);
+        let name = FaultProxy::to(old.port);
         let src = by_name(&beside(&old, &blue), old.port, &name);
         let dst = sink.yaml_by(sink.server.port);
-        let site = Site::new(
+        let site = TestSite::new(
             "apart",
             &format!("name: apart_{is_noticed}\nsrc: {{ {src} }}\ndst: {dst}"),
         );
@@ -193,12 +193,12 @@ fn a_change_feed_that_moves_after_its_pooler_is_followed() {
     let blue = PgDb::create(pg::own("blue", &[]), "late_feed", &cluster_items());
     let sink = PgDb::empty(pg::secondary(), "late_feed");
     let old = PgBouncer::start(blue.server, IN_TURN);
-    let pooler_name = Proxy::to(old.port);
-    let feed_name = Proxy::to(blue.server.port);
+    let pooler_name = FaultProxy::to(old.port);
+    let feed_name = FaultProxy::to(blue.server.port);
     let src = by_name(&beside(&old, &blue), old.port, &pooler_name);
     let src = by_name(&src, blue.server.port, &feed_name);
     let dst = sink.yaml_by(sink.server.port);
-    let site = Site::new("late-feed", &format!("src: {{ {src} }}\ndst: {dst}"));
+    let site = TestSite::new("late-feed", &format!("src: {{ {src} }}\ndst: {dst}"));
     site.timing("fresh_login=1s");
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -241,10 +241,10 @@ fn a_pooler_that_waits_for_its_server_does_not_keep_driftless_from_the_next_one(
     old.psql(&sink.name, "select 1");
     old_server.freeze();
 
-    let name = Proxy::to(old.port);
+    let name = FaultProxy::to(old.port);
     let src = source.yaml_by(source.server.port);
     let dst = by_name(&beside(&old, &sink), old.port, &name);
-    let site = Site::new(
+    let site = TestSite::new(
         "queued",
         &format!("name: queued\nsrc: {src}\ndst: {{ {dst} }}"),
     );
@@ -263,6 +263,6 @@ fn a_pooler_that_waits_for_its_server_does_not_keep_driftless_from_the_next_one(
 }
 
 /// Lets the settings of a side reach `port` through `name`.
-fn by_name(side: &str, port: u16, name: &Proxy) -> String {
+fn by_name(side: &str, port: u16, name: &FaultProxy) -> String {
     side.replace(&format!(":{port}/"), &format!(":{}/", name.port))
 }

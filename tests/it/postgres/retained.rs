@@ -3,27 +3,27 @@
 use std::time::Instant;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::figure;
-use driftless_testkit::sqlite::Locked;
+use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
 const LIMIT: u64 = 64 << 20;
 
-struct Setting {
+struct WalRetentionFixture {
     source: PgDb,
     sink: SqliteDb,
-    site: Site,
+    site: TestSite,
     written: std::cell::Cell<u32>,
 }
 
-impl Setting {
+impl WalRetentionFixture {
     fn new() -> Self {
         let settings = ["max_wal_size=64MB", "min_wal_size=32MB", "autovacuum=off"];
         let server = pg::own("retained", &settings);
         let source = PgDb::create(server, "retained", &items(200));
-        let site = Site::new("retained", "");
+        let site = TestSite::new("retained", "");
         let sink = SqliteDb::at(site.folder().join("dst"));
         site.configure(&format!(
             "name: s\nsrc: {{ type: postgresql, conn_string: {:?} }}\ndst: {{ type: sqlite, path: {:?} }}\n\
@@ -69,12 +69,12 @@ impl Setting {
 #[test]
 #[ignore = "make test-long"]
 fn a_journal_releases_the_slot_while_the_sink_is_down() {
-    let setting = Setting::new();
+    let setting = WalRetentionFixture::new();
     let (site, source, sink) = (&setting.site, &setting.source, &setting.sink);
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
-    let locked = Locked::by_another_process(&sink.file(), "begin immediate");
+    let locked = SqliteLockHolder::by_another_process(&sink.file(), "begin immediate");
     setting.write(40);
     setting.until("the source is released", || {
         setting.retained().is_some_and(|bytes| bytes < LIMIT / 4)

@@ -3,17 +3,17 @@
 use std::process::Command;
 use std::time::Duration;
 
-use driftless_testkit::audit::{Kind, Log, events};
-use driftless_testkit::etcd::{self, Proxy, Weather};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
+use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-use crate::planned::Planned;
+use crate::planned::PlannedFailoverDriver;
 use crate::promote::{assert_says, cluster_items, follow_advice, item, receipt};
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 
 fn copy_into(from: &PgDb, to: &PgDb) {
     let mut pg_dump = Command::new(pg::bin_dir().join("pg_dump"));
@@ -22,7 +22,7 @@ fn copy_into(from: &PgDb, to: &PgDb) {
 }
 
 /// Loads a dump of `blue` into a new server, and gives that the `name`.
-fn move_to_copy(blue: &PgDb, name: &Proxy) -> PgDb {
+fn move_to_copy(blue: &PgDb, name: &FaultProxy) -> PgDb {
     let green = copy_of(blue);
     name.redirect(green.server.port);
     green
@@ -41,17 +41,17 @@ pub(super) fn copy_of(blue: &PgDb) -> PgDb {
 }
 
 /// Returns a source and a replica, each with its name.
-fn behind_names(name: &str) -> (Site, [(PgDb, Proxy); 2]) {
+fn behind_names(name: &str) -> (TestSite, [(PgDb, FaultProxy); 2]) {
     let sides = [
         PgDb::create(pg::primary(), name, &cluster_items()),
         PgDb::empty(pg::secondary(), name),
     ]
     .map(|db| {
-        let name = Proxy::to(db.server.port);
+        let name = FaultProxy::to(db.server.port);
         (db, name)
     });
     let [src, dst] = sides.each_ref().map(|(db, name)| db.yaml_by(name.port));
-    let site = Site::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n"));
+    let site = TestSite::new(name, &format!("name: {name}\nsrc: {src}\ndst: {dst}\n"));
     site.timing("fresh_login=1h,guard=1h");
     (site, sides)
 }
@@ -65,7 +65,7 @@ fn nothing_is_promoted_if_a_name_moves_at_the_prompt() {
         site.until_caught_up(PATIENCE);
         running.stop(PATIENCE);
 
-        let mut planned = Planned::start(&site);
+        let mut planned = PlannedFailoverDriver::start(&site);
         let (db, name) = &sides[side];
         let green = move_to_copy(db, name);
         if is_refused {
@@ -106,9 +106,9 @@ fn a_receipt_does_not_count_the_time_on_a_server_that_had_lost_its_name() {
 #[ignore = "make test-long"]
 fn state_and_audit_in_one_database_follow_it_to_a_copy_and_fail_over() {
     let (site, [(blue, name), (replica, _)]) = behind_names("audit_move");
-    let log = Log::create(Kind::Postgresql);
+    let log = TestAuditLog::create(AuditBackend::Postgresql);
     log.emit(&events(0..10));
-    let Log::Postgresql(log) = log else {
+    let TestAuditLog::Postgresql(log) = log else {
         unreachable!()
     };
     copy_into(&log, &blue);
@@ -136,7 +136,7 @@ fn state_and_audit_in_one_database_follow_it_to_a_copy_and_fail_over() {
     };
     arrive("10");
 
-    Log::Postgresql(move_to_copy(&blue, &name)).emit(&events(10..15));
+    TestAuditLog::Postgresql(move_to_copy(&blue, &name)).emit(&events(10..15));
     arrive("15");
     assert_says(&site.run("promote", &[]), 0, &["state: PROMOTED"]);
 }
@@ -145,8 +145,8 @@ fn state_and_audit_in_one_database_follow_it_to_a_copy_and_fail_over() {
 #[ignore = "make test-long"]
 fn a_moved_name_is_followed_within_a_minute_while_the_old_server_lives() {
     let blue = PgDb::create(pg::own("blue", &[]), "moved", &cluster_items());
-    let name = Proxy::to(blue.server.port);
-    let site = Site::new("moved", "");
+    let name = FaultProxy::to(blue.server.port);
+    let site = TestSite::new("moved", "");
     let replica = SqliteDb::at(site.folder().join("dst"));
     site.configure(&format!(
         "src: {}\ndst: {}\n",
@@ -179,7 +179,7 @@ fn a_changed_password_is_noticed_while_sessions_live_and_may_have_any_character(
          grant all on schema public to {role}"
     ));
 
-    let site = Site::new("odd-password", "");
+    let site = TestSite::new("odd-password", "");
     let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
     let file = site.folder().join("password");
     std::fs::write(&file, "planted-first").unwrap();
@@ -209,7 +209,7 @@ fn a_changed_password_is_noticed_while_sessions_live_and_may_have_any_character(
 #[ignore = "make test-long"]
 fn a_standby_that_stalls_the_stream_is_named() {
     let source = PgDb::create(pg::recent("stalled"), "stalled", &cluster_items());
-    let site = Site::new("stalled", "");
+    let site = TestSite::new("stalled", "");
     let replica = SqliteDb::at(site.folder().join("dst"));
     site.configure(&format!(
         "src: {}\ndst: {}\n",
@@ -247,7 +247,7 @@ fn a_role_may_have_the_name_of_our_schema() {
         "create role driftless superuser login password '{}'",
         pg::PASSWORD
     ));
-    let site = Site::new("namesake", "");
+    let site = TestSite::new("namesake", "");
     let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
     let dst = replica
         .yaml_by(replica.server.port)
@@ -375,12 +375,12 @@ fn a_base_backup_that_lacks_a_role_is_held_although_its_wal_has_gone_further() {
     for has_lost in [false, true] {
         let blue = PgDb::create(pg::own("blue", &[]), "backup", &cluster_items());
         let replica = PgDb::empty(pg::secondary(), "backup");
-        let name = Proxy::to(blue.server.port);
+        let name = FaultProxy::to(blue.server.port);
         let [src, dst] = [
             blue.yaml_by(name.port),
             replica.yaml_by(replica.server.port),
         ];
-        let site = Site::new("base-backup", &format!("src: {src}\ndst: {dst}\n"));
+        let site = TestSite::new("base-backup", &format!("src: {src}\ndst: {dst}\n"));
         site.timing("fresh_login=1s");
         let _running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
@@ -418,7 +418,7 @@ fn a_slot_that_is_lost_after_a_crash_is_a_gap() {
     let source = PgDb::create(pg::own("crashed", &[]), "crashed", &cluster_items());
     let replica = PgDb::empty(pg::secondary(), "crashed");
     let [src, dst] = [&source, &replica].map(|db| db.yaml_by(db.server.port));
-    let site = Site::new("crashed", &format!("src: {src}\ndst: {dst}\n"));
+    let site = TestSite::new("crashed", &format!("src: {src}\ndst: {dst}\n"));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 
@@ -433,7 +433,7 @@ fn a_slot_that_is_lost_after_a_crash_is_a_gap() {
     });
     assert!(running.stop(PATIENCE).success());
 
-    Side::Pg(source.into()).make_gap("/roles/in-the-gap/params");
+    RouteSide::Pg(source.into()).make_gap("/roles/in-the-gap/params");
     let _running = site.start("run", &[]);
     site.wait("the role arrives", PATIENCE, || {
         has_role(&replica, "in-the-gap")
@@ -469,7 +469,7 @@ fn a_replica_that_has_moved_to_an_old_copy_is_not_promoted_as_it_is() {
     running.stop(PATIENCE);
 
     name.redirect(old.server.port);
-    source_name.set(Weather::Cut);
+    source_name.set(NetworkFault::Cut);
     let rehearsed = site.run("promote", &["--source-lost", "--dry-run"]);
     assert_says(&rehearsed, 2, &["has lost changes"]);
     let refused = site.run("promote", &["--source-lost"]);

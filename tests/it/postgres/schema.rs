@@ -3,19 +3,19 @@
 use std::process::Command;
 use std::time::Duration;
 
-use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 use super::alone::paste;
 use super::tables::{route, until_alike};
-use crate::planned::Planned;
+use crate::planned::PlannedFailoverDriver;
 use crate::promote::assert_says;
 
 /// Returns a route whose source has `shop.sql`, with the roles `<name>_owner` and `<name>_app`.
-fn shop(name: &str) -> (PgDb, PgDb, Site) {
+fn shop(name: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink, site) = route(name);
     source.run(&format!("create role {name}_owner; create role {name}_app"));
     source.run(
@@ -34,7 +34,7 @@ fn shop(name: &str) -> (PgDb, PgDb, Site) {
     (source, sink, site)
 }
 
-fn leave_the_schema_to_the_operator(site: &Site) {
+fn leave_the_schema_to_the_operator(site: &TestSite) {
     let config = std::fs::read_to_string(site.config()).unwrap();
     std::fs::write(
         site.config(),
@@ -367,7 +367,7 @@ fn a_source_that_is_emptied_at_the_prompt_is_not_promoted() {
         let _running = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
 
-        let mut planned = Planned::start(&site);
+        let mut planned = PlannedFailoverDriver::start(&site);
         source.run(harm);
         while planned.answer("yes")["still_written"] == true {}
         assert_eq!(planned.exit_code(), Some(2), "{harm}");
@@ -378,8 +378,8 @@ fn a_source_that_is_emptied_at_the_prompt_is_not_promoted() {
 #[ignore = "make test-long"]
 fn check_waits_for_a_silent_source_only_once() {
     let (source, _sink, site) = route("silent_check");
-    let way = Proxy::to(source.server.port);
-    way.set(Weather::Silent);
+    let way = FaultProxy::to(source.server.port);
+    way.set(NetworkFault::Silent);
     let config = std::fs::read_to_string(site.config()).unwrap();
     let [direct, silent] = [source.server.port, way.port].map(|port| format!(":{port}/"));
     std::fs::write(site.config(), config.replace(&direct, &silent)).unwrap();

@@ -1,11 +1,11 @@
 //! Tables that need special care, replicated by the real program.
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
-pub(super) fn route(name: &str) -> (PgDb, PgDb, Site) {
+pub(super) fn route(name: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink) = (
         PgDb::empty(pg::primary(), name),
         PgDb::empty(pg::secondary(), name),
@@ -16,7 +16,7 @@ pub(super) fn route(name: &str) -> (PgDb, PgDb, Site) {
         source.url(),
         sink.url()
     );
-    (source, sink, Site::new(name, &yaml))
+    (source, sink, TestSite::new(name, &yaml))
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn changes_of_a_parent_table_do_not_affect_its_children() {
 }
 
 /// Waits until `sql` gives the same result on both sides.
-pub(super) fn until_alike((source, sink, site): &(PgDb, PgDb, Site), sql: &str) {
+pub(super) fn until_alike((source, sink, site): &(PgDb, PgDb, TestSite), sql: &str) {
     site.wait(sql, PATIENCE, || {
         sink.server.try_psql(&sink.name, sql).ok() == Some(source.run(sql))
     });

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
@@ -33,7 +33,7 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
         each("insert into $t values (1, 'a', null), (2, 'b', repeat('b', 9000))")
     ));
     sink.run(&tables);
-    let site = Site::new(
+    let site = TestSite::new(
         "unique",
         &format!(
             "name: unique\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -118,7 +118,7 @@ fn an_index_whose_build_failed_is_not_enforced() {
         .output()
         .unwrap();
     assert!(!failed.status.success());
-    let site = Site::new(
+    let site = TestSite::new(
         "invalid",
         &format!(
             "name: invalid\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\

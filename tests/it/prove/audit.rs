@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::audit::Kind::{Dynamodb, Files, Postgresql};
-use driftless_testkit::audit::{Kind, Log, events};
-use driftless_testkit::program::Site;
+use driftless_testkit::audit::AuditBackend::{Dynamodb, Files, Postgresql};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -43,12 +43,16 @@ fn events_from_and_to_files_survive_kills() {
     }
 }
 
-fn route(from: Kind, to: Kind) {
+fn route(from: AuditBackend, to: AuditBackend) {
     let (count, kills) = (pick(100, 20_000), pick(1, 10));
-    let (source, sink, all) = (Log::create(from), Log::absent(to), events(0..count));
+    let (source, sink, all) = (
+        TestAuditLog::create(from),
+        TestAuditLog::absent(to),
+        events(0..count),
+    );
     let (first, later) = all.split_at(all.len() / 2);
     source.emit(first);
-    let site = Site::new("audit", &source.pipeline(&sink));
+    let site = TestSite::new("audit", &source.pipeline(&sink));
     let begun = Instant::now();
     let mut in_copy = 0;
     for (round, part) in later.chunks(later.len() / kills).enumerate() {
@@ -89,7 +93,7 @@ fn route(from: Kind, to: Kind) {
         assert!(source.dump() == sink.dump(), "the rows differ");
         assert_eq!(sink.schema(), source.schema());
     } else if to != Files {
-        assert_eq!(sink.schema(), Log::create(to).schema());
+        assert_eq!(sink.schema(), TestAuditLog::create(to).schema());
     }
     let text = format!(
         "{from:?}→{to:?}: {count} events, {kills} kills ({in_copy} in the initial snapshot), {seconds:.1} s, {memory} \

@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Instant;
 
-use driftless_testkit::audit::{Kind, Log, event, events};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, event, events};
 use driftless_testkit::boto::DynamoDb;
-use driftless_testkit::s3::{S3, site};
+use driftless_testkit::s3::{S3Server, site};
 use driftless_testkit::scale::figure;
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
@@ -54,9 +54,13 @@ fn aws(servers: [(&'static str, String); 4]) -> String {
 #[test]
 #[ignore = "make test-long"]
 fn helm_values_become_three_pipelines_that_fail_over_together() {
-    let (east_s3, west_s3) = (S3::start(), S3::start_in("us-west-2"));
-    let (east_log, west_log) = (Log::create(Kind::Dynamodb), Log::absent(Kind::Dynamodb));
-    let (Log::Dynamodb(east), Log::Dynamodb(west)) = (&east_log, &west_log) else {
+    let (east_s3, west_s3) = (S3Server::start(), S3Server::start_in("us-west-2"));
+    let (east_log, west_log) = (
+        TestAuditLog::create(AuditBackend::Dynamodb),
+        TestAuditLog::absent(AuditBackend::Dynamodb),
+    );
+    let (TestAuditLog::Dynamodb(east), TestAuditLog::Dynamodb(west)) = (&east_log, &west_log)
+    else {
         panic!("both logs are tables")
     };
     let state = DynamoDb::create_at(east, "teleport", &cluster_items());

@@ -10,17 +10,17 @@ use std::process::Child;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use driftless_journal::relay::Ack;
-use driftless_testkit::program::{Running, Site, get};
+use driftless_journal::relay::AckPolicy;
+use driftless_testkit::program::{RunningProgram, TestSite, get};
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{items, now_us};
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{pg, port};
 use serde_json::Value;
 
-use super::observer::{Half, Observer};
-use super::sides::{Side, Writer, until_same};
-use super::vandal::{Dice, Harm, Loss, Vandal};
+use super::observer::{DestinationObserver, TornCommit};
+use super::sides::{ClusterWorkload, RouteSide, until_same};
+use super::vandal::{CorruptionKind, CorruptionRng, ExpectedLoss, JournalCorruptor};
 
 /// Logged when the end of the journal is not what was durable.
 const CUT: &str = "the journal is damaged at its end";
@@ -37,7 +37,7 @@ const KEY: &str = "6b1d2a5e4c1f4a9e9a550f7c2f7d1b426b1d2a5e4c1f4a9e9a550f7c2f7d1
 
 /// Counts over all crashes.
 #[derive(Debug, Default)]
-struct Tally {
+struct CrashCounts {
     kills: u32,
     harms: BTreeMap<&'static str, u32>,
     /// Damage that destroyed durable data.
@@ -53,24 +53,24 @@ struct Tally {
 }
 
 /// A source, two sinks behind one journal, and everything that is needed to crash the program.
-struct Case {
+struct CrashFixture {
     name: String,
-    site: Site,
+    site: TestSite,
     /// The names of the streams, in the order of the sinks.
     names: Vec<String>,
     listen: SocketAddr,
-    source: Side,
-    sinks: Vec<Side>,
-    vandal: Vandal,
-    dice: Dice,
-    tally: Tally,
+    source: RouteSide,
+    sinks: Vec<RouteSide>,
+    vandal: JournalCorruptor,
+    dice: CorruptionRng,
+    tally: CrashCounts,
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn damage_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(500)));
     route("sqlite→sqlite", folder.path(), source, "", 1);
 }
 
@@ -78,7 +78,7 @@ fn damage_sqlite_to_sqlite() {
 #[ignore = "make test-long"]
 fn damage_sqlite_to_sqlite_encrypted() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(500)));
     route(
         "sqlite→sqlite, encrypted",
         folder.path(),
@@ -92,7 +92,7 @@ fn damage_sqlite_to_sqlite_encrypted() {
 #[ignore = "make test-long"]
 fn damage_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::pg(pg::primary(), "damage_sink", Some(&items(500)));
+    let source = RouteSide::pg(pg::primary(), "damage_sink", Some(&items(500)));
     route("postgresql→sqlite", folder.path(), source, "", 3);
 }
 
@@ -100,7 +100,7 @@ fn damage_postgresql_to_sqlite() {
 #[ignore = "make test-long"]
 fn damage_postgresql_to_sqlite_encrypted() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::pg(pg::primary(), "damage_journal", Some(&items(500)));
+    let source = RouteSide::pg(pg::primary(), "damage_journal", Some(&items(500)));
     let journal = format!("key: \"{KEY}\"");
     route(
         "postgresql→sqlite, encrypted",
@@ -118,8 +118,8 @@ fn seed(route: u64) -> u64 {
     chosen.unwrap_or(4711u64) * 10 + route
 }
 
-fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
-    let mut case = Case::new(
+fn route(name: &str, folder: &Path, source: RouteSide, journal: &str, number: u64) {
+    let mut case = CrashFixture::new(
         name,
         folder,
         source,
@@ -127,10 +127,11 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
         journal,
         seed(number),
     );
-    let writer = Writer::start(&case.source, Duration::from_millis(pick(20, 10)));
+    let writer = ClusterWorkload::start(&case.source, Duration::from_millis(pick(20, 10)));
     let program = case.start();
     case.until_consistent(0);
-    let observers: Vec<Observer> = case.sinks.iter().map(Observer::start).collect();
+    let observers: Vec<DestinationObserver> =
+        case.sinks.iter().map(DestinationObserver::start).collect();
     let before = writer.versions.load(Ordering::Relaxed);
     let (kills, harms) = (pick(6, 125), pick(4, 50));
     let mut program = Some(program);
@@ -157,7 +158,7 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
         caught.push(seen.commits);
         // A resync repairs page by page, so transactions may be visible in part until the stream is consistent again.
         let gaps = case.gaps(name);
-        let is_healing = |half: &Half| {
+        let is_healing = |half: &TornCommit| {
             gaps.iter()
                 .any(|(begin, end)| (*begin..=*end).contains(&half.at.unwrap()))
         };
@@ -176,7 +177,7 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
             case.tail()
         );
     }
-    let Tally {
+    let CrashCounts {
         kills,
         harms,
         losses,
@@ -201,11 +202,11 @@ fn route(name: &str, folder: &Path, source: Side, journal: &str, number: u64) {
     );
 }
 
-impl Case {
+impl CrashFixture {
     fn new(
         name: &str,
         folder: &Path,
-        source: Side,
+        source: RouteSide,
         names: &[&str],
         journal: &str,
         seed: u64,
@@ -217,11 +218,11 @@ impl Case {
             .collect();
         // Slots on one server are named after their streams.
         let names: Vec<String> = names.iter().map(|name| format!("{word}-{name}")).collect();
-        let sinks: Vec<Side> = names
+        let sinks: Vec<RouteSide> = names
             .iter()
-            .map(|name| Side::sqlite(&folder.join(name), None))
+            .map(|name| RouteSide::sqlite(&folder.join(name), None))
             .collect();
-        // The least for two pipelines, and for the backup that a single one gets from `Site::capture`.
+        // The least for two pipelines, and for the backup that a single one gets from `TestSite::capture`.
         let memory = if names.len() > 1 { 48 } else { 96 };
         let mut yaml = format!(
             "memory: {memory}MiB\nlisten: {listen}\njournal: {{ enabled: true, {journal} }}\nreader: {}\npipelines:\n",
@@ -234,12 +235,12 @@ impl Case {
                 sink.yaml()
             );
         }
-        let site = Site::new(&format!("damage-{word}"), &yaml);
+        let site = TestSite::new(&format!("damage-{word}"), &yaml);
         let journal: PathBuf = site.folder().join("state").join(&names[0]).join("journal");
         let (vandal, dice, tally) = (
-            Vandal::new(&journal, seed),
-            Dice::new(seed + 1_000_000),
-            Tally::default(),
+            JournalCorruptor::new(&journal, seed),
+            CorruptionRng::new(seed + 1_000_000),
+            CrashCounts::default(),
         );
         Self {
             name: name.to_owned(),
@@ -254,7 +255,7 @@ impl Case {
         }
     }
 
-    fn start(&self) -> Running {
+    fn start(&self) -> RunningProgram {
         self.site.start("run", &[])
     }
 
@@ -343,7 +344,7 @@ impl Case {
 
     /// Kills the running program, sometimes while a sink is behind, and damages the journal. Then starts the program
     /// again and checks that it reports every loss.
-    fn crash(&mut self, program: Running, harms: bool) -> Running {
+    fn crash(&mut self, program: RunningProgram, harms: bool) -> RunningProgram {
         let held = (self.dice.roll(3) > 0).then(|| self.hold());
         std::thread::sleep(Duration::from_millis(100 + self.dice.roll(500)));
         program.kill();
@@ -371,14 +372,14 @@ impl Case {
             return program;
         };
         match harm.loss {
-            Loss::Nothing => return program,
-            Loss::Newest => assert!(said(CUT), "{harm:?} was not reported:\n{log}"),
-            Loss::Older | Loss::Unseen => {}
+            ExpectedLoss::Nothing => return program,
+            ExpectedLoss::Newest => assert!(said(CUT), "{harm:?} was not reported:\n{log}"),
+            ExpectedLoss::Older | ExpectedLoss::Unseen => {}
         }
         self.tally.losses += 1;
         if gaps > 0 {
             self.tally.resynced += 1;
-        } else if harm.loss == Loss::Older && !loud {
+        } else if harm.loss == ExpectedLoss::Older && !loud {
             self.tally.needless += 1;
         } else {
             self.tally.read_again += 1;
@@ -408,10 +409,10 @@ impl Case {
     }
 
     /// Before a start, `journal verify` must find all damage that can be found without the source.
-    fn is_found(&self, known: &[String], harm: &Harm) {
+    fn is_found(&self, known: &[String], harm: &CorruptionKind) {
         let found = self.verify();
         let new = found.iter().any(|what| !known.contains(what));
-        let expected = matches!(harm.loss, Loss::Newest | Loss::Older);
+        let expected = matches!(harm.loss, ExpectedLoss::Newest | ExpectedLoss::Older);
         assert!(
             new || !expected,
             "{harm:?} was not found; known: {known:?}, found: {found:?}\n{}",
@@ -421,7 +422,7 @@ impl Case {
 }
 
 /// Locks a sink, so that no write lands there.
-pub(super) fn hold(sink: &Side) -> Child {
+pub(super) fn hold(sink: &RouteSide) -> Child {
     use std::io::{BufRead as _, BufReader, Write as _};
     let mut client = sink.client();
     let input = client.stdin.as_mut().unwrap();
@@ -448,17 +449,17 @@ pub(super) fn let_go(held: Option<Child>) {
 /// what the sink lacks. Returns the case, the number of gaps after `harm`, and the log since then.
 fn held_then(
     name: &str,
-    source: Side,
-    ack: Ack,
-    harm: impl FnOnce(&mut Case),
-) -> (Case, u64, String) {
+    source: RouteSide,
+    ack: AckPolicy,
+    harm: impl FnOnce(&mut CrashFixture),
+) -> (CrashFixture, u64, String) {
     let folder = tempfile::tempdir().unwrap();
-    let mut case = Case::new(name, folder.path(), source, &["held"], "", 7);
+    let mut case = CrashFixture::new(name, folder.path(), source, &["held"], "", 7);
     // A log that begins with an event shows when it was trimmed.
     case.write(&case.source.put("/apps/first", "{}", 1));
     let mut program = case.start();
     case.until_consistent(0);
-    if ack == Ack::Journal {
+    if ack == AckPolicy::Journal {
         assert!(program.stop(PATIENCE).success());
         program = case.site.capture();
     }
@@ -485,7 +486,7 @@ fn held_then(
     (case, gaps, log)
 }
 
-impl Case {
+impl CrashFixture {
     /// Writes to the source, in one transaction.
     fn write(&self, sql: &str) {
         use std::io::Write as _;
@@ -499,13 +500,13 @@ impl Case {
         assert!(client.wait().unwrap().success());
     }
 
-    /// Waits until the journal has `count` keys under `/held/`. With [`Ack::Journal`], PostgreSQL must know that.
-    fn until_captured(&self, count: usize, ack: Ack) {
+    /// Waits until the journal has `count` keys under `/held/`. With [`AckPolicy::Journal`], PostgreSQL must know that.
+    fn until_captured(&self, count: usize, ack: AckPolicy) {
         let site = &self.site;
         site.wait("the journal has the change", PATIENCE, || {
             crate::history::count(site, "/held/") >= count
         });
-        if let (Side::Pg(db), Ack::Journal) = (&self.source, ack) {
+        if let (RouteSide::Pg(db), AckPolicy::Journal) = (&self.source, ack) {
             let end = db.run("select pg_current_wal_lsn()");
             site.wait("the slot is confirmed", PATIENCE, || {
                 crate::capture::may_forget(db, &end)
@@ -515,10 +516,10 @@ impl Case {
 }
 
 /// Cuts off whole frames and the mark that recorded them.
-fn cut_without_trace(case: &mut Case) {
+fn cut_without_trace(case: &mut CrashFixture) {
     let known = case.verify();
     let harm = case.vandal.cut_between_frames(true);
-    assert_eq!(harm.loss, Loss::Unseen, "{harm:?}");
+    assert_eq!(harm.loss, ExpectedLoss::Unseen, "{harm:?}");
     assert_eq!(case.verify(), known, "only the source can reveal this loss");
 }
 
@@ -529,14 +530,14 @@ fn damage_frames_cut_off_are_read_again_if_the_source_has_them() {
     for (name, source) in [
         (
             "border-sqlite",
-            Side::sqlite(&folder.path().join("src"), Some(&items(50))),
+            RouteSide::sqlite(&folder.path().join("src"), Some(&items(50))),
         ),
         (
             "border-postgresql",
-            Side::pg(pg::primary(), "damage_border", Some(&items(50))),
+            RouteSide::pg(pg::primary(), "damage_border", Some(&items(50))),
         ),
     ] {
-        let (_, gaps, log) = held_then(name, source, Ack::Sink, cut_without_trace);
+        let (_, gaps, log) = held_then(name, source, AckPolicy::Sink, cut_without_trace);
         assert_eq!(
             gaps, 0,
             "{name}: the source still has the removed changes:\n{log}"
@@ -547,8 +548,13 @@ fn damage_frames_cut_off_are_read_again_if_the_source_has_them() {
 
 #[test]
 fn damage_frames_cut_off_are_noticed_by_the_confirmed_slot_position() {
-    let source = Side::pg(pg::primary(), "damage_confirmed", Some(&items(50)));
-    let (_, gaps, log) = held_then("border-confirmed", source, Ack::Journal, cut_without_trace);
+    let source = RouteSide::pg(pg::primary(), "damage_confirmed", Some(&items(50)));
+    let (_, gaps, log) = held_then(
+        "border-confirmed",
+        source,
+        AckPolicy::Journal,
+        cut_without_trace,
+    );
     assert_eq!(gaps, 1, "only the journal had the removed changes:\n{log}");
     assert!(
         log.contains(BROKEN_OFF) && log.contains("the slot was confirmed up to"),
@@ -560,10 +566,10 @@ fn damage_frames_cut_off_are_noticed_by_the_confirmed_slot_position() {
 #[ignore = "make test-long"]
 fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
-    let (_, gaps, log) = held_then("border-trimmed", source, Ack::Journal, |case| {
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(50)));
+    let (_, gaps, log) = held_then("border-trimmed", source, AckPolicy::Journal, |case| {
         cut_without_trace(case);
-        let Side::Sqlite(db) = &case.source else {
+        let RouteSide::Sqlite(db) = &case.source else {
             unreachable!("the source is SQLite")
         };
         db.run("delete from events;");
@@ -575,8 +581,8 @@ fn damage_frames_cut_off_are_noticed_by_a_trimmed_source_log() {
 #[test]
 #[ignore = "make test-long"]
 fn damage_of_auxiliary_files_costs_nothing() {
-    let source = Side::pg(pg::primary(), "damage_small", Some(&items(50)));
-    let (_, gaps, log) = held_then("small-files", source, Ack::Journal, |case| {
+    let source = RouteSide::pg(pg::primary(), "damage_small", Some(&items(50)));
+    let (_, gaps, log) = held_then("small-files", source, AckPolicy::Journal, |case| {
         case.vandal.remove_small_files();
         assert_eq!(case.verify(), Vec::<String>::new());
     });

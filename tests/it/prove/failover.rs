@@ -10,14 +10,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::boto::simulated;
-use driftless_testkit::etcd::{Etcd, Release, Setup, Weather};
+use driftless_testkit::etcd::{EtcdRelease, EtcdServer, EtcdSetup, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::{figure, full, pick};
-use driftless_testkit::teleport::{Item, items, now_us};
+use driftless_testkit::teleport::{TeleportItem, items, now_us};
 use serde_json::{Value, json};
 
-use super::sides::{Side, Writer};
+use super::sides::{ClusterWorkload, RouteSide};
 use crate::lifecycle::outlives_promotion;
 use crate::promote::writes_nothing;
 use crate::promote::{cluster_items, heartbeat, receipt};
@@ -29,43 +29,43 @@ const HEARTBEAT: &str = "/authservers/auth";
 
 /// How much one proof does.
 #[derive(Clone, Copy)]
-struct Size {
+struct ProofSize {
     items: usize,
     rounds: usize,
-    etcd: Release,
+    etcd: EtcdRelease,
 }
 
 /// A store with a server of its own, which the proof can kill.
-struct Store {
-    side: Side,
+struct KillableStore {
+    side: RouteSide,
     /// The folder of an SQLite store.
     folder: PathBuf,
 }
 
-impl Store {
+impl KillableStore {
     /// Creates a store of this backend: with `items`, or empty.
     fn new(
         backend: &str,
         hint: &str,
         folder: PathBuf,
-        items: Option<&[Item]>,
-        etcd: Release,
+        items: Option<&[TeleportItem]>,
+        etcd: EtcdRelease,
     ) -> Self {
         let side = match backend {
-            "sqlite" => Side::sqlite(&folder, items),
-            "postgresql" => Side::pg(pg::own(hint, &[]), hint, items),
+            "sqlite" => RouteSide::sqlite(&folder, items),
+            "postgresql" => RouteSide::pg(pg::own(hint, &[]), hint, items),
             "etcd" => {
-                let server = Etcd::start(
+                let server = EtcdServer::start(
                     hint,
                     etcd,
-                    &Setup {
+                    &EtcdSetup {
                         durable: true,
-                        ..Setup::default()
+                        ..EtcdSetup::default()
                     },
                 );
-                Side::etcd_with(Box::leak(Box::new(server)), hint, items.unwrap_or_default())
+                RouteSide::etcd_with(Box::leak(Box::new(server)), hint, items.unwrap_or_default())
             }
-            _ => Side::dynamo(simulated(&json!({})), hint, items),
+            _ => RouteSide::dynamo(simulated(&json!({})), hint, items),
         };
         Self { side, folder }
     }
@@ -73,34 +73,34 @@ impl Store {
     /// Kills the server. SQLite has none, so its folder disappears. DynamoDB becomes unreachable.
     fn lose(&self) {
         match &self.side {
-            Side::Sqlite(_) => {
+            RouteSide::Sqlite(_) => {
                 std::fs::rename(&self.folder, self.folder.with_extension("lost")).unwrap()
             }
-            Side::Pg(db) => db.server.kill(),
-            Side::Etcd(db, _) => db.server.kill(),
-            Side::Dynamo(_, way) | Side::Firestore(_, way) => way.set(Weather::Cut),
+            RouteSide::Pg(db) => db.server.kill(),
+            RouteSide::Etcd(db, _) => db.server.kill(),
+            RouteSide::Dynamo(_, way) | RouteSide::Firestore(_, way) => way.set(NetworkFault::Cut),
         }
     }
 
     fn bring_back(&self) {
         match &self.side {
-            Side::Sqlite(_) => {
+            RouteSide::Sqlite(_) => {
                 std::fs::rename(self.folder.with_extension("lost"), &self.folder).unwrap()
             }
-            Side::Pg(db) => {
+            RouteSide::Pg(db) => {
                 db.server.spawn(&[]);
                 db.server.wait_ready();
             }
-            Side::Etcd(db, _) => {
+            RouteSide::Etcd(db, _) => {
                 db.server.spawn();
                 db.server.wait_ready();
             }
-            Side::Dynamo(_, way) | Side::Firestore(_, way) => way.set(Weather::Fair),
+            RouteSide::Dynamo(_, way) | RouteSide::Firestore(_, way) => way.set(NetworkFault::Fair),
         }
     }
 
     /// Fails unless the store has exactly these keys under [`ONCE`].
-    fn assert_has(&self, keys: &BTreeSet<String>, site: &Site) {
+    fn assert_has(&self, keys: &BTreeSet<String>, site: &TestSite) {
         let own = self.side.keys(ONCE);
         let differing: Vec<_> = own.symmetric_difference(keys).take(5).collect();
         assert!(differing.is_empty(), "{differing:?}\n{}", site.log());
@@ -108,18 +108,18 @@ impl Store {
 }
 
 /// The last call for each key: when the source acknowledged it, and whether the key exists since then.
-type Calls = BTreeMap<String, (i128, bool)>;
+type AcknowledgedWrites = BTreeMap<String, (i128, bool)>;
 
 /// Stops [`write`], and counts its calls.
 #[derive(Default)]
-struct Control {
+struct WorkloadControl {
     stop: AtomicBool,
     calls: AtomicUsize,
 }
 
 /// Writes until told to stop, or until a call fails. Writes each key once, and deletes half of them later.
-fn write(side: &Side, round: usize, control: &Control) -> Calls {
-    let mut calls = Calls::new();
+fn write(side: &RouteSide, round: usize, control: &WorkloadControl) -> AcknowledgedWrites {
+    let mut calls = AcknowledgedWrites::new();
     let all = (0..).flat_map(|n: usize| {
         [
             Some((n, true)),
@@ -151,7 +151,7 @@ fn write(side: &Side, round: usize, control: &Control) -> Calls {
 
 /// What else happens during a promotion.
 #[derive(Clone, Copy, PartialEq)]
-enum Trouble {
+enum PromotionTrouble {
     None,
     /// The running process sleeps, and an operator promotes the copy on another machine.
     Asleep,
@@ -159,33 +159,33 @@ enum Trouble {
 }
 
 /// One direction between the two stores.
-struct Direction<'a> {
-    live: &'a Store,
-    copy: &'a Store,
+struct FailoverDirection<'a> {
+    live: &'a KillableStore,
+    copy: &'a KillableStore,
     yaml: String,
-    site: Site,
+    site: TestSite,
 }
 
 /// The results of one round.
-struct Round {
+struct RoundResult {
     seconds: f64,
     at_risk: f64,
     /// Number of keys whose last change had to be in the copy.
     checked: usize,
 }
 
-impl<'a> Direction<'a> {
-    fn new(name: &str, live: &'a Store, copy: &'a Store, yaml: String) -> Self {
+impl<'a> FailoverDirection<'a> {
+    fn new(name: &str, live: &'a KillableStore, copy: &'a KillableStore, yaml: String) -> Self {
         Self {
             live,
             copy,
-            site: Site::new(name, &yaml),
+            site: TestSite::new(name, &yaml),
             yaml,
         }
     }
 
     /// Starts the pipeline, and waits until the copy has the same keys as the live store.
-    fn follow(&self) -> Running {
+    fn follow(&self) -> RunningProgram {
         let running = self.site.start("run", &[]);
         self.site.until_caught_up(PATIENCE);
         self.copy.assert_has(&self.live.side.keys(ONCE), &self.site);
@@ -193,13 +193,13 @@ impl<'a> Direction<'a> {
     }
 
     /// Promotes the copy of a lost source. Returns the receipt and the seconds.
-    fn promote(&self, trouble: Trouble) -> (Value, f64) {
-        let elsewhere =
-            (trouble == Trouble::Asleep).then(|| Site::new("failover-elsewhere", &self.yaml));
+    fn promote(&self, trouble: PromotionTrouble) -> (Value, f64) {
+        let elsewhere = (trouble == PromotionTrouble::Asleep)
+            .then(|| TestSite::new("failover-elsewhere", &self.yaml));
         let (site, begun) = (elsewhere.as_ref().unwrap_or(&self.site), Instant::now());
         let promote = || site.run("promote", &["--source-lost", "--json"]);
         let finished = std::thread::scope(|scope| {
-            let second = (trouble == Trouble::TwoOperators).then(|| scope.spawn(promote));
+            let second = (trouble == PromotionTrouble::TwoOperators).then(|| scope.spawn(promote));
             let (first, second) = (promote(), second.map(|second| second.join().unwrap()));
             second.filter(|_| first.code != Some(0)).unwrap_or(first)
         });
@@ -207,10 +207,19 @@ impl<'a> Direction<'a> {
     }
 
     /// Lets the writers work, and loses the live store. `writer` is the thread that runs [`write`].
-    fn lose_under_load(&self, writer: &JoinHandle<Calls>, control: &Control, trouble: Trouble) {
-        let (live, is_file) = (&self.live.side, matches!(self.live.side, Side::Sqlite(_)));
+    fn lose_under_load(
+        &self,
+        writer: &JoinHandle<AcknowledgedWrites>,
+        control: &WorkloadControl,
+        trouble: PromotionTrouble,
+    ) {
+        let (live, is_file) = (
+            &self.live.side,
+            matches!(self.live.side, RouteSide::Sqlite(_)),
+        );
         // SQLite takes one writer at a time. Beside a second one at full speed, the first would never get the lock.
-        let _load = (!is_file).then(|| Writer::start(live, Duration::from_millis(pick(20, 0))));
+        let _load =
+            (!is_file).then(|| ClusterWorkload::start(live, Duration::from_millis(pick(20, 0))));
         let writing = Duration::from_secs(pick(1, 3));
         for half in 1..=2 {
             let begun = Instant::now();
@@ -219,7 +228,7 @@ impl<'a> Direction<'a> {
             };
             self.site
                 .wait("the writers have written", PATIENCE, has_written);
-            if half == 1 && trouble == Trouble::Asleep {
+            if half == 1 && trouble == PromotionTrouble::Asleep {
                 // Another machine learns the age of the copy from this heartbeat.
                 live.set(
                     HEARTBEAT,
@@ -238,8 +247,8 @@ impl<'a> Direction<'a> {
     }
 
     /// Loses the live store under load, and promotes the copy. Then brings the lost store back.
-    fn fail_over(&self, round: usize, trouble: Trouble) -> Round {
-        let (running, control) = (self.follow(), Arc::new(Control::default()));
+    fn fail_over(&self, round: usize, trouble: PromotionTrouble) -> RoundResult {
+        let (running, control) = (self.follow(), Arc::new(WorkloadControl::default()));
         // However far the copy lags behind the load, the receipt must cover this write.
         let early = format!("{ONCE}{round}/early");
         self.live.side.set(&early, "planted-once");
@@ -248,7 +257,7 @@ impl<'a> Direction<'a> {
         let (side, shared) = (self.live.side.clone(), Arc::clone(&control));
         let writer = std::thread::spawn(move || write(&side, round, &shared));
         self.lose_under_load(&writer, &control, trouble);
-        if trouble == Trouble::Asleep {
+        if trouble == PromotionTrouble::Asleep {
             running.freeze_between_transactions();
         }
         let (receipt, seconds) = self.promote(trouble);
@@ -266,7 +275,8 @@ impl<'a> Direction<'a> {
             .map(|time| time.parse::<jiff::Timestamp>().unwrap());
         assert!(
             complete.is_some()
-                || (trouble == Trouble::Asleep && self.copy.side.keys(HEARTBEAT).is_empty()),
+                || (trouble == PromotionTrouble::Asleep
+                    && self.copy.side.keys(HEARTBEAT).is_empty()),
             "{receipt}"
         );
         // A call that ended later may have arrived, too.
@@ -290,7 +300,7 @@ impl<'a> Direction<'a> {
         [self.live, self.copy]
             .iter()
             .for_each(|store| store.side.unset(HEARTBEAT));
-        Round {
+        RoundResult {
             seconds,
             at_risk: receipt["data_at_risk_seconds"].as_f64().unwrap_or(0.0),
             checked: due.len(),
@@ -298,8 +308,8 @@ impl<'a> Direction<'a> {
     }
 
     /// Fails unless the old process stops replicating, and a new one with the old file does not begin.
-    fn assert_fenced(&self, running: Running, trouble: Trouble) {
-        if trouble == Trouble::Asleep {
+    fn assert_fenced(&self, running: RunningProgram, trouble: PromotionTrouble) {
+        if trouble == PromotionTrouble::Asleep {
             running.thaw();
         }
         outlives_promotion(&self.site, running);
@@ -331,29 +341,30 @@ fn median_and_worst(seconds: impl Iterator<Item = f64>) -> (f64, f64) {
 fn failover(
     from: &str,
     to: &str,
-    Size {
+    ProofSize {
         items: count,
         rounds,
         etcd,
-    }: Size,
+    }: ProofSize,
 ) {
     let name = format!("failover-{from}-{to}-{count}");
     let (folder, hint) = (tempfile::tempdir().unwrap(), name.replace('-', "_"));
-    let is_other = |item: &Item| item.expires.is_none() && !item.key.starts_with("/authorities/");
-    let all: Vec<Item> = items(count * 3 / 2)
+    let is_other =
+        |item: &TeleportItem| item.expires.is_none() && !item.key.starts_with("/authorities/");
+    let all: Vec<TeleportItem> = items(count * 3 / 2)
         .into_iter()
         .filter(is_other)
         .take(count)
         .chain(cluster_items())
         .collect();
-    let home = Store::new(
+    let home = KillableStore::new(
         from,
         &format!("{hint}_a"),
         folder.path().join("a"),
         Some(&all),
         etcd,
     );
-    let away = Store::new(
+    let away = KillableStore::new(
         to,
         &format!("{hint}_b"),
         folder.path().join("b"),
@@ -366,8 +377,8 @@ fn failover(
         home.side.yaml(),
         away.side.yaml()
     );
-    let there = Direction::new(&name, &home, &away, yaml);
-    let mut done = vec![there.fail_over(0, Trouble::None)];
+    let there = FailoverDirection::new(&name, &home, &away, yaml);
+    let mut done = vec![there.fail_over(0, PromotionTrouble::None)];
     away.side.turns_source();
     let reversed = there.site.run("init --reverse", &[]);
     assert_eq!(reversed.code, Some(0), "{}", reversed.stderr);
@@ -377,11 +388,15 @@ fn failover(
         .replace("listen", "# listen");
     let both = [
         there,
-        Direction::new(&format!("{name}-back"), &away, &home, yaml),
+        FailoverDirection::new(&format!("{name}-back"), &away, &home, yaml),
     ];
-    let troubles = [Trouble::None, Trouble::Asleep, Trouble::TwoOperators];
+    let troubles = [
+        PromotionTrouble::None,
+        PromotionTrouble::Asleep,
+        PromotionTrouble::TwoOperators,
+    ];
     done.extend((1..rounds).map(|round| both[round % 2].fail_over(round, troubles[round % 3])));
-    let [out, back] = both.each_ref().map(Direction::promote_as_planned);
+    let [out, back] = both.each_ref().map(FailoverDirection::promote_as_planned);
     let (median, worst) = median_and_worst(done.iter().map(|round| round.seconds));
     let (_, at_risk) = median_and_worst(done.iter().map(|round| round.at_risk));
     let checked: usize = done.iter().map(|round| round.checked).sum();
@@ -399,10 +414,10 @@ fn failover(
     away.lose();
 }
 
-const FULL: Size = Size {
+const FULL: ProofSize = ProofSize {
     items: 10_000,
     rounds: 20,
-    etcd: Release::New,
+    etcd: EtcdRelease::New,
 };
 
 macro_rules! pairs {
@@ -413,13 +428,13 @@ macro_rules! pairs {
 
 // In the gate, each backend is lost once and promoted once.
 pairs! {
-    pick(Size { items: 50, rounds: 2, etcd: Release::Old }, FULL);
+    pick(ProofSize { items: 50, rounds: 2, etcd: EtcdRelease::Old }, FULL);
     sqlite_and_postgresql: "sqlite", "postgresql";
     #[ignore = "make test-long"] etcd_and_dynamodb: "etcd", "dynamodb";
 }
 
 pairs! {
-    pick(Size { items: 200, rounds: 4, ..FULL }, FULL);
+    pick(ProofSize { items: 200, rounds: 4, ..FULL }, FULL);
     #[ignore = "make test-long"] sqlite_and_sqlite: "sqlite", "sqlite";
     #[ignore = "make test-long"] sqlite_and_etcd: "sqlite", "etcd";
     #[ignore = "make test-long"] sqlite_and_dynamodb: "sqlite", "dynamodb";
@@ -433,7 +448,7 @@ pairs! {
 // The items begin in SQLite, because the other stores' own clients need too long to write a million.
 #[cfg(feature = "prove")]
 pairs! {
-    Size { items: 1_000_000, rounds: 2, ..FULL };
+    ProofSize { items: 1_000_000, rounds: 2, ..FULL };
     a_million_items_in_postgresql: "sqlite", "postgresql";
     a_million_items_in_etcd: "sqlite", "etcd";
     a_million_items_in_dynamodb: "sqlite", "dynamodb";

@@ -7,12 +7,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site, has_passed};
+use driftless_testkit::program::{RunningProgram, TestSite, has_passed};
 use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::{items, now_us};
 use driftless_testkit::until::PATIENCE;
 
-use super::sides::{Side, Writer};
+use super::sides::{ClusterWorkload, RouteSide};
 
 /// The `memory` setting of the configuration.
 const MEMORY_MIB: u64 = 96;
@@ -20,20 +20,20 @@ const MEMORY_MIB: u64 = 96;
 pub(super) const CLOCK: &str = "/clock/now";
 
 /// Writes the current time into the source, all the time.
-pub(super) struct Clock {
+pub(super) struct TimestampWriter {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for Clock {
+impl Drop for TimestampWriter {
     /// Stops the writer even if the test has failed.
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 }
 
-impl Clock {
-    pub(super) fn start(source: &Side) -> Self {
+impl TimestampWriter {
+    pub(super) fn start(source: &RouteSide) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (side, told) = (source.clone(), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
@@ -61,8 +61,8 @@ impl Clock {
 }
 
 /// Waits until a sink, which is SQLite, has a value of the clock.
-fn until_it_has_the_clock(site: &Site, sink: &Side) {
-    let Side::Sqlite(db) = sink else {
+fn until_it_has_the_clock(site: &TestSite, sink: &RouteSide) {
+    let RouteSide::Sqlite(db) = sink else {
         unreachable!("the sink is SQLite")
     };
     site.wait("the clock arrives", PATIENCE, || {
@@ -73,13 +73,15 @@ fn until_it_has_the_clock(site: &Site, sink: &Side) {
 
 /// The 99th percentile of the delay from a write of the clock until a sink shows it, in microseconds. Measures for
 /// `span`. In `make test` it measures longer if needed, until it has seen more than fifty changes.
-pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
+pub(super) fn delay(sink: &RouteSide, span: Duration) -> i128 {
     let mut client = sink.client();
     let mut input = client.stdin.take().unwrap();
     let mut answers = BufReader::new(client.stdout.take().unwrap()).lines();
     let query = match sink {
-        Side::Sqlite(_) => format!("select cast(value as text) from kv where key = '{CLOCK}';\n"),
-        Side::Pg(_) => {
+        RouteSide::Sqlite(_) => {
+            format!("select cast(value as text) from kv where key = '{CLOCK}';\n")
+        }
+        RouteSide::Pg(_) => {
             format!("select convert_from(value, 'UTF8') from kv where key = '{CLOCK}'::bytea;\n")
         }
         _ => panic!("this test does not use that backend"),
@@ -112,7 +114,7 @@ pub(super) fn delay(sink: &Side, span: Duration) -> i128 {
 }
 
 /// The current resident memory in MiB.
-pub(super) fn resident(program: &Running) -> u64 {
+pub(super) fn resident(program: &RunningProgram) -> u64 {
     resident_of(program.pid())
 }
 
@@ -126,10 +128,10 @@ fn resident_of(pid: u32) -> u64 {
 }
 
 /// Measures a program's resident memory all the time.
-struct Memory(Arc<AtomicBool>, JoinHandle<Vec<u64>>);
+struct MemorySampler(Arc<AtomicBool>, JoinHandle<Vec<u64>>);
 
-impl Memory {
-    fn watch(program: &Running) -> Self {
+impl MemorySampler {
+    fn watch(program: &RunningProgram) -> Self {
         let (ends, pid) = (Arc::new(AtomicBool::new(false)), program.pid());
         let told = Arc::clone(&ends);
         let watching = std::thread::spawn(move || {
@@ -158,7 +160,7 @@ impl Memory {
 }
 
 /// Waits until every pipeline is consistent. The source may still change.
-fn until_all_consistent(site: &Site, count: usize) {
+fn until_all_consistent(site: &TestSite, count: usize) {
     site.wait("all pipelines are consistent", PATIENCE, || {
         let now = site.done("status", &[])["pipelines"]
             .as_array()
@@ -172,7 +174,7 @@ fn until_all_consistent(site: &Site, count: usize) {
 }
 
 /// Waits until every pipeline is consistent and has everything that the source has.
-fn until_all_caught_up(site: &Site, count: usize) {
+fn until_all_caught_up(site: &TestSite, count: usize) {
     let all = || {
         site.done("status", &[])["pipelines"]
             .as_array()
@@ -194,8 +196,8 @@ fn until_all_caught_up(site: &Site, count: usize) {
 }
 
 /// How many MiB of WAL the slots of a database retain, and how many slots there are.
-fn retained(source: &Side) -> (u64, u64) {
-    let Side::Pg(db) = source else {
+fn retained(source: &RouteSide) -> (u64, u64) {
+    let RouteSide::Pg(db) = source else {
         unreachable!("the source is PostgreSQL")
     };
     let sql =
@@ -211,11 +213,11 @@ fn retained(source: &Side) -> (u64, u64) {
 fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     let folder = tempfile::tempdir().unwrap();
     let away = pg::own("fanout", &[]);
-    let source = Side::pg(pg::primary(), "fanout", Some(&items(2_000)));
+    let source = RouteSide::pg(pg::primary(), "fanout", Some(&items(2_000)));
     let sinks = [
-        Side::sqlite(&folder.path().join("one"), None),
-        Side::sqlite(&folder.path().join("two"), None),
-        Side::pg(away, "fanout", None),
+        RouteSide::sqlite(&folder.path().join("one"), None),
+        RouteSide::sqlite(&folder.path().join("two"), None),
+        RouteSide::pg(away, "fanout", None),
     ];
     let mut yaml =
         format!("memory: {MEMORY_MIB}MiB\nmax_retained: 64MiB\nreader: one\npipelines:\n");
@@ -229,11 +231,11 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
             source.yaml()
         );
     }
-    let site = Site::new("fanout", &yaml);
+    let site = TestSite::new("fanout", &yaml);
     let program = site.start("run", &[]);
     let (clock, writer) = (
-        Clock::start(&source),
-        Writer::start(&source, Duration::from_millis(2)),
+        TimestampWriter::start(&source),
+        ClusterWorkload::start(&source, Duration::from_millis(2)),
     );
     until_all_consistent(&site, 3);
     sinks[..2]
@@ -248,7 +250,7 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     };
     let before = (both(Duration::from_secs(pick(0, 60))), resident(&program));
     away.stop();
-    let memory = Memory::watch(&program);
+    let memory = MemorySampler::watch(&program);
     let during = (both(Duration::from_secs(pick(1, 600))), memory.seen());
     let held = retained(&source);
     away.spawn(&[]);

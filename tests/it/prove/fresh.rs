@@ -3,28 +3,28 @@
 use std::time::Duration;
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, full, pick};
-use driftless_testkit::teleport::{Item, items};
+use driftless_testkit::teleport::{TeleportItem, items};
 use driftless_testkit::until::PATIENCE;
 
-use super::fanout::{CLOCK, Clock, delay};
-use super::sides::Side;
+use super::fanout::{CLOCK, TimestampWriter, delay};
+use super::sides::RouteSide;
 
 #[test]
 #[ignore = "make test-long"]
 fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let mut all = items(pick(2_000, 200_000));
-    all.push(Item {
+    all.push(TeleportItem {
         key: CLOCK.into(),
         value: Some(b"0".to_vec()),
         expires: None,
         ..all[0].clone()
     });
     let rows = all.len();
-    let source = Side::pg(pg::primary(), "fresh", Some(&all));
-    let site = Site::new("fresh", "");
-    let sink = Side::sqlite(&site.folder().join("dst"), None);
+    let source = RouteSide::pg(pg::primary(), "fresh", Some(&all));
+    let site = TestSite::new("fresh", "");
+    let sink = RouteSide::sqlite(&site.folder().join("dst"), None);
     let dst = sink
         .yaml()
         .replace("type: sqlite,", "type: sqlite, journal: WAL,");
@@ -45,7 +45,7 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let measure = |snapshots: usize| {
         let program = site.start("run", &[]);
         site.until_caught_up(PATIENCE);
-        let clock = Clock::start(&source);
+        let clock = TimestampWriter::start(&source);
         let measured = delay(&sink, span);
         // In `make test` the machine is busy, so the first snapshot may take longer than the measurement.
         site.wait("the journal has a snapshot", PATIENCE, || {

@@ -16,7 +16,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::disk::SmallDisk;
-use driftless_testkit::program::{Running, Site, get};
+use driftless_testkit::program::{RunningProgram, TestSite, get};
 use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::items;
 use driftless_testkit::until::{PATIENCE, within};
@@ -24,7 +24,7 @@ use driftless_testkit::{pg, port};
 
 use super::damage::{hold, let_go};
 use super::fanout::resident;
-use super::sides::{Side, until_same};
+use super::sides::{RouteSide, until_same};
 
 const DISK_MIB: u32 = 64;
 /// The number of rows in a transaction. Each has 1 KiB that does not compress.
@@ -34,7 +34,7 @@ const GOES_ON: &str = "driftless continues reading the source";
 
 /// How the test makes room.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Room {
+enum SpaceRemedy {
     /// Unlocks the sink for which the journal keeps the data that fills the disk.
     Sink,
     /// Removes a file that does not belong to the journal.
@@ -43,7 +43,7 @@ enum Room {
 
 /// What happens while the disk is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Meanwhile {
+enum FullDiskEvent {
     Nothing,
     /// kill -9, and a start.
     Crash,
@@ -55,68 +55,73 @@ enum Meanwhile {
 #[ignore = "make test-long"]
 fn full_disk_sqlite_with_a_crash() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
-    Case::new("full-s1", source, Room::Sink).prove(Meanwhile::Crash);
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(50)));
+    FullDiskFixture::new("full-s1", source, SpaceRemedy::Sink).prove(FullDiskEvent::Crash);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn full_disk_sqlite_with_a_stop() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
-    Case::new("full-s2", source, Room::Ballast).prove(Meanwhile::Stop);
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(50)));
+    FullDiskFixture::new("full-s2", source, SpaceRemedy::Ballast).prove(FullDiskEvent::Stop);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn full_disk_postgresql_with_a_crash() {
-    let source = Side::pg(pg::primary(), "full_sink", Some(&items(50)));
-    Case::new("full-p1", source, Room::Ballast).prove(Meanwhile::Crash);
+    let source = RouteSide::pg(pg::primary(), "full_sink", Some(&items(50)));
+    FullDiskFixture::new("full-p1", source, SpaceRemedy::Ballast).prove(FullDiskEvent::Crash);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn full_disk_postgresql_without_a_restart() {
-    let source = Side::pg(pg::primary(), "full_journal", Some(&items(50)));
-    Case::new("full-p2", source, Room::Sink).prove(Meanwhile::Nothing);
+    let source = RouteSide::pg(pg::primary(), "full_journal", Some(&items(50)));
+    FullDiskFixture::new("full-p2", source, SpaceRemedy::Sink).prove(FullDiskEvent::Nothing);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn full_disk_with_snapshots_of_a_larger_source() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(50)));
     // Only the disk sets a limit.
     let journal = format!("enabled: true, max_bytes: {}MiB, retain: 24h", 2 * DISK_MIB);
-    Case::with("full-s3", source, Room::Sink, &journal).prove_snapshots();
+    FullDiskFixture::with("full-s3", source, SpaceRemedy::Sink, &journal).prove_snapshots();
 }
 
-struct Case {
-    room: Room,
+struct FullDiskFixture {
+    room: SpaceRemedy,
     disk: SmallDisk,
-    site: Site,
+    site: TestSite,
     listen: SocketAddr,
-    source: Side,
-    sinks: [Side; 2],
+    source: RouteSide,
+    sinks: [RouteSide; 2],
     /// The number of rows written so far.
     rows: u64,
 }
 
-impl Case {
-    fn new(name: &'static str, source: Side, room: Room) -> Self {
+impl FullDiskFixture {
+    fn new(name: &'static str, source: RouteSide, room: SpaceRemedy) -> Self {
         // If the sink makes room, old data is removed as soon as no sink needs it. Otherwise, nothing is old
         // enough to be removed.
-        let retain = if room == Room::Sink { "1s" } else { "1h" };
+        let retain = if room == SpaceRemedy::Sink {
+            "1s"
+        } else {
+            "1h"
+        };
         let journal = format!(
             "enabled: true, max_bytes: {DISK_MIB}MiB, retain: {retain}, snapshot_every: never"
         );
         Self::with(name, source, room, &journal)
     }
 
-    fn with(name: &'static str, source: Side, room: Room, journal: &str) -> Self {
-        let mut site = Site::new(name, "");
+    fn with(name: &'static str, source: RouteSide, room: SpaceRemedy, journal: &str) -> Self {
+        let mut site = TestSite::new(name, "");
         let listen = port::address();
-        let sinks = ["front", "held"].map(|sink| Side::sqlite(&site.folder().join(sink), None));
+        let sinks =
+            ["front", "held"].map(|sink| RouteSide::sqlite(&site.folder().join(sink), None));
         let mut yaml = format!(
             "memory: 48MiB\nlisten: {listen}\njournal: {{ {journal} }}\nreader: {name}-front\npipelines:\n"
         );
@@ -155,11 +160,11 @@ impl Case {
         }
     }
 
-    fn prove(mut self, meanwhile: Meanwhile) {
+    fn prove(mut self, meanwhile: FullDiskEvent) {
         // A small run blocks a part of the disk in advance, and fills only the rest. A full run fills the whole disk,
         // unless removing another file makes room later. driftless reads everything written while the disk is full as
         // one part of SQLite's log, and the journal must store that part as a whole.
-        let ballast = if self.room == Room::Ballast {
+        let ballast = if self.room == SpaceRemedy::Ballast {
             40
         } else {
             pick(32, 0)
@@ -176,8 +181,8 @@ impl Case {
         self.sinks_get_nothing_more();
         let later = resident(&program);
         let mut peak = program.peak_memory() >> 20;
-        if meanwhile != Meanwhile::Nothing {
-            if meanwhile == Meanwhile::Stop {
+        if meanwhile != FullDiskEvent::Nothing {
+            if meanwhile == FullDiskEvent::Stop {
                 // A clean stop waits for a locked sink.
                 let_go(held.take());
             }
@@ -193,7 +198,7 @@ impl Case {
             "nothing was lost, so there must be no gap:\n{log}"
         );
         assert!(program.stop(PATIENCE).success());
-        let how = if self.room == Room::Sink {
+        let how = if self.room == SpaceRemedy::Sink {
             "the locked sink continues"
         } else {
             "another file is removed"
@@ -206,7 +211,7 @@ impl Case {
                 "{}, {mib} MiB through a journal on {DISK_MIB} MiB: capturing paused and reported that, \
                  no sink got data that the journal lacked, capturing continued {:.1} s after {how}, equal; resident \
                  {idle} MiB idle, {paused} and {later} MiB during the pause, {peak} MiB at most",
-                if matches!(self.source, Side::Pg(_)) {
+                if matches!(self.source, RouteSide::Pg(_)) {
                     "postgresql"
                 } else {
                     "sqlite"
@@ -301,7 +306,7 @@ impl Case {
         let (from, to) = (self.rows, self.rows + ROWS);
         self.rows = to;
         match &self.source {
-            Side::Sqlite(db) => db.run(&format!(
+            RouteSide::Sqlite(db) => db.run(&format!(
                 "begin immediate;
                  with recursive c(n) as (select {from} union all select n + 1 from c where n + 1 < {to})
                  insert into kv (key, modified, expires, value, revision)
@@ -311,7 +316,7 @@ impl Case {
                    where key >= printf('/bulk/%07d', {from}) and key < printf('/bulk/%07d', {to});
                  commit;"
             )),
-            Side::Pg(db) => {
+            RouteSide::Pg(db) => {
                 let value: Vec<String> = (0..16)
                     .map(|piece| format!("sha512(('{piece}-' || n)::bytea)"))
                     .collect();
@@ -391,7 +396,7 @@ impl Case {
 
     /// How many rows the working sink has.
     fn given(&self) -> u64 {
-        let Side::Sqlite(db) = &self.sinks[0] else {
+        let RouteSide::Sqlite(db) = &self.sinks[0] else {
             unreachable!("sinks are SQLite")
         };
         db.query("select count(*) from kv where key >= '/bulk/' and key < '/bulk0'")
@@ -434,9 +439,9 @@ impl Case {
     }
 
     /// Ends the program while the disk is full, and starts it again. It must find its earlier state.
-    fn again(&mut self, program: Running, meanwhile: Meanwhile) -> Running {
+    fn again(&mut self, program: RunningProgram, meanwhile: FullDiskEvent) -> RunningProgram {
         let before = self.given();
-        if meanwhile == Meanwhile::Crash {
+        if meanwhile == FullDiskEvent::Crash {
             program.kill();
         } else {
             let status = program.stop(PATIENCE);
@@ -465,14 +470,19 @@ impl Case {
     }
 
     /// Makes room and waits until every pipeline is ready. Returns how long that took.
-    fn make_room(&self, program: Running, held: Option<Child>, from: usize) -> (Running, Duration) {
+    fn make_room(
+        &self,
+        program: RunningProgram,
+        held: Option<Child>,
+        from: usize,
+    ) -> (RunningProgram, Duration) {
         let begun = Instant::now();
         let waiting = match self.room {
-            Room::Sink => {
+            SpaceRemedy::Sink => {
                 let_go(held);
                 None
             }
-            Room::Ballast => {
+            SpaceRemedy::Ballast => {
                 std::fs::remove_file(self.ballast()).unwrap();
                 held
             }

@@ -5,19 +5,19 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use driftless_testkit::boto::simulated;
-use driftless_testkit::etcd::{Release, Weather};
+use driftless_testkit::etcd::{EtcdRelease, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::{figure, pick};
-use driftless_testkit::teleport::{Item, items};
+use driftless_testkit::teleport::{TeleportItem, items};
 use driftless_testkit::until::PATIENCE;
 
-use super::observer::Observer;
-use super::sides::{Side, Writer};
+use super::observer::DestinationObserver;
+use super::sides::{ClusterWorkload, RouteSide};
 
 /// How often the program is killed in each phase.
 #[derive(Clone, Copy, Debug)]
-pub struct Histogram {
+pub struct KillsByPhase {
     pub snapshot: u32,
     pub tail: u32,
     pub commit_in_flight: u32,
@@ -25,8 +25,8 @@ pub struct Histogram {
 }
 
 /// The number of kills on each route of this file.
-fn kills() -> Histogram {
-    Histogram {
+fn kills() -> KillsByPhase {
+    KillsByPhase {
         snapshot: pick(2, 40),
         tail: pick(2, 60),
         commit_in_flight: pick(1, 50),
@@ -34,49 +34,49 @@ fn kills() -> Histogram {
     }
 }
 
-fn all() -> Vec<Item> {
+fn all() -> Vec<TeleportItem> {
     items(pick(400, 100_000))
 }
 
 #[test]
 fn kills_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&all()));
     route(
         "sqlite→postgresql",
         &source,
-        &Side::pg(pg::secondary(), "kills_sp", None),
+        &RouteSide::pg(pg::secondary(), "kills_sp", None),
     );
 }
 
 #[test]
 fn kills_postgresql_to_etcd() {
-    let source = Side::pg(pg::primary(), "kills_pe", Some(&all()));
+    let source = RouteSide::pg(pg::primary(), "kills_pe", Some(&all()));
     route(
         "postgresql→etcd",
         &source,
-        &Side::own_etcd("kills-pe-dst", Release::Old, &[]),
+        &RouteSide::own_etcd("kills-pe-dst", EtcdRelease::Old, &[]),
     );
 }
 
 #[test]
 fn kills_etcd_to_dynamodb() {
-    let source = Side::own_etcd("kills-ed-src", Release::Old, &all());
+    let source = RouteSide::own_etcd("kills-ed-src", EtcdRelease::Old, &all());
     route(
         "etcd→dynamodb",
         &source,
-        &Side::dynamo(simulated(&serde_json::json!({})), "kills", None),
+        &RouteSide::dynamo(simulated(&serde_json::json!({})), "kills", None),
     );
 }
 
 #[test]
 fn kills_dynamodb_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::dynamo(simulated(&serde_json::json!({})), "kills", Some(&all()));
+    let source = RouteSide::dynamo(simulated(&serde_json::json!({})), "kills", Some(&all()));
     route(
         "dynamodb→sqlite",
         &source,
-        &Side::sqlite(&folder.path().join("dst"), None),
+        &RouteSide::sqlite(&folder.path().join("dst"), None),
     );
 }
 
@@ -84,11 +84,11 @@ fn kills_dynamodb_to_sqlite() {
 #[ignore = "make test-long"]
 fn kills_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&all()));
     route(
         "sqlite→sqlite",
         &source,
-        &Side::sqlite(&folder.path().join("dst"), None),
+        &RouteSide::sqlite(&folder.path().join("dst"), None),
     );
 }
 
@@ -96,22 +96,22 @@ fn kills_sqlite_to_sqlite() {
 #[ignore = "make test-long"]
 fn kills_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::pg(pg::primary(), "kills_ps", Some(&all()));
+    let source = RouteSide::pg(pg::primary(), "kills_ps", Some(&all()));
     route(
         "postgresql→sqlite",
         &source,
-        &Side::sqlite(&folder.path().join("dst"), None),
+        &RouteSide::sqlite(&folder.path().join("dst"), None),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn kills_postgresql_to_postgresql() {
-    let source = Side::pg(pg::primary(), "kills_pp", Some(&all()));
+    let source = RouteSide::pg(pg::primary(), "kills_pp", Some(&all()));
     route(
         "postgresql→postgresql",
         &source,
-        &Side::pg(pg::secondary(), "kills_pp", None),
+        &RouteSide::pg(pg::secondary(), "kills_pp", None),
     );
 }
 
@@ -119,11 +119,11 @@ fn kills_postgresql_to_postgresql() {
 #[ignore = "make test-long"]
 fn kills_sqlite_to_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&all()));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&all()));
     route(
         "sqlite→etcd",
         &source,
-        &Side::own_etcd("kills-se-dst", Release::Old, &[]),
+        &RouteSide::own_etcd("kills-se-dst", EtcdRelease::Old, &[]),
     );
 }
 
@@ -131,49 +131,49 @@ fn kills_sqlite_to_etcd() {
 #[ignore = "make test-long"]
 fn kills_etcd_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::own_etcd("kills-es-src", Release::Old, &all());
+    let source = RouteSide::own_etcd("kills-es-src", EtcdRelease::Old, &all());
     route(
         "etcd→sqlite",
         &source,
-        &Side::sqlite(&folder.path().join("dst"), None),
+        &RouteSide::sqlite(&folder.path().join("dst"), None),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_postgresql() {
-    let source = Side::own_etcd("kills-ep-src", Release::New, &all());
+    let source = RouteSide::own_etcd("kills-ep-src", EtcdRelease::New, &all());
     route(
         "etcd→postgresql",
         &source,
-        &Side::pg(pg::secondary(), "kills_ep", None),
+        &RouteSide::pg(pg::secondary(), "kills_ep", None),
     );
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn kills_etcd_to_etcd() {
-    let source = Side::own_etcd("kills-ee-src", Release::New, &all());
+    let source = RouteSide::own_etcd("kills-ee-src", EtcdRelease::New, &all());
     route(
         "etcd→etcd",
         &source,
-        &Side::own_etcd("kills-ee-dst", Release::New, &[]),
+        &RouteSide::own_etcd("kills-ee-dst", EtcdRelease::New, &[]),
     );
 }
 
-struct Case {
-    site: Site,
-    source: Side,
-    sink: Side,
+struct KillFixture {
+    site: TestSite,
+    source: RouteSide,
+    sink: RouteSide,
     /// The state of a small random generator: the same in every run, different at every kill.
     dice: u64,
 }
 
-fn route(name: &str, source: &Side, sink: &Side) {
+fn route(name: &str, source: &RouteSide, sink: &RouteSide) {
     let told = killed(name, source, sink, kills(), |_| {});
     figure("3.3", "kills", format!("{name}: {told}"));
     for side in [source, sink] {
-        if let Side::Etcd(db, _) = side {
+        if let RouteSide::Etcd(db, _) = side {
             db.server.kill();
         }
     }
@@ -184,16 +184,16 @@ fn route(name: &str, source: &Side, sink: &Side) {
 /// `then` while the program still runs and the writer has stopped. Returns a summary.
 pub fn killed(
     name: &str,
-    source: &Side,
-    sink: &Side,
-    kills: Histogram,
-    then: impl FnOnce(&Site),
+    source: &RouteSide,
+    sink: &RouteSide,
+    kills: KillsByPhase,
+    then: impl FnOnce(&TestSite),
 ) -> String {
     let stream = name.replace('→', "-to-").replace(' ', "-");
     // A cluster on Google's emulator is so small that the writer deletes more than a fifth of it.
     let is_small = [source, sink]
         .iter()
-        .any(|side| matches!(side, Side::Firestore(..)));
+        .any(|side| matches!(side, RouteSide::Firestore(..)));
     let brake = if is_small {
         "brake: { percent: 100 }"
     } else {
@@ -204,17 +204,17 @@ pub fn killed(
         source.yaml(),
         sink.yaml()
     );
-    let site = Site::new(&format!("kills-{stream}"), &yaml);
-    let mut case = Case {
+    let site = TestSite::new(&format!("kills-{stream}"), &yaml);
+    let mut case = KillFixture {
         site,
         source: source.clone(),
         sink: sink.clone(),
         dice: 7,
     };
-    let writer = Writer::start(source, Duration::from_millis(80));
+    let writer = ClusterWorkload::start(source, Duration::from_millis(80));
     case.snapshot_kills(kills.snapshot);
     assert!(case.start().stop(PATIENCE).success(), "{}", case.site.log());
-    let observer = Observer::start(sink);
+    let observer = DestinationObserver::start(sink);
     case.tail_kills(kills.tail);
     (0..kills.commit_in_flight).for_each(|_| case.kill_in_commit());
     let gap = observer.position();
@@ -223,7 +223,7 @@ pub fn killed(
     // A resync repairs page by page, so transactions may be visible in part until the copy is consistent again.
     let healing = match source {
         // Each of its restarts is a gap.
-        Side::Firestore(..) => 0..observer.position(),
+        RouteSide::Firestore(..) => 0..observer.position(),
         _ => {
             gap..if kills.healing > 0 {
                 observer.position()
@@ -248,7 +248,7 @@ pub fn killed(
     );
     // All that SQLite has logged during a kill is one transaction, which may be more than the destination takes at once.
     let is_split =
-        matches!(source, Side::Sqlite(_)) && case.site.log().contains("writing it in parts");
+        matches!(source, RouteSide::Sqlite(_)) && case.site.log().contains("writing it in parts");
     let halves = seen.halves.filter(|_| source.has_one_order() && !is_split);
     let outside: Vec<_> = halves
         .iter()
@@ -271,9 +271,9 @@ pub fn killed(
     )
 }
 
-impl Case {
+impl KillFixture {
     /// Starts the program, and waits until its copy is consistent.
-    fn start(&self) -> Running {
+    fn start(&self) -> RunningProgram {
         let from = self.site.log().len();
         let program = self.site.start("run", &[]);
         // Without a process that answers, the status would tell what the destination has recorded.
@@ -335,14 +335,14 @@ impl Case {
     fn kill_in_commit(&self) {
         match &self.sink {
             // SQLite has no server, so its commit is under way inside the program.
-            Side::Sqlite(_) => {
+            RouteSide::Sqlite(_) => {
                 self.site.start_until("sqlite-commit-open", 2).kill();
-                if matches!(self.source, Side::Firestore(..)) {
+                if matches!(self.source, RouteSide::Firestore(..)) {
                     // That was before its resync. The deletes of many such rounds would add up, and trip the brake.
                     self.start().kill();
                 }
             }
-            Side::Pg(db) => {
+            RouteSide::Pg(db) => {
                 let program = self.start();
                 let mut client = self.sink.client();
                 let mut input = client.stdin.take().unwrap();
@@ -367,7 +367,7 @@ impl Case {
                     });
                 program.kill();
                 // The commit arrives now, when no process waits for it any more.
-                proxy.set(Weather::Fair);
+                proxy.set(NetworkFault::Fair);
             }
         }
     }

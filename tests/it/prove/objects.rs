@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use driftless_testkit::audit::{Kind, Log, event};
-use driftless_testkit::s3::{S3, assert_same, contents, pipeline, rclone, session, site};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, event};
+use driftless_testkit::s3::{S3Server, assert_same, contents, pipeline, rclone, session, site};
 use driftless_testkit::scale::{self, figure, pick};
 use serde_json::json;
 
@@ -35,17 +35,17 @@ fn fill(folder: &Path, count: u64, large: u64) -> u64 {
 #[ignore = "make test-long"]
 fn recordings_survive_crashes_in_little_memory() {
     let (source, count, large, kills) = (
-        S3::start(),
+        S3Server::start(),
         pick(150, 100_000),
         pick(20, 5 << 10),
         pick(3, 50),
     );
     source.create("source");
     let bytes = fill(&source.folder("source"), count, large);
-    let yaml = |sink: &S3| pipeline("recordings", &source.uri("source"), &sink.uri("copy"));
+    let yaml = |sink: &S3Server| pipeline("recordings", &source.uri("source"), &sink.uri("copy"));
     // Each copy gets a new server, whose files are removed before the next one begins.
-    let timed = |copy: &mut dyn FnMut(&S3)| {
-        let sink = S3::start();
+    let timed = |copy: &mut dyn FnMut(&S3Server)| {
+        let sink = S3Server::start();
         sink.create("copy");
         rustix::fs::sync();
         let begun = Instant::now();
@@ -86,7 +86,7 @@ fn recordings_survive_crashes_in_little_memory() {
         );
         assert!(theirs / ours >= 0.8);
     }
-    let sink = S3::start();
+    let sink = S3Server::start();
     let site = site("kills", &yaml(&sink), &[]);
     for kill in 0..kills {
         let (running, begun) = (site.start("run", &[]), Instant::now());
@@ -124,10 +124,10 @@ fn recordings_survive_crashes_in_little_memory() {
 #[ignore = "make test-long"]
 fn announced_recording_arrives_within_seconds_without_a_listing() {
     let (source, sink, log, log_copy) = (
-        S3::start(),
-        S3::start(),
-        Log::create(Kind::Dynamodb),
-        Log::absent(Kind::Dynamodb),
+        S3Server::start(),
+        S3Server::start(),
+        TestAuditLog::create(AuditBackend::Dynamodb),
+        TestAuditLog::absent(AuditBackend::Dynamodb),
     );
     let (others, announced) = (pick(200, 1_000_000), pick(10, 100));
     source.create("source");
@@ -200,7 +200,7 @@ const AZURITE_KEY: &str =
 #[test]
 fn other_clouds_pass_recordings_on() {
     use std::process::{Command, Stdio};
-    let (s3, port) = (S3::start(), driftless_testkit::port::free());
+    let (s3, port) = (S3Server::start(), driftless_testkit::port::free());
     let azurite = Path::new(env!("CARGO_TARGET_TMPDIR"))
         .with_file_name("fixtures/azurite/node_modules/.bin/azurite-blob");
     let mut server = Command::new("setpriv");

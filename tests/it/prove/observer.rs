@@ -11,11 +11,11 @@ use std::time::Duration;
 use driftless_testkit::pg;
 use driftless_testkit::teleport::{PgDb, SqliteDb, items};
 
-use super::sides::{Hot, Side, number};
+use super::sides::{HotKeyVersions, RouteSide, number};
 
 /// What one transaction of the destination did to the hot keys.
 #[derive(Default)]
-pub struct Commit {
+pub struct ObservedCommit {
     /// Keys with their new versions, in order. A delete has version 0.
     pub writes: Vec<(String, u64)>,
     /// A time within the transaction in milliseconds since 1970, if the store tells one.
@@ -24,37 +24,37 @@ pub struct Commit {
 
 /// A commit after which the keys of a pair had different versions.
 #[derive(Debug)]
-pub struct Half {
+pub struct TornCommit {
     /// The commit's index in the history.
     pub commit: usize,
-    /// As [`Commit::at`].
+    /// As [`ObservedCommit::at`].
     pub at: Option<i64>,
     pub what: String,
 }
 
 /// The verdict on a history.
 #[derive(Default)]
-pub struct Seen {
+pub struct HistoryVerdict {
     /// The number of commits that wrote hot keys.
     pub commits: usize,
     pub went_back: Vec<String>,
     /// `None` if the store does not tell where its transactions end.
-    pub halves: Option<Vec<Half>>,
+    pub halves: Option<Vec<TornCommit>>,
 }
 
 /// The history of a destination's hot keys, from one moment on.
-pub struct Observer {
-    side: Side,
-    first: Hot,
+pub struct DestinationObserver {
+    side: RouteSide,
+    first: HotKeyVersions,
     /// Where the history begins: SQLite's change counter, etcd's revision, or a number of stream records.
     from: i64,
     /// Whether the observer has switched on the table's stream.
     owns_stream: bool,
 }
 
-impl Observer {
+impl DestinationObserver {
     /// Begins the history of a consistent destination. Unless that is SQLite, nothing may write to it meanwhile.
-    pub fn start(side: &Side) -> Self {
+    pub fn start(side: &RouteSide) -> Self {
         let begun = |from, owns_stream| Self {
             side: side.clone(),
             first: side.hot(),
@@ -63,19 +63,19 @@ impl Observer {
         };
         match side {
             // The triggers' table begins with the rows that are there.
-            Side::Sqlite(db) => Self {
+            RouteSide::Sqlite(db) => Self {
                 side: side.clone(),
-                first: Hot::new(),
+                first: HotKeyVersions::new(),
                 from: record(db),
                 owns_stream: false,
             },
-            Side::Pg(db) => {
-                Decoded::start(db);
+            RouteSide::Pg(db) => {
+                DecodedTransactions::start(db);
                 begun(0, false)
             }
-            Side::Firestore(db, _) => begun(db.history(Some("/hot/")).len() as i64, false),
-            Side::Etcd(db, _) => begun(db.server.revision(), false),
-            Side::Dynamo(db, _) => match super::table::records(db) {
+            RouteSide::Firestore(db, _) => begun(db.history(Some("/hot/")).len() as i64, false),
+            RouteSide::Etcd(db, _) => begun(db.server.revision(), false),
+            RouteSide::Dynamo(db, _) => match super::table::records(db) {
                 Some(records) => begun(records.len() as i64, false),
                 None => {
                     db.stream(true);
@@ -86,22 +86,22 @@ impl Observer {
     }
 
     /// The commits so far, and whether each of them is a whole transaction of the store.
-    fn history(&self) -> (Vec<Commit>, bool) {
+    fn history(&self) -> (Vec<ObservedCommit>, bool) {
         let (mut commits, are_whole) = match &self.side {
-            Side::Sqlite(db) => (recorded(db, self.from), true),
-            Side::Pg(db) => (
-                Decoded::transactions(db)
+            RouteSide::Sqlite(db) => (recorded(db, self.from), true),
+            RouteSide::Pg(db) => (
+                DecodedTransactions::transactions(db)
                     .iter()
                     .map(|rows| hot_rows(rows))
                     .collect(),
                 true,
             ),
-            Side::Etcd(db, _) => {
+            RouteSide::Etcd(db, _) => {
                 let commit = |writes: Vec<(String, Option<String>)>| {
                     let versions = writes
                         .into_iter()
                         .map(|(key, value)| (key, value.as_deref().map_or(0, number)));
-                    Commit {
+                    ObservedCommit {
                         writes: versions.collect(),
                         at: None,
                     }
@@ -114,10 +114,10 @@ impl Observer {
                     true,
                 )
             }
-            Side::Dynamo(db, _) => super::table::history(db, self.from as usize),
+            RouteSide::Dynamo(db, _) => super::table::history(db, self.from as usize),
             // Firestore has no log, so these are samples.
-            Side::Firestore(db, _) => {
-                let commit = |state| Commit {
+            RouteSide::Firestore(db, _) => {
+                let commit = |state| ObservedCommit {
                     writes: super::sides::versions(state).into_iter().collect(),
                     at: None,
                 };
@@ -141,19 +141,19 @@ impl Observer {
 
     /// Judges the history of a destination that no longer changes. Fails unless the hot keys have changed, and the
     /// history leads to the versions that the destination has now: an observer that is blind must not pass.
-    pub fn finish(self) -> Seen {
+    pub fn finish(self) -> HistoryVerdict {
         let (history, are_whole) = self.history();
         let (mut state, mut went_back, mut halves) = (self.first, Vec::new(), Vec::new());
         for (index, commit) in history.iter().enumerate() {
             // Readers see only the last write of a key in a transaction.
-            for (key, version) in commit.writes.iter().cloned().collect::<Hot>() {
+            for (key, version) in commit.writes.iter().cloned().collect::<HotKeyVersions>() {
                 let last = state.insert(key.clone(), version).unwrap_or(0);
                 if version < last {
                     went_back.push(format!("{key}: {last} then {version}"));
                 }
             }
             state.retain(|_, version| *version > 0);
-            halves.extend(torn(&state).map(|what| Half {
+            halves.extend(torn(&state).map(|what| TornCommit {
                 commit: index,
                 at: commit.at,
                 what,
@@ -170,12 +170,12 @@ impl Observer {
             "the history must end with the destination's versions"
         );
         match &self.side {
-            Side::Pg(db) => Decoded::end(db),
-            Side::Firestore(db, _) => drop(db.history(None)),
-            Side::Dynamo(db, _) if self.owns_stream => db.stream(false),
+            RouteSide::Pg(db) => DecodedTransactions::end(db),
+            RouteSide::Firestore(db, _) => drop(db.history(None)),
+            RouteSide::Dynamo(db, _) if self.owns_stream => db.stream(false),
             _ => {}
         }
-        Seen {
+        HistoryVerdict {
             commits: history.len(),
             went_back,
             halves: are_whole.then_some(halves),
@@ -184,7 +184,7 @@ impl Observer {
 }
 
 /// Describes the first pair whose keys differ, or of which one is missing.
-fn torn(state: &Hot) -> Option<String> {
+fn torn(state: &HotKeyVersions) -> Option<String> {
     let mut pairs: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
     for (key, version) in state {
         pairs
@@ -242,7 +242,7 @@ fn record(db: &SqliteDb) -> i64 {
 }
 
 /// What the triggers have recorded since the change counter was `from`.
-fn recorded(db: &SqliteDb, from: i64) -> Vec<Commit> {
+fn recorded(db: &SqliteDb, from: i64) -> Vec<ObservedCommit> {
     let (rows, counter) = locked(db, |connection| {
         let mut query = connection
             .prepare("select key, value, at from observed order by id")
@@ -254,7 +254,7 @@ fn recorded(db: &SqliteDb, from: i64) -> Vec<Commit> {
             .unwrap();
         rows.map(Result::unwrap).collect::<Vec<_>>()
     });
-    let mut commits: Vec<Commit> = Vec::new();
+    let mut commits: Vec<ObservedCommit> = Vec::new();
     for (key, value, at) in rows {
         match key.zip(value) {
             Some((key, value)) => commits
@@ -262,7 +262,7 @@ fn recorded(db: &SqliteDb, from: i64) -> Vec<Commit> {
                 .unwrap()
                 .writes
                 .push((key, number(&value))),
-            None => commits.push(Commit {
+            None => commits.push(ObservedCommit {
                 writes: Vec::new(),
                 at: Some(at),
             }),
@@ -277,9 +277,9 @@ fn recorded(db: &SqliteDb, from: i64) -> Vec<Commit> {
 }
 
 /// The transactions of a PostgreSQL database, as the server's own plugin `test_decoding` prints them.
-pub struct Decoded;
+pub struct DecodedTransactions;
 
-impl Decoded {
+impl DecodedTransactions {
     const SLOT: &str = "('observer_' || md5(current_database()))::name";
 
     /// Lets the server keep all transactions from now on.
@@ -325,7 +325,7 @@ impl Decoded {
     }
 }
 
-fn hot_rows(rows: &[String]) -> Commit {
+fn hot_rows(rows: &[String]) -> ObservedCommit {
     let text = |quoted: &str| {
         let hex = quoted.trim_matches('\'').strip_prefix("\\x").unwrap();
         let byte = |at| char::from(u8::from_str_radix(&hex[at..at + 2], 16).unwrap());
@@ -333,16 +333,17 @@ fn hot_rows(rows: &[String]) -> Commit {
     };
     let write = |row: &String| {
         let key = text(
-            Decoded::column(row, "key").unwrap_or_else(|| panic!("a change without a key: {row}")),
+            DecodedTransactions::column(row, "key")
+                .unwrap_or_else(|| panic!("a change without a key: {row}")),
         );
         let version = || {
-            Decoded::column(row, "value")
+            DecodedTransactions::column(row, "value")
                 .filter(|_| !row.contains(": DELETE: "))
                 .map_or(0, |value| number(&text(value)))
         };
         key.starts_with("/hot/").then(|| (key.clone(), version()))
     };
-    Commit {
+    ObservedCommit {
         writes: rows
             .iter()
             .filter(|row| row.starts_with("public.kv:"))
@@ -410,7 +411,7 @@ pub fn revisions(
 
 /// Commits a whole pair, half of one, its other half, a step back, and a step forward that hides it. `commit` writes
 /// its keys in one transaction.
-fn finds_planted_faults(side: &Side, commit: impl Fn(&[(String, String)])) {
+fn finds_planted_faults(side: &RouteSide, commit: impl Fn(&[(String, String)])) {
     let commit = |halves: &[&str], n: u64| {
         commit(
             &halves
@@ -420,7 +421,7 @@ fn finds_planted_faults(side: &Side, commit: impl Fn(&[(String, String)])) {
         );
     };
     commit(&["a", "b"], 1);
-    let observer = Observer::start(side);
+    let observer = DestinationObserver::start(side);
     commit(&["a", "b"], 2);
     let half = observer.position();
     commit(&["a"], 4);
@@ -441,7 +442,7 @@ fn finds_planted_faults(side: &Side, commit: impl Fn(&[(String, String)])) {
     assert_eq!(halves, [(half, "/hot/000: [4, 2]".to_owned())]);
 }
 
-fn statements(side: &Side, writes: &[(String, String)]) -> String {
+fn statements(side: &RouteSide, writes: &[(String, String)]) -> String {
     writes
         .iter()
         .map(|(key, value)| side.put(key, value, 1))
@@ -449,9 +450,9 @@ fn statements(side: &Side, writes: &[(String, String)]) -> String {
 }
 
 /// A file with as much of a lane as the triggers need.
-fn file_with_lane(folder: &std::path::Path) -> (Side, std::sync::Arc<SqliteDb>) {
-    let side = Side::sqlite(folder, Some(&items(1)));
-    let Side::Sqlite(db) = side.clone() else {
+fn file_with_lane(folder: &std::path::Path) -> (RouteSide, std::sync::Arc<SqliteDb>) {
+    let side = RouteSide::sqlite(folder, Some(&items(1)));
+    let RouteSide::Sqlite(db) = side.clone() else {
         unreachable!("the side is SQLite")
     };
     db.run("create table driftless_lane as select 1 as epoch, 1 as number;");
@@ -478,7 +479,7 @@ fn planted_faults_are_found_in_sqlite() {
 fn a_transaction_that_bypasses_the_lane_is_found_in_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let (side, _) = file_with_lane(folder.path());
-    let observer = Observer::start(&side);
+    let observer = DestinationObserver::start(&side);
     side.set("/hot/000/a", "v1");
     let panic =
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| observer.position())).unwrap_err();
@@ -492,8 +493,8 @@ fn a_transaction_that_bypasses_the_lane_is_found_in_sqlite() {
 
 #[test]
 fn planted_faults_are_found_in_postgresql() {
-    let side = Side::pg(pg::secondary(), "observer", Some(&items(1)));
-    let Side::Pg(db) = &side else {
+    let side = RouteSide::pg(pg::secondary(), "observer", Some(&items(1)));
+    let RouteSide::Pg(db) = &side else {
         unreachable!("the side is PostgreSQL")
     };
     finds_planted_faults(&side, |writes| {
@@ -503,9 +504,9 @@ fn planted_faults_are_found_in_postgresql() {
 
 #[test]
 fn planted_faults_are_found_in_etcd() {
-    use driftless_testkit::etcd::{Release, base64};
-    let side = Side::own_etcd("observer", Release::Old, &[]);
-    let Side::Etcd(db, _) = &side else {
+    use driftless_testkit::etcd::{EtcdRelease, base64};
+    let side = RouteSide::own_etcd("observer", EtcdRelease::Old, &[]);
+    let RouteSide::Etcd(db, _) = &side else {
         unreachable!("the side is etcd")
     };
     let put = |(key, value): &(String, String)| {
@@ -520,8 +521,8 @@ fn planted_faults_are_found_in_etcd() {
 #[test]
 fn planted_faults_are_found_in_dynamodb() {
     use driftless_testkit::boto::{simulated, value};
-    let side = Side::dynamo(simulated(&serde_json::json!({})), "observer", Some(&[]));
-    let Side::Dynamo(db, _) = &side else {
+    let side = RouteSide::dynamo(simulated(&serde_json::json!({})), "observer", Some(&[]));
+    let RouteSide::Dynamo(db, _) = &side else {
         unreachable!("the side is DynamoDB")
     };
     let put = |(key, text): &(String, String)| (key.clone(), Some(value(text.as_bytes())));

@@ -3,7 +3,7 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 use driftless_testkit::{pg, port};
@@ -116,7 +116,7 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     );
     source.run("create table t (id bigint generated always as identity primary key, v text)");
     let address = port::address();
-    let site = Site::new(
+    let site = TestSite::new(
         "page",
         &format!(
             "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\

@@ -9,21 +9,23 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{PLANTED, figure, pick};
-use driftless_testkit::teleport::{Item, PgDb, assert_same, expected, hex, items, now_us, uuid};
+use driftless_testkit::teleport::{
+    PgDb, TeleportItem, assert_same, expected, hex, items, now_us, uuid,
+};
 
 use crate::filter::{cluster, delete, dumped, expiring, files_with, item, put};
 use crate::history::proven_now;
-use crate::prove::sides::Side;
+use crate::prove::sides::RouteSide;
 use crate::restore::{rfc3339, shown, snapshots};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Random-looking numbers that are the same for the same seed (Steele, Lea, Flood: SplitMix64).
-struct Chance(u64);
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -34,10 +36,15 @@ impl Chance {
 }
 
 /// What a transaction did to each key it touched.
-type Done = Vec<(String, Option<Item>)>;
+type TransactionEffects = Vec<(String, Option<TeleportItem>)>;
 
 /// A transaction of one to eight statements: inserts, updates and deletes, sometimes several for one key.
-fn transaction(chance: &mut Chance, keys: u64, number: u64, sql: &mut String) -> Done {
+fn transaction(
+    chance: &mut SplitMix64,
+    keys: u64,
+    number: u64,
+    sql: &mut String,
+) -> TransactionEffects {
     let mut done = Vec::new();
     // Reads the server's clock before the transaction begins and after its commit.
     sql.push_str(
@@ -55,7 +62,7 @@ fn transaction(chance: &mut Chance, keys: u64, number: u64, sql: &mut String) ->
             "{{\"n\":{number},\"s\":{statement},\"fill\":\"{}\"}}",
             "x".repeat(chance.below(600) as usize)
         );
-        let item = Item {
+        let item = TeleportItem {
             key: key.clone(),
             value: Some(value.into_bytes()),
             expires: None,
@@ -77,19 +84,19 @@ fn transaction(chance: &mut Chance, keys: u64, number: u64, sql: &mut String) ->
 }
 
 /// The writer's own log: what each transaction did, and the server's clock before and after it, in microseconds.
-struct Log {
-    begun: BTreeMap<String, Item>,
-    done: Vec<Done>,
+struct WorkloadLog {
+    begun: BTreeMap<String, TeleportItem>,
+    done: Vec<TransactionEffects>,
     clock: Vec<(i128, i128)>,
 }
 
-impl Log {
+impl WorkloadLog {
     /// Writes for this long, through one `psql` that executes statements as they arrive.
     fn written(
         db: &PgDb,
-        begun: &[Item],
+        begun: &[TeleportItem],
         span: Duration,
-        chance: &mut Chance,
+        chance: &mut SplitMix64,
         folder: &std::path::Path,
     ) -> Self {
         let told = folder.join("clock");
@@ -133,7 +140,7 @@ impl Log {
     }
 
     /// What the source held between transaction `number` and the next one.
-    fn state(&self, number: usize) -> Vec<Item> {
+    fn state(&self, number: usize) -> Vec<TeleportItem> {
         let mut state = self.begun.clone();
         for (key, item) in self.done[..=number].iter().flatten() {
             match item {
@@ -145,7 +152,7 @@ impl Log {
     }
 
     /// A random moment between two transactions after `since`, and the number of the transaction before it.
-    fn instant(&self, chance: &mut Chance, since: i128) -> (usize, i128) {
+    fn instant(&self, chance: &mut SplitMix64, since: i128) -> (usize, i128) {
         loop {
             let number = chance.below(self.done.len() as u64 - 1) as usize;
             let (low, high) = (self.clock[number].1, self.clock[number + 1].0);
@@ -161,11 +168,11 @@ impl Log {
 #[ignore = "make test-long"]
 fn restore_at_random_moments_matches_the_writers_log() {
     let seed = now_us() as u64;
-    let mut chance = Chance(seed);
+    let mut chance = SplitMix64(seed);
     let folder = tempfile::tempdir().unwrap();
     let begun = items(pick(300, 20_000));
     let source = PgDb::create(pg::primary(), "past", &begun);
-    let site = Site::new("past", "");
+    let site = TestSite::new("past", "");
     let yaml = |src: &str, dst: &str| {
         format!(
             "name: past\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: {} }}\n\
@@ -182,7 +189,7 @@ fn restore_at_random_moments_matches_the_writers_log() {
         journal.is_dir() && !snapshots(&site).is_empty()
     });
     let span = Duration::from_secs(pick(4, 60));
-    let log = Log::written(&source, &begun, span, &mut chance, folder.path());
+    let log = WorkloadLog::written(&source, &begun, span, &mut chance, folder.path());
     site.until_caught_up(PATIENCE);
     assert!(program.stop(PATIENCE).success());
     site.done("forget --slot-only", &[]);
@@ -193,8 +200,8 @@ fn restore_at_random_moments_matches_the_writers_log() {
     for number in 0..count {
         let (transaction, instant) = log.instant(&mut chance, i128::from(ended.as_microsecond()));
         let side = match number % 4 {
-            0 => Side::pg(pg::secondary(), "past", None),
-            _ => Side::sqlite(&folder.path().join(format!("restored-{number}")), None),
+            0 => RouteSide::pg(pg::secondary(), "past", None),
+            _ => RouteSide::sqlite(&folder.path().join(format!("restored-{number}")), None),
         };
         site.configure(&yaml(
             "{ type: postgresql, conn_string: \"postgresql://user@127.0.0.1:1/none\" }",
@@ -209,7 +216,7 @@ fn restore_at_random_moments_matches_the_writers_log() {
         );
         assert_same(&expected(&state, now), &side.dump(now));
         took.push(done["seconds"].as_f64().unwrap());
-        if let Side::Sqlite(db) = &side {
+        if let RouteSide::Sqlite(db) = &side {
             std::fs::remove_dir_all(&db.folder).unwrap();
         }
     }
@@ -232,15 +239,15 @@ fn restore_at_random_moments_matches_the_writers_log() {
 }
 
 /// The folder with all files of a destination.
-fn place_of(side: &Side) -> PathBuf {
+fn place_of(side: &RouteSide) -> PathBuf {
     match side {
-        Side::Sqlite(db) => db.folder.clone(),
-        Side::Pg(db) => db.server.data.clone(),
+        RouteSide::Sqlite(db) => db.folder.clone(),
+        RouteSide::Pg(db) => db.server.data.clone(),
         _ => panic!("this test does not use that backend"),
     }
 }
 
-fn assert_nowhere(side: &Side, site: &Site, canary: &str) {
+fn assert_nowhere(side: &RouteSide, site: &TestSite, canary: &str) {
     assert_eq!(
         files_with(&place_of(side), canary),
         Vec::<PathBuf>::new(),
@@ -257,7 +264,7 @@ fn assert_nowhere(side: &Side, site: &Site, canary: &str) {
 
 /// Changes a cluster that has a secret in each class. Returns the number of changes, and adds the visible
 /// ones to `shown`.
-fn happens(source: &Side, canary: &str, shown: &mut Vec<Item>, rounds: usize) -> u64 {
+fn happens(source: &RouteSide, canary: &str, shown: &mut Vec<TeleportItem>, rounds: usize) -> u64 {
     let secret = format!("{{\"s\":\"{canary}\"}}");
     let mut changes = 0;
     for round in 0..rounds {
@@ -271,7 +278,7 @@ fn happens(source: &Side, canary: &str, shown: &mut Vec<Item>, rounds: usize) ->
         for key in held {
             put(
                 source,
-                &Item {
+                &TeleportItem {
                     revision: uuid(round as u64),
                     ..item(key, &secret)
                 },
@@ -294,7 +301,7 @@ fn happens(source: &Side, canary: &str, shown: &mut Vec<Item>, rounds: usize) ->
         "{{\"spec\":{{\"local_auth\":\"{canary}\"}},\"n\":1.0}}"
     ));
     put(source, &whole);
-    shown.push(Item {
+    shown.push(TeleportItem {
         revision: whole.revision,
         ..bob("{\"spec\":{},\"n\":1.0}".to_owned())
     });
@@ -310,15 +317,15 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         let folder = tempfile::tempdir().unwrap();
         let (all, before) = cluster(&canary);
         let source = match &route[..1] {
-            "s" => Side::sqlite(&folder.path().join("src"), Some(&all)),
-            _ => Side::pg(pg::primary(), "past_test", Some(&all)),
+            "s" => RouteSide::sqlite(&folder.path().join("src"), Some(&all)),
+            _ => RouteSide::pg(pg::primary(), "past_test", Some(&all)),
         };
         let sink = |name: &str| match &route[1..] {
-            "s" => Side::sqlite(&folder.path().join(name), None),
-            _ => Side::pg(pg::own("searched", &[]), "past_test", None),
+            "s" => RouteSide::sqlite(&folder.path().join(name), None),
+            _ => RouteSide::pg(pg::own("searched", &[]), "past_test", None),
         };
-        let site = Site::watched(&format!("past-{route}"), "");
-        let aim = |side: &Side, rest: &str| {
+        let site = TestSite::watched(&format!("past-{route}"), "");
+        let aim = |side: &RouteSide, rest: &str| {
             let (src, dst) = (source.yaml(), side.yaml());
             let journal = "{ enabled: true, snapshot_every: 1s }";
             site.configure(&format!(
@@ -340,7 +347,7 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         });
         let end = proven_now(&site);
         assert!(capture.stop(PATIENCE).success());
-        if let Side::Pg(_) = source {
+        if let RouteSide::Pg(_) = source {
             drop(site.run("forget --slot-only", &[]));
         }
         assert!(

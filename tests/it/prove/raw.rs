@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use driftless_testkit::pg::{self, Pg};
-use driftless_testkit::program::Site;
+use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::PgDb;
 
-use super::observer::Decoded;
+use super::observer::DecodedTransactions;
 
 const PATIENCE: Duration = Duration::from_secs(600);
 
-fn site(name: &str, source: &PgDb, sink: &PgDb, more: &str) -> Site {
-    Site::new(
+fn site(name: &str, source: &PgDb, sink: &PgDb, more: &str) -> TestSite {
+    TestSite::new(
         name,
         &format!(
             "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -29,7 +29,7 @@ fn site(name: &str, source: &PgDb, sink: &PgDb, more: &str) -> Site {
     )
 }
 
-fn pgbench(server: &Pg, database: &str, args: &[&str]) {
+fn pgbench(server: &PostgresServer, database: &str, args: &[&str]) {
     let output = Command::new(server.bin.join("pgbench"))
         .args([
             "-h",
@@ -65,15 +65,15 @@ fn pgbench_is_replicated_while_it_runs() {
     let site = site("pgbench", &source, &sink, "");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    Decoded::start(&sink);
+    DecodedTransactions::start(&sink);
     pgbench(
         source.server,
         &source.name,
         &["-c", "4", "-j", "2", "-T", pick("3", "60"), "-n"],
     );
     site.until_caught_up(PATIENCE);
-    let (states, rows) = assert_balanced(&Decoded::transactions(&sink));
-    Decoded::end(&sink);
+    let (states, rows) = assert_balanced(&DecodedTransactions::transactions(&sink));
+    DecodedTransactions::end(&sink);
     let transactions = source.run("select count(*) from pgbench_history");
     assert!(
         rows > 0 && rows.to_string() == transactions,
@@ -118,10 +118,11 @@ fn assert_balanced(transactions: &[Vec<String>]) -> (usize, usize) {
                 continue;
             };
             let [_, key, amount] = TABLES[table];
-            let amount = Decoded::column(row, amount).map_or(0, |amount| amount.parse().unwrap());
+            let amount = DecodedTransactions::column(row, amount)
+                .map_or(0, |amount| amount.parse().unwrap());
             sums[table] += amount
                 - amounts[table]
-                    .insert(Decoded::column(row, key).unwrap(), amount)
+                    .insert(DecodedTransactions::column(row, key).unwrap(), amount)
                     .unwrap_or(0);
         }
         assert_eq!(sums, [sums[0]; 4], "a state that the source never had");

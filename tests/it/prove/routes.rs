@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::items;
 
-use super::sides::{Side, Writer};
+use super::sides::{ClusterWorkload, RouteSide};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -20,9 +20,9 @@ fn count() -> usize {
 #[ignore = "make test-long"]
 fn routes_sqlite_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(count())));
     let sinks = [folder.path().join("cloned"), folder.path().join("run")]
-        .map(|path| Side::sqlite(&path, None));
+        .map(|path| RouteSide::sqlite(&path, None));
     route("sqlite→sqlite", &source, &sinks);
 }
 
@@ -30,9 +30,9 @@ fn routes_sqlite_to_sqlite() {
 #[ignore = "make test-long"]
 fn routes_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(count())));
     let sinks =
-        ["routes_sp_clone", "routes_sp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
+        ["routes_sp_clone", "routes_sp_run"].map(|hint| RouteSide::pg(pg::secondary(), hint, None));
     route("sqlite→postgresql", &source, &sinks);
 }
 
@@ -40,46 +40,46 @@ fn routes_sqlite_to_postgresql() {
 #[ignore = "make test-long"]
 fn routes_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::pg(pg::primary(), "routes_ps", Some(&items(count())));
+    let source = RouteSide::pg(pg::primary(), "routes_ps", Some(&items(count())));
     let sinks = [folder.path().join("cloned"), folder.path().join("run")]
-        .map(|path| Side::sqlite(&path, None));
+        .map(|path| RouteSide::sqlite(&path, None));
     route("postgresql→sqlite", &source, &sinks);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn routes_postgresql_to_postgresql() {
-    let source = Side::pg(pg::primary(), "routes_pp", Some(&items(count())));
+    let source = RouteSide::pg(pg::primary(), "routes_pp", Some(&items(count())));
     let sinks =
-        ["routes_pp_clone", "routes_pp_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
+        ["routes_pp_clone", "routes_pp_run"].map(|hint| RouteSide::pg(pg::secondary(), hint, None));
     route("postgresql→postgresql", &source, &sinks);
 }
 
 /// Two clusters, because Teleport's file gives a stream no name, and a cluster cannot hold two streams
 /// of the same name.
-fn etcd_sinks(hint: &str) -> [Side; 2] {
-    use driftless_testkit::etcd::{self, Release};
-    let start = |name: &str| etcd::own(&format!("routes-{hint}-{name}"), Release::New, &[]);
-    ["clone", "run"].map(|name| Side::etcd(start(name), hint))
+fn etcd_sinks(hint: &str) -> [RouteSide; 2] {
+    use driftless_testkit::etcd::{self, EtcdRelease};
+    let start = |name: &str| etcd::own(&format!("routes-{hint}-{name}"), EtcdRelease::New, &[]);
+    ["clone", "run"].map(|name| RouteSide::etcd(start(name), hint))
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn routes_sqlite_to_etcd() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(count())));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(count())));
     route("sqlite→etcd", &source, &etcd_sinks("se"));
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn routes_postgresql_to_etcd() {
-    let source = Side::pg(pg::primary(), "routes_pe", Some(&items(count())));
+    let source = RouteSide::pg(pg::primary(), "routes_pe", Some(&items(count())));
     route("postgresql→etcd", &source, &etcd_sinks("pe"));
 }
 
-fn etcd_source(hint: &str) -> Side {
-    Side::etcd_with(driftless_testkit::etcd::source(), hint, &items(count()))
+fn etcd_source(hint: &str) -> RouteSide {
+    RouteSide::etcd_with(driftless_testkit::etcd::source(), hint, &items(count()))
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn etcd_source(hint: &str) -> Side {
 fn routes_etcd_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
     let sinks = [folder.path().join("cloned"), folder.path().join("run")]
-        .map(|path| Side::sqlite(&path, None));
+        .map(|path| RouteSide::sqlite(&path, None));
     route("etcd→sqlite", &etcd_source("routes_es"), &sinks);
 }
 
@@ -95,7 +95,7 @@ fn routes_etcd_to_sqlite() {
 #[ignore = "make test-long"]
 fn routes_etcd_to_postgresql() {
     let sinks =
-        ["routes_ep_clone", "routes_ep_run"].map(|hint| Side::pg(pg::secondary(), hint, None));
+        ["routes_ep_clone", "routes_ep_run"].map(|hint| RouteSide::pg(pg::secondary(), hint, None));
     route("etcd→postgresql", &etcd_source("routes_ep"), &sinks);
 }
 
@@ -106,7 +106,7 @@ fn routes_etcd_to_etcd() {
 }
 
 /// The file from Teleport's documentation.
-fn published(source: &Side, sink: &Side) -> String {
+fn published(source: &RouteSide, sink: &RouteSide) -> String {
     format!(
         "# src is the configuration for the backend where data is cloned from.\nsrc: {}\n\
          # dst is the configuration for the backend where data is cloned to.\ndst: {}\n\
@@ -118,9 +118,9 @@ fn published(source: &Side, sink: &Side) -> String {
     )
 }
 
-fn route(name: &str, source: &Side, [cloned, followed]: &[Side; 2]) {
+fn route(name: &str, source: &RouteSide, [cloned, followed]: &[RouteSide; 2]) {
     let file = name.replace('→', "-to-");
-    let site = Site::new(&format!("clone-{file}"), &published(source, cloned));
+    let site = TestSite::new(&format!("clone-{file}"), &published(source, cloned));
     let begun = Instant::now();
     let done = site.done("clone", &[]);
     let seconds = begun.elapsed().as_secs_f64();
@@ -133,7 +133,7 @@ fn route(name: &str, source: &Side, [cloned, followed]: &[Side; 2]) {
     site.done("clone", &[]);
     source.assert_in(cloned);
 
-    let site = Site::new(&format!("run-{file}"), &published(source, followed));
+    let site = TestSite::new(&format!("run-{file}"), &published(source, followed));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     change(source);
@@ -153,7 +153,7 @@ fn route(name: &str, source: &Side, [cloned, followed]: &[Side; 2]) {
 }
 
 /// Every sort of change: puts, updates, deletes, a key that comes back.
-fn change(source: &Side) {
+fn change(source: &RouteSide) {
     source.set("/new/one", "1");
     source.set("/apps/foo", "changed");
     source.unset("/apps/foo/bar");
@@ -167,13 +167,13 @@ fn change(source: &Side) {
 #[ignore = "make test-long"]
 fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::pg(pg::own("busy", &[]), "busy", Some(&items(10)));
-    let site = Site::new(
+    let source = RouteSide::pg(pg::own("busy", &[]), "busy", Some(&items(10)));
+    let site = TestSite::new(
         "busy",
-        &published(&source, &Side::sqlite(folder.path(), None)),
+        &published(&source, &RouteSide::sqlite(folder.path(), None)),
     );
     let _program = site.start("run", &[]);
-    let _writer = Writer::start(&source, Duration::from_millis(2));
+    let _writer = ClusterWorkload::start(&source, Duration::from_millis(2));
     site.until("the writer's changes arrive", PATIENCE, |status| {
         status["changes"].as_u64() > Some(100)
     });

@@ -8,46 +8,48 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use driftless_testkit::boto::{self, Dynamo, DynamoDb};
-use driftless_testkit::etcd::{self, Etcd, Proxy, Release};
-use driftless_testkit::etcddb::{EtcdDb, Lines, assert_near, lines};
-use driftless_testkit::firestore::{self, Documents, FirestoreDb};
-use driftless_testkit::pg::Pg;
+use driftless_testkit::boto::{self, DynamoDb, DynamoServer};
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, FaultProxy};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, assert_near, lines};
+use driftless_testkit::firestore::{self, DocumentDump, FirestoreDb};
+use driftless_testkit::pg::PostgresServer;
 use driftless_testkit::scale::pick;
-use driftless_testkit::teleport::{Item, PgDb, SqliteDb, assert_same, now_us, sqlite_time, uuid};
+use driftless_testkit::teleport::{
+    PgDb, SqliteDb, TeleportItem, assert_same, now_us, sqlite_time, uuid,
+};
 use driftless_testkit::until::{until, within};
 
 use super::table;
 
 /// One side of a route.
 #[derive(Clone)]
-pub enum Side {
+pub enum RouteSide {
     Sqlite(Arc<SqliteDb>),
     Pg(Arc<PgDb>),
     /// driftless connects through the proxy. The test's own clients connect directly.
-    Etcd(Arc<EtcdDb>, Arc<Proxy>),
-    /// As [`Side::Etcd`].
-    Dynamo(Arc<DynamoDb>, Arc<Proxy>),
-    /// As [`Side::Etcd`].
-    Firestore(Arc<FirestoreDb>, Arc<Proxy>),
+    Etcd(Arc<EtcdDb>, Arc<FaultProxy>),
+    /// As [`RouteSide::Etcd`].
+    Dynamo(Arc<DynamoDb>, Arc<FaultProxy>),
+    /// As [`RouteSide::Etcd`].
+    Firestore(Arc<FirestoreDb>, Arc<FaultProxy>),
 }
 
 /// The number of key pairs that are written all the time. Both keys of a pair always have the same version.
 pub const PAIRS: usize = 12;
 /// The hot keys with their versions.
-pub type Hot = BTreeMap<String, u64>;
+pub type HotKeyVersions = BTreeMap<String, u64>;
 /// The number of keys that are kept alive.
 const ALIVE: u64 = 16;
 
-impl Side {
-    pub fn sqlite(folder: &std::path::Path, items: Option<&[Item]>) -> Self {
+impl RouteSide {
+    pub fn sqlite(folder: &std::path::Path, items: Option<&[TeleportItem]>) -> Self {
         Self::Sqlite(Arc::new(match items {
             Some(items) => SqliteDb::create(folder, items),
             None => SqliteDb::at(folder),
         }))
     }
 
-    pub fn pg(server: &'static Pg, hint: &str, items: Option<&[Item]>) -> Self {
+    pub fn pg(server: &'static PostgresServer, hint: &str, items: Option<&[TeleportItem]>) -> Self {
         Self::Pg(Arc::new(match items {
             Some(items) => PgDb::create(server, hint, items),
             None => PgDb::empty(server, hint),
@@ -55,23 +57,23 @@ impl Side {
     }
 
     /// A prefix to which no other client writes.
-    pub fn etcd(server: &'static Etcd, hint: &str) -> Self {
+    pub fn etcd(server: &'static EtcdServer, hint: &str) -> Self {
         Self::Etcd(
             Arc::new(EtcdDb::empty(server, hint)),
-            Arc::new(Proxy::to(server.port)),
+            Arc::new(FaultProxy::to(server.port)),
         )
     }
 
     /// The same with these items.
-    pub fn etcd_with(server: &'static Etcd, hint: &str, items: &[Item]) -> Self {
+    pub fn etcd_with(server: &'static EtcdServer, hint: &str, items: &[TeleportItem]) -> Self {
         Self::Etcd(
             Arc::new(EtcdDb::create(server, hint, items)),
-            Arc::new(Proxy::to(server.port)),
+            Arc::new(FaultProxy::to(server.port)),
         )
     }
 
     /// The same on a server of its own, where no other test compacts, or suffers from a compaction.
-    pub fn own_etcd(hint: &str, release: Release, items: &[Item]) -> Self {
+    pub fn own_etcd(hint: &str, release: EtcdRelease, items: &[TeleportItem]) -> Self {
         let server = etcd::own(hint, release, &[]);
         if items.is_empty() {
             Self::etcd(server, hint)
@@ -83,7 +85,11 @@ impl Side {
     /// A table on this server: with these items and a stream, or else one that does not exist yet. At full size, the
     /// latter exists, but has no stream before it is followed. For each item of a table with a stream, DynamoDB Local
     /// searches all records that it has ever emitted.
-    pub fn dynamo(server: &'static Dynamo, hint: &str, items: Option<&[Item]>) -> Self {
+    pub fn dynamo(
+        server: &'static DynamoServer,
+        hint: &str,
+        items: Option<&[TeleportItem]>,
+    ) -> Self {
         let db = match items {
             None if pick(false, true) => DynamoDb::create_at(server, hint, &[]),
             None => DynamoDb::absent_at(server, hint),
@@ -93,12 +99,12 @@ impl Side {
                 db
             }
         };
-        Self::Dynamo(Arc::new(db), Arc::new(Proxy::to(server.service.port)))
+        Self::Dynamo(Arc::new(db), Arc::new(FaultProxy::to(server.service.port)))
     }
 
-    pub fn firestore(items: &[Item]) -> Self {
+    pub fn firestore(items: &[TeleportItem]) -> Self {
         let db = FirestoreDb::create(items);
-        let proxy = Proxy::to(db.port);
+        let proxy = FaultProxy::to(db.port);
         Self::Firestore(Arc::new(db), Arc::new(proxy))
     }
 
@@ -118,7 +124,7 @@ impl Side {
     }
 
     /// The proxy through which driftless connects.
-    pub fn way(&self) -> Arc<Proxy> {
+    pub fn way(&self) -> Arc<FaultProxy> {
         match self {
             Self::Etcd(_, way) | Self::Dynamo(_, way) | Self::Firestore(_, way) => Arc::clone(way),
             Self::Sqlite(_) | Self::Pg(_) => panic!("this side has no proxy"),
@@ -228,8 +234,8 @@ impl Side {
         }
     }
 
-    /// The keys that [`Writer`] updates all the time, as the store's own client shows them.
-    pub fn hot(&self) -> Hot {
+    /// The keys that [`ClusterWorkload`] updates all the time, as the store's own client shows them.
+    pub fn hot(&self) -> HotKeyVersions {
         let within = "from kv where key >= '/hot/' and key < '/hot0'";
         let parsed = |rows: String| {
             rows.lines()
@@ -267,7 +273,7 @@ impl Side {
     }
 
     /// All items, with expiries in whole seconds as a DynamoDB table has them.
-    fn seconds(&self, now_us: i128) -> boto::Lines {
+    fn seconds(&self, now_us: i128) -> boto::DynamoDump {
         match self {
             Self::Dynamo(db, _) => db.dump(now_us),
             Self::Firestore(db, _) => db
@@ -282,7 +288,7 @@ impl Side {
     }
 
     /// The items that Teleport on etcd could read.
-    pub fn lines(&self) -> Lines {
+    pub fn lines(&self) -> EtcdDump {
         match self {
             Self::Etcd(db, _) => db.dump(),
             Self::Firestore(db, _) => db
@@ -345,7 +351,7 @@ impl Side {
     /// Puts an item that does not expire.
     pub fn set(&self, key: &str, value: &str) {
         let revision = uuid(value.len() as u64);
-        let item = Item {
+        let item = TeleportItem {
             key: key.into(),
             value: Some(value.into()),
             expires: None,
@@ -421,7 +427,7 @@ impl Side {
     pub fn put_much(&self, count: usize, key: &str) {
         let mut client = self.client();
         let (begin, value) = (
-            if matches!(self, Side::Sqlite(_)) {
+            if matches!(self, RouteSide::Sqlite(_)) {
                 "begin immediate;"
             } else {
                 "begin;"
@@ -479,7 +485,7 @@ impl Side {
 }
 
 /// Waits until the sinks equal the source, which must not change any more. On a timeout, it fails with the differences.
-pub fn until_same(source: &Side, sinks: &[Side], patience: Duration) {
+pub fn until_same(source: &RouteSide, sinks: &[RouteSide], patience: Duration) {
     for sink in sinks {
         let mut dumps: [Vec<String>; 2] = Default::default();
         within(patience, || {
@@ -492,14 +498,14 @@ pub fn until_same(source: &Side, sinks: &[Side], patience: Duration) {
 }
 
 /// A cluster that writes all the time: pairs of hot keys in one transaction, and other keys that come and go.
-pub struct Writer {
+pub struct ClusterWorkload {
     stop: Arc<AtomicBool>,
     /// The number of versions written so far, over all pairs.
     pub versions: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for Writer {
+impl Drop for ClusterWorkload {
     /// Stops the writer even if the test has failed. On a shared server, a busy database keeps moving the
     /// heads of all others.
     fn drop(&mut self) {
@@ -507,8 +513,8 @@ impl Drop for Writer {
     }
 }
 
-impl Writer {
-    pub fn start(side: &Side, pause: Duration) -> Self {
+impl ClusterWorkload {
+    pub fn start(side: &RouteSide, pause: Duration) -> Self {
         let (stop, versions) = (
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
@@ -548,7 +554,7 @@ impl Writer {
     }
 }
 
-/// What [`Writer`] puts and deletes in turn `n`, in one transaction. No key occurs twice.
+/// What [`ClusterWorkload`] puts and deletes in turn `n`, in one transaction. No key occurs twice.
 pub fn turn(n: u64) -> Vec<(String, Option<String>)> {
     let hot = |half: &str| {
         (
@@ -590,16 +596,16 @@ pub fn kept_alive(n: u64) -> (String, i128, bool) {
     )
 }
 
-/// Performs the turns of [`Writer`], each in one transaction, with a client for this backend.
-fn turns(side: &Side) -> Box<dyn FnMut(u64)> {
+/// Performs the turns of [`ClusterWorkload`], each in one transaction, with a client for this backend.
+fn turns(side: &RouteSide) -> Box<dyn FnMut(u64)> {
     match side {
-        Side::Etcd(db, _) => etcd_turns(db),
-        Side::Dynamo(db, _) => table::turns(db),
-        Side::Firestore(db, _) => firestore_turns(Arc::clone(db)),
+        RouteSide::Etcd(db, _) => etcd_turns(db),
+        RouteSide::Dynamo(db, _) => table::turns(db),
+        RouteSide::Firestore(db, _) => firestore_turns(Arc::clone(db)),
         _ => {
-            let (side, mut client) = (side.clone(), Statements::of(side));
+            let (side, mut client) = (side.clone(), StatementClient::of(side));
             Box::new(move |n| {
-                let mut sql = String::from(if matches!(side, Side::Sqlite(_)) {
+                let mut sql = String::from(if matches!(side, RouteSide::Sqlite(_)) {
                     "begin immediate;"
                 } else {
                     "begin;"
@@ -616,10 +622,10 @@ fn turns(side: &Side) -> Box<dyn FnMut(u64)> {
 }
 
 /// A client that executes statements, and must have accepted all of them at the end.
-struct Statements(Child);
+struct StatementClient(Child);
 
-impl Statements {
-    fn of(side: &Side) -> Self {
+impl StatementClient {
+    fn of(side: &RouteSide) -> Self {
         Self(side.client())
     }
 
@@ -630,7 +636,7 @@ impl Statements {
     }
 }
 
-impl Drop for Statements {
+impl Drop for StatementClient {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         let ended = self.0.wait().unwrap();
@@ -685,7 +691,7 @@ fn etcd_turns(db: &Arc<EtcdDb>) -> Box<dyn FnMut(u64)> {
 fn firestore_turns(db: Arc<FirestoreDb>) -> Box<dyn FnMut(u64)> {
     Box::new(move |n| {
         let write = |key: String, value: Option<String>, expires| match value {
-            Some(value) => firestore::document(&Item {
+            Some(value) => firestore::document(&TeleportItem {
                 key,
                 value: Some(value.into()),
                 expires,
@@ -705,7 +711,7 @@ fn firestore_turns(db: Arc<FirestoreDb>) -> Box<dyn FnMut(u64)> {
 }
 
 /// The versions in the documents of hot keys.
-pub fn versions(documents: &Documents) -> Hot {
+pub fn versions(documents: &DocumentDump) -> HotKeyVersions {
     documents
         .values()
         .map(|fields| {

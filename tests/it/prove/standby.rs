@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::{figure, full};
 use driftless_testkit::teleport::{assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 
-use super::sides::Side;
+use super::sides::RouteSide;
 
-fn yaml(source: &Side, sink: &Side) -> String {
+fn yaml(source: &RouteSide, sink: &RouteSide) -> String {
     format!("name: shared\nsrc: {}\ndst: {}", source.yaml(), sink.yaml())
 }
 
@@ -18,11 +18,11 @@ fn yaml(source: &Side, sink: &Side) -> String {
 #[ignore = "make test-long"]
 fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
-    let sink = Side::pg(pg::secondary(), "standby", None);
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(500)));
+    let sink = RouteSide::pg(pg::secondary(), "standby", None);
     let (first, second) = (
-        Site::new("first", &yaml(&source, &sink)),
-        Site::new("second", &yaml(&source, &sink)),
+        TestSite::new("first", &yaml(&source, &sink)),
+        TestSite::new("second", &yaml(&source, &sink)),
     );
     let owner = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
@@ -45,7 +45,7 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
         "{}",
         first.log()
     );
-    let Side::Sqlite(database) = &source else {
+    let RouteSide::Sqlite(database) = &source else {
         unreachable!("the source is SQLite")
     };
     database.delete("/apps/foo");
@@ -67,7 +67,7 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
 struct RowLock(std::process::Child);
 
 impl RowLock {
-    fn take(sink: &Side, key: &str) -> Self {
+    fn take(sink: &RouteSide, key: &str) -> Self {
         use std::io::{BufRead as _, BufReader, Write as _};
         let mut client = sink.client();
         let sql =
@@ -96,30 +96,30 @@ impl Drop for RowLock {
 
 /// A stream from PostgreSQL or SQLite to PostgreSQL, in the middle of a source transaction of 20 MB. Half of it is
 /// staged. The other half waits for a row that the test has locked.
-struct Staging {
-    source: Side,
-    sink: Side,
-    first: Site,
-    second: Site,
-    owner: Running,
-    waiting: Running,
+struct LargeTransactionFixture {
+    source: RouteSide,
+    sink: RouteSide,
+    first: TestSite,
+    second: TestSite,
+    owner: RunningProgram,
+    waiting: RunningProgram,
     lock: RowLock,
     epoch: u64,
     _folder: tempfile::TempDir,
 }
 
-impl Staging {
+impl LargeTransactionFixture {
     fn begin(from_postgresql: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let source = match from_postgresql {
-            true => Side::pg(pg::primary(), "staging", Some(&items(500))),
-            false => Side::sqlite(&folder.path().join("src"), Some(&items(500))),
+            true => RouteSide::pg(pg::primary(), "staging", Some(&items(500))),
+            false => RouteSide::sqlite(&folder.path().join("src"), Some(&items(500))),
         };
-        let sink = Side::pg(pg::secondary(), "staging", None);
+        let sink = RouteSide::pg(pg::secondary(), "staging", None);
         let yaml = format!("{}\nmemory: 16MiB", yaml(&source, &sink));
         let (first, second) = (
-            Site::new("staging-first", &yaml),
-            Site::new("staging-second", &yaml),
+            TestSite::new("staging-first", &yaml),
+            TestSite::new("staging-second", &yaml),
         );
         let owner = first.start("run", &[]);
         first.until_caught_up(PATIENCE);
@@ -163,7 +163,7 @@ impl Staging {
     }
 
     fn ask(&self, sql: &str) -> String {
-        let Side::Pg(database) = &self.sink else {
+        let RouteSide::Pg(database) = &self.sink else {
             unreachable!("the sink is PostgreSQL")
         };
         database.run(sql)
@@ -179,7 +179,7 @@ impl Staging {
 #[test]
 #[ignore = "make test-long"]
 fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
-    let mut staging = Staging::begin(true);
+    let mut staging = LargeTransactionFixture::begin(true);
     let number = staging.ask("select sum(number) from driftless.lane");
     // One and a half times the period after which a standby takes over.
     let until = Instant::now() + Duration::from_secs(16);
@@ -199,7 +199,7 @@ fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
         number,
         "no lane may commit in the meantime"
     );
-    let Staging {
+    let LargeTransactionFixture {
         source,
         sink,
         first,
@@ -222,7 +222,7 @@ fn a_process_that_stages_for_more_than_ten_seconds_stays_the_owner() {
 #[test]
 #[ignore = "make test-long"]
 fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
-    let staging = Staging::begin(false);
+    let staging = LargeTransactionFixture::begin(false);
     let beating = Instant::now() + PATIENCE;
     while staging.ask("select sum(beat) from driftless.beat") == "0" {
         assert!(Instant::now() < beating, "the owner must send a keepalive");
@@ -235,7 +235,7 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
         std::thread::sleep(Duration::from_millis(50));
     }
     let took = begun.elapsed();
-    let Staging {
+    let LargeTransactionFixture {
         source,
         sink,
         first,
@@ -270,9 +270,9 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
 #[test]
 fn a_standby_on_the_same_machine_takes_over_at_once() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(500)));
-    let sink = Side::sqlite(&folder.path().join("dst"), None);
-    let site = Site::new("same-machine", &yaml(&source, &sink));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(500)));
+    let sink = RouteSide::sqlite(&folder.path().join("dst"), None);
+    let site = TestSite::new("same-machine", &yaml(&source, &sink));
     let owner = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let waiting = site.start("run", &[]);
@@ -298,14 +298,14 @@ fn a_standby_on_the_same_machine_takes_over_at_once() {
 #[test]
 fn a_destination_with_foreign_data_is_refused_without_force() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(50)));
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(50)));
     for sink in [
-        Side::sqlite(&folder.path().join("dst"), Some(&items(30))),
-        Side::pg(pg::secondary(), "foreign", Some(&items(30))),
+        RouteSide::sqlite(&folder.path().join("dst"), Some(&items(30))),
+        RouteSide::pg(pg::secondary(), "foreign", Some(&items(30))),
     ] {
         let before = sink.dump(now_us());
         for verb in ["clone", "run"] {
-            let site = Site::new("foreign", &yaml(&source, &sink));
+            let site = TestSite::new("foreign", &yaml(&source, &sink));
             let finished = site.run(verb, &[]);
             assert_eq!(finished.code, Some(2), "{}", finished.stderr);
             let (_, last) = finished.stderr.rsplit_once("driftless: ").unwrap();
@@ -315,21 +315,21 @@ fn a_destination_with_foreign_data_is_refused_without_force() {
             );
         }
         assert_same(&before, &sink.dump(now_us()));
-        if let Side::Pg(database) = &sink {
+        if let RouteSide::Pg(database) = &sink {
             assert_eq!(
                 database.run("select count(*) from pg_namespace where nspname = 'driftless'"),
                 "0"
             );
         }
         // `force` overwrites the destination. Items that only the destination has stay there unless `prune` is set.
-        let site = Site::new(
+        let site = TestSite::new(
             "foreign",
             &format!("{}\nforce: true\nprune: true", yaml(&source, &sink)),
         );
         site.done("clone", &[]);
         assert_same(&source.dump(now_us()), &sink.dump(now_us()));
         // Another stream finds the destination taken.
-        let other = Site::new(
+        let other = TestSite::new(
             "other",
             &yaml(&source, &sink).replace("name: shared", "name: other"),
         );
@@ -347,12 +347,12 @@ fn a_destination_with_foreign_data_is_refused_without_force() {
 #[ignore = "make test-long"]
 fn verify_repairs_differences_with_and_without_a_running_process() {
     let folder = tempfile::tempdir().unwrap();
-    let source = Side::sqlite(&folder.path().join("src"), Some(&items(300)));
-    let sink = Side::pg(pg::secondary(), "repair", None);
-    let Side::Pg(database) = &sink else {
+    let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(300)));
+    let sink = RouteSide::pg(pg::secondary(), "repair", None);
+    let RouteSide::Pg(database) = &sink else {
         unreachable!("the sink is PostgreSQL")
     };
-    let site = Site::new("repair", &yaml(&source, &sink));
+    let site = TestSite::new("repair", &yaml(&source, &sink));
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let damage = |live: bool| {

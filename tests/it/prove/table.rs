@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::boto::{Boto, DynamoDb, value};
+use driftless_testkit::boto::{BotoClient, DynamoDb, value};
 use driftless_testkit::dynamodb::teleport_key;
 use driftless_testkit::teleport::uuid;
 use driftless_testkit::until::until;
 use serde_json::{Value, json};
 
-use super::observer::Commit;
-use super::sides::{Hot, kept_alive, number, turn};
+use super::observer::ObservedCommit;
+use super::sides::{HotKeyVersions, kept_alive, number, turn};
 
 /// Each turn is one transaction. As in Teleport, a keep-alive is a separate call that changes only the expiry.
 pub fn turns(db: &Arc<DynamoDb>) -> Box<dyn FnMut(u64)> {
-    let (db, client) = (Arc::clone(db), Boto::at(&db.server.url()));
+    let (db, client) = (Arc::clone(db), BotoClient::at(&db.server.url()));
     let attributes = |text: &str, n: u64| {
         let mut all = value(text.as_bytes());
         all["Revision"] = json!({"S": uuid(n)});
@@ -43,7 +43,7 @@ pub fn turns(db: &Arc<DynamoDb>) -> Box<dyn FnMut(u64)> {
 }
 
 /// The hot keys with their versions.
-pub fn hot(db: &DynamoDb) -> Hot {
+pub fn hot(db: &DynamoDb) -> HotKeyVersions {
     let query = json!({
         "TableName": db.table, "ConsistentRead": true,
         "KeyConditionExpression": "HashKey = :hash AND begins_with(FullPath, :prefix)",
@@ -127,7 +127,7 @@ fn sequence(number: &Value) -> String {
 
 /// The writes of hot keys in the stream, without its first `skip` records, and whether they are grouped by transaction.
 /// A stream does not show transactions. But the simulator tells the millisecond of the call that made each record.
-pub fn history(db: &DynamoDb, skip: usize) -> (Vec<Commit>, bool) {
+pub fn history(db: &DynamoDb, skip: usize) -> (Vec<ObservedCommit>, bool) {
     let records = records(db).expect("the stream is on");
     let look = json!({"table": db.table, "records": true}).to_string();
     let world = db
@@ -144,14 +144,14 @@ pub fn history(db: &DynamoDb, skip: usize) -> (Vec<Commit>, bool) {
         .flat_map(|shard| each(&shard["content"]))
         .map(|record| (sequence(&record["sequence"]), record["at"].as_i64()))
         .collect();
-    let mut commits: Vec<Commit> = Vec::new();
+    let mut commits: Vec<ObservedCommit> = Vec::new();
     for record in &records[skip..] {
         let at = times
             .get(&sequence(&record["SequenceNumber"]))
             .copied()
             .flatten();
         if at.is_none() || commits.last().is_none_or(|commit| commit.at != at) {
-            commits.push(Commit {
+            commits.push(ObservedCommit {
                 writes: Vec::new(),
                 at,
             });

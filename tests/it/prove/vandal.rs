@@ -9,9 +9,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 /// A small random generator, with the same numbers for the same seed.
-pub struct Dice(u64);
+pub struct CorruptionRng(u64);
 
-impl Dice {
+impl CorruptionRng {
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678)
     }
@@ -28,7 +28,7 @@ impl Dice {
 
 /// What a damage costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum ExpectedLoss {
     /// Nothing durable is lost.
     Nothing,
     /// Durable frames at the journal's end are lost. Opening the journal reveals it.
@@ -41,40 +41,40 @@ pub enum Loss {
 
 /// One damage.
 #[derive(Debug)]
-pub struct Harm {
+pub struct CorruptionKind {
     /// One or two words, for counting.
     pub kind: &'static str,
     /// The location, for messages.
     #[expect(dead_code, reason = "a failing test shows it through `Debug`")]
     pub what: String,
-    pub loss: Loss,
+    pub loss: ExpectedLoss,
 }
 
 /// The content of the mark file.
 #[derive(Clone, Copy)]
-struct Mark {
+struct MarkFile {
     segment: u64,
     end: u64,
 }
 
-pub struct Vandal {
+pub struct JournalCorruptor {
     folder: PathBuf,
-    pub dice: Dice,
+    pub dice: CorruptionRng,
     /// Segments that stay damaged.
     harmed: BTreeSet<u64>,
 }
 
-impl Vandal {
+impl JournalCorruptor {
     pub fn new(folder: &Path, seed: u64) -> Self {
         Self {
             folder: folder.to_owned(),
-            dice: Dice::new(seed),
+            dice: CorruptionRng::new(seed),
             harmed: BTreeSet::new(),
         }
     }
 
     /// Damages the journal in one random way, as disks, crashes and people do.
-    pub fn harm(&mut self) -> Harm {
+    pub fn harm(&mut self) -> CorruptionKind {
         match self.dice.roll(20) {
             0 => self.flip_in_head(),
             1..=3 => self.flip("frame head", |frame, dice| frame.0 + dice.roll(56)),
@@ -116,11 +116,11 @@ impl Vandal {
         self.folder.join(format!("{first:020}.segment"))
     }
 
-    fn mark(&self) -> Option<Mark> {
+    fn mark(&self) -> Option<MarkFile> {
         let bytes = std::fs::read(self.folder.join("mark"))
             .ok()
             .filter(|bytes| bytes.len() == 36)?;
-        Some(Mark {
+        Some(MarkFile {
             segment: number(&bytes, 16),
             end: number(&bytes, 24),
         })
@@ -167,40 +167,44 @@ impl Vandal {
     }
 
     /// The loss when a segment is changed from this byte on.
-    fn loss(&mut self, segment: u64, at: u64) -> Loss {
+    fn loss(&mut self, segment: u64, at: u64) -> ExpectedLoss {
         let newest = *self.segments().last().unwrap();
         match self.mark() {
             Some(mark) if segment < mark.segment || (segment == mark.segment && at < mark.end) => {
                 if segment == newest {
-                    Loss::Newest
+                    ExpectedLoss::Newest
                 } else {
                     self.harmed.insert(segment);
-                    Loss::Older
+                    ExpectedLoss::Older
                 }
             }
-            _ => Loss::Nothing,
+            _ => ExpectedLoss::Nothing,
         }
     }
 
-    fn flip_at(&mut self, kind: &'static str, segment: u64, at: u64) -> Harm {
+    fn flip_at(&mut self, kind: &'static str, segment: u64, at: u64) -> CorruptionKind {
         let loss = self.loss(segment, at);
         let bit = self.dice.roll(8);
         flip(&self.path(segment), at, bit);
-        Harm {
+        CorruptionKind {
             kind,
             what: format!("bit {bit} of byte {at} of segment {segment}"),
             loss,
         }
     }
 
-    fn flip_in_head(&mut self) -> Harm {
+    fn flip_in_head(&mut self) -> CorruptionKind {
         let segment = self.some_segment();
         let length = self.frames(segment).first().map_or(76, |frame| frame.0);
         let at = self.dice.roll(length);
         self.flip_at("segment head", segment, at)
     }
 
-    fn flip(&mut self, kind: &'static str, place: impl Fn((u64, u64), &mut Dice) -> u64) -> Harm {
+    fn flip(
+        &mut self,
+        kind: &'static str,
+        place: impl Fn((u64, u64), &mut CorruptionRng) -> u64,
+    ) -> CorruptionKind {
         let segment = self.some_segment();
         let frames = self.frames(segment);
         if frames.is_empty() {
@@ -213,13 +217,13 @@ impl Vandal {
         self.flip_at(kind, segment, at)
     }
 
-    fn cut_anywhere(&mut self) -> Harm {
+    fn cut_anywhere(&mut self) -> CorruptionKind {
         let segment = *self.segments().last().unwrap();
         let length = self.path(segment).metadata().unwrap().len();
         let at = self.dice.roll(length);
         let loss = self.loss(segment, at);
         cut(&self.path(segment), at);
-        Harm {
+        CorruptionKind {
             kind: "cut anywhere",
             what: format!("segment {segment} cut at byte {at} of {length}"),
             loss,
@@ -227,7 +231,7 @@ impl Vandal {
     }
 
     /// Cuts off some of the last frames, as if they had never been written.
-    pub fn cut_between_frames(&mut self, mark_too: bool) -> Harm {
+    pub fn cut_between_frames(&mut self, mark_too: bool) -> CorruptionKind {
         let segment = *self.segments().last().unwrap();
         let frames = self.frames(segment);
         let Some(last) = frames.len().checked_sub(1) else {
@@ -243,29 +247,29 @@ impl Vandal {
         );
         if mark_too {
             std::fs::remove_file(self.folder.join("mark")).unwrap_or_default();
-            let loss = if loss == Loss::Newest {
-                Loss::Unseen
+            let loss = if loss == ExpectedLoss::Newest {
+                ExpectedLoss::Unseen
             } else {
                 loss
             };
-            return Harm {
+            return CorruptionKind {
                 kind: "cut between frames, no mark",
                 what,
                 loss,
             };
         }
-        Harm {
+        CorruptionKind {
             kind: "cut between frames",
             what,
             loss,
         }
     }
 
-    fn remove_newest(&mut self) -> Harm {
+    fn remove_newest(&mut self) -> CorruptionKind {
         let segment = *self.segments().last().unwrap();
         let loss = self.loss(segment, 0);
         std::fs::remove_file(self.path(segment)).unwrap();
-        Harm {
+        CorruptionKind {
             kind: "newest removed",
             what: format!("segment {segment} removed"),
             loss,
@@ -273,7 +277,7 @@ impl Vandal {
     }
 
     /// Removes a segment from between two others. Without the oldest one, the journal would only look trimmed.
-    fn remove_older(&mut self) -> Harm {
+    fn remove_older(&mut self) -> CorruptionKind {
         let all = self.segments();
         let sound = |first: &u64| !self.harmed.contains(first);
         let inner: Vec<u64> = all
@@ -296,7 +300,7 @@ impl Vandal {
         // `journal verify` reports this damage for the segment before the missing one.
         let before = all.iter().rev().find(|first| **first < segment).copied();
         self.harmed.extend(before);
-        Harm {
+        CorruptionKind {
             kind: "older removed",
             what: format!("segment {segment} removed"),
             loss,
@@ -304,7 +308,7 @@ impl Vandal {
     }
 
     /// Damages one of the small files beside the segments, which only save work.
-    fn small_file(&mut self, ending: &'static str) -> Harm {
+    fn small_file(&mut self, ending: &'static str) -> CorruptionKind {
         let names = std::fs::read_dir(&self.folder)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -336,10 +340,10 @@ impl Vandal {
         } else {
             "place of a reader"
         };
-        Harm {
+        CorruptionKind {
             kind,
             what: format!("{name}: {how}"),
-            loss: Loss::Nothing,
+            loss: ExpectedLoss::Nothing,
         }
     }
 }

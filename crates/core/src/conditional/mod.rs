@@ -1,11 +1,11 @@
 //! The sink of every store that has small transactions with conditions.
 //!
-//! A backend implements [`Records`] and [`LaneCommits`]: it reads the records of a pipeline, and changes them in one
+//! A backend implements [`CheckpointStore`] and [`LaneCommits`]: it reads the records of a pipeline, and changes them in one
 //! transaction. The transaction fails if another process has changed the records in the meantime. This module decides
-//! the rest: what a claim changes, which pipeline may write to a [`Target`], which commit comes next, and when to try
+//! the rest: what a claim changes, which pipeline may write to a [`WriteTarget`], which commit comes next, and when to try
 //! again.
 //!
-//! Invariant: a claim reads the records, decides on a [`Takeover`], and writes it in one transaction. That transaction
+//! Invariant: a claim reads the records, decides on a [`LaneTakeover`], and writes it in one transaction. That transaction
 //! fails if another process has changed any of these since the read:
 //! - the record of the pipeline, which each claim writes;
 //! - the records of the other pipelines, when a pipeline begins;
@@ -19,21 +19,23 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::writer::{Answer, LaneCommits};
-use crate::backoff::Backoff;
+pub use self::writer::{CommitResponse, LaneCommits};
+use crate::backoff::RetryBackoff;
 use crate::error::{Error, Result};
-use crate::ledger::{Takeover, refuse_if_claimed, refuse_neighbours};
-use crate::model::{Claim, Finding, LaneRecord, Layout, PipelineId, PipelineRecord, Table};
-use crate::sink::{Limits, Sink, Writer};
-use crate::source::Fut;
+use crate::ledger::{LaneTakeover, refuse_if_claimed, refuse_neighbours};
+use crate::model::{
+    CheckFinding, DataLayout, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,
+};
+use crate::sink::{CommitLimits, Sink, SinkWriter};
+use crate::source::BoxedFuture;
 
 /// LIMIT: retries while other processes keep changing a record. After that, the caller must back off.
-pub const CONFLICTS: Backoff =
-    Backoff::new(Duration::from_millis(10), Duration::from_millis(300)).tries(30);
+pub const CONFLICTS: RetryBackoff =
+    RetryBackoff::new(Duration::from_millis(10), Duration::from_millis(300)).tries(30);
 
 /// The table, or the key prefix, to which a sink writes.
 #[derive(Clone, Copy, Debug)]
-pub struct Target<'a> {
+pub struct WriteTarget<'a> {
     /// The name of the table, or the prefix.
     pub name: &'a str,
     /// What messages call this part of the store: `table` or `prefix`.
@@ -41,7 +43,7 @@ pub struct Target<'a> {
     /// The configuration key that names the table or prefix, for messages.
     pub key: &'static str,
     /// The layout of the items in this table or prefix.
-    pub layout: Layout,
+    pub layout: DataLayout,
     /// The name of the pipeline that this sink's pipeline writes.
     pub pipeline: &'a str,
 }
@@ -56,8 +58,8 @@ pub struct StoredPipeline<O> {
 }
 
 /// The other pipelines that write to the same table or prefix.
-pub struct Neighbours<P> {
-    /// The name of each pipeline, and whether it began on data that it did not write; see [`Claim::foreign`].
+pub struct NeighbourPipelines<P> {
+    /// The name of each pipeline, and whether it began on data that it did not write; see [`LaneClaim::foreign`].
     pub pipelines: Vec<(String, bool)>,
     /// A token to detect that `pipelines` is out of date: it changes when another pipeline begins. A new pipeline's
     /// first claim fails if the token has changed since it was read.
@@ -65,20 +67,20 @@ pub struct Neighbours<P> {
 }
 
 /// The records of pipelines in a store, and the transactions that change them.
-pub trait Records: Send + Sync + 'static {
+pub trait CheckpointStore: Send + Sync + 'static {
     /// The backend-specific part of a pipeline's record. See [`StoredPipeline::own`].
     type Own: Send + Sync;
     /// A value that shows whether another pipeline has begun since the pipelines were listed. See
-    /// [`Neighbours::proof`].
+    /// [`NeighbourPipelines::proof`].
     type Proof: Send + Sync;
     /// Sends the commits of one lane.
     type Lane: LaneCommits;
 
     /// Returns the table or prefix to which this sink writes.
-    fn target(&self) -> Target<'_>;
+    fn target(&self) -> WriteTarget<'_>;
 
     /// See [`Sink::limits`].
-    fn limits(&self) -> Limits;
+    fn limits(&self) -> CommitLimits;
 
     /// See [`Sink::throttling`].
     fn throttling(&self) -> Option<String> {
@@ -98,21 +100,21 @@ pub trait Records: Send + Sync + 'static {
     fn neighbours(
         &self,
         pipeline: &PipelineId,
-    ) -> impl Future<Output = Result<Neighbours<Self::Proof>>> + Send;
+    ) -> impl Future<Output = Result<NeighbourPipelines<Self::Proof>>> + Send;
 
     /// Returns whether the pipeline's data is gone from the store, while its checkpoint still exists.
     fn is_replaced(&self, own: &Self::Own) -> bool;
 
     /// Claims a lane: applies `takeover` to the records, in one transaction. `stored` holds the records as they were
-    /// read. `proof` (see [`Neighbours::proof`]) is set only for a new pipeline, and only if [`Claim::foreign`] is
+    /// read. `proof` (see [`NeighbourPipelines::proof`]) is set only for a new pipeline, and only if [`LaneClaim::foreign`] is
     /// false. Returns the claimed lane, or `None` if another process has changed a record since it was read.
     fn claim(
         self: &Arc<Self>,
-        claim: &Claim,
-        takeover: Takeover,
+        claim: &LaneClaim,
+        takeover: LaneTakeover,
         stored: Option<StoredPipeline<Self::Own>>,
         proof: Option<Self::Proof>,
-    ) -> impl Future<Output = Result<Option<Claimed<Self::Lane>>>> + Send;
+    ) -> impl Future<Output = Result<Option<ClaimedLane<Self::Lane>>>> + Send;
 
     /// Increments the keepalive counter of `lane`. `stored` holds the pipeline's records as they were read.
     fn keepalive(
@@ -130,14 +132,15 @@ pub trait Records: Send + Sync + 'static {
     ) -> impl Future<Output = Result<bool>> + Send;
 
     /// See [`Sink::prepare`].
-    fn create_tables(&self, tables: &[Arc<Table>]) -> impl Future<Output = Result<()>> + Send;
+    fn create_tables(&self, tables: &[Arc<SourceTable>])
+    -> impl Future<Output = Result<()>> + Send;
 
-    /// Fails if [`Records::create_tables`] would refuse one of the tables. Changes nothing.
-    fn check_tables(&self, tables: &[Arc<Table>]) -> impl Future<Output = Result<()>> + Send;
+    /// Fails if [`CheckpointStore::create_tables`] would refuse one of the tables. Changes nothing.
+    fn check_tables(&self, tables: &[Arc<SourceTable>]) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// A lane that was just claimed.
-pub struct Claimed<L: LaneCommits> {
+pub struct ClaimedLane<L: LaneCommits> {
     /// The lane's record after the claim.
     pub record: LaneRecord,
     /// The lane's positions after the claim, in the backend's own form.
@@ -151,7 +154,7 @@ pub struct ConditionalSink<R> {
     records: Arc<R>,
 }
 
-impl<R: Records> ConditionalSink<R> {
+impl<R: CheckpointStore> ConditionalSink<R> {
     /// Creates the sink. Connects to nothing yet.
     pub fn new(records: impl Into<R>) -> Self {
         Self {
@@ -159,7 +162,7 @@ impl<R: Records> ConditionalSink<R> {
         }
     }
 
-    /// Returns the backend's implementation of [`Records`].
+    /// Returns the backend's implementation of [`CheckpointStore`].
     pub fn records(&self) -> &R {
         &self.records
     }
@@ -167,14 +170,18 @@ impl<R: Records> ConditionalSink<R> {
     /// Reads the pipeline's record and decides what `claim` will change. Writes nothing.
     async fn decide(
         &self,
-        claim: &Claim,
-    ) -> Result<(Takeover, Option<StoredPipeline<R::Own>>, Option<R::Proof>)> {
+        claim: &LaneClaim,
+    ) -> Result<(
+        LaneTakeover,
+        Option<StoredPipeline<R::Own>>,
+        Option<R::Proof>,
+    )> {
         let (stored, target) = (
             self.records.read(&claim.pipeline).await?,
             self.records.target(),
         );
         let Some(found) = &stored else {
-            let takeover = Takeover::of(claim, target.name, None, false)?;
+            let takeover = LaneTakeover::of(claim, target.name, None, false)?;
             let proof = if claim.foreign {
                 None
             } else {
@@ -189,7 +196,7 @@ impl<R: Records> ConditionalSink<R> {
                 target.noun, found.record.target, target.name, target.key
             )));
         }
-        let takeover = Takeover::of(
+        let takeover = LaneTakeover::of(
             claim,
             target.name,
             Some(&found.record),
@@ -199,9 +206,9 @@ impl<R: Records> ConditionalSink<R> {
     }
 
     /// Fails if another pipeline writes to the same table or prefix. See [`refuse_neighbours`] for the exceptions.
-    async fn refuse_neighbours(&self, claim: &Claim) -> Result<R::Proof> {
+    async fn refuse_neighbours(&self, claim: &LaneClaim) -> Result<R::Proof> {
         let found = self.records.neighbours(&claim.pipeline).await?;
-        let Target { name, noun, .. } = self.records.target();
+        let WriteTarget { name, noun, .. } = self.records.target();
         refuse_neighbours(
             claim,
             &format!("{noun} {name:?}"),
@@ -210,7 +217,7 @@ impl<R: Records> ConditionalSink<R> {
         Ok(found.proof)
     }
 
-    async fn take(&self, claim: &Claim) -> Result<(LaneRecord, Box<dyn Writer>)> {
+    async fn take(&self, claim: &LaneClaim) -> Result<(LaneRecord, Box<dyn SinkWriter>)> {
         self.records.open(true).await?;
         let attempt = || async {
             let (takeover, stored, proof) = self.decide(claim).await?;
@@ -250,8 +257,8 @@ impl<R: Records> ConditionalSink<R> {
     }
 }
 
-impl<R: Records> Sink for ConditionalSink<R> {
-    fn limits(&self) -> Limits {
+impl<R: CheckpointStore> Sink for ConditionalSink<R> {
+    fn limits(&self) -> CommitLimits {
         self.records.limits()
     }
 
@@ -259,7 +266,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
         self.records.throttling()
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         Box::pin(async {
             let target = self.records.target();
             let Some(stored) = self.records.read(pipeline).await? else {
@@ -272,7 +279,7 @@ impl<R: Records> Sink for ConditionalSink<R> {
                 return Ok(None);
             }
             let mut record = stored.record;
-            if target.layout == Layout::Raw && !record.foreign {
+            if target.layout == DataLayout::Raw && !record.foreign {
                 // Another pipeline that began with `force` may have written to the same table or prefix.
                 record.foreign = self
                     .records
@@ -286,11 +293,19 @@ impl<R: Records> Sink for ConditionalSink<R> {
         })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         Box::pin(self.take(claim))
     }
 
-    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        lane: u16,
+        epoch: u64,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let stored = self.records.read(pipeline).await?;
             let is_ours = |record: &LaneRecord| record.epoch == epoch;
@@ -307,16 +322,16 @@ impl<R: Records> Sink for ConditionalSink<R> {
         })
     }
 
-    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, ()> {
+    fn prepare<'a>(&'a self, tables: &'a [Arc<SourceTable>], _load: bool) -> BoxedFuture<'a, ()> {
         Box::pin(self.records.create_tables(tables))
     }
 
     fn preflight<'a>(
         &'a self,
-        claim: &'a Claim,
-        tables: &'a [Arc<Table>],
+        claim: &'a LaneClaim,
+        tables: &'a [Arc<SourceTable>],
         _load: bool,
-    ) -> Fut<'a, Vec<Finding>> {
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
             self.records.open(false).await?;
             self.decide(claim).await?;
@@ -325,7 +340,11 @@ impl<R: Records> Sink for ConditionalSink<R> {
         })
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(self.remove(pipeline, seen))
     }
 }

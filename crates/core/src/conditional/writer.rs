@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{Claimed, Records};
-use crate::error::{Error, Fault, Result};
+use super::{CheckpointStore, ClaimedLane};
+use crate::error::{Error, ErrorKind, Result};
 use crate::ledger::CommitState;
-use crate::model::{Changes, Claim, Commit, PipelineId};
-use crate::sink::Writer;
-use crate::source::Fut;
+use crate::model::{ChangeSelection, LaneClaim, LaneCommit, PipelineId};
+use crate::sink::SinkWriter;
+use crate::source::BoxedFuture;
 
 /// LIMIT: the number of recent commits whose positions the writer keeps. It needs them to compute the positions of the
 /// next commit.
@@ -28,7 +28,7 @@ const MAX_RECENT: usize = 6;
 
 /// What a store answers to a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum CommitResponse {
     /// The commit was applied.
     Applied,
     /// Nothing was applied, but this writer still owns the lane. Holds the number of the lane's last applied commit.
@@ -45,33 +45,33 @@ pub trait LaneCommits: Send + Sync + 'static {
     type Positions: Send + Sync + 'static;
 
     /// Computes the positions after `commit` from the positions `before` it.
-    fn positions_after(&self, before: &Self::Positions, commit: &Commit) -> Self::Positions;
+    fn positions_after(&self, before: &Self::Positions, commit: &LaneCommit) -> Self::Positions;
 
     /// Sends a commit in one transaction. `positions` are the lane's positions after the commit.
     fn send(
         &self,
-        commit: &Commit,
+        commit: &LaneCommit,
         positions: &Self::Positions,
-    ) -> impl Future<Output = Result<Answer>> + Send;
+    ) -> impl Future<Output = Result<CommitResponse>> + Send;
 
-    /// Reads the state of the lane from its record, and writes nothing. Never returns [`Answer::Applied`].
-    fn read_state(&self) -> impl Future<Output = Result<Answer>> + Send;
+    /// Reads the state of the lane from its record, and writes nothing. Never returns [`CommitResponse::Applied`].
+    fn read_state(&self) -> impl Future<Output = Result<CommitResponse>> + Send;
 }
 
 /// A channel that reports whether a commit was applied; `None` until the store has answered. The next commit may wait
 /// for this result.
-type Outcome = watch::Receiver<Option<bool>>;
+type CommitOutcomeReceiver = watch::Receiver<Option<bool>>;
 
-struct ConditionalWriter<R: Records> {
+struct ConditionalWriter<R: CheckpointStore> {
     shared: Arc<CommitContext<R>>,
     /// The last commits: the number of each, and the positions after it.
     after: VecDeque<(u64, Arc<<R::Lane as LaneCommits>::Positions>)>,
     /// The number and the outcome of the commit that was sent last.
-    last: Option<(u64, Outcome)>,
+    last: Option<(u64, CommitOutcomeReceiver)>,
 }
 
 /// The state that all commit tasks of one lane share.
-struct CommitContext<R: Records> {
+struct CommitContext<R: CheckpointStore> {
     records: Arc<R>,
     lane: R::Lane,
     pipeline: PipelineId,
@@ -82,12 +82,12 @@ struct CommitContext<R: Records> {
 }
 
 /// Returns the writer of a lane that was just claimed.
-pub(super) fn start<R: Records>(
+pub(super) fn start<R: CheckpointStore>(
     records: &Arc<R>,
-    claim: &Claim,
-    claimed: Claimed<R::Lane>,
-) -> Box<dyn Writer> {
-    let Claimed {
+    claim: &LaneClaim,
+    claimed: ClaimedLane<R::Lane>,
+) -> Box<dyn SinkWriter> {
+    let ClaimedLane {
         record,
         positions,
         lane,
@@ -107,10 +107,13 @@ pub(super) fn start<R: Records>(
     })
 }
 
-impl<R: Records> ConditionalWriter<R> {
+impl<R: CheckpointStore> ConditionalWriter<R> {
     /// Computes the lane's positions after `commit`, starting from the positions of the previous commit. Returns `None`
     /// if the writer does not have the previous commit's positions. In that case `commit` is out of order.
-    fn positions(&mut self, commit: &Commit) -> Option<Arc<<R::Lane as LaneCommits>::Positions>> {
+    fn positions(
+        &mut self,
+        commit: &LaneCommit,
+    ) -> Option<Arc<<R::Lane as LaneCommits>::Positions>> {
         let at = self
             .after
             .iter()
@@ -127,8 +130,8 @@ impl<R: Records> ConditionalWriter<R> {
     }
 }
 
-impl<R: Records> Writer for ConditionalWriter<R> {
-    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl<R: CheckpointStore> SinkWriter for ConditionalWriter<R> {
+    fn stage<'a>(&'a mut self, _: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             Err(Error::bug(
                 "cannot stage changes: this store cannot leave a transaction open",
@@ -136,7 +139,7 @@ impl<R: Records> Writer for ConditionalWriter<R> {
         })
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         // ORDERING: Relaxed: the task that reads `highest_commit` is spawned after this.
         self.shared
             .highest_commit
@@ -179,14 +182,14 @@ impl<R: Records> Writer for ConditionalWriter<R> {
     }
 }
 
-impl<R: Records> CommitContext<R> {
+impl<R: CheckpointStore> CommitContext<R> {
     /// Sends a commit until it is applied or fails. `positions` are the lane's positions after the commit. If they are
     /// `None`, sends nothing and only reads the lane's state. `before` reports the previous commit's outcome.
     async fn send_until_done(
         &self,
-        commit: &Commit,
+        commit: &LaneCommit,
         positions: Option<&<R::Lane as LaneCommits>::Positions>,
-        mut before: Option<Outcome>,
+        mut before: Option<CommitOutcomeReceiver>,
     ) -> Result<()> {
         loop {
             let answer = match positions {
@@ -194,16 +197,16 @@ impl<R: Records> CommitContext<R> {
                 None => self.lane.read_state().await?,
             };
             let number = match answer {
-                Answer::Applied => return Ok(()),
-                Answer::At(number) => number,
+                CommitResponse::Applied => return Ok(()),
+                CommitResponse::At(number) => number,
                 // The pipeline's record is gone, too. The next claim finds out why.
-                Answer::Gone if self.records.read(&self.pipeline).await?.is_none() => {
+                CommitResponse::Gone if self.records.read(&self.pipeline).await?.is_none() => {
                     return Err(Error::new(
-                        Fault::StageLost,
+                        ErrorKind::StageLost,
                         "the destination has lost the record of the pipeline",
                     ));
                 }
-                Answer::Gone | Answer::Superseded => {
+                CommitResponse::Gone | CommitResponse::Superseded => {
                     return Err(Error::fenced("another process has claimed the lane"));
                 }
             };
@@ -228,7 +231,7 @@ impl<R: Records> CommitContext<R> {
 }
 
 /// Waits for the outcome of a commit, and returns whether it was applied.
-async fn was_applied(mut outcome: Outcome) -> bool {
+async fn was_applied(mut outcome: CommitOutcomeReceiver) -> bool {
     // An aborted commit reports nothing.
     outcome
         .wait_for(Option::is_some)

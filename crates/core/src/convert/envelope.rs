@@ -6,16 +6,16 @@ use std::io::Write as _;
 
 use serde_json::{Value, json};
 
-use super::columns::{Description, Type};
-use crate::model::{Micros, Op, Row};
+use super::columns::{ColumnType, TableColumns};
+use crate::model::{ChangeOp, RowChange, UnixMicros};
 
 /// The start and the end of some bytes in the output.
-pub type Span = (usize, usize);
+pub type OutputSpan = (usize, usize);
 
 /// Writes the changes of one table.
 pub struct EnvelopeWriter {
     /// For each column: its name as a JSON key, such as `"id":`, and its type.
-    fields: Vec<(String, Type)>,
+    fields: Vec<(String, ColumnType)>,
     key: Vec<usize>,
     /// The fields of the envelope's `source` object that are the same in all changes.
     source: String,
@@ -23,7 +23,7 @@ pub struct EnvelopeWriter {
 
 impl EnvelopeWriter {
     /// Creates the writer of a table. `connector` is the backend of the source, and `stream` names the topic or the like.
-    pub fn new(table: &Description, connector: &str, stream: &str) -> Self {
+    pub fn new(table: &TableColumns, connector: &str, stream: &str) -> Self {
         let name = if table.name.is_empty() {
             stream
         } else {
@@ -44,7 +44,7 @@ impl EnvelopeWriter {
     }
 
     /// Returns each column's name as a JSON key, such as `"id":`, and its type.
-    pub fn fields(&self) -> &[(String, Type)] {
+    pub fn fields(&self) -> &[(String, ColumnType)] {
         &self.fields
     }
 
@@ -57,20 +57,24 @@ impl EnvelopeWriter {
     /// Returns the span that [`EnvelopeWriter::write_fields`] returns.
     pub fn write(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         values: &[Value],
-        now: Micros,
+        now: UnixMicros,
         out: &mut Vec<u8>,
-    ) -> std::io::Result<Span> {
+    ) -> std::io::Result<OutputSpan> {
         // Only rows that were read from a store have no commit time.
         let (op, begin, end) = match row.op {
-            Op::Put if row.at == 0 => ("r", "null,\"after\":{", "}"),
-            Op::Put if row.fresh => ("c", "null,\"after\":{", "}"),
-            Op::Put | Op::Patch => ("u", "null,\"after\":{", "}"),
-            Op::Delete => ("d", "{", "},\"after\":null"),
-            Op::Clear => ("t", "null,\"after\":null", ""),
+            ChangeOp::Put if row.at == 0 => ("r", "null,\"after\":{", "}"),
+            ChangeOp::Put if row.fresh => ("c", "null,\"after\":{", "}"),
+            ChangeOp::Put | ChangeOp::Patch => ("u", "null,\"after\":{", "}"),
+            ChangeOp::Delete => ("d", "{", "},\"after\":null"),
+            ChangeOp::Clear => ("t", "null,\"after\":null", ""),
         };
-        let values = if row.op == Op::Clear { &[] } else { values };
+        let values = if row.op == ChangeOp::Clear {
+            &[]
+        } else {
+            values
+        };
 
         append(out, ["{\"before\":", begin]);
         let span = self.write_fields(values.iter().enumerate(), out)?;
@@ -92,7 +96,7 @@ impl EnvelopeWriter {
         &self,
         fields: impl Iterator<Item = (usize, &'v Value)>,
         out: &mut Vec<u8>,
-    ) -> std::io::Result<Span> {
+    ) -> std::io::Result<OutputSpan> {
         let mut span = (0, 0);
         for (index, (column, value)) in fields.enumerate() {
             let (name, kind) = &self.fields[column];
@@ -100,7 +104,9 @@ impl EnvelopeWriter {
             out.write_all(name.as_bytes())?;
             match value {
                 // Base64 needs no escapes. Key columns are excluded, because their text may not be base64.
-                Value::String(base64) if *kind == Type::Bytes && !self.key.contains(&column) => {
+                Value::String(base64)
+                    if *kind == ColumnType::Bytes && !self.key.contains(&column) =>
+                {
                     span = (out.len() + 1, out.len() + 1 + base64.len());
                     append(out, ["\"", base64, "\""]);
                 }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::convert::Largest;
+use crate::convert::ItemSizeLimit;
 use crate::error::Result;
-use crate::model::{Checkpoint, Finding, Table, Unseen};
-use crate::source::Fut;
-use crate::store::Store;
+use crate::model::{CheckFinding, Checkpoint, SourceTable, UncomparedData};
+use crate::source::BoxedFuture;
+use crate::store::RowStore;
 
 /// What a new connection has found out, and an open one cannot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,10 +18,10 @@ pub struct FreshLogin {
 }
 
 /// Questions about a side. None of them changes its data.
-pub trait Inspect: Send + Sync {
+pub trait BackendInspector: Send + Sync {
     /// Resolves the side's name, reads its secrets and logs in, as a new process would. `run` repeats this every
-    /// [`crate::timing::Periods::fresh_login`].
-    fn log_in(&self) -> Fut<'_, FreshLogin> {
+    /// [`crate::timing::TaskPeriods::fresh_login`].
+    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
         Box::pin(async { Ok(FreshLogin::default()) })
     }
 
@@ -31,20 +31,23 @@ pub trait Inspect: Send + Sync {
     /// Returns the unique identity of the side's store, which does not depend on its name or address. `None` if the
     /// store has no identity, or does not exist yet. `replay` must not write to its journal's own source, so it checks
     /// that no partition name in the journal begins with this text.
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Returns a short text that changes when the source is restored from a backup into a new table, database or
     /// server. The engine records it whenever it takes a snapshot position. `None` if the backend has no such text.
-    fn lineage(&self) -> Fut<'_, Option<String>> {
+    fn lineage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Returns the lineage into which the stream has gone on from the `known` one without a loss, as after a switchover
     /// of the source's server, and the checkpoint from which it holds. `None` if there is none. While the stream is
     /// on its way there, this waits.
-    fn next_lineage<'a>(&'a self, _known: &'a str) -> Fut<'a, Option<(String, Checkpoint)>> {
+    fn next_lineage<'a>(
+        &'a self,
+        _known: &'a str,
+    ) -> BoxedFuture<'a, Option<(String, Checkpoint)>> {
         Box::pin(async { Ok(None) })
     }
 
@@ -54,82 +57,85 @@ pub trait Inspect: Send + Sync {
         &'a self,
         _lineage: Option<&'a str>,
         _reached: &'a Checkpoint,
-    ) -> Fut<'a, Option<String>> {
+    ) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Runs the backend's own integrity check, if it has a cheap one. Returns what is wrong.
-    fn damage(&self) -> Fut<'_, Option<String>> {
+    fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Returns what would hinder a cluster's servers on this destination. `storage` has the keys with which they will
     /// use it, and is null if these are unknown.
-    fn server_findings<'a>(&'a self, _storage: &'a serde_json::Value) -> Fut<'a, Vec<Finding>> {
+    fn server_findings<'a>(
+        &'a self,
+        _storage: &'a serde_json::Value,
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Returns the sign that no server of a cluster follows the changes of this destination. `None` if one does, or if
     /// the backend does not show its readers.
-    fn missing_change_feed(&self) -> Fut<'_, Option<String>> {
+    fn missing_change_feed(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Returns why the source's clients would fail on this destination, which has `reached` this checkpoint, and what to
     /// do about it. Only for the raw layout.
-    fn client_obstacle<'a>(&'a self, _reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+    fn client_obstacle<'a>(&'a self, _reached: &'a Checkpoint) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
     /// Checks this side, and returns its errors, warnings and notes.
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Lists the data that a comparison of rows does not check, such as a generated column or a table that is not
     /// copied. If `count` is set, also checks that data separately where possible, which may take long.
-    fn unseen(&self, _count: bool) -> Fut<'_, Vec<Unseen>> {
+    fn unseen(&self, _count: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
     /// Returns the facts to compare with the other side, such as clock, encoding and the views on `tables`.
-    fn facts<'a>(&'a self, _tables: &'a [Arc<Table>]) -> Fut<'a, Facts> {
-        Box::pin(async { Ok(Facts::default()) })
+    fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
+        Box::pin(async { Ok(SideSummary::default()) })
     }
 
     /// Returns the table's full name and its replicas. `None` if the backend has no replicas, or if the table does not
     /// exist yet.
-    fn replicas(&self) -> Fut<'_, Option<Replicas>> {
+    fn replicas(&self) -> BoxedFuture<'_, Option<GlobalTableReplicas>> {
         Box::pin(async { Ok(None) })
     }
 }
 
 /// A source that keeps its log for a pipeline until it is told not to, as with a replication slot.
-pub trait Slot: Send + Sync {
-    /// Returns the name of a running stream that copies into this source, from the store whose [`Inspect::identity`] is
+pub trait ReplicationSlotAdmin: Send + Sync {
+    /// Returns the name of a running stream that copies into this source, from the store whose [`BackendInspector::identity`] is
     /// `place`.
-    fn inbound_pipeline<'a>(&'a self, place: &'a str) -> Fut<'a, Option<String>>;
+    fn inbound_pipeline<'a>(&'a self, place: &'a str) -> BoxedFuture<'a, Option<String>>;
 
     /// Undoes what would harm the source while no process watches it. For example, a published table that has lost its
     /// key cannot be updated.
-    fn leave(&self) -> Fut<'_, ()>;
+    fn leave(&self) -> BoxedFuture<'_, ()>;
 
     /// Removes what driftless created at the source for this stream. Returns one sentence for each thing removed. If
     /// driftless may not remove the slot, returns an error finding with the SQL statement to run. The error is
     /// transient while the slot is in use.
-    fn remove(&self) -> Fut<'_, Vec<Finding>>;
+    fn remove(&self) -> BoxedFuture<'_, Vec<CheckFinding>>;
 }
 
 /// A destination that is a database: it must exist before any other request, and its tables may have any shape.
-pub trait Database: Send + Sync {
+pub trait DatabaseAdmin: Send + Sync {
     /// Whether the database exists.
-    fn exists(&self) -> Fut<'_, bool>;
+    fn exists(&self) -> BoxedFuture<'_, bool>;
 
     /// Creates the database, unless it exists. If that is not allowed, the error says what the operator must do.
-    fn create(&self) -> Fut<'_, ()>;
+    fn create(&self) -> BoxedFuture<'_, ()>;
 
     /// Opens a store that reads exactly the raw `tables`, without contacting the source.
-    fn store_of(&self, tables: &[Arc<Table>]) -> Result<Arc<dyn Store>>;
+    fn store_of(&self, tables: &[Arc<SourceTable>]) -> Result<Arc<dyn RowStore>>;
 
     /// Whether [`Self::align`] can read the source's database. Then it at least advances the sequences.
     fn sees_source(&self) -> bool;
@@ -140,15 +146,19 @@ pub trait Database: Send + Sync {
     /// Creates the objects that the source has besides `tables`, such as foreign keys and views. Call it when the replica
     /// has every change up to the time at which `tables` were read. Returns the differences that remain, each with its
     /// statement; an error among them means that the application could not rely on the replica.
-    fn align<'a>(&'a self, tables: &'a [Arc<Table>], how: Alignment) -> Fut<'a, Vec<Finding>>;
+    fn align<'a>(
+        &'a self,
+        tables: &'a [Arc<SourceTable>],
+        how: SchemaAlignment,
+    ) -> BoxedFuture<'a, Vec<CheckFinding>>;
 
     /// Refreshes the materialized views, without the source. Returns a warning for each that has failed.
-    fn refresh_views(&self) -> Fut<'_, Vec<Finding>>;
+    fn refresh_views(&self) -> BoxedFuture<'_, Vec<CheckFinding>>;
 }
 
-/// What [`Database::align`] creates.
+/// What [`DatabaseAdmin::align`] creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Alignment {
+pub enum SchemaAlignment {
     /// Nothing.
     Compare,
     /// Nothing, and what [`Self::Replica`] would create is no difference.
@@ -164,11 +174,11 @@ pub type WriteUnits = fn(&[u8], &[u8]) -> Result<u64>;
 
 /// A destination's limit on the size of an item.
 #[derive(Clone, Debug)]
-pub struct Capacity {
+pub struct ItemCapacity {
     /// Describes the limit, for messages.
     pub limit: &'static str,
     /// The server's configured limit, as far as it is known. Ignores the backend's fixed limit.
-    pub largest: Largest,
+    pub largest: ItemSizeLimit,
     /// Set if the destination charges for each write.
     pub write_units: Option<WriteUnits>,
     /// What one write unit a second then costs in a month, in US dollars.
@@ -179,7 +189,10 @@ pub struct Capacity {
 ///
 /// # Errors
 /// If one of the two cannot be reached.
-pub async fn are_mirrored(one: &dyn Inspect, other: &dyn Inspect) -> Result<bool> {
+pub async fn are_mirrored(
+    one: &dyn BackendInspector,
+    other: &dyn BackendInspector,
+) -> Result<bool> {
     let Some(replicas) = one.replicas().await? else {
         return Ok(false);
     };
@@ -190,17 +203,20 @@ pub async fn are_mirrored(one: &dyn Inspect, other: &dyn Inspect) -> Result<bool
 }
 
 /// The full name of a table, and the full names of its replicas. The backend itself copies every write to all of them.
-pub type Replicas = (String, Vec<String>);
+pub type GlobalTableReplicas = (String, Vec<String>);
 
 /// Whether two tables are replicas of each other. It is enough if either table lists the other, because a new replica
 /// takes a while to appear in all lists.
-fn are_replicas((one, its_others): &Replicas, (other, others): &Replicas) -> bool {
+fn are_replicas(
+    (one, its_others): &GlobalTableReplicas,
+    (other, others): &GlobalTableReplicas,
+) -> bool {
     its_others.contains(other) || others.contains(one)
 }
 
 /// Facts about one side of a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct SideSummary {
     /// Seconds by which the server's clock is ahead of this machine's; `None` if there is no server whose clock could
     /// be read.
     pub clock_ahead: Option<i64>,
@@ -219,7 +235,7 @@ mod tests {
 
     #[test]
     fn sides_are_replicas_if_either_lists_the_other() {
-        let place = |own: &str, others: &[&str]| -> Replicas {
+        let place = |own: &str, others: &[&str]| -> GlobalTableReplicas {
             (
                 own.to_owned(),
                 others.iter().map(|&other| other.to_owned()).collect(),

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Database;
+use super::DatabaseAdmin;
 use crate::endpoint::SinkEndpoint;
 use crate::error::Result;
-use crate::model::{Batch, Position, Table};
-use crate::source::Fut;
-use crate::store::{Range, Store};
+use crate::model::{ChangeBatch, Position, SourceTable};
+use crate::source::BoxedFuture;
+use crate::store::{RowStore, ScanRange};
 
 impl SinkEndpoint {
     /// Makes a database read the tables that `source` lists at the time of each request.
-    pub fn follow_tables_of(&mut self, source: &Arc<dyn Store>) {
+    pub fn follow_tables_of(&mut self, source: &Arc<dyn RowStore>) {
         if let Some(database) = self.database.clone() {
             self.store = Arc::new(ListedTables {
                 source: Arc::clone(source),
@@ -26,17 +26,17 @@ impl SinkEndpoint {
 }
 
 /// The source's tables as last seen, and a store that reads these tables from the destination.
-type Opened = (Vec<Arc<Table>>, Arc<dyn Store>);
+type OpenedTableStore = (Vec<Arc<SourceTable>>, Arc<dyn RowStore>);
 
 struct ListedTables {
-    source: Arc<dyn Store>,
-    database: Arc<dyn Database>,
-    opened: Mutex<Option<Opened>>,
+    source: Arc<dyn RowStore>,
+    database: Arc<dyn DatabaseAdmin>,
+    opened: Mutex<Option<OpenedTableStore>>,
 }
 
 impl ListedTables {
     /// Returns the store of the whole destination. Opens it again if the source's tables have changed.
-    async fn whole(&self) -> Result<Arc<dyn Store>> {
+    async fn whole(&self) -> Result<Arc<dyn RowStore>> {
         let tables = self.source.tables().await?;
         let mut opened = self.opened.lock();
         if let Some((_, store)) = opened.as_ref().filter(|(known, _)| *known == tables) {
@@ -48,26 +48,26 @@ impl ListedTables {
     }
 }
 
-impl Store for ListedTables {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for ListedTables {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { self.whole().await?.tables().await })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async move { self.whole().await?.ranges(count).await })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async { self.whole().await?.range(name).await })
     }
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             self.whole()
                 .await?
@@ -78,10 +78,10 @@ impl Store for ListedTables {
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        batch: Batch,
-    ) -> Fut<'a, Batch> {
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move { self.whole().await?.get(table, keys, batch).await })
     }
 }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use crate::endpoint::{Inspect, SourceEndpoint};
+use crate::endpoint::{BackendInspector, SourceEndpoint};
 use crate::error::Error;
-use crate::model::{Batch, Checkpoint, Finding, Position, Table};
-use crate::pool::Pool;
-use crate::source::{Fut, Source, Tail};
-use crate::store::{Range, Store};
+use crate::model::{ChangeBatch, CheckFinding, Checkpoint, Position, SourceTable};
+use crate::pool::BatchPool;
+use crate::source::{BoxedFuture, ChangeStream, Source};
+use crate::store::{RowStore, ScanRange};
 
-struct Lost;
+struct LostSource;
 
 impl SourceEndpoint {
     /// Makes every request to this source fail at once with a transient error.
@@ -23,8 +23,8 @@ impl SourceEndpoint {
     /// Returns such a source.
     pub fn lost(place: String) -> Self {
         Self {
-            inspector: Arc::new(Lost),
-            ..Self::new(place, Arc::new(Lost), Arc::new(Lost))
+            inspector: Arc::new(LostSource),
+            ..Self::new(place, Arc::new(LostSource), Arc::new(LostSource))
         }
     }
 }
@@ -32,37 +32,37 @@ impl SourceEndpoint {
 /// Implements methods that only fail.
 macro_rules! fail {
     ($($method:ident($($argument:ty),*) -> $result:ty;)+) => {
-        $(fn $method<'a>(&'a self, $(_: $argument),*) -> Fut<'a, $result> {
+        $(fn $method<'a>(&'a self, $(_: $argument),*) -> BoxedFuture<'a, $result> {
             Box::pin(async { Err(Error::transient("cannot contact the source: it was declared lost")) })
         })+
     };
 }
 
-impl Source for Lost {
+impl Source for LostSource {
     fail! {
         head() -> Checkpoint;
         snapshot_position() -> Checkpoint;
         kept() -> Option<Checkpoint>;
-        tail(&'a Checkpoint, &'a Pool) -> Box<dyn Tail>;
+        tail(&'a Checkpoint, &'a BatchPool) -> Box<dyn ChangeStream>;
     }
 }
 
-impl Store for Lost {
+impl RowStore for LostSource {
     fail! {
         begin() -> ();
-        tables() -> Vec<Arc<Table>>;
-        ranges(usize) -> Vec<Range>;
-        range(&'a str) -> Range;
-        scan(&'a Range, &'a Position, Batch, usize) -> Batch;
-        get(&'a Arc<Table>, &'a [&'a [u8]], Batch) -> Batch;
+        tables() -> Vec<Arc<SourceTable>>;
+        ranges(usize) -> Vec<ScanRange>;
+        range(&'a str) -> ScanRange;
+        scan(&'a ScanRange, &'a Position, ChangeBatch, usize) -> ChangeBatch;
+        get(&'a Arc<SourceTable>, &'a [&'a [u8]], ChangeBatch) -> ChangeBatch;
         visible() -> ();
-        frozen() -> Option<Box<dyn Store>>;
+        frozen() -> Option<Box<dyn RowStore>>;
     }
 }
 
-impl Inspect for Lost {
+impl BackendInspector for LostSource {
     fail! {
         identity() -> Option<String>;
-        findings() -> Vec<Finding>;
+        findings() -> Vec<CheckFinding>;
     }
 }

@@ -3,8 +3,8 @@
 //! To open a side, driftless parses its settings and looks at files, but does not connect. So driftless reports
 //! mistakes in the settings of either side before it connects to any store.
 //!
-//! [`Settings::open_source`] returns a [`SourceEndpoint`], and [`Settings::open_sink`] a [`SinkEndpoint`]. What only
-//! some backends have is a capability with a type of its own, such as a [`Slot`] or a [`Database`].
+//! [`EndpointSettings::open_source`] returns a [`SourceEndpoint`], and [`EndpointSettings::open_sink`] a [`SinkEndpoint`]. What only
+//! some backends have is a capability with a type of its own, such as a [`ReplicationSlotAdmin`] or a [`DatabaseAdmin`].
 
 mod capabilities;
 
@@ -20,20 +20,22 @@ use std::sync::Arc;
 use serde_json::Value;
 
 pub use self::capabilities::{
-    Alignment, Capacity, Database, Facts, FreshLogin, Inspect, Replicas, Slot, WriteUnits,
-    are_mirrored,
+    BackendInspector, DatabaseAdmin, FreshLogin, GlobalTableReplicas, ItemCapacity,
+    ReplicationSlotAdmin, SchemaAlignment, SideSummary, WriteUnits, are_mirrored,
 };
-pub use self::registration::{EventCodec, RawConverter, ReadSettings, Registration};
+pub use self::registration::{BackendRegistration, EventCodec, RawConverter, ReadSettings};
 pub use self::scratch::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
-pub use self::settings::{Manage, PipelineOptions, Settings, Side, SourceTraits, settings_of};
+pub use self::settings::{
+    EndpointSettings, PipelineOptions, PipelineSide, SourceManagement, SourceTraits, settings_of,
+};
 pub use self::topic::{TopicReader, TopicWriter};
 use crate::control::ControlStore;
 use crate::error::Result;
-use crate::model::Table;
+use crate::model::SourceTable;
 use crate::sink::Sink;
 use crate::source::Source;
-use crate::store::Store;
-use crate::transform::{Transform, Transformed};
+use crate::store::RowStore;
+use crate::transform::{RowTransform, WithTransform};
 
 /// An opened source.
 #[derive(Clone)]
@@ -43,22 +45,22 @@ pub struct SourceEndpoint {
     /// Delivers the changes.
     pub source: Arc<dyn Source>,
     /// Reads the current rows of all tables or keys that the configuration selects.
-    pub store: Arc<dyn Store>,
+    pub store: Arc<dyn RowStore>,
     /// Reads the current rows of only those tables whose changes `source` delivers, such as those of a publication.
-    pub followed: Arc<dyn Store>,
+    pub followed: Arc<dyn RowStore>,
     /// Answers questions about the side.
-    pub inspector: Arc<dyn Inspect>,
+    pub inspector: Arc<dyn BackendInspector>,
     /// The smallest access policy that driftless needs, if the backend has policies.
     pub policy: Option<Value>,
     /// What the server keeps for this pipeline, if anything.
-    pub slot: Option<Arc<dyn Slot>>,
+    pub slot: Option<Arc<dyn ReplicationSlotAdmin>>,
     /// Set if the source is a partition of a topic.
     pub topic: Option<Arc<dyn TopicReader>>,
 }
 
 impl SourceEndpoint {
     /// Returns a source without further capabilities.
-    pub fn new(place: String, source: Arc<dyn Source>, store: Arc<dyn Store>) -> Self {
+    pub fn new(place: String, source: Arc<dyn Source>, store: Arc<dyn RowStore>) -> Self {
         let (followed, inspector) = (Arc::clone(&store), Arc::new(NothingToInspect));
         Self {
             place,
@@ -73,10 +75,10 @@ impl SourceEndpoint {
     }
 
     /// Passes all changes and rows through `transform`.
-    pub fn transform(&mut self, transform: &Arc<dyn Transform>) {
-        self.source = Arc::new(Transformed::new(Arc::clone(&self.source), transform));
+    pub fn transform(&mut self, transform: &Arc<dyn RowTransform>) {
+        self.source = Arc::new(WithTransform::new(Arc::clone(&self.source), transform));
         for store in [&mut self.store, &mut self.followed] {
-            *store = Arc::new(Transformed::new(Arc::clone(store), transform));
+            *store = Arc::new(WithTransform::new(Arc::clone(store), transform));
         }
     }
 }
@@ -93,19 +95,19 @@ pub struct SinkEndpoint {
     /// Takes the changes.
     pub sink: Arc<dyn Sink>,
     /// Reads the current rows of all tables or keys that the configuration selects.
-    pub store: Arc<dyn Store>,
+    pub store: Arc<dyn RowStore>,
     /// Reads the current rows of only those tables whose changes the source delivers.
-    pub followed: Arc<dyn Store>,
+    pub followed: Arc<dyn RowStore>,
     /// Answers questions about the side.
-    pub inspector: Arc<dyn Inspect>,
+    pub inspector: Arc<dyn BackendInspector>,
     /// The smallest access policy that driftless needs, if the backend has policies.
     pub policy: Option<Value>,
     /// The access policy that auth servers need after a promotion, if the backend has policies.
     pub server_policy: Option<Value>,
     /// The limit on an item's size, if an item of another backend can exceed it.
-    pub capacity: Option<Capacity>,
+    pub capacity: Option<ItemCapacity>,
     /// Set if the destination is a database with tables of any shape.
-    pub database: Option<Arc<dyn Database>>,
+    pub database: Option<Arc<dyn DatabaseAdmin>>,
     /// Set if a drill can have a store of its own on the same server.
     pub scratch: Option<Arc<dyn ScratchSpace>>,
     /// Set if the destination is a topic.
@@ -114,7 +116,7 @@ pub struct SinkEndpoint {
 
 impl SinkEndpoint {
     /// Returns a destination without further capabilities.
-    pub fn new(place: String, sink: Arc<dyn Sink>, store: Arc<dyn Store>) -> Self {
+    pub fn new(place: String, sink: Arc<dyn Sink>, store: Arc<dyn RowStore>) -> Self {
         Self {
             place,
             part: String::new(),
@@ -133,9 +135,9 @@ impl SinkEndpoint {
     }
 
     /// Passes all rows that are read from the destination through `transform`.
-    pub fn transform(&mut self, transform: &Arc<dyn Transform>) {
+    pub fn transform(&mut self, transform: &Arc<dyn RowTransform>) {
         for store in [&mut self.store, &mut self.followed] {
-            *store = Arc::new(Transformed::new(Arc::clone(store), transform));
+            *store = Arc::new(WithTransform::new(Arc::clone(store), transform));
         }
     }
 
@@ -144,7 +146,7 @@ impl SinkEndpoint {
     ///
     /// # Errors
     /// Corrupt if the description of a table cannot be read.
-    pub fn limit_to_tables(&mut self, tables: &[Arc<Table>]) -> Result<()> {
+    pub fn limit_to_tables(&mut self, tables: &[Arc<SourceTable>]) -> Result<()> {
         if let Some(database) = &self.database {
             self.store = database.store_of(tables)?;
             self.followed = Arc::clone(&self.store);
@@ -155,4 +157,4 @@ impl SinkEndpoint {
 
 struct NothingToInspect;
 
-impl Inspect for NothingToInspect {}
+impl BackendInspector for NothingToInspect {}

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::Settings;
-use crate::source::Fut;
+use super::EndpointSettings;
+use crate::source::BoxedFuture;
 
 /// What the name of each scratch store begins with. The rest has only lowercase letters and digits.
 pub const SCRATCH_PREFIX: &str = "driftless_drill_";
@@ -23,19 +23,19 @@ pub trait ScratchSpace: Send + Sync {
         name: &'a str,
         mark: &'a str,
         standby: &'a Value,
-    ) -> Fut<'a, ScratchStore>;
+    ) -> BoxedFuture<'a, ScratchStore>;
 
     /// Returns the name and the mark of each store that has one.
-    fn marked(&self) -> Fut<'_, Vec<(String, String)>>;
+    fn marked(&self) -> BoxedFuture<'_, Vec<(String, String)>>;
 
     /// Removes a store that [`Self::marked`] has named.
-    fn remove<'a>(&'a self, name: &'a str) -> Fut<'a, ()>;
+    fn remove<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ()>;
 }
 
 /// A new scratch store. Has credentials, and so no `Debug`.
 pub struct ScratchStore {
     /// The settings with which driftless uses it.
-    pub settings: Arc<dyn Settings>,
+    pub settings: Arc<dyn EndpointSettings>,
     /// The keys of `storage:` with which an auth server uses it, except `type`.
     pub storage: Map<String, Value>,
     /// The environment variables that the server needs for that.
@@ -43,8 +43,8 @@ pub struct ScratchStore {
 }
 
 impl ScratchStore {
-    /// Returns a store that an auth server reaches with nothing but [`Settings::storage`].
-    pub fn new(settings: Arc<dyn Settings>) -> Self {
+    /// Returns a store that an auth server reaches with nothing but [`EndpointSettings::storage`].
+    pub fn new(settings: Arc<dyn EndpointSettings>) -> Self {
         let storage = settings
             .storage()
             .into_iter()

@@ -7,21 +7,21 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::convert::columns::Columns;
-use crate::endpoint::{Registration, SinkEndpoint, SourceEndpoint};
+use crate::convert::columns::ColumnReader;
+use crate::endpoint::{BackendRegistration, SinkEndpoint, SourceEndpoint};
 use crate::error::Result;
-use crate::model::{Backend, Dataset, Layout, Retention, Slice};
+use crate::model::{BackendName, DataLayout, DatasetKind, EventRetention, TopicPartition};
 
 /// One of the two sides of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum PipelineSide {
     /// The side that changes come from.
     Source,
     /// The side that changes go to.
     Sink,
 }
 
-impl fmt::Display for Side {
+impl fmt::Display for PipelineSide {
     /// Writes the side's configuration key: `src` or `dst`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if *self == Self::Source { "src" } else { "dst" })
@@ -30,7 +30,7 @@ impl fmt::Display for Side {
 
 /// What driftless may create at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Manage {
+pub struct SourceManagement {
     /// Whether driftless may create the replication slot.
     pub slot: bool,
     /// Whether driftless may create the publication.
@@ -45,9 +45,9 @@ pub struct PipelineOptions<'a> {
     /// The pipeline's name. If several pipelines share a source, they all use one of their names to open that source.
     pub name: &'a str,
     /// The settings of the source.
-    pub source: &'a dyn Settings,
+    pub source: &'a dyn EndpointSettings,
     /// The settings of the destination; `None` if the pipeline has only a backup.
-    pub sink: Option<&'a dyn Settings>,
+    pub sink: Option<&'a dyn EndpointSettings>,
     /// The directory for this pipeline's local state: `<state_dir>/<name>`.
     pub state_dir: PathBuf,
     /// Bytes of memory for the changes of the pipeline.
@@ -57,7 +57,7 @@ pub struct PipelineOptions<'a> {
     /// Bytes of history that a source may keep for the pipeline.
     pub max_retained: u64,
     /// What driftless may create at the source.
-    pub manage: Manage,
+    pub manage: SourceManagement,
     /// Number of pipelines with this source.
     pub readers: usize,
     /// Whether a journal keeps the source's changes.
@@ -90,34 +90,34 @@ pub struct SourceTraits {
 }
 
 /// The settings of one side, as a backend has read them from the configuration.
-pub trait Settings: Any + fmt::Debug + Send + Sync {
+pub trait EndpointSettings: Any + fmt::Debug + Send + Sync {
     /// Returns the side's backend, with its codecs.
-    fn registration(&self) -> &'static Registration;
+    fn registration(&self) -> &'static BackendRegistration;
 
     /// Returns the name of the side's backend.
-    fn backend(&self) -> Backend {
+    fn backend(&self) -> BackendName {
         self.registration().backend
     }
 
     /// Returns how the store holds its items.
-    fn layout(&self) -> Layout;
+    fn layout(&self) -> DataLayout;
 
-    /// Whether the store holds a cluster's audit events (`layout: audit`). Then [`Settings::layout`] is raw.
+    /// Whether the store holds a cluster's audit events (`layout: audit`). Then [`EndpointSettings::layout`] is raw.
     fn is_audit(&self) -> bool {
         false
     }
 
     /// Returns what the store holds.
-    fn dataset(&self) -> Dataset {
+    fn dataset(&self) -> DatasetKind {
         match self.layout() {
-            Layout::Cluster => Dataset::Cluster,
-            Layout::Raw if self.is_audit() => Dataset::Audit,
-            Layout::Raw => Dataset::Raw,
+            DataLayout::Cluster => DatasetKind::Cluster,
+            DataLayout::Raw if self.is_audit() => DatasetKind::Audit,
+            DataLayout::Raw => DatasetKind::Raw,
         }
     }
 
     /// Returns how long the backend keeps audit events, if that is configured.
-    fn audit_retention(&self) -> Option<Retention> {
+    fn audit_retention(&self) -> Option<EventRetention> {
         None
     }
 
@@ -128,7 +128,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
 
     /// Returns these settings of a destination, completed so that it can be the source of what `source` has sent it.
     /// `None` if they lack nothing.
-    fn as_source(&self, _source: &dyn Settings) -> Option<Arc<dyn Settings>> {
+    fn as_source(&self, _source: &dyn EndpointSettings) -> Option<Arc<dyn EndpointSettings>> {
         None
     }
 
@@ -149,25 +149,25 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     }
 
     /// Returns the settings of each slice (partition) of a topic. Each slice needs a stream of its own.
-    fn slices(&self) -> Vec<Arc<dyn Settings>> {
+    fn slices(&self) -> Vec<Arc<dyn EndpointSettings>> {
         Vec::new()
     }
 
-    /// Returns the slice that these settings select, if they came from [`Settings::slices`].
-    fn slice(&self) -> Option<Slice> {
+    /// Returns the slice that these settings select, if they came from [`EndpointSettings::slices`].
+    fn slice(&self) -> Option<TopicPartition> {
         None
     }
 
     /// Returns the decoder that splits the source's raw rows into columns; `None` if the backend has no raw layout.
-    fn columns(&self) -> Option<Arc<dyn Columns>> {
+    fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
         None
     }
 
     /// Whether `other` has the same settings. Pipelines with the same source share its reader.
-    fn equals(&self, other: &dyn Settings) -> bool;
+    fn equals(&self, other: &dyn EndpointSettings) -> bool;
 
     /// If `self` and `other` name the same store, returns the noun for that store in messages, such as `table`.
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str>;
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str>;
 
     /// Returns what is known about the side as a source.
     fn traits(&self) -> SourceTraits {
@@ -177,7 +177,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// Describes where or how the stream writes to the destination. For a prefix, the text is `, under "/a/"`. Empty if
     /// the backend has no such setting. The sink records this text, so its form must never change. If the text differs
     /// in a later run, the sink refuses the stream, because the data of the old copy would stay behind.
-    fn written_part(&self, _source: &dyn Settings) -> String {
+    fn written_part(&self, _source: &dyn EndpointSettings) -> String {
         String::new()
     }
 
@@ -186,7 +186,7 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
     /// The default is one lane, which is fast enough because most backends accept thousands of changes at a time, or
     /// several commits at once. With one lane, the destination shows only states that the source had. That guarantee
     /// needs a source that orders all changes, and a destination with transactions.
-    fn lanes(&self, _source: &dyn Settings) -> u16 {
+    fn lanes(&self, _source: &dyn EndpointSettings) -> u16 {
         1
     }
 
@@ -213,6 +213,6 @@ pub trait Settings: Any + fmt::Debug + Send + Sync {
 }
 
 /// Returns `settings` as the type `T` of one backend; `None` if they belong to another backend.
-pub fn settings_of<T: Settings>(settings: &dyn Settings) -> Option<&T> {
+pub fn settings_of<T: EndpointSettings>(settings: &dyn EndpointSettings) -> Option<&T> {
     (settings as &dyn Any).downcast_ref()
 }

@@ -4,9 +4,9 @@ use std::fmt;
 
 /// The name of a backend. Each backend defines its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Backend(pub &'static str);
+pub struct BackendName(pub &'static str);
 
-impl fmt::Display for Backend {
+impl fmt::Display for BackendName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.0)
     }
@@ -14,7 +14,7 @@ impl fmt::Display for Backend {
 
 /// The format of the data in a store: a cluster's own, or any other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
-pub enum Layout {
+pub enum DataLayout {
     /// The format in which a cluster stores its items in the backend.
     #[default]
     Cluster,
@@ -22,7 +22,7 @@ pub enum Layout {
     Raw,
 }
 
-impl fmt::Display for Layout {
+impl fmt::Display for DataLayout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Cluster => "cluster",
@@ -34,7 +34,7 @@ impl fmt::Display for Layout {
 /// What a side holds, as its key `layout` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Dataset {
+pub enum DatasetKind {
     /// A cluster's state.
     #[default]
     Cluster,
@@ -44,13 +44,13 @@ pub enum Dataset {
     Raw,
 }
 
-impl Dataset {
+impl DatasetKind {
     /// Returns the format of the data. A backend treats audit events as a raw table.
-    pub fn layout(self) -> Layout {
+    pub fn layout(self) -> DataLayout {
         if self == Self::Cluster {
-            Layout::Cluster
+            DataLayout::Cluster
         } else {
-            Layout::Raw
+            DataLayout::Raw
         }
     }
 }

@@ -1,15 +1,15 @@
 //! A batch: a run of consecutive changes of one partition, in one byte arena.
 //!
 //! A batch owns all bytes of its changes; a change is a few offsets. Nothing is allocated or reference-counted per
-//! change. A dropped batch returns its buffers to its [`Recycler`], the pool that it came from. This creates the
+//! change. A dropped batch returns its buffers to its [`BufferRecycler`], the pool that it came from. This creates the
 //! backpressure: to read further, a source needs an empty batch.
 //!
 //! **Positions.** The *resume points* of a batch are the positions from which the source can resume: the ends of its
 //! transactions. A change between two resume points gets its position in one of three ways:
 //!
-//! - [`Steps::Ordinal`]: the previous mark, plus the number of changes since that resume point.
-//! - [`Steps::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
-//! - [`Steps::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
+//! - [`PositionStepping::Ordinal`]: the previous mark, plus the number of changes since that resume point.
+//! - [`PositionStepping::Key`]: the change's own key. For scans, where a count would not work: a second scan may find other rows.
+//! - [`PositionStepping::Cursor`]: an encoding of the key that sorts in scan order. For scans that are not in bytewise key order.
 //!
 //! Changes after the last resume point belong to a source transaction that is still open. A sink may stage them, but
 //! must not commit them as if they were complete.
@@ -18,17 +18,17 @@ mod edit;
 
 use std::sync::Arc;
 
-pub use edit::{Draft, Edit};
+pub use edit::{ChangeDraft, ChangeEdit};
 
-use crate::model::{Micros, PartitionId, Position};
+use crate::model::{PartitionId, Position, UnixMicros};
 
 /// What a change does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Op {
+pub enum ChangeOp {
     /// Sets the whole body of a key, whether or not the key existed.
     Put,
     /// Sets part of a body. The other parts keep their values from the *older image*: the row before this change. If
-    /// the patch changes the key, [`Row::from`] is the old key, and a delete of the old key follows the patch.
+    /// the patch changes the key, [`RowChange::from`] is the old key, and a delete of the old key follows the patch.
     Patch,
     /// Removes a key. Harmless if the key does not exist.
     Delete,
@@ -38,15 +38,15 @@ pub enum Op {
 
 /// A table of the source, and how to read its bodies. A key-value layout has one table, without a name.
 #[derive(Debug, PartialEq, Eq, Default)]
-pub struct Table {
-    /// Full name as the source writes it (`public.accounts`); empty in key-value layouts. Two `Table`s with one name
+pub struct SourceTable {
+    /// Full name as the source writes it (`public.accounts`); empty in key-value layouts. Two `SourceTable`s with one name
     /// are the same table, perhaps with different shapes.
     pub name: String,
     /// The source backend's own description of columns and keys; opaque to all other code.
     pub shape: Vec<u8>,
 }
 
-impl Table {
+impl SourceTable {
     /// Returns whether this is a pseudo-table, which presents other data of the source as rows, such as the values of
     /// sequences. Such rows have no commit time.
     pub fn is_pseudo(&self) -> bool {
@@ -56,12 +56,12 @@ impl Table {
 
 /// A range of bytes in an arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(crate) struct Span {
+pub(crate) struct ArenaSpan {
     start: u32,
     len: u32,
 }
 
-impl Span {
+impl ArenaSpan {
     fn is_empty(self) -> bool {
         self.len == 0
     }
@@ -90,33 +90,33 @@ impl Span {
     }
 }
 
-/// One change, as offsets into its batch; read it through [`Batch::row`].
+/// One change, as offsets into its batch; read it through [`ChangeBatch::row`].
 #[derive(Clone, Copy, Debug)]
-pub struct Change {
-    op: Op,
+pub struct PackedChange {
+    op: ChangeOp,
     fresh: bool,
     by_client: bool,
     moved: bool,
     table: u16,
-    key: Span,
-    body: Span,
-    /// The row's previous key, if `moved` is set. A batch with [`Steps::Cursor`] stores the cursor here instead.
-    from: Span,
-    at: Micros,
+    key: ArenaSpan,
+    body: ArenaSpan,
+    /// The row's previous key, if `moved` is set. A batch with [`PositionStepping::Cursor`] stores the cursor here instead.
+    from: ArenaSpan,
+    at: UnixMicros,
 }
 
 /// A change with its bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Row<'a> {
+pub struct RowChange<'a> {
     /// What the change does.
-    pub op: Op,
+    pub op: ChangeOp,
     /// Whether the source says that the key is new (an INSERT). Then a sink may skip the search for the key, but must
     /// still be correct if the key exists.
     pub fresh: bool,
     /// Whether the source says that a client has made this delete, and not its own expiry. Only DynamoDB tells.
     pub by_client: bool,
     /// The table of the row.
-    pub table: &'a Arc<Table>,
+    pub table: &'a Arc<SourceTable>,
     /// Key of the row, in the form that all backends of the layout share.
     pub key: &'a [u8],
     /// Body of the row, in the source backend's own encoding. A sink gets it in the sink backend's encoding.
@@ -124,7 +124,7 @@ pub struct Row<'a> {
     /// The row's previous key, if a patch has changed the key.
     pub from: Option<&'a [u8]>,
     /// Commit time at the source; 0 if it is unknown.
-    pub at: Micros,
+    pub at: UnixMicros,
 }
 
 /// A position in a batch from which the source can resume.
@@ -138,31 +138,31 @@ pub struct ResumePoint {
 
 /// How to find the position of a change between two resume points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Steps {
+pub enum PositionStepping {
     /// The last resume point before the change, plus the number of changes since then.
     #[default]
     Ordinal,
     /// The key of the change. For scans in key order.
     Key,
-    /// The change's cursor: an encoding of its key that sorts in scan order; see [`Batch::push_scanned`]. For stores
+    /// The change's cursor: an encoding of its key that sorts in scan order; see [`ChangeBatch::push_scanned`]. For stores
     /// whose scan order is not the byte order of the keys, such as a table with signed numbers as keys.
     Cursor,
 }
 
 /// The buffers of a batch. A later batch reuses them.
 #[derive(Debug, Default)]
-pub struct Buffers {
+pub struct BatchBuffers {
     arena: Vec<u8>,
-    changes: Vec<Change>,
+    changes: Vec<PackedChange>,
     points: Vec<ResumePoint>,
-    /// If no change has come since the last resume point, [`Batch::resume_at`] moves that resume point forward instead
+    /// If no change has come since the last resume point, [`ChangeBatch::resume_at`] moves that resume point forward instead
     /// of adding a new mark. For each moved mark, this list keeps the index and the original position, where a
     /// transaction ended.
     ends: Vec<(usize, Position)>,
-    tables: Vec<Arc<Table>>,
+    tables: Vec<Arc<SourceTable>>,
 }
 
-impl Buffers {
+impl BatchBuffers {
     /// Returns how many bytes the arena has allocated.
     pub fn capacity(&self) -> usize {
         self.arena.capacity()
@@ -170,34 +170,37 @@ impl Buffers {
 }
 
 /// Takes back the buffers of a dropped batch. A pool implements this.
-pub trait Recycler: Send + Sync {
+pub trait BufferRecycler: Send + Sync {
     /// Takes the buffers back. After that, the pool may hand out one more batch.
-    fn recycle(&self, buffers: Buffers);
+    fn recycle(&self, buffers: BatchBuffers);
 }
 
 /// Consecutive changes of one partition, and the positions from which the source can resume.
 #[derive(Default)]
-pub struct Batch {
+pub struct ChangeBatch {
     /// The partition that the changes belong to.
     pub partition: PartitionId,
     /// How to find positions between marks.
-    pub steps: Steps,
+    pub steps: PositionStepping,
     /// The position before the first change.
     base: Position,
-    buffers: Buffers,
+    buffers: BatchBuffers,
     /// How many changes were left out by a filter and then removed from the batch.
     forgotten: u64,
-    recycler: Option<Arc<dyn Recycler>>,
+    recycler: Option<Arc<dyn BufferRecycler>>,
 }
 
-impl Batch {
+impl ChangeBatch {
     /// Creates an empty batch that returns its buffers to no pool. For uses where backpressure does not matter.
     pub fn unpooled() -> Self {
         Self::default()
     }
 
     /// Creates an empty batch that uses `buffers`, and returns them to `recycler` when it is dropped.
-    pub fn with_buffers(mut buffers: Buffers, recycler: Option<Arc<dyn Recycler>>) -> Self {
+    pub fn with_buffers(
+        mut buffers: BatchBuffers,
+        recycler: Option<Arc<dyn BufferRecycler>>,
+    ) -> Self {
         buffers.arena.clear();
         buffers.changes.clear();
         buffers.points.clear();
@@ -254,7 +257,7 @@ impl Batch {
 
     /// Sets the partition, the position `base` at which the batch begins, and how to find positions between marks. Must
     /// come before the first change.
-    pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: Steps) {
+    pub fn begin(&mut self, partition: &PartitionId, base: Position, steps: PositionStepping) {
         assert!(
             self.is_empty() && self.buffers.points.is_empty(),
             "a batch must be empty when `begin` is called"
@@ -270,7 +273,7 @@ impl Batch {
 
     /// Returns the index of a table in this batch, and adds the table if it is new. Cheap if the last change named the
     /// same table.
-    pub fn table(&mut self, table: &Arc<Table>) -> u16 {
+    pub fn table(&mut self, table: &Arc<SourceTable>) -> u16 {
         let tables = &mut self.buffers.tables;
         let index = tables
             .iter()
@@ -283,7 +286,15 @@ impl Batch {
     }
 
     /// Appends a change. `fresh` says that the key is new, according to the source.
-    pub fn push(&mut self, op: Op, fresh: bool, table: u16, key: &[u8], body: &[u8], at: Micros) {
+    pub fn push(
+        &mut self,
+        op: ChangeOp,
+        fresh: bool,
+        table: u16,
+        key: &[u8],
+        body: &[u8],
+        at: UnixMicros,
+    ) {
         self.push_moved(op, fresh, table, key, body, None, at);
     }
 
@@ -291,24 +302,24 @@ impl Batch {
     #[allow(clippy::too_many_arguments)] // The fields of a change, each needed.
     pub fn push_moved(
         &mut self,
-        op: Op,
+        op: ChangeOp,
         fresh: bool,
         table: u16,
         key: &[u8],
         body: &[u8],
         from: Option<&[u8]>,
-        at: Micros,
+        at: UnixMicros,
     ) {
         assert!(
             usize::from(table) < self.buffers.tables.len(),
             "a change must name a table of its batch"
         );
         let arena = &mut self.buffers.arena;
-        let key = Span::append(arena, key);
-        let body = Span::append(arena, body);
+        let key = ArenaSpan::append(arena, key);
+        let body = ArenaSpan::append(arena, body);
         let moved = from.is_some();
-        let from = from.map_or(Span::default(), |from| Span::append(arena, from));
-        self.buffers.changes.push(Change {
+        let from = from.map_or(ArenaSpan::default(), |from| ArenaSpan::append(arena, from));
+        self.buffers.changes.push(PackedChange {
             op,
             fresh,
             by_client: false,
@@ -322,7 +333,7 @@ impl Batch {
     }
 
     /// Appends a change of another batch.
-    pub fn push_row(&mut self, row: Row<'_>) {
+    pub fn push_row(&mut self, row: RowChange<'_>) {
         let table = self.table(row.table);
         self.push_moved(
             row.op, row.fresh, table, row.key, row.body, row.from, row.at,
@@ -332,26 +343,26 @@ impl Batch {
         }
     }
 
-    /// Sets [`Row::by_client`] for the delete that was appended last.
+    /// Sets [`RowChange::by_client`] for the delete that was appended last.
     pub fn mark_by_client(&mut self) {
         let last = self.buffers.changes.last_mut();
         let delete = last
-            .filter(|change| change.op == Op::Delete)
+            .filter(|change| change.op == ChangeOp::Delete)
             .expect("the last change must be a delete");
         delete.by_client = true;
     }
 
-    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`Steps::Cursor`], which the
+    /// Appends a row that a scan found, as a put with a cursor. Only for batches with [`PositionStepping::Cursor`], which the
     /// store sets before the first change.
     ///
     /// The cursor grows bytewise from row to row and is never empty. It depends on the row's key alone, so that every
     /// scan finds a row at the same position.
     pub fn push_scanned(&mut self, table: u16, key: &[u8], body: &[u8], cursor: &[u8]) {
         debug_assert!(
-            self.steps == Steps::Cursor,
+            self.steps == PositionStepping::Cursor,
             "the batch must use `Steps::Cursor`"
         );
-        self.push_moved(Op::Put, false, table, key, body, Some(cursor), 0);
+        self.push_moved(ChangeOp::Put, false, table, key, body, Some(cursor), 0);
         if let Some(change) = self.buffers.changes.last_mut() {
             change.moved = false;
         }
@@ -382,7 +393,7 @@ impl Batch {
     }
 
     /// Returns the end of the last source transaction up to the resume point with the index `point` in
-    /// [`Batch::resume_points`]. Usually that is the resume point's own position. It is earlier if an idle source has
+    /// [`ChangeBatch::resume_points`]. Usually that is the resume point's own position. It is earlier if an idle source has
     /// moved the resume point forward.
     pub fn end_before(&self, point: usize) -> &Position {
         let ends = &self.buffers.ends;
@@ -421,7 +432,7 @@ impl Batch {
         self.buffers.changes.is_empty()
     }
 
-    /// Returns the size in bytes of the arena, which holds the keys and bodies. The [`Change`] structs do not count.
+    /// Returns the size in bytes of the arena, which holds the keys and bodies. The [`PackedChange`] structs do not count.
     pub fn bytes(&self) -> usize {
         self.buffers.arena.len()
     }
@@ -457,7 +468,7 @@ impl Batch {
     }
 
     /// Returns the tables that changes of this batch name.
-    pub fn tables(&self) -> &[Arc<Table>] {
+    pub fn tables(&self) -> &[Arc<SourceTable>] {
         &self.buffers.tables
     }
 
@@ -467,10 +478,10 @@ impl Batch {
     }
 
     /// Returns the change at `index`, with its bytes.
-    pub fn row(&self, index: usize) -> Row<'_> {
+    pub fn row(&self, index: usize) -> RowChange<'_> {
         let change = &self.buffers.changes[index];
         let arena = &self.buffers.arena;
-        Row {
+        RowChange {
             op: change.op,
             fresh: change.fresh,
             by_client: change.by_client,
@@ -483,25 +494,27 @@ impl Batch {
     }
 
     /// Returns all changes, with their bytes.
-    pub fn rows(&self) -> impl ExactSizeIterator<Item = Row<'_>> {
+    pub fn rows(&self) -> impl ExactSizeIterator<Item = RowChange<'_>> {
         (0..self.len()).map(|index| self.row(index))
     }
 
     /// Returns the changes that a sink at the position `reached` lacks.
-    pub fn rows_after<'a>(&'a self, reached: &'a Position) -> impl Iterator<Item = Row<'a>> {
+    pub fn rows_after<'a>(&'a self, reached: &'a Position) -> impl Iterator<Item = RowChange<'a>> {
         (0..self.len())
             .skip_while(|index| self.position(*index) <= *reached)
             .map(|index| self.row(index))
     }
 
-    /// Returns the position right after the change at `index`. With [`Steps::Ordinal`] that is always the previous mark
+    /// Returns the position right after the change at `index`. With [`PositionStepping::Ordinal`] that is always the previous mark
     /// plus a count of changes. Even the last change of a transaction does not get the position of the next resume
     /// point.
     pub fn position(&self, index: usize) -> Position {
         match self.steps {
-            Steps::Key => Position::at(self.row(index).key),
-            Steps::Cursor => Position::at(self.buffers.changes[index].from.of(&self.buffers.arena)),
-            Steps::Ordinal => {
+            PositionStepping::Key => Position::at(self.row(index).key),
+            PositionStepping::Cursor => {
+                Position::at(self.buffers.changes[index].from.of(&self.buffers.arena))
+            }
+            PositionStepping::Ordinal => {
                 let before = self
                     .buffers
                     .points
@@ -517,7 +530,7 @@ impl Batch {
     }
 }
 
-impl Drop for Batch {
+impl Drop for ChangeBatch {
     fn drop(&mut self) {
         if let Some(recycler) = self.recycler.take() {
             recycler.recycle(std::mem::take(&mut self.buffers));
@@ -525,7 +538,7 @@ impl Drop for Batch {
     }
 }
 
-impl std::fmt::Debug for Batch {
+impl std::fmt::Debug for ChangeBatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Never print the bytes: they may hold a user's private keys.
         write!(
@@ -545,15 +558,15 @@ mod tests {
 
     #[test]
     fn positions_between_marks_count_from_the_previous_mark() {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(
             &PartitionId::new("p"),
             Position::at("10").plus(2),
-            Steps::Ordinal,
+            PositionStepping::Ordinal,
         );
         let table = batch.table(&Arc::default());
         for key in ["a", "b", "c", "d"] {
-            batch.push(Op::Put, false, table, key.as_bytes(), b"", 0);
+            batch.push(ChangeOp::Put, false, table, key.as_bytes(), b"", 0);
             if key == "b" {
                 batch.resume_at(Position::at("20"));
             }
@@ -566,13 +579,13 @@ mod tests {
 
     #[test]
     fn scanned_row_has_its_position_and_no_old_key() {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(
             &PartitionId::new("!snapshot/1/t"),
             Position::Start,
-            Steps::Key,
+            PositionStepping::Key,
         );
-        batch.steps = Steps::Cursor;
+        batch.steps = PositionStepping::Cursor;
         let table = batch.table(&Arc::default());
         batch.push_scanned(table, b"-1", b"body", b"7f");
         batch.push_scanned(table, b"1", b"", b"81");
@@ -581,7 +594,7 @@ mod tests {
         let row = batch.row(0);
         assert_eq!(
             (row.op, row.key, row.body, row.from),
-            (Op::Put, &b"-1"[..], &b"body"[..], None)
+            (ChangeOp::Put, &b"-1"[..], &b"body"[..], None)
         );
     }
 }

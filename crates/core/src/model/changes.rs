@@ -2,34 +2,34 @@
 
 use std::sync::Arc;
 
-use crate::model::batch::Span;
-use crate::model::{Batch, Checkpoint, Op, PartitionId, Row};
+use crate::model::batch::ArenaSpan;
+use crate::model::{ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange};
 
 /// An ordered selection of changes from batches. By the time a sink gets it, each key occurs only once. Bodies are not
 /// copied out of their batches. This struct stores only rewritten bodies, such as those converted for another backend
 /// and patches merged with their rows.
 #[derive(Clone, Debug, Default)]
-pub struct Changes {
-    batches: Vec<Arc<Batch>>,
-    picks: Vec<Pick>,
+pub struct ChangeSelection {
+    batches: Vec<Arc<ChangeBatch>>,
+    picks: Vec<SelectedChange>,
     arena: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pick {
+struct SelectedChange {
     batch: u32,
     change: u32,
-    op: Op,
+    op: ChangeOp,
     fresh: bool,
-    /// See [`Changes::is_from_store`].
+    /// See [`ChangeSelection::is_from_store`].
     is_from_store: bool,
-    /// Bytes of `Changes::arena` that replace the body of the picked change.
-    body: Option<Span>,
+    /// Bytes of `ChangeSelection::arena` that replace the body of the picked change.
+    body: Option<ArenaSpan>,
 }
 
-impl Changes {
+impl ChangeSelection {
     /// Returns all changes of `batch`, in its order.
-    pub fn of(batch: &Arc<Batch>) -> Self {
+    pub fn of(batch: &Arc<ChangeBatch>) -> Self {
         let mut changes = Self::default();
         let held = changes.hold(batch);
         for index in 0..batch.len() as u32 {
@@ -38,8 +38,8 @@ impl Changes {
         changes
     }
 
-    /// Keeps a batch alive, so that its changes can be picked. Returns the number of the batch for [`Changes::pick`].
-    pub fn hold(&mut self, batch: &Arc<Batch>) -> u32 {
+    /// Keeps a batch alive, so that its changes can be picked. Returns the number of the batch for [`ChangeSelection::pick`].
+    pub fn hold(&mut self, batch: &Arc<ChangeBatch>) -> u32 {
         let held = self
             .batches
             .iter()
@@ -57,10 +57,10 @@ impl Changes {
         self.picks.len() - 1
     }
 
-    fn picked(&self, batch: u32, change: u32) -> Pick {
+    fn picked(&self, batch: u32, change: u32) -> SelectedChange {
         let held = &self.batches[batch as usize];
         let row = held.row(change as usize);
-        Pick {
+        SelectedChange {
             batch,
             change,
             op: row.op,
@@ -72,15 +72,15 @@ impl Changes {
 
     /// Replaces the change at `index` by another one of the same key, from a held batch.
     pub fn replace(&mut self, index: usize, batch: u32, change: u32, fresh: bool) {
-        self.picks[index] = Pick {
+        self.picks[index] = SelectedChange {
             fresh,
             ..self.picked(batch, change)
         };
     }
 
     /// Replaces the operation and body of the change at `index`, for example with a body converted for the sink.
-    pub fn rewrite(&mut self, index: usize, op: Op, body: &[u8]) {
-        let span = Span::append(&mut self.arena, body);
+    pub fn rewrite(&mut self, index: usize, op: ChangeOp, body: &[u8]) {
+        let span = ArenaSpan::append(&mut self.arena, body);
         let pick = &mut self.picks[index];
         pick.op = op;
         pick.body = Some(span);
@@ -88,12 +88,12 @@ impl Changes {
 
     /// Copies all changes into a new batch, and releases the batches from which they were picked.
     pub fn compact(&mut self) {
-        let mut own = Batch::unpooled();
+        let mut own = ChangeBatch::unpooled();
         for row in self.iter() {
             own.push_row(row);
         }
         for (change, pick) in (0..).zip(&mut self.picks) {
-            *pick = Pick {
+            *pick = SelectedChange {
                 batch: 0,
                 change,
                 body: None,
@@ -114,11 +114,11 @@ impl Changes {
     }
 
     /// Returns the change at `index`, with its bytes.
-    pub fn row(&self, index: usize) -> Row<'_> {
+    pub fn row(&self, index: usize) -> RowChange<'_> {
         let pick = &self.picks[index];
         let row = self.batches[pick.batch as usize].row(pick.change as usize);
         let body = pick.body.map_or(row.body, |span| span.of(&self.arena));
-        Row {
+        RowChange {
             op: pick.op,
             fresh: pick.fresh,
             body,
@@ -145,7 +145,7 @@ impl Changes {
     /// Returns all changes, in order. A sink executes clears first, then reads the rows that patches need, then
     /// executes deletes and puts. The result is the same as in the given order, because each key occurs once, and a
     /// clear comes before all other changes of its table.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = Row<'_>> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = RowChange<'_>> {
         (0..self.len()).map(|index| self.row(index))
     }
 
@@ -165,13 +165,13 @@ impl Changes {
     }
 }
 
-/// One commit of one lane: what `Writer::commit` makes durable, all or nothing.
+/// One commit of one lane: what `SinkWriter::commit` makes durable, all or nothing.
 #[derive(Debug)]
-pub struct Commit {
+pub struct LaneCommit {
     /// Commit number. The commit is applied only if the lane's record is at `number - 1` under the writer's epoch.
     pub number: u64,
     /// The changes of the commit, except those that were staged before.
-    pub changes: Changes,
+    pub changes: ChangeSelection,
     /// Partitions that the lane removes from its record *before* it writes `upto`. Examples are closed partitions, and
     /// partitions whose positions a gap has made obsolete.
     pub forget: Vec<PartitionId>,
@@ -179,7 +179,7 @@ pub struct Commit {
     pub upto: Checkpoint,
 }
 
-impl Commit {
+impl LaneCommit {
     /// Returns the lane's checkpoint after this commit.
     pub fn checkpoint_after(&self, before: &Checkpoint) -> Checkpoint {
         let mut checkpoint = before.clone();

@@ -38,15 +38,15 @@ impl fmt::Display for PipelineId {
 /// The text is an id, which a space and the name of its host may follow. Only the id is compared: a container gets a
 /// new name at each start.
 #[derive(Clone, Debug, Eq, Serialize, Deserialize)]
-pub struct Owner(pub String);
+pub struct OwnerId(pub String);
 
-impl PartialEq for Owner {
+impl PartialEq for OwnerId {
     fn eq(&self, other: &Self) -> bool {
         self.0.split(' ').next() == other.0.split(' ').next()
     }
 }
 
-impl Owner {
+impl OwnerId {
     /// Returns the name of the owner's host or pod, or else its id.
     pub fn host(&self) -> &str {
         self.0.split_once(' ').map_or(&self.0, |(_, host)| host)
@@ -55,7 +55,7 @@ impl Owner {
 
 /// Settings that belong to the pipeline, not to the process that runs it (invariant 3 in `ARCHITECTURE.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scope {
+pub struct PipelineScope {
     /// Backends, layouts and prefixes. The sink refuses a claim with another value.
     pub layout: String,
     /// The tables, exclusions and masks of the copy. If a claim has another value, that counts as a gap: a resync runs.
@@ -88,27 +88,27 @@ pub struct HistoryRange {
 
 /// A request for one lane of a pipeline. The owner of all lanes owns the pipeline.
 #[derive(Clone, Debug)]
-pub struct Claim {
+pub struct LaneClaim {
     /// The pipeline to claim.
     pub pipeline: PipelineId,
     /// Number of the lane to claim, from 0.
     pub lane: u16,
     /// The new owner.
-    pub owner: Owner,
+    pub owner: OwnerId,
     /// What the pipeline covers.
-    pub scope: Scope,
+    pub scope: PipelineScope,
     /// The lane's epoch as `Sink::inspect` returned it, or `None` if there was no record. If the epoch has changed
-    /// since, the claim fails with [`crate::error::Fault::Fenced`].
+    /// since, the claim fails with [`crate::error::ErrorKind::Fenced`].
     pub seen_epoch: Option<u64>,
     /// The number of the lane's last commit, as `Sink::inspect` returned it. If this is set and the lane has a newer
-    /// commit, the claim fails with [`crate::error::Fault::Transient`]. So the claim replaces only an idle owner.
+    /// commit, the claim fails with [`crate::error::ErrorKind::Transient`]. So the claim replaces only an idle owner.
     pub seen_commit: Option<u64>,
     /// Whether the destination held data that this pipeline did not write (`force: true`). If so, keys that are not in
     /// the source may belong to another program. After one claim has set this flag, it stays set in the sink's record.
     pub foreign: bool,
 }
 
-impl fmt::Display for Claim {
+impl fmt::Display for LaneClaim {
     /// Writes a phrase such as "claim lane 0 of pipeline a", which follows "cannot" in error messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "claim lane {} of pipeline {}", self.lane, self.pipeline)
@@ -130,7 +130,7 @@ pub struct LaneRecord {
 
 /// The counters of all lanes of a pipeline; see [`PipelineRecord::activity`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Activity(Vec<[u64; 3]>);
+pub struct LaneActivity(Vec<[u64; 3]>);
 
 /// A sink's record of a pipeline.
 ///
@@ -139,10 +139,10 @@ pub struct Activity(Vec<[u64; 3]>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PipelineRecord {
     /// The owner that has claimed the pipeline last.
-    pub owner: Owner,
+    pub owner: OwnerId,
     /// What the pipeline covers.
-    pub scope: Scope,
-    /// Whether the destination held data that the pipeline did not write; see [`Claim::foreign`].
+    pub scope: PipelineScope,
+    /// Whether the destination held data that the pipeline did not write; see [`LaneClaim::foreign`].
     pub foreign: bool,
     /// The table or key prefix to which the pipeline writes. Empty if the sink has no such parts.
     pub target: String,
@@ -157,7 +157,7 @@ pub struct PipelineRecord {
 
 impl PipelineRecord {
     /// Returns the record of a pipeline whose lanes were never claimed.
-    pub fn new(owner: Owner, scope: Scope) -> Self {
+    pub fn new(owner: OwnerId, scope: PipelineScope) -> Self {
         let lanes = vec![LaneRecord::default(); scope.lanes.into()];
         Self {
             owner,
@@ -225,8 +225,8 @@ impl PipelineRecord {
 
     /// Returns a value that changes with each claim, commit and keepalive of any lane. If it stays the same, the
     /// pipeline has no active owner.
-    pub fn activity(&self) -> Activity {
-        Activity(
+    pub fn activity(&self) -> LaneActivity {
+        LaneActivity(
             self.lanes
                 .iter()
                 .map(|lane| [lane.epoch, lane.number, lane.keepalive])

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 const FORMAT: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
-struct Versioned<T> {
+struct VersionedDocument<T> {
     format: u32,
     #[serde(flatten)]
     fields: T,
@@ -17,7 +17,7 @@ struct Versioned<T> {
 
 /// Encodes a record, which must be a struct.
 pub fn encode(record: &impl Serialize) -> String {
-    serde_json::to_string(&Versioned {
+    serde_json::to_string(&VersionedDocument {
         format: FORMAT,
         fields: record,
     })
@@ -29,7 +29,8 @@ pub fn encode(record: &impl Serialize) -> String {
 /// # Errors
 /// Config, if the record has another format. Corrupt, if it is damaged.
 pub fn decode<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
-    let Versioned { format, fields: () } = serde_json::from_slice(json).map_err(|_| damaged())?;
+    let VersionedDocument { format, fields: () } =
+        serde_json::from_slice(json).map_err(|_| damaged())?;
     if format != FORMAT {
         return Err(Error::config(format!(
             "a record of driftless has format {format}, and this version knows only format {FORMAT}; use the version \

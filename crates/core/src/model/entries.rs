@@ -30,7 +30,7 @@
 
 use std::fmt;
 
-use crate::model::{Checkpoint, Micros, PartitionId, Position};
+use crate::model::{Checkpoint, PartitionId, Position, UnixMicros};
 
 /// Identifies a walk: a scan of one store from end to end. `Snapshot` and `Sweep` hold the number of their generation
 /// (a first copy or a resync). `Clone` holds the number of the `clone` run.
@@ -58,7 +58,7 @@ pub enum CheckpointEntry<'a> {
     Loaded,
     /// When the sink has last caught up with accepted changes, in microseconds since 1970, and how many vital items
     /// they have left.
-    Accepted(Micros, usize),
+    Accepted(UnixMicros, usize),
     /// How many items without expiry they have left in a class.
     Left(u64, &'a str),
     /// The hash of the copy's scope.

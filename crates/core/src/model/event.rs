@@ -3,13 +3,13 @@
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use crate::model::Micros;
+use crate::model::UnixMicros;
 
 /// An audit event. It has no `Debug`, because its fields may hold secrets.
 #[derive(Clone)]
-pub struct Event {
+pub struct AuditEvent {
     /// When the event happened.
-    pub time: Micros,
+    pub time: UnixMicros,
     /// Identifies the event, together with `time`. Every copy of the event has the same id, in every backend.
     pub id: Uuid,
     /// The event's type, such as `user.login`.
@@ -21,12 +21,12 @@ pub struct Event {
     /// The fields as JSON text, if the backend stores that text.
     pub text: Option<String>,
     /// The time from which the event's retention period counts.
-    pub created: Micros,
+    pub created: UnixMicros,
     /// When the event expires; `None` if the backend does not store that.
-    pub expires: Option<Micros>,
+    pub expires: Option<UnixMicros>,
 }
 
-impl Event {
+impl AuditEvent {
     /// Returns the session id in the event's fields.
     pub fn sid(fields: &Map<String, Value>) -> Option<&str> {
         fields.get("sid")?.as_str().filter(|sid| !sid.is_empty())
@@ -34,11 +34,11 @@ impl Event {
 
     /// Returns the time of an event for which a backend stores a whole `second`. If the event's own field `time` lies in
     /// that second, returns that more precise time.
-    pub fn time_within(fields: &Map<String, Value>, second: Micros) -> Micros {
+    pub fn time_within(fields: &Map<String, Value>, second: UnixMicros) -> UnixMicros {
         let time = fields
             .get("time")
             .and_then(|time| time.as_str()?.parse::<jiff::Timestamp>().ok());
-        let is_within = |time: &Micros| time.div_euclid(1_000_000) == second / 1_000_000;
+        let is_within = |time: &UnixMicros| time.div_euclid(1_000_000) == second / 1_000_000;
         time.map(jiff::Timestamp::as_microsecond)
             .filter(is_within)
             .unwrap_or(second)

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 
-use crate::error::{Error, Fault};
+use crate::error::{Error, ErrorKind};
 
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Level {
+pub enum FindingSeverity {
     /// Only information.
     Note,
     /// Information that everyone wants, such as the cost.
@@ -20,20 +20,20 @@ pub enum Level {
 
 /// A finding about a source, a sink or a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct CheckFinding {
     /// How bad it is.
-    pub level: Level,
+    pub level: FindingSeverity,
     /// The finding, in one sentence.
     pub what: String,
     /// How to fix it; empty if no advice is known.
     pub advice: String,
     /// The kind of the error from which it was made, if it was.
-    pub fault: Option<Fault>,
+    pub fault: Option<ErrorKind>,
 }
 
 /// Data that a comparison of rows does not check, such as a table that is not copied or a generated column.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unseen {
+pub struct UncomparedData {
     /// The data and why it was not checked, in one sentence.
     pub what: String,
     /// What to do about it; empty if no advice is known.
@@ -44,7 +44,7 @@ pub struct Unseen {
     pub is_requested: bool,
 }
 
-impl Unseen {
+impl UncomparedData {
     /// Creates an entry for data that was not compared.
     pub fn new(what: impl Into<String>, advice: impl Into<String>) -> Self {
         Self {
@@ -56,9 +56,9 @@ impl Unseen {
     }
 }
 
-impl Finding {
+impl CheckFinding {
     /// Creates a finding of this level.
-    pub fn new(level: Level, what: impl Into<String>, advice: impl Into<String>) -> Self {
+    pub fn new(level: FindingSeverity, what: impl Into<String>, advice: impl Into<String>) -> Self {
         Self {
             level,
             what: what.into(),
@@ -69,22 +69,22 @@ impl Finding {
 
     /// Creates a finding that is only information.
     pub fn note(what: impl Into<String>) -> Self {
-        Self::new(Level::Note, what, "")
+        Self::new(FindingSeverity::Note, what, "")
     }
 
     /// Creates a finding with information that everyone wants.
     pub fn info(what: impl Into<String>) -> Self {
-        Self::new(Level::Info, what, "")
+        Self::new(FindingSeverity::Info, what, "")
     }
 
     /// Creates a finding about a setting or state that works today, but will cause trouble.
     pub fn warning(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self::new(Level::Warning, what, advice)
+        Self::new(FindingSeverity::Warning, what, advice)
     }
 
     /// Creates a finding about a setting or state that does not work.
     pub fn error(what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self::new(Level::Error, what, advice)
+        Self::new(FindingSeverity::Error, what, advice)
     }
 
     /// Creates a finding from an error whose own message says how to fix it.
@@ -101,6 +101,6 @@ impl Finding {
             "" => self.what.clone(),
             advice => format!("{}; {advice}", self.what),
         };
-        Error::new(self.fault.unwrap_or(Fault::Config), message)
+        Error::new(self.fault.unwrap_or(ErrorKind::Config), message)
     }
 }

@@ -1,7 +1,7 @@
 //! The record that the brake leaves at a destination. Until an operator decides, no process applies the pipeline's
 //! changes there.
 //!
-//! Consent has an object: an [`Acceptance`] lists damage that the operator has seen, and the brake judges all else. It
+//! Consent has an object: a [`DamageAcceptance`] lists damage that the operator has seen, and the brake judges all else. It
 //! ends at a position *and* at a number of items. A resync has no positions, and a source may deliver a backlog as one
 //! transaction, whose changes all count from its beginning.
 
@@ -16,13 +16,13 @@ use crate::model::{Checkpoint, PartitionId, Position};
 
 /// Says why the changes of a pipeline are held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hold {
+pub struct BrakeHold {
     /// When the brake tripped.
     pub since: Timestamp,
     /// What has tripped it.
-    pub damage: Damage,
+    pub damage: DetectedDamage,
     /// What else the same change, or the same resync, destroys.
-    pub also: Vec<Damage>,
+    pub also: Vec<DetectedDamage>,
     /// How far the change stream was known when the brake tripped.
     pub through: Checkpoint,
     /// The last moment before the damage began, if the change stream has shown that.
@@ -30,15 +30,15 @@ pub struct Hold {
     /// Set if the change stream cannot continue this generation of the replica, so that it needs a resync.
     pub gap_in: Option<u64>,
     /// Set once an operator has accepted the changes. The hold ends when the replica has caught up.
-    pub accepted: Option<Box<Acceptance>>,
+    pub accepted: Option<Box<DamageAcceptance>>,
     /// What was accepted before, and may not have reached the replica: one transaction can trip the brake twice.
-    pub earlier: Vec<Acceptance>,
+    pub earlier: Vec<DamageAcceptance>,
 }
 
 /// What trips the brake. No text has a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Damage {
+pub enum DetectedDamage {
     /// Many items without expiry were deleted. For a large class, the numbers are estimates.
     Deletions {
         /// Their class or table; empty if the keys have none.
@@ -54,24 +54,24 @@ pub enum Damage {
     RolledBack(String),
     /// A primary without a replica has lost the record of its promotion, as with an older dump.
     LostPromotion,
-    /// A promotion has begun to set the replica back to [`Hold::before`].
+    /// A promotion has begun to set the replica back to [`BrakeHold::before`].
     Rewind,
 }
 
 /// The damage that waits behind a hold, as a command has found it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backlog {
+pub struct HeldBacklog {
     /// The worst damage of each kind, even if the source has recovered from it.
-    pub damages: Vec<Damage>,
+    pub damages: Vec<DetectedDamage>,
     /// What a resync would destroy now. `None` if the sides were not compared.
-    pub removals: Option<Vec<Damage>>,
+    pub removals: Option<Vec<DetectedDamage>>,
     /// The position up to which the command has looked.
     pub through: Checkpoint,
 }
 
 /// How many items a store had. With it, a reader without the earlier changes can tell what was lost since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Census {
+pub struct ItemCensus {
     /// When it had them.
     pub at: Timestamp,
     /// The items without expiry, by class.
@@ -80,7 +80,7 @@ pub struct Census {
     pub vital: usize,
 }
 
-impl Census {
+impl ItemCensus {
     /// LIMIT: classes in a manifest or a checkpoint.
     const RECORDED_CLASSES: usize = 64;
 
@@ -99,7 +99,7 @@ impl Census {
 
 /// How much an operator agrees to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consent {
+pub enum ConsentScope {
     /// Only the damage that the hold names.
     Named,
     /// Also the damage that was shown to wait behind it.
@@ -108,20 +108,20 @@ pub enum Consent {
 
 /// What an operator has accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Acceptance {
+pub struct DamageAcceptance {
     /// What the change stream may destroy.
-    pub damages: Vec<Damage>,
+    pub damages: Vec<DetectedDamage>,
     /// The position up to which it may.
     pub through: Checkpoint,
     /// What a resync may destroy.
-    pub removals: Vec<Damage>,
+    pub removals: Vec<DetectedDamage>,
     /// The end of the backlog that was shown. The next hold reaches at least so far.
     pub shown_through: Checkpoint,
     /// Whether the source may be empty, or another cluster.
     pub replaces: bool,
 }
 
-impl Damage {
+impl DetectedDamage {
     /// Whether both are about the same class, or are the same loss.
     pub fn is_same_kind(&self, other: &Self) -> bool {
         match (self, other) {
@@ -144,9 +144,9 @@ impl Damage {
     }
 }
 
-impl Backlog {
+impl HeldBacklog {
     /// Adds `damage`, unless as bad a one of its kind is known.
-    pub fn note(&mut self, damage: Damage) {
+    pub fn note(&mut self, damage: DetectedDamage) {
         match self
             .damages
             .iter_mut()
@@ -159,9 +159,9 @@ impl Backlog {
     }
 }
 
-impl Hold {
+impl BrakeHold {
     /// Creates a hold for damage of which the replica has nothing, and whose time is unknown.
-    pub fn new(damage: Damage, since: Timestamp) -> Self {
+    pub fn new(damage: DetectedDamage, since: Timestamp) -> Self {
         Self {
             since,
             damage,
@@ -175,7 +175,7 @@ impl Hold {
     }
 
     /// Creates one hold for all `damages`; `None` if there are none.
-    pub fn naming(damages: Vec<Damage>, since: Timestamp) -> Option<Self> {
+    pub fn naming(damages: Vec<DetectedDamage>, since: Timestamp) -> Option<Self> {
         let mut damages = damages.into_iter();
         let first = Self::new(damages.next()?, since);
         Some(Self {
@@ -185,7 +185,7 @@ impl Hold {
     }
 
     /// Returns all damage that the hold names.
-    pub fn named(&self) -> impl Iterator<Item = &Damage> {
+    pub fn named(&self) -> impl Iterator<Item = &DetectedDamage> {
         std::iter::once(&self.damage).chain(&self.also)
     }
 
@@ -195,14 +195,16 @@ impl Hold {
     }
 
     /// Returns what an operator accepts who has seen this hold and its `backlog`.
-    pub fn acceptance(&self, backlog: &Backlog, consent: Consent) -> Acceptance {
+    pub fn acceptance(&self, backlog: &HeldBacklog, consent: ConsentScope) -> DamageAcceptance {
         let named: Vec<_> = self.named().cloned().collect();
-        let has_kind = |all: &[Damage], one: &Damage| all.iter().any(|any| any.is_same_kind(one));
+        let has_kind = |all: &[DetectedDamage], one: &DetectedDamage| {
+            all.iter().any(|any| any.is_same_kind(one))
+        };
 
         // The stream trips the brake at its threshold. Only the backlog says how large that deletion was.
-        let is_agreed = |damage: &&Damage| match consent {
-            Consent::Named => self.gap_in.is_none() && has_kind(&named, damage),
-            Consent::Shown => true,
+        let is_agreed = |damage: &&DetectedDamage| match consent {
+            ConsentScope::Named => self.gap_in.is_none() && has_kind(&named, damage),
+            ConsentScope::Shown => true,
         };
         let mut damages = named.clone();
         damages.extend(backlog.damages.iter().filter(is_agreed).cloned());
@@ -211,19 +213,19 @@ impl Hold {
         if self.gap_in.is_some() {
             // A source that went back uses its old positions again.
             through = backlog.through.clone();
-        } else if consent == Consent::Shown {
+        } else if consent == ConsentScope::Shown {
             through.merge(&backlog.through);
         }
 
         let removals = match (&backlog.removals, consent) {
-            (Some(found), Consent::Shown) => found.clone(),
-            (Some(found), Consent::Named) => named
+            (Some(found), ConsentScope::Shown) => found.clone(),
+            (Some(found), ConsentScope::Named) => named
                 .into_iter()
                 .filter(|one| has_kind(found, one))
                 .collect(),
             (None, _) => named,
         };
-        Acceptance {
+        DamageAcceptance {
             damages,
             through,
             removals,
@@ -234,7 +236,7 @@ impl Hold {
 
     /// Returns this recorded hold with `acceptance`, if it is the one that was `shown`. Otherwise returns it unchanged.
     #[must_use]
-    pub fn accept(mut self, shown: &Self, acceptance: &Acceptance) -> Self {
+    pub fn accept(mut self, shown: &Self, acceptance: &DamageAcceptance) -> Self {
         if self.is_same_trip(shown) {
             let previous = self.accepted.replace(Box::new(acceptance.clone()));
             self.earlier
@@ -265,14 +267,19 @@ impl Hold {
     }
 
     /// Returns the acceptances in force: none while the hold waits.
-    fn acceptances(&self) -> impl Iterator<Item = &Acceptance> {
+    fn acceptances(&self) -> impl Iterator<Item = &DamageAcceptance> {
         self.accepted
             .iter()
             .flat_map(|last| self.earlier.iter().chain([&**last]))
     }
 
     /// Whether an operator has accepted the `damage` that the change at `position` of `partition` does.
-    pub fn covers(&self, damage: &Damage, partition: &PartitionId, position: &Position) -> bool {
+    pub fn covers(
+        &self,
+        damage: &DetectedDamage,
+        partition: &PartitionId,
+        position: &Position,
+    ) -> bool {
         self.acceptances()
             .filter(|acceptance| position <= acceptance.through.get(partition))
             .flat_map(|acceptance| &acceptance.damages)
@@ -280,9 +287,9 @@ impl Hold {
     }
 
     /// Returns the part of a resync's `damage` that no operator has accepted.
-    pub fn uncovered_removal(&self, damage: &Damage) -> Option<Damage> {
+    pub fn uncovered_removal(&self, damage: &DetectedDamage) -> Option<DetectedDamage> {
         let (deleted, left) = damage.counts();
-        let beyond = |accepted: &Damage| {
+        let beyond = |accepted: &DetectedDamage| {
             let (most_deleted, least_left) = accepted.counts();
             // After an interrupted resync, the replica already lacks some of the accepted items.
             let missing = least_left.saturating_sub(left).min(deleted);
@@ -297,11 +304,13 @@ impl Hold {
             .min();
         match (unseen, damage) {
             (Some(0), _) => None,
-            (Some(deleted), Damage::Deletions { class, .. }) => Some(Damage::Deletions {
-                class: class.clone(),
-                deleted,
-                of: left + deleted,
-            }),
+            (Some(deleted), DetectedDamage::Deletions { class, .. }) => {
+                Some(DetectedDamage::Deletions {
+                    class: class.clone(),
+                    deleted,
+                    of: left + deleted,
+                })
+            }
             _ => Some(damage.clone()),
         }
     }
@@ -310,7 +319,7 @@ impl Hold {
     pub fn covers_rollback(&self) -> bool {
         self.acceptances()
             .flat_map(|acceptance| &acceptance.damages)
-            .any(|damage| matches!(damage, Damage::RolledBack(_)))
+            .any(|damage| matches!(damage, DetectedDamage::RolledBack(_)))
     }
 
     /// Whether an operator has accepted a source that is empty, or another cluster.
@@ -320,12 +329,12 @@ impl Hold {
 
     /// Returns the named damage, in words that follow "because".
     pub fn cause(&self) -> String {
-        let all: Vec<_> = self.named().map(Damage::to_string).collect();
+        let all: Vec<_> = self.named().map(DetectedDamage::to_string).collect();
         all.join(", and ")
     }
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for DetectedDamage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Deletions { class, deleted, of } => {
@@ -350,7 +359,7 @@ impl fmt::Display for Damage {
 }
 
 /// Writes what is held, and the two choices. `{:#}` leaves these out.
-impl fmt::Display for Hold {
+impl fmt::Display for BrakeHold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let since = self.since;
         let damage = self.cause();
@@ -380,22 +389,22 @@ impl fmt::Display for Hold {
 mod tests {
     use super::*;
 
-    fn lost(class: &str, deleted: u64, of: u64) -> Damage {
-        Damage::Deletions {
+    fn lost(class: &str, deleted: u64, of: u64) -> DetectedDamage {
+        DetectedDamage::Deletions {
             class: class.into(),
             deleted,
             of,
         }
     }
 
-    fn hold(damage: Damage) -> Hold {
-        Hold::new(damage, Timestamp::UNIX_EPOCH)
+    fn hold(damage: DetectedDamage) -> BrakeHold {
+        BrakeHold::new(damage, Timestamp::UNIX_EPOCH)
     }
 
     #[test]
     fn only_the_hold_that_was_shown_is_accepted() {
         let shown = hold(lost("users", 30, 100));
-        let acceptance = shown.acceptance(&Backlog::default(), Consent::Shown);
+        let acceptance = shown.acceptance(&HeldBacklog::default(), ConsentScope::Shown);
         assert!(shown.clone().accept(&shown, &acceptance).accepted.is_some());
         assert!(
             hold(lost("roles", 30, 30))
@@ -407,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_trip_never_replaces_a_hold_that_waits() {
-        let rewind = hold(Damage::Rewind);
+        let rewind = hold(DetectedDamage::Rewind);
         assert_eq!(
             hold(lost("users", 30, 100)).succeeding(Some(rewind.clone())),
             rewind
@@ -417,7 +426,7 @@ mod tests {
     #[test]
     fn an_interrupted_resync_does_not_get_its_allowance_twice() {
         let shown = hold(lost("users", 30, 100));
-        let acceptance = shown.acceptance(&Backlog::default(), Consent::Named);
+        let acceptance = shown.acceptance(&HeldBacklog::default(), ConsentScope::Named);
         let accepted = shown.clone().accept(&shown, &acceptance);
         assert_eq!(accepted.uncovered_removal(&lost("users", 10, 80)), None);
         assert_eq!(

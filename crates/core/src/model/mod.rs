@@ -18,23 +18,27 @@ mod retention;
 mod shown;
 mod slice;
 
-pub use backend::{Backend, Dataset, Layout};
+pub use backend::{BackendName, DataLayout, DatasetKind};
 pub use batch::{
-    Batch, Buffers, Change, Draft, Edit, Op, Recycler, ResumePoint, Row, Steps, Table,
+    BatchBuffers, BufferRecycler, ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, PackedChange,
+    PositionStepping, ResumePoint, RowChange, SourceTable,
 };
-pub use changes::{Changes, Commit};
+pub use changes::{ChangeSelection, LaneCommit};
 pub use checkpoint::Checkpoint;
 pub use claim::{
-    Activity, Claim, HistoryRange, LaneRecord, Owner, PipelineId, PipelineRecord, Scope,
+    HistoryRange, LaneActivity, LaneClaim, LaneRecord, OwnerId, PipelineId, PipelineRecord,
+    PipelineScope,
 };
 pub use entries::{CheckpointEntry, WalkId};
-pub use event::Event;
-pub use finding::{Finding, Level, Unseen};
+pub use event::AuditEvent;
+pub use finding::{CheckFinding, FindingSeverity, UncomparedData};
 pub use hash::bucket;
-pub use hold::{Acceptance, Backlog, Census, Consent, Damage, Hold};
-pub use item::{Item, Micros, commit_time, time};
+pub use hold::{
+    BrakeHold, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, ItemCensus,
+};
+pub use item::{BackendItem, UnixMicros, commit_time, time};
 pub use loopback::is_loopback;
 pub use position::{PartitionId, Position};
-pub use retention::Retention;
+pub use retention::EventRetention;
 pub use shown::{family, key_digest, shown};
-pub use slice::{Assignment, Slice};
+pub use slice::{PartitionAssignment, TopicPartition};

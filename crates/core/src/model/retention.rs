@@ -5,14 +5,14 @@ use std::time::Duration;
 
 /// How long audit events are kept. A longer retention is the greater one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Retention {
+pub enum EventRetention {
     /// Events are deleted at this age.
     For(Duration),
     /// Events are never deleted.
     Forever,
 }
 
-impl Retention {
+impl EventRetention {
     /// What a cluster uses if nothing is set.
     pub const USUAL: Self = Self::For(Duration::from_secs(365 * 86_400));
 
@@ -61,7 +61,7 @@ impl Retention {
 }
 
 /// Writes whole hours, rounded up, which every parser of Go reads.
-impl fmt::Display for Retention {
+impl fmt::Display for EventRetention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::For(period) => write!(f, "{}h", period.as_secs().div_ceil(3_600)),
@@ -86,10 +86,10 @@ mod tests {
             ("0s", "8760h"),
             ("forever", "forever"),
         ] {
-            assert_eq!(Retention::parse(text).unwrap().to_string(), read);
+            assert_eq!(EventRetention::parse(text).unwrap().to_string(), read);
         }
         for text in ["7", "h", "-1h", "1w", "99999999999999999999999y"] {
-            assert_eq!(Retention::parse(text), None, "{text}");
+            assert_eq!(EventRetention::parse(text), None, "{text}");
         }
     }
 }

@@ -9,14 +9,14 @@ use super::bucket;
 
 /// One of `count` slices. Each key belongs to exactly one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slice {
+pub struct TopicPartition {
     /// Number of the slice, from 0.
     pub index: u16,
     /// Number of all slices, at least 1.
     pub count: u16,
 }
 
-impl Slice {
+impl TopicPartition {
     /// Returns the slice, out of `count`, that holds `key` of `table`. The hash covers the table's name, a zero byte
     /// and the key.
     pub fn of(table: &str, key: &[u8], count: u16) -> Self {
@@ -47,7 +47,7 @@ impl Slice {
     }
 }
 
-impl fmt::Display for Slice {
+impl fmt::Display for TopicPartition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "partition {} of {}", self.index, self.count)
     }
@@ -55,7 +55,7 @@ impl fmt::Display for Slice {
 
 /// Which process of a group applies a slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Assignment {
+pub enum PartitionAssignment {
     /// This process.
     Ours,
     /// Another process.
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn keys_stay_in_the_slices_of_the_first_release() {
-        let index = |table, key: &str| Slice::of(table, key.as_bytes(), 8).index;
+        let index = |table, key: &str| TopicPartition::of(table, key.as_bytes(), 8).index;
         assert_eq!(
             [
                 index("", "/nodes/a"),
@@ -88,7 +88,7 @@ mod tests {
     fn similar_keys_spread_evenly() {
         let mut counts = [0; 8];
         (0..8_000).for_each(|n| {
-            counts[usize::from(Slice::of("", format!("/k/{n}").as_bytes(), 8).index)] += 1
+            counts[usize::from(TopicPartition::of("", format!("/k/{n}").as_bytes(), 8).index)] += 1
         });
         assert!(
             counts.iter().all(|count| (850..1_150).contains(count)),
@@ -98,9 +98,10 @@ mod tests {
 
     #[test]
     fn a_pipeline_without_slices_is_no_sibling() {
-        assert!(Slice::are_siblings("copy@0", "copy@7"));
+        assert!(TopicPartition::are_siblings("copy@0", "copy@7"));
         assert!(
-            !Slice::are_siblings("copy", "copy@7") && !Slice::are_siblings("copy@0", "other@0")
+            !TopicPartition::are_siblings("copy", "copy@7")
+                && !TopicPartition::are_siblings("copy@0", "other@0")
         );
     }
 }

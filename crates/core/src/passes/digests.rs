@@ -4,35 +4,35 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::ops::Bound::{self, Excluded, Unbounded};
 
-use crate::model::Row;
+use crate::model::RowChange;
 
 /// What the destinations have under a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Held {
+enum ReplicatedRowState {
     Body(u64),
     Nothing,
     /// The next pass sends the key, whatever it finds.
     Unknown,
 }
 
-impl Held {
+impl ReplicatedRowState {
     fn of(body: &[u8]) -> Self {
         Self::Body(BuildHasherDefault::<DefaultHasher>::new().hash_one(body))
     }
 }
 
 /// A key with its new body, or with none if it was deleted.
-pub(super) type Change = (Vec<u8>, Option<Vec<u8>>);
+pub(super) type PolledChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// For each key, a digest of its row and the number of its last change.
 #[derive(Default)]
-pub(super) struct Digests {
-    keys: BTreeMap<Vec<u8>, (Held, u64)>,
+pub(super) struct RowDigests {
+    keys: BTreeMap<Vec<u8>, (ReplicatedRowState, u64)>,
     /// How many changes were found so far.
     pub(super) changes: u64,
 }
 
-impl Digests {
+impl RowDigests {
     pub(super) fn len(&self) -> usize {
         self.keys.len()
     }
@@ -42,13 +42,13 @@ impl Digests {
     pub(super) fn merge<'r>(
         &mut self,
         after: Bound<&'r [u8]>,
-        rows: impl Iterator<Item = Row<'r>>,
+        rows: impl Iterator<Item = RowChange<'r>>,
         is_last: bool,
-    ) -> Vec<Change> {
+    ) -> Vec<PolledChange> {
         let (mut found, mut previous) = (Vec::new(), after);
         for row in rows {
             self.delete((previous, Excluded(row.key)), &mut found);
-            let held = Held::of(row.body);
+            let held = ReplicatedRowState::of(row.body);
             if self
                 .keys
                 .get(row.key)
@@ -66,31 +66,33 @@ impl Digests {
         found
     }
 
-    fn delete(&mut self, between: (Bound<&[u8]>, Bound<&[u8]>), found: &mut Vec<Change>) {
+    fn delete(&mut self, between: (Bound<&[u8]>, Bound<&[u8]>), found: &mut Vec<PolledChange>) {
         if matches!(between, (Excluded(from), Excluded(to)) if from >= to) {
             return;
         }
         for (key, entry) in self
             .keys
             .range_mut::<[u8], _>(between)
-            .filter(|(_, (held, _))| *held != Held::Nothing)
+            .filter(|(_, (held, _))| *held != ReplicatedRowState::Nothing)
         {
             self.changes += 1;
-            *entry = (Held::Nothing, self.changes);
+            *entry = (ReplicatedRowState::Nothing, self.changes);
             found.push((key.clone(), None));
         }
     }
 
     /// Notes that a snapshot or a repair may have copied `row`, which can be gone before a pass sees it. Returns whether
     /// that needs a pass.
-    pub(super) fn note_read(&mut self, row: Row<'_>) -> bool {
+    pub(super) fn note_read(&mut self, row: RowChange<'_>) -> bool {
         let is_new = self
             .keys
             .get(row.key)
-            .is_none_or(|(known, _)| *known != Held::of(row.body));
+            .is_none_or(|(known, _)| *known != ReplicatedRowState::of(row.body));
         if is_new {
-            self.keys
-                .insert(row.key.to_vec(), (Held::Unknown, self.changes));
+            self.keys.insert(
+                row.key.to_vec(),
+                (ReplicatedRowState::Unknown, self.changes),
+            );
         }
         is_new
     }
@@ -107,13 +109,13 @@ impl Digests {
         self.keys
             .values_mut()
             .filter(|(_, change)| *change > kept)
-            .for_each(|(held, _)| *held = Held::Unknown);
+            .for_each(|(held, _)| *held = ReplicatedRowState::Unknown);
     }
 
     /// Forgets the keys that were deleted up to the change number `released`.
     pub(super) fn trim(&mut self, released: u64) {
         self.keys
-            .retain(|_, (held, change)| *held != Held::Nothing || *change > released);
+            .retain(|_, (held, change)| *held != ReplicatedRowState::Nothing || *change > released);
     }
 }
 
@@ -123,19 +125,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::{Batch, Op};
+    use crate::model::{ChangeBatch, ChangeOp};
 
     type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    fn batch(map: &Map) -> Batch {
-        let mut batch = Batch::unpooled();
+    fn batch(map: &Map) -> ChangeBatch {
+        let mut batch = ChangeBatch::unpooled();
         let table = batch.table(&Default::default());
         map.iter()
-            .for_each(|(key, body)| batch.push(Op::Put, false, table, key, body, 0));
+            .for_each(|(key, body)| batch.push(ChangeOp::Put, false, table, key, body, 0));
         batch
     }
 
-    fn pass(digests: &mut Digests, store: &Map, page: usize) -> Vec<Change> {
+    fn pass(digests: &mut RowDigests, store: &Map, page: usize) -> Vec<PolledChange> {
         let rows = batch(store);
         let merge = |first: usize| {
             let after = first
@@ -150,7 +152,7 @@ mod tests {
         (0..=rows.len()).step_by(page).flat_map(merge).collect()
     }
 
-    fn apply(replica: &mut Map, changes: &[Change]) {
+    fn apply(replica: &mut Map, changes: &[PolledChange]) {
         for (key, body) in changes {
             replica.remove(key);
             replica.extend(body.clone().map(|body| (key.clone(), body)));
@@ -164,7 +166,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_pass_finds_exactly_the_difference(mut old in any_map(), new in any_map(), page in 1usize..7) {
-            let mut digests = Digests::default();
+            let mut digests = RowDigests::default();
             pass(&mut digests, &old, page);
             let changes = pass(&mut digests, &new, page);
             prop_assert!(changes.iter().all(|(key, body)| old.get(key) != body.as_ref()));
@@ -178,7 +180,7 @@ mod tests {
             page in 1usize..7,
             arrived in 0usize..20,
         ) {
-            let mut digests = Digests::default();
+            let mut digests = RowDigests::default();
             let before = pass(&mut digests, &replica, page).len();
             let mut changes = pass(&mut digests, &between, page);
             changes.truncate(arrived);

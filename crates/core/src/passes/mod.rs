@@ -18,15 +18,19 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use self::digests::{Change, Digests};
-use crate::error::{Error, Fault, Result};
-use crate::model::{Batch, Checkpoint, Edit, Op, PartitionId, Position, Steps};
-use crate::pages::Pages;
-use crate::pool::Pool;
-use crate::source::{Evidence, Feed, Fut, Source, Tail, Way};
-use crate::store::{Range, Store};
+use self::digests::{PolledChange, RowDigests};
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::{
+    ChangeBatch, ChangeEdit, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
+};
+use crate::pages::PageReader;
+use crate::pool::BatchPool;
+use crate::source::{
+    BoxedFuture, CaptureMethod, CaptureProfile, ChangeStream, CompletenessEvidence, Source,
+};
+use crate::store::{RowStore, ScanRange};
 use crate::timing::wall_clock;
-use crate::transform::{Transform, Transformed};
+use crate::transform::{RowTransform, WithTransform};
 
 /// LIMIT: items of a store that is compared in passes. Each takes about 150 bytes of memory.
 pub const MAX_ITEMS: usize = 2_000_000;
@@ -35,26 +39,26 @@ const PAGE_BYTES: usize = 1 << 20;
 /// How often to look at a store that has not changed since its last pass.
 const IDLE: Duration = Duration::from_millis(50);
 
-/// What a backend adds to its [`Store`], whose single range must be in the bytewise order of its keys.
-pub trait Polled: Send + Sync {
+/// What a backend adds to its [`RowStore`], whose single range must be in the bytewise order of its keys.
+pub trait PolledStore: Send + Sync {
     /// Asks the backend about its store. Must be cheap.
-    fn look(&self) -> Fut<'_, Look>;
+    fn look(&self) -> BoxedFuture<'_, StoreProbe>;
 
     /// Returns how often to repeat a pass that has read `bytes`, and `took` this long.
-    fn pace(&self, bytes: u64, took: Duration) -> Pace;
+    fn pace(&self, bytes: u64, took: Duration) -> PollingInterval;
 
     /// Whether changes that were found together must be committed together, as far as a batch holds them.
     fn has_transactions(&self) -> bool;
 
     /// Runs before each pass. PositionLost ends the passes.
-    fn before_pass(&self) -> Fut<'_, ()> {
+    fn before_pass(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
 }
 
 /// What a backend knows about its store without a scan.
 #[derive(Default)]
-pub struct Look {
+pub struct StoreProbe {
     /// Begins the partition's name. It changes if the store is replaced.
     pub lineage: String,
     /// A value that every commit changes, if there is one. It saves the passes over an idle store.
@@ -65,21 +69,21 @@ pub struct Look {
 
 /// How often passes run.
 #[derive(Clone, Copy)]
-pub struct Pace {
+pub struct PollingInterval {
     /// The time from the beginning of a pass to that of the next.
     pub interval: Duration,
     /// What they cost then, if reads are billed.
     pub dollars_a_month: Option<f64>,
 }
 
-impl Pace {
+impl PollingInterval {
     /// Describes passes that each `take` this long.
-    pub fn feed(self, take: Duration) -> Feed {
+    pub fn feed(self, take: Duration) -> CaptureProfile {
         let (delay_seconds, dollars_a_month) =
             ((self.interval + take).as_secs_f64(), self.dollars_a_month);
-        Feed {
-            way: Way::Compare,
-            evidence: Evidence::Observed,
+        CaptureProfile {
+            way: CaptureMethod::Compare,
+            evidence: CompletenessEvidence::Observed,
             delay_seconds,
             dollars_a_month,
             is_answering: false,
@@ -88,10 +92,10 @@ impl Pace {
 }
 
 /// The passes since one snapshot position.
-struct Series {
+struct PollSeries {
     lineage: String,
     partition: PartitionId,
-    digests: Digests,
+    digests: RowDigests,
     /// The position after the last batch.
     sent: Position,
     /// The number of the last change that no tail will ask for again.
@@ -103,16 +107,16 @@ struct Series {
     /// The store's version when the newest pass began.
     version: Option<u64>,
     next_pass: Instant,
-    feed: Option<Feed>,
+    feed: Option<CaptureProfile>,
 }
 
-impl Series {
+impl PollSeries {
     fn request_pass(&mut self) {
         self.requested = self.begun + 1;
     }
 
     /// Returns the number of a pass that has everything that the store has at the time of `look`.
-    fn pass_for(&mut self, look: &Look) -> u64 {
+    fn pass_for(&mut self, look: &StoreProbe) -> u64 {
         if look.version.is_none() || look.version != self.version {
             self.request_pass();
         }
@@ -124,23 +128,23 @@ impl Series {
     }
 }
 
-type SharedSeries = Arc<Mutex<Series>>;
+type SharedSeries = Arc<Mutex<PollSeries>>;
 
 /// All series of this process, with the names of their stores. Pipelines that share a reader open a store each.
-static ALL: Mutex<Vec<(String, Weak<Mutex<Series>>)>> = Mutex::new(Vec::new());
+static ALL: Mutex<Vec<(String, Weak<Mutex<PollSeries>>)>> = Mutex::new(Vec::new());
 
-/// Returns `store` for the use of everyone but the [`Passes`] with this `name`, which then learn what was read.
-pub fn observed(name: String, store: Arc<dyn Store>) -> Arc<dyn Store> {
-    Arc::new(Transformed::new(
+/// Returns `store` for the use of everyone but the [`PollingSource`] with this `name`, which then learn what was read.
+pub fn observed(name: String, store: Arc<dyn RowStore>) -> Arc<dyn RowStore> {
+    Arc::new(WithTransform::new(
         store,
-        &(Arc::new(NoteReads(name)) as Arc<dyn Transform>),
+        &(Arc::new(NoteReads(name)) as Arc<dyn RowTransform>),
     ))
 }
 
 struct NoteReads(String);
 
-impl Transform for NoteReads {
-    fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn Transform>> {
+impl RowTransform for NoteReads {
+    fn before_tail(&self, from: &Checkpoint) -> Option<Arc<dyn RowTransform>> {
         let series = ALL
             .lock()
             .iter()
@@ -149,7 +153,7 @@ impl Transform for NoteReads {
         Some(Arc::new(OnlySentRows(series)))
     }
 
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         for series in ALL
             .lock()
             .iter()
@@ -176,22 +180,22 @@ impl Transform for NoteReads {
 /// it at a time at which the history lacks it, and a rewind to that time would remove it.
 struct OnlySentRows(SharedSeries);
 
-impl Transform for OnlySentRows {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for OnlySentRows {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         let mut series = self.0.lock();
         let sent = parse(&series.sent).map_or(0, |(_, changes, _)| changes);
         batch.edit(|row, _| {
             let is_new = series.digests.note_read(row);
             if is_new || series.digests.has_changed_after(row.key, sent) {
                 series.request_pass();
-                return Ok(Edit::LeaveOut);
+                return Ok(ChangeEdit::LeaveOut);
             }
-            Ok(Edit::Keep)
+            Ok(ChangeEdit::Keep)
         })
     }
 }
 
-/// Returns the [`Look::stamp`] of the last pass in `checkpoint`; `None` if that comes from a change stream.
+/// Returns the [`StoreProbe::stamp`] of the last pass in `checkpoint`; `None` if that comes from a change stream.
 pub fn stamp(checkpoint: &Checkpoint) -> Option<&str> {
     let (_, at) = checkpoint
         .iter()
@@ -216,16 +220,16 @@ fn parse(position: &Position) -> Option<(u64, u64, &str)> {
 
 /// The source. Clones share one series of passes, and have at most one tail.
 #[derive(Clone)]
-pub struct Passes {
+pub struct PollingSource {
     name: String,
-    store: Arc<dyn Store>,
-    backend: Arc<dyn Polled>,
+    store: Arc<dyn RowStore>,
+    backend: Arc<dyn PolledStore>,
     series: Arc<Mutex<Option<SharedSeries>>>,
 }
 
-impl Passes {
+impl PollingSource {
     /// Creates the source. `name` names the store in messages, and for [`observed`].
-    pub fn new(name: String, store: Arc<dyn Store>, backend: Arc<dyn Polled>) -> Self {
+    pub fn new(name: String, store: Arc<dyn RowStore>, backend: Arc<dyn PolledStore>) -> Self {
         Self {
             name,
             store,
@@ -244,13 +248,13 @@ impl Passes {
 
     /// Makes the first pass, whose rows are no changes.
     async fn begin(&self, lineage: String) -> Result<SharedSeries> {
-        let series = Arc::new(Mutex::new(Series {
+        let series = Arc::new(Mutex::new(PollSeries {
             partition: PartitionId::new(format!(
                 "{lineage}/passes-{}",
                 uuid::Uuid::new_v4().simple()
             )),
             lineage,
-            digests: Digests::default(),
+            digests: RowDigests::default(),
             sent: Position::Start,
             released: 0,
             begun: 0,
@@ -260,7 +264,7 @@ impl Passes {
             next_pass: Instant::now(),
             feed: None,
         }));
-        let mut scanner = Scanner::new(self, &series, &Pool::new(1, PAGE_BYTES));
+        let mut scanner = PollScanner::new(self, &series, &BatchPool::new(1, PAGE_BYTES));
         while series.lock().finished == 0 {
             scanner.next().await?;
         }
@@ -271,9 +275,9 @@ impl Passes {
     }
 }
 
-impl Source for Passes {
+impl Source for PollingSource {
     /// Returns an empty checkpoint unless this process makes the passes.
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let look = self.backend.look().await?;
             let Some(series) = self.series() else {
@@ -285,7 +289,7 @@ impl Source for Passes {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let lineage = self.backend.look().await?.lineage;
             let series = match self
@@ -300,7 +304,11 @@ impl Source for Passes {
         })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async {
             // A lost source must not look like a gap, or the journal's last changes would not be applied.
             self.backend.look().await?;
@@ -319,11 +327,11 @@ impl Source for Passes {
                 (series.sent, series.finished) = (at.clone(), finished);
             }
             drop(series);
-            let next = |mut scanner: Scanner| async move {
+            let next = |mut scanner: PollScanner| async move {
                 let batch = scanner.next().await;
                 if batch
                     .as_ref()
-                    .is_err_and(|error| error.fault() == Fault::PositionLost)
+                    .is_err_and(|error| error.fault() == ErrorKind::PositionLost)
                 {
                     scanner
                         .source
@@ -333,31 +341,31 @@ impl Source for Passes {
                 }
                 Some((batch, scanner))
             };
-            let batches = stream::unfold(Scanner::new(self, &shared, pool), next).boxed();
+            let batches = stream::unfold(PollScanner::new(self, &shared, pool), next).boxed();
             Ok(Box::new(PassTail {
                 series: shared,
                 batches,
-            }) as Box<dyn Tail>)
+            }) as Box<dyn ChangeStream>)
         })
     }
 
-    fn feed(&self) -> Option<Feed> {
+    fn feed(&self) -> Option<CaptureProfile> {
         self.series()?.lock().feed
     }
 }
 
 struct PassTail {
     series: SharedSeries,
-    /// A stream keeps its future, which makes [`Tail::next`] cancel-safe.
-    batches: BoxStream<'static, Result<Batch>>,
+    /// A stream keeps its future, which makes [`ChangeStream::next`] cancel-safe.
+    batches: BoxStream<'static, Result<ChangeBatch>>,
 }
 
-impl Tail for PassTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for PassTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async { self.batches.next().await.expect("the passes never end") })
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         let mut series = self.series.lock();
         series.released = series
             .released
@@ -367,27 +375,27 @@ impl Tail for PassTail {
 }
 
 /// A pass that is under way.
-struct Pass {
-    range: Range,
+struct PollPass {
+    range: ScanRange,
     after: Position,
     stamp: String,
     began: Instant,
     bytes: u64,
     /// The time of its reads. Waiting for a slow destination does not count.
     took: Duration,
-    unsent: VecDeque<Change>,
+    unsent: VecDeque<PolledChange>,
 }
 
 /// Makes the passes of one tail.
-struct Scanner {
-    source: Passes,
+struct PollScanner {
+    source: PollingSource,
     series: SharedSeries,
-    pool: Pool,
-    pass: Option<Pass>,
+    pool: BatchPool,
+    pass: Option<PollPass>,
 }
 
-impl Scanner {
-    fn new(source: &Passes, series: &SharedSeries, pool: &Pool) -> Self {
+impl PollScanner {
+    fn new(source: &PollingSource, series: &SharedSeries, pool: &BatchPool) -> Self {
         Self {
             source: source.clone(),
             series: Arc::clone(series),
@@ -397,11 +405,11 @@ impl Scanner {
     }
 
     /// Waits until a pass is due and needed.
-    async fn begin_pass(&self) -> Result<Pass> {
+    async fn begin_pass(&self) -> Result<PollPass> {
         let mut due = self.series.lock().next_pass;
         loop {
             sleep_until(due).await;
-            let (began, Passes { backend, store, .. }) = (Instant::now(), &self.source);
+            let (began, PollingSource { backend, store, .. }) = (Instant::now(), &self.source);
             let (look, ()) = tokio::try_join!(backend.look(), backend.before_pass())?;
             if look.lineage != self.series.lock().lineage {
                 return Err(self.source.lost("it was replaced"));
@@ -418,7 +426,7 @@ impl Scanner {
                 let mut series = self.series.lock();
                 (series.begun, series.version) = (series.begun + 1, look.version);
                 let (after, took, unsent) = (Position::Start, Duration::ZERO, VecDeque::new());
-                return Ok(Pass {
+                return Ok(PollPass {
                     range,
                     after,
                     stamp: look.stamp,
@@ -432,9 +440,9 @@ impl Scanner {
         }
     }
 
-    async fn read_page(&self, pass: &mut Pass) -> Result<()> {
+    async fn read_page(&self, pass: &mut PollPass) -> Result<()> {
         let asked = Instant::now();
-        let mut pages = Pages::starting_after(
+        let mut pages = PageReader::starting_after(
             &*self.source.store,
             &pass.range,
             PAGE_BYTES,
@@ -466,26 +474,34 @@ impl Scanner {
     }
 
     /// Returns a full batch, or the last one of a pass.
-    async fn next(&mut self) -> Result<Batch> {
+    async fn next(&mut self) -> Result<ChangeBatch> {
         let mut pass = match self.pass.take() {
             Some(pass) => pass,
             None => self.begin_pass().await?,
         };
-        let size = |(key, body): &Change| key.len() + body.as_ref().map_or(0, Vec::len);
+        let size = |(key, body): &PolledChange| key.len() + body.as_ref().map_or(0, Vec::len);
         while pass.after != Position::End
             && pass.unsent.iter().map(size).sum::<usize>() < self.pool.batch_bytes()
         {
             self.read_page(&mut pass).await?;
         }
         let (mut batch, mut series) = (self.pool.take().await, self.series.lock());
-        batch.begin(&series.partition, series.sent.clone(), Steps::Ordinal);
+        batch.begin(
+            &series.partition,
+            series.sent.clone(),
+            PositionStepping::Ordinal,
+        );
         let (table, found, now) = (
             batch.table(&pass.range.table),
             series.digests.changes,
             wall_clock(),
         );
         while let Some((key, body)) = pass.unsent.pop_front() {
-            let op = if body.is_some() { Op::Put } else { Op::Delete };
+            let op = if body.is_some() {
+                ChangeOp::Put
+            } else {
+                ChangeOp::Delete
+            };
             batch.push(op, false, table, &key, &body.unwrap_or_default(), now);
             let is_full = batch.bytes() >= self.pool.batch_bytes();
             if is_full || pass.unsent.is_empty() || !self.source.backend.has_transactions() {

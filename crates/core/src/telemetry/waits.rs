@@ -20,19 +20,19 @@ tokio::task_local! {
     static PIPELINE: Arc<str>;
 }
 
-static WAITS: Mutex<Waits> = Mutex::new(Waits {
+static WAITS: Mutex<WaitRegistry> = Mutex::new(WaitRegistry {
     next: 0,
     open: BTreeMap::new(),
 });
 
-struct Waits {
+struct WaitRegistry {
     next: u64,
     /// The waits in progress, by number. The waits of one pipeline are nested like calls, so the newest wait is what
     /// blocks the older waits.
-    open: BTreeMap<u64, Wait>,
+    open: BTreeMap<u64, RegisteredWait>,
 }
 
-struct Wait {
+struct RegisteredWait {
     pipeline: Option<Arc<str>>,
     what: Cow<'static, str>,
     since: Instant,
@@ -45,9 +45,9 @@ struct Wait {
 /// A registered wait. It ends when this value is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Waiting(u64);
+pub struct WaitGuard(u64);
 
-impl Waiting {
+impl WaitGuard {
     /// Registers what the current task waits for, such as "the source to list its tables".
     pub fn on(what: impl Into<Cow<'static, str>>) -> Self {
         Self::begin(what.into(), false, Instant::now())
@@ -58,14 +58,14 @@ impl Waiting {
         Self::begin(what.into(), true, Instant::now())
     }
 
-    /// Registers a wait like [`Waiting::on`], but counts its duration from the earlier time `since`.
+    /// Registers a wait like [`WaitGuard::on`], but counts its duration from the earlier time `since`.
     pub fn since(since: Instant, what: impl Into<Cow<'static, str>>) -> Self {
         Self::begin(what.into(), false, since)
     }
 
     fn begin(what: Cow<'static, str>, caller_logs: bool, since: Instant) -> Self {
         let pipeline = PIPELINE.try_with(Arc::clone).ok();
-        let wait = Wait {
+        let wait = RegisteredWait {
             pipeline,
             what,
             since,
@@ -87,10 +87,10 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         let ended = lock().open.remove(&self.0);
-        if let Some(Wait {
+        if let Some(RegisteredWait {
             pipeline,
             what,
             since,
@@ -106,7 +106,7 @@ impl Drop for Waiting {
 
 /// Runs `work`, and registers a wait with the description `what` until `work` ends.
 pub async fn waiting<T>(what: impl Into<Cow<'static, str>>, work: impl Future<Output = T>) -> T {
-    let _waits = Waiting::on(what);
+    let _waits = WaitGuard::on(what);
     work.await
 }
 
@@ -155,7 +155,10 @@ fn log_due_waits(now: Instant) {
 }
 
 /// Returns, for each pipeline, the number of its newest wait that has lasted at least [`LOG_AFTER`].
-fn newest_long_waits(open: &BTreeMap<u64, Wait>, now: Instant) -> BTreeMap<Option<Arc<str>>, u64> {
+fn newest_long_waits(
+    open: &BTreeMap<u64, RegisteredWait>,
+    now: Instant,
+) -> BTreeMap<Option<Arc<str>>, u64> {
     let long = open
         .iter()
         .filter(|(_, wait)| now.saturating_duration_since(wait.since) >= LOG_AFTER);
@@ -172,7 +175,7 @@ fn is_due(lasted: Duration, logged: Option<Duration>) -> bool {
     lasted >= LOG_AFTER && logged.is_none_or(|logged| lasted >= logged + pause)
 }
 
-fn lock() -> MutexGuard<'static, Waits> {
+fn lock() -> MutexGuard<'static, WaitRegistry> {
     WAITS.lock()
 }
 
@@ -198,7 +201,7 @@ mod tests {
     async fn status_names_the_innermost_long_wait() {
         let pipeline: Arc<str> = "waits-of-a-test".into();
         let (outer, inner) = of_pipeline(Arc::clone(&pipeline), async {
-            (Waiting::on("the source"), Waiting::on("its lock"))
+            (WaitGuard::on("the source"), WaitGuard::on("its lock"))
         })
         .await;
         assert_eq!(long(&pipeline), None, "no wait is long yet");

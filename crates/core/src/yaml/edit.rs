@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use super::tree::{self, Key, Node, Value};
+use super::tree::{self, YamlKey, YamlNode, YamlValue};
 use super::write::quoted;
 use crate::error::{Error, Result};
 
@@ -26,7 +26,7 @@ pub fn set(file: &str, text: &str, path: &[&str], value: &Json) -> Result<String
     );
     let (mut map, mut wanted) = (&top, &expected);
     for key in path {
-        let Value::Map(entries) = map else { break };
+        let YamlValue::Map(entries) = map else { break };
         wanted = &wanted[key];
         candidates.extend(rewritten(text, entries, key, wanted));
         let Some((_, node)) = entries.iter().find(|(name, _)| name.name == *key) else {
@@ -65,7 +65,12 @@ fn put(target: &mut Json, path: &[&str], value: &Json) {
 }
 
 /// Replaces the lines of `key`, or adds them after the last of `entries`. Assumes that these are a block.
-fn rewritten(text: &str, entries: &[(Key, Node)], key: &str, value: &Json) -> Option<String> {
+fn rewritten(
+    text: &str,
+    entries: &[(YamlKey, YamlNode)],
+    key: &str,
+    value: &Json,
+) -> Option<String> {
     let lines: Vec<_> = text.lines().collect();
     let known = entries.iter().find(|(name, _)| name.name == key);
     let first = usize::try_from(known.or(entries.last())?.0.line)

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 /// The variables and files that values may refer to. Tests use a fake implementation.
-pub trait Environment {
+pub trait ExpansionEnvironment {
     /// Returns the value of an environment variable, or `None` if it is not set.
     fn variable(&self, name: &str) -> Option<String>;
     /// Returns the text of a file, or the reason why the file cannot be read.
@@ -17,13 +17,13 @@ pub trait Environment {
 }
 
 /// The environment and files of this process.
-pub struct Process;
+pub struct ProcessEnvironment;
 
 /// LIMIT: size in bytes of the configuration file, and of each file in `${file:…}`. Real ones have a few KiB. The limit
 /// protects the memory if a path points to a database or a device by mistake.
 pub const MAX_FILE: u64 = 1 << 20;
 
-impl Environment for Process {
+impl ExpansionEnvironment for ProcessEnvironment {
     fn variable(&self, name: &str) -> Option<String> {
         std::env::var(name).ok()
     }
@@ -69,7 +69,7 @@ fn reason(error: std::io::Error) -> String {
 }
 
 /// Replaces each `${…}` in a value. An error names the variable or file, but contains no value.
-pub fn expand(text: &str, environment: &dyn Environment) -> Result<String, String> {
+pub fn expand(text: &str, environment: &dyn ExpansionEnvironment) -> Result<String, String> {
     expand_tracked(text, environment).map(|expanded| expanded.text)
 }
 
@@ -84,7 +84,7 @@ pub struct ExpandedText {
 
 pub(super) fn expand_tracked(
     text: &str,
-    environment: &dyn Environment,
+    environment: &dyn ExpansionEnvironment,
 ) -> Result<ExpandedText, String> {
     let mut inserted = Vec::new();
     let mut out = String::with_capacity(text.len());
@@ -112,7 +112,7 @@ pub(super) fn expand_tracked(
     })
 }
 
-fn resolve(name: &str, environment: &dyn Environment) -> Result<String, String> {
+fn resolve(name: &str, environment: &dyn ExpansionEnvironment) -> Result<String, String> {
     if let Some(path) = name.strip_prefix("file:") {
         let text = environment.file(Path::new(path)).map_err(|why| {
             format!("takes its value from the file {path}, which cannot be read: {why}")
@@ -135,7 +135,7 @@ mod tests {
 
     struct Fake;
 
-    impl Environment for Fake {
+    impl ExpansionEnvironment for Fake {
         fn variable(&self, name: &str) -> Option<String> {
             (name == "HOST").then(|| "db-1".to_owned())
         }

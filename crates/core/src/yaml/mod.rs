@@ -9,6 +9,6 @@ pub mod tree;
 pub mod units;
 pub mod write;
 
-pub use expand::{Environment, Process};
-pub use secret::Secret;
-pub use section::{Context, Section};
+pub use expand::{ExpansionEnvironment, ProcessEnvironment};
+pub use secret::SecretString;
+pub use section::{ConfigFileContext, ConfigSection};

@@ -5,22 +5,22 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::yaml::expand::{Environment, ExpandedText, Process, expand_tracked};
+use crate::yaml::expand::{ExpandedText, ExpansionEnvironment, ProcessEnvironment, expand_tracked};
 
 /// A text that is never printed, such as a password or a connection string.
 #[derive(Clone)]
-pub struct Secret {
+pub struct SecretString {
     first: Arc<ExpandedText>,
     /// Set if it has a `${file:…}` reference.
-    rotation: Option<Arc<Rotation>>,
+    rotation: Option<Arc<RotatingSecret>>,
 }
 
-struct Rotation {
+struct RotatingSecret {
     template: String,
     latest: Mutex<ExpandedText>,
 }
 
-impl Secret {
+impl SecretString {
     /// Creates a secret that never changes.
     pub fn new(text: impl Into<String>) -> Self {
         let first = ExpandedText {
@@ -37,10 +37,10 @@ impl Secret {
     ///
     /// # Errors
     /// As [`crate::yaml::expand::expand`].
-    pub fn expand(template: &str, environment: &dyn Environment) -> Result<Self, String> {
+    pub fn expand(template: &str, environment: &dyn ExpansionEnvironment) -> Result<Self, String> {
         let first = expand_tracked(template, environment)?;
         let rotation = template.contains("${file:").then(|| {
-            Arc::new(Rotation {
+            Arc::new(RotatingSecret {
                 template: template.to_owned(),
                 latest: Mutex::new(first.clone()),
             })
@@ -68,7 +68,7 @@ impl Secret {
         };
 
         let mut latest = rotation.latest.lock();
-        if let Ok(now) = expand_tracked(&rotation.template, &Process)
+        if let Ok(now) = expand_tracked(&rotation.template, &ProcessEnvironment)
             && std::iter::zip(&now.inserted, &latest.inserted)
                 .all(|(new, old)| old.is_empty() || !new.is_empty())
         {
@@ -78,15 +78,15 @@ impl Secret {
     }
 }
 
-impl PartialEq for Secret {
+impl PartialEq for SecretString {
     fn eq(&self, other: &Self) -> bool {
         self.reveal() == other.reveal()
     }
 }
 
-impl Eq for Secret {}
+impl Eq for SecretString {}
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for SecretString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(secret)")
     }

@@ -1,40 +1,40 @@
 //! Reads one map of the configuration file, key by key.
 //!
 //! If a value is wrong, the error names the key, its line and what is expected there, but never the value. A section
-//! records which keys are requested. [`Section::finish`] fails if the map has other keys, so the list of known keys
+//! records which keys are requested. [`ConfigSection::finish`] fails if the map has other keys, so the list of known keys
 //! always matches the code.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::model::Retention;
-use crate::timing::Timing;
-use crate::yaml::expand::{self, Environment};
-use crate::yaml::secret::Secret;
-use crate::yaml::tree::{Key, Node, Value, shown};
+use crate::model::EventRetention;
+use crate::timing::TimingSettings;
+use crate::yaml::expand::{self, ExpansionEnvironment};
+use crate::yaml::secret::SecretString;
+use crate::yaml::tree::{YamlKey, YamlNode, YamlValue, shown};
 use crate::yaml::{units, write};
 
 /// Data that all sections of a file share.
-pub struct Context<'a> {
+pub struct ConfigFileContext<'a> {
     /// The name of the file, for errors.
     pub file: &'a str,
     /// Whether driftless has generated the text, so that its line numbers mean nothing to the user.
     pub is_generated: bool,
     /// Looks up the variables and files in `${…}`.
-    pub environment: &'a dyn Environment,
+    pub environment: &'a dyn ExpansionEnvironment,
     /// Notes for the user that are not errors.
     pub notes: RefCell<Vec<String>>,
     /// The timing of the process, which becomes part of the settings of each side.
-    pub timing: Timing,
+    pub timing: TimingSettings,
     /// Each request for a key so far: the name of its section, the key, and the expected value. The JSON Schema of the
     /// configuration is made from these.
-    pub requests: RefCell<Vec<(String, &'static str, Expected)>>,
+    pub requests: RefCell<Vec<(String, &'static str, ExpectedValue)>>,
 }
 
 /// What a reader expects as the value of a key. A text may always hold `${…}`.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Expected {
+pub enum ExpectedValue {
     /// Anything, unless another request for the key says more.
     Any,
     /// Exactly this.
@@ -59,7 +59,7 @@ pub enum Expected {
     Sections,
 }
 
-impl Context<'_> {
+impl ConfigFileContext<'_> {
     /// Returns an error about a line of the file.
     pub fn error(&self, line: u64, what: impl std::fmt::Display) -> Error {
         if self.is_generated {
@@ -77,46 +77,46 @@ impl Context<'_> {
 }
 
 /// One map of the configuration file.
-pub struct Section<'a> {
+pub struct ConfigSection<'a> {
     /// The file that is being read.
-    pub context: &'a Context<'a>,
+    pub context: &'a ConfigFileContext<'a>,
     name: String,
     /// The words that locate this section in error messages, such as `` in `src` ``. Empty for the top level.
     location: String,
     /// The line on which the section begins.
     pub line: u64,
-    entries: Vec<Entry<'a>>,
+    entries: Vec<ConfigEntry<'a>>,
     requested: RefCell<Vec<&'static str>>,
     /// A section that provides the keys which are missing here.
-    defaults: Option<&'a Section<'a>>,
+    defaults: Option<&'a ConfigSection<'a>>,
 }
 
-struct Entry<'a> {
-    key: &'a Key,
-    node: &'a Node,
+struct ConfigEntry<'a> {
+    key: &'a YamlKey,
+    node: &'a YamlNode,
     used: Cell<bool>,
     is_secret: Cell<bool>,
 }
 
-impl<'a> Section<'a> {
+impl<'a> ConfigSection<'a> {
     /// Reads a node as a map.
-    pub fn new(context: &'a Context<'a>, name: &str, node: &'a Node) -> Result<Self> {
+    pub fn new(context: &'a ConfigFileContext<'a>, name: &str, node: &'a YamlNode) -> Result<Self> {
         let location = if name.is_empty() {
             String::new()
         } else {
             format!(" in `{name}`")
         };
         let entries = match &node.value {
-            Value::Map(entries) => entries
+            YamlValue::Map(entries) => entries
                 .iter()
-                .map(|(key, node)| Entry {
+                .map(|(key, node)| ConfigEntry {
                     key,
                     node,
                     used: Cell::new(false),
                     is_secret: Cell::new(false),
                 })
                 .collect(),
-            Value::Null => Vec::new(),
+            YamlValue::Null => Vec::new(),
             other if name.is_empty() => {
                 let what = format!(
                     "expected keys such as `src:` and `dst:`, found {}",
@@ -142,7 +142,7 @@ impl<'a> Section<'a> {
 
     /// Returns this section with `defaults` as the fallback for missing keys.
     #[must_use]
-    pub fn or_else(self, defaults: &'a Section<'a>) -> Self {
+    pub fn or_else(self, defaults: &'a ConfigSection<'a>) -> Self {
         Self {
             defaults: Some(defaults),
             ..self
@@ -150,20 +150,20 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the node of a key, and marks the key as known. A key without a value counts as missing.
-    pub fn node(&self, key: &'static str) -> Option<&'a Node> {
+    pub fn node(&self, key: &'static str) -> Option<&'a YamlNode> {
         self.own(key).or_else(|| self.defaults?.own(key))
     }
 
     /// Returns the node of a key in this section itself, and marks the key as known. Ignores the defaults.
-    pub fn own(&self, key: &'static str) -> Option<&'a Node> {
+    pub fn own(&self, key: &'static str) -> Option<&'a YamlNode> {
         self.requested.borrow_mut().push(key);
-        self.record(key, Expected::Any);
+        self.record(key, ExpectedValue::Any);
         let entry = self.entries.iter().find(|entry| entry.key.name == key)?;
         entry.used.set(true);
-        (!matches!(entry.node.value, Value::Null)).then_some(entry.node)
+        (!matches!(entry.node.value, YamlValue::Null)).then_some(entry.node)
     }
 
-    fn record(&self, key: &'static str, expected: Expected) {
+    fn record(&self, key: &'static str, expected: ExpectedValue) {
         self.context
             .requests
             .borrow_mut()
@@ -173,7 +173,7 @@ impl<'a> Section<'a> {
     /// Returns whether a key has exactly this value, such as `auto` in place of a number.
     pub fn is(&self, key: &'static str, value: impl Into<serde_json::Value>) -> bool {
         let value = value.into();
-        self.record(key, Expected::Literal(value.clone()));
+        self.record(key, ExpectedValue::Literal(value.clone()));
         self.node(key)
             .is_some_and(|node| node.value.json() == value)
     }
@@ -202,9 +202,9 @@ impl<'a> Section<'a> {
         )
     }
 
-    fn mistyped(&self, key: &str, expected: &str, node: &Node) -> Error {
+    fn mistyped(&self, key: &str, expected: &str, node: &YamlNode) -> Error {
         let hint = match node.value {
-            Value::Bool(_) | Value::Int(_) | Value::Float(_) if expected == TEXT => {
+            YamlValue::Bool(_) | YamlValue::Int(_) | YamlValue::Float(_) if expected == TEXT => {
                 "; put it in quotes"
             }
             _ => "",
@@ -226,7 +226,7 @@ impl<'a> Section<'a> {
         &self,
         key: &'static str,
         expected: &str,
-        kind: Expected,
+        kind: ExpectedValue,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Result<Option<T>> {
         self.record(key, kind.clone());
@@ -234,10 +234,13 @@ impl<'a> Section<'a> {
             return Ok(None);
         };
         let text = match (&node.value, kind) {
-            (Value::Text(text), _) => self.expand(key, text)?,
-            (Value::Bool(_), Expected::Boolean)
-            | (Value::Int(_), Expected::Integer | Expected::Number | Expected::Size)
-            | (Value::Float(_), Expected::Number) => write::written(&node.value),
+            (YamlValue::Text(text), _) => self.expand(key, text)?,
+            (YamlValue::Bool(_), ExpectedValue::Boolean)
+            | (
+                YamlValue::Int(_),
+                ExpectedValue::Integer | ExpectedValue::Number | ExpectedValue::Size,
+            )
+            | (YamlValue::Float(_), ExpectedValue::Number) => write::written(&node.value),
             _ => return Err(self.mistyped(key, expected, node)),
         };
         parse(&text)
@@ -247,22 +250,22 @@ impl<'a> Section<'a> {
 
     /// Reads a text, and replaces each `${…}` in it.
     pub fn text(&self, key: &'static str) -> Result<Option<String>> {
-        self.parsed(key, TEXT, Expected::Text, |text| Some(text.to_owned()))
+        self.parsed(key, TEXT, ExpectedValue::Text, |text| Some(text.to_owned()))
     }
 
     /// Reads a secret: a text that must never be printed, such as a password.
-    pub fn secret(&self, key: &'static str) -> Result<Option<Secret>> {
+    pub fn secret(&self, key: &'static str) -> Result<Option<SecretString>> {
         self.entries
             .iter()
             .filter(|entry| entry.key.name == key)
             .for_each(|entry| entry.is_secret.set(true));
-        self.record(key, Expected::Text);
+        self.record(key, ExpectedValue::Text);
         match self.node(key) {
             None => Ok(None),
-            Some(Node {
-                value: Value::Text(text),
+            Some(YamlNode {
+                value: YamlValue::Text(text),
                 ..
-            }) => Secret::expand(text, self.context.environment)
+            }) => SecretString::expand(text, self.context.environment)
                 .map(Some)
                 .map_err(|why| self.wrong(key, why)),
             Some(node) => Err(self.mistyped(key, TEXT, node)),
@@ -279,7 +282,7 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a secret, like [`Self::secret`]. Fails if the key is missing or the text is empty.
-    pub fn required_secret(&self, key: &'static str, meaning: &str) -> Result<Secret> {
+    pub fn required_secret(&self, key: &'static str, meaning: &str) -> Result<SecretString> {
         match self.secret(key)? {
             Some(text) if !text.reveal().is_empty() => Ok(text),
             Some(_) => Err(self.wrong(key, format!("is empty; it must be {meaning}"))),
@@ -299,13 +302,13 @@ impl<'a> Section<'a> {
                 format!("`{key}`{} {MISSING_SPACE}", self.location),
             );
         }
-        let is_near = |entry: &&Entry<'_>| {
+        let is_near = |entry: &&ConfigEntry<'_>| {
             // Only a short key could be near another known one, or near the rest of a password.
             !entry.used.get()
                 && strsim::osa_distance(&entry.key.name, key) <= (key.len() / 4).clamp(1, 2)
         };
-        if let Some(Entry {
-            key: Key { name, line },
+        if let Some(ConfigEntry {
+            key: YamlKey { name, line },
             ..
         }) = self.entries.iter().find(is_near)
         {
@@ -326,7 +329,7 @@ impl<'a> Section<'a> {
 
     /// Reads `true` or `false`. Also accepts `yes`, `no`, `on` and `off`, as YAML 1.1 does.
     pub fn boolean(&self, key: &'static str) -> Result<Option<bool>> {
-        self.parsed(key, "true or false", Expected::Boolean, |text| {
+        self.parsed(key, "true or false", ExpectedValue::Boolean, |text| {
             text.parse().ok()
         })
     }
@@ -343,7 +346,7 @@ impl<'a> Section<'a> {
                 .ok()
                 .filter(|value| (least..=most).contains(value))
         };
-        self.parsed(key, &expected, Expected::Integer, parse)
+        self.parsed(key, &expected, ExpectedValue::Integer, parse)
     }
 
     /// Reads a rate per second from `least` to `most`. Returns the interval, which is `1 / rate`.
@@ -355,13 +358,13 @@ impl<'a> Section<'a> {
                 .ok()
                 .filter(|value| (least..=most).contains(value))
         };
-        let rate = self.parsed(key, &expected, Expected::Number, parse)?;
+        let rate = self.parsed(key, &expected, ExpectedValue::Number, parse)?;
         Ok(rate.map(|rate| Duration::from_secs_f64(1.0 / rate)))
     }
 
     /// Reads a size in bytes, which must be at least `least`.
     pub fn size(&self, key: &'static str, least: u64) -> Result<Option<u64>> {
-        match self.parsed(key, units::SIZE, Expected::Size, units::size)? {
+        match self.parsed(key, units::SIZE, ExpectedValue::Size, units::size)? {
             Some(size) if size < least => {
                 Err(self.wrong(key, format!("must be at least {}MiB", least >> 20)))
             }
@@ -371,11 +374,11 @@ impl<'a> Section<'a> {
 
     /// Reads a duration, such as `10s`.
     pub fn duration(&self, key: &'static str) -> Result<Option<Duration>> {
-        self.parsed(key, units::DURATION, Expected::Text, units::duration)
+        self.parsed(key, units::DURATION, ExpectedValue::Text, units::duration)
     }
 
     /// Reads `retention_period`.
-    pub fn retention(&self) -> Result<Option<Retention>> {
+    pub fn retention(&self) -> Result<Option<EventRetention>> {
         if self.has_value("audit_retention_period") {
             self.context.note(
                 self.line_of("audit_retention_period"),
@@ -383,13 +386,13 @@ impl<'a> Section<'a> {
             );
         }
         if self.is("retention_period", 0) {
-            return Ok(Retention::parse("0"));
+            return Ok(EventRetention::parse("0"));
         }
         self.parsed(
             "retention_period",
             "a duration such as 8760h or 7y, or `forever`",
-            Expected::Text,
-            Retention::parse,
+            ExpectedValue::Text,
+            EventRetention::parse,
         )
     }
 
@@ -397,7 +400,7 @@ impl<'a> Section<'a> {
     pub fn choice<T: Copy>(&self, key: &'static str, words: &[(&str, T)]) -> Result<Option<T>> {
         self.record(
             key,
-            Expected::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()),
+            ExpectedValue::Choice(words.iter().map(|(word, _)| (*word).to_owned()).collect()),
         );
         let expected = || {
             format!(
@@ -411,13 +414,13 @@ impl<'a> Section<'a> {
         };
         let given = match self.node(key) {
             None => return Ok(None),
-            Some(Node {
-                value: Value::Text(text),
+            Some(YamlNode {
+                value: YamlValue::Text(text),
                 ..
             }) => self.expand(key, text)?,
             // YAML reads `on` and `off` as booleans, but `sync: OFF` means the word.
-            Some(Node {
-                value: Value::Bool(value),
+            Some(YamlNode {
+                value: YamlValue::Bool(value),
                 ..
             }) => if *value { "on" } else { "off" }.to_owned(),
             Some(node) => return Err(self.mistyped(key, &expected(), node)),
@@ -432,25 +435,25 @@ impl<'a> Section<'a> {
 
     /// Reads a list of texts. A single text counts as a list of one.
     pub fn texts(&self, key: &'static str) -> Result<Option<Vec<String>>> {
-        self.record(key, Expected::Texts);
+        self.record(key, ExpectedValue::Texts);
         const EXPECTED: &str = "a list of texts";
         let nodes = match self.node(key) {
             None => return Ok(None),
             Some(
-                node @ Node {
-                    value: Value::Text(_),
+                node @ YamlNode {
+                    value: YamlValue::Text(_),
                     ..
                 },
             ) => std::slice::from_ref(node),
-            Some(Node {
-                value: Value::List(nodes),
+            Some(YamlNode {
+                value: YamlValue::List(nodes),
                 ..
             }) => nodes,
             Some(node) => return Err(self.mistyped(key, EXPECTED, node)),
         };
         let mut texts = Vec::with_capacity(nodes.len());
         for node in nodes {
-            let Value::Text(text) = &node.value else {
+            let YamlValue::Text(text) = &node.value else {
                 let what = format!(
                     "`{key}`{} must be {EXPECTED}, but its list contains {}",
                     self.location,
@@ -464,24 +467,28 @@ impl<'a> Section<'a> {
     }
 
     /// Reads a text, a whole number or a boolean. Replaces each `${…}` in a text.
-    pub fn scalar(&self, key: &'static str) -> Result<Option<Scalar>> {
-        [Expected::Text, Expected::Boolean, Expected::Integer]
-            .into_iter()
-            .for_each(|one| self.record(key, one));
+    pub fn scalar(&self, key: &'static str) -> Result<Option<ConfigScalar>> {
+        [
+            ExpectedValue::Text,
+            ExpectedValue::Boolean,
+            ExpectedValue::Integer,
+        ]
+        .into_iter()
+        .for_each(|one| self.record(key, one));
         match self.node(key) {
             None => Ok(None),
-            Some(Node {
-                value: Value::Text(text),
+            Some(YamlNode {
+                value: YamlValue::Text(text),
                 ..
-            }) => self.expand(key, text).map(Scalar::Text).map(Some),
-            Some(Node {
-                value: Value::Bool(value),
+            }) => self.expand(key, text).map(ConfigScalar::Text).map(Some),
+            Some(YamlNode {
+                value: YamlValue::Bool(value),
                 ..
-            }) => Ok(Some(Scalar::Bool(*value))),
-            Some(Node {
-                value: Value::Int(value),
+            }) => Ok(Some(ConfigScalar::Bool(*value))),
+            Some(YamlNode {
+                value: YamlValue::Int(value),
                 ..
-            }) => Ok(Some(Scalar::Int(*value))),
+            }) => Ok(Some(ConfigScalar::Int(*value))),
             Some(node) => Err(self.mistyped(key, "text, a whole number, true or false", node)),
         }
     }
@@ -490,8 +497,8 @@ impl<'a> Section<'a> {
     pub fn is_list(&self, key: &'static str) -> bool {
         matches!(
             self.node(key),
-            Some(Node {
-                value: Value::List(_),
+            Some(YamlNode {
+                value: YamlValue::List(_),
                 ..
             })
         )
@@ -501,40 +508,40 @@ impl<'a> Section<'a> {
     pub fn has_value(&self, key: &'static str) -> bool {
         match self.node(key).map(|node| &node.value) {
             None => false,
-            Some(Value::List(nodes)) => !nodes.is_empty(),
+            Some(YamlValue::List(nodes)) => !nodes.is_empty(),
             Some(_) => true,
         }
     }
 
     /// Reads a list of sections. A single section counts as a list of one.
-    pub fn sections(&self, key: &'static str) -> Result<Option<Vec<Section<'a>>>> {
-        self.record(key, Expected::Sections);
+    pub fn sections(&self, key: &'static str) -> Result<Option<Vec<ConfigSection<'a>>>> {
+        self.record(key, ExpectedValue::Sections);
         let nodes = match self.node(key) {
             None => return Ok(None),
             Some(
-                node @ Node {
-                    value: Value::Map(_),
+                node @ YamlNode {
+                    value: YamlValue::Map(_),
                     ..
                 },
             ) => std::slice::from_ref(node),
-            Some(Node {
-                value: Value::List(nodes),
+            Some(YamlNode {
+                value: YamlValue::List(nodes),
                 ..
             }) => nodes,
             Some(node) => return Err(self.mistyped(key, "a list of maps", node)),
         };
         nodes
             .iter()
-            .map(|node| Section::new(self.context, key, node))
+            .map(|node| ConfigSection::new(self.context, key, node))
             .collect::<Result<_>>()
             .map(Some)
     }
 
     /// Reads a section inside this one.
-    pub fn section(&self, key: &'static str) -> Result<Option<Section<'a>>> {
-        self.record(key, Expected::Section);
+    pub fn section(&self, key: &'static str) -> Result<Option<ConfigSection<'a>>> {
+        self.record(key, ExpectedValue::Section);
         self.node(key)
-            .map(|node| Section::new(self.context, key, node))
+            .map(|node| ConfigSection::new(self.context, key, node))
             .transpose()
     }
 
@@ -562,7 +569,8 @@ impl<'a> Section<'a> {
             .filter(|one| one.node.line == entry.key.line);
         let last = before.clone().last().filter(|_| !known.contains(&name));
         if let Some(last) = last
-            && (matches!(entry.node.value, Value::Null) || before.any(|one| one.is_secret.get()))
+            && (matches!(entry.node.value, YamlValue::Null)
+                || before.any(|one| one.is_secret.get()))
         {
             let what = format!(
                 "unknown key after `{}`{}; put a value with a comma in quotes; known keys are {}",
@@ -601,7 +609,7 @@ const MISSING_SPACE: &str =
     "is not followed by a colon and a space, so YAML reads its value as part of the key";
 
 /// A single value: not a list and not a map.
-pub enum Scalar {
+pub enum ConfigScalar {
     /// A string.
     Text(String),
     /// `true` or `false`.
@@ -610,7 +618,7 @@ pub enum Scalar {
     Int(i128),
 }
 
-impl Scalar {
+impl ConfigScalar {
     /// Returns the value as JSON.
     pub fn json(&self) -> String {
         match self {

@@ -14,16 +14,16 @@ use crate::error::{Error, Result};
 
 /// A value of the file, with its line.
 #[derive(Clone)]
-pub struct Node {
+pub struct YamlNode {
     /// Number of the line, from 1.
     pub line: u64,
     /// The value itself.
-    pub value: Value,
+    pub value: YamlValue,
 }
 
 /// A key of a map, with its line.
 #[derive(Clone)]
-pub struct Key {
+pub struct YamlKey {
     /// The key. If no space follows the colon, YAML makes the value a part of the key; see [`shown`].
     pub name: String,
     /// Number of the line, from 1.
@@ -39,7 +39,7 @@ pub fn shown(name: &str) -> &str {
 
 /// A YAML value.
 #[derive(Clone)]
-pub enum Value {
+pub enum YamlValue {
     /// No value.
     Null,
     /// `true` or `false`.
@@ -51,12 +51,12 @@ pub enum Value {
     /// A string.
     Text(String),
     /// A sequence.
-    List(Vec<Node>),
+    List(Vec<YamlNode>),
     /// A mapping, in the order of the file.
-    Map(Vec<(Key, Node)>),
+    Map(Vec<(YamlKey, YamlNode)>),
 }
 
-impl Value {
+impl YamlValue {
     /// Returns the same value as JSON.
     pub fn json(&self) -> serde_json::Value {
         match self {
@@ -88,22 +88,22 @@ impl Value {
     }
 }
 
-impl Node {
+impl YamlNode {
     /// Returns whether the value is exactly this text.
     pub fn is_text(&self, text: &str) -> bool {
-        matches!(&self.value, Value::Text(value) if value == text)
+        matches!(&self.value, YamlValue::Text(value) if value == text)
     }
 }
 
 /// Parses one YAML document. `file` is the name of the file, for errors.
-pub fn parse(file: &str, text: &str) -> Result<Node> {
+pub fn parse(file: &str, text: &str) -> Result<YamlNode> {
     let options = serde_saphyr::options! {
         with_snippet: false,
         duplicate_keys: DuplicateKeyPolicy::Error,
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
     };
-    serde_saphyr::from_str_with_options::<Spanned<Value>>(text, options)
-        .map(Node::from)
+    serde_saphyr::from_str_with_options::<Spanned<YamlValue>>(text, options)
+        .map(YamlNode::from)
         .map_err(|error| {
             let line = error.location().map_or(1, |location| location.line());
             Error::config(format!(
@@ -136,8 +136,8 @@ fn sentence(error: &YamlError, text: &str) -> String {
     }
 }
 
-impl From<Spanned<Value>> for Node {
-    fn from(spanned: Spanned<Value>) -> Self {
+impl From<Spanned<YamlValue>> for YamlNode {
+    fn from(spanned: Spanned<YamlValue>) -> Self {
         Self {
             line: spanned.referenced.line(),
             value: spanned.value,
@@ -145,76 +145,76 @@ impl From<Spanned<Value>> for Node {
     }
 }
 
-impl<'de> Deserialize<'de> for Value {
+impl<'de> Deserialize<'de> for YamlValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Builder)
+        deserializer.deserialize_any(YamlTreeBuilder)
     }
 }
 
-struct Builder;
+struct YamlTreeBuilder;
 
-impl<'de> Visitor<'de> for Builder {
-    type Value = Value;
+impl<'de> Visitor<'de> for YamlTreeBuilder {
+    type YamlValue = YamlValue;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")
     }
 
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
+    fn visit_unit<E>(self) -> Result<YamlValue, E> {
+        Ok(YamlValue::Null)
     }
 
-    fn visit_none<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
+    fn visit_none<E>(self) -> Result<YamlValue, E> {
+        Ok(YamlValue::Null)
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
-        Ok(Value::Bool(value))
+    fn visit_bool<E>(self, value: bool) -> Result<YamlValue, E> {
+        Ok(YamlValue::Bool(value))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
-        Ok(Value::Int(value.into()))
+    fn visit_i64<E>(self, value: i64) -> Result<YamlValue, E> {
+        Ok(YamlValue::Int(value.into()))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
-        Ok(Value::Int(value.into()))
+    fn visit_u64<E>(self, value: u64) -> Result<YamlValue, E> {
+        Ok(YamlValue::Int(value.into()))
     }
 
-    fn visit_i128<E>(self, value: i128) -> Result<Value, E> {
-        Ok(Value::Int(value))
+    fn visit_i128<E>(self, value: i128) -> Result<YamlValue, E> {
+        Ok(YamlValue::Int(value))
     }
 
-    fn visit_u128<E>(self, value: u128) -> Result<Value, E> {
-        Ok(i128::try_from(value).map_or(Value::Float(value as f64), Value::Int))
+    fn visit_u128<E>(self, value: u128) -> Result<YamlValue, E> {
+        Ok(i128::try_from(value).map_or(YamlValue::Float(value as f64), YamlValue::Int))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(Value::Float(value))
+    fn visit_f64<E>(self, value: f64) -> Result<YamlValue, E> {
+        Ok(YamlValue::Float(value))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
-        Ok(Value::Text(value.to_owned()))
+    fn visit_str<E>(self, value: &str) -> Result<YamlValue, E> {
+        Ok(YamlValue::Text(value.to_owned()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<YamlValue, A::Error> {
         let mut nodes = Vec::new();
-        while let Some(node) = list.next_element::<Spanned<Value>>()? {
+        while let Some(node) = list.next_element::<Spanned<YamlValue>>()? {
             nodes.push(node.into());
         }
-        Ok(Value::List(nodes))
+        Ok(YamlValue::List(nodes))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<YamlValue, A::Error> {
         let mut nodes = Vec::new();
-        while let Some((key, node)) = map.next_entry::<Spanned<String>, Spanned<Value>>()? {
+        while let Some((key, node)) = map.next_entry::<Spanned<String>, Spanned<YamlValue>>()? {
             nodes.push((
-                Key {
+                YamlKey {
                     line: key.referenced.line(),
                     name: key.value,
                 },
                 node.into(),
             ));
         }
-        Ok(Value::Map(nodes))
+        Ok(YamlValue::Map(nodes))
     }
 }

@@ -1,14 +1,14 @@
 //! Writes keys and values as YAML. Each value stays in one line, whatever it contains. Keys are written as they are.
 
-use crate::yaml::tree::{Key, Node, Value};
+use crate::yaml::tree::{YamlKey, YamlNode, YamlValue};
 
 /// Returns a key with its value, as one line.
-pub fn line(key: &str, value: &Value) -> String {
+pub fn line(key: &str, value: &YamlValue) -> String {
     format!("{key}: {}\n", written(value))
 }
 
 /// Formats a map on one line, as `{ key: value, … }`.
-pub fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
+pub fn map<'t>(keys: impl Iterator<Item = &'t (YamlKey, YamlNode)>) -> String {
     let all: Vec<_> = keys
         .map(|(key, node)| format!("{}: {}", key.name, written(&node.value)))
         .collect();
@@ -16,14 +16,14 @@ pub fn map<'t>(keys: impl Iterator<Item = &'t (Key, Node)>) -> String {
 }
 
 /// Formats a value on one line.
-pub(super) fn written(value: &Value) -> String {
+pub(super) fn written(value: &YamlValue) -> String {
     match value {
-        Value::Null => "null".to_owned(),
-        Value::Bool(value) => value.to_string(),
-        Value::Int(value) => value.to_string(),
-        Value::Float(value) => value.to_string(),
-        Value::Text(text) => quoted(text),
-        Value::List(all) => {
+        YamlValue::Null => "null".to_owned(),
+        YamlValue::Bool(value) => value.to_string(),
+        YamlValue::Int(value) => value.to_string(),
+        YamlValue::Float(value) => value.to_string(),
+        YamlValue::Text(text) => quoted(text),
+        YamlValue::List(all) => {
             format!(
                 "[{}]",
                 all.iter()
@@ -32,7 +32,7 @@ pub(super) fn written(value: &Value) -> String {
                     .join(", ")
             )
         }
-        Value::Map(keys) => map(keys.iter()),
+        YamlValue::Map(keys) => map(keys.iter()),
     }
 }
 

@@ -2,31 +2,31 @@
 
 use std::cmp::Ordering;
 
-use super::path::Path;
+use super::path::AttributePath;
 use crate::error::{Error, Result};
-use crate::number::Number;
-use crate::value::{Item, Value};
+use crate::number::DecimalNumber;
+use crate::value::{AttributeMap, SimulatedValue};
 
 /// An operand of a comparison.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Compared {
+pub enum ComparisonOperand {
     /// The value at a path.
-    Path(Path),
+    Path(AttributePath),
     /// A value from the request.
-    Value(Value),
+    Value(SimulatedValue),
     /// The size of the value at a path.
-    Size(Path),
+    Size(AttributePath),
 }
 
-impl Compared {
-    fn of(&self, item: &Item) -> Option<Value> {
+impl ComparisonOperand {
+    fn of(&self, item: &AttributeMap) -> Option<SimulatedValue> {
         match self {
             Self::Path(path) => path.find(item).cloned(),
             Self::Value(value) => Some(value.clone()),
             Self::Size(path) => {
                 let length = path.find(item)?.length()?;
-                Some(Value::N(
-                    Number::parse(&length.to_string()).expect("a length is a number"),
+                Some(SimulatedValue::N(
+                    DecimalNumber::parse(&length.to_string()).expect("a length is a number"),
                 ))
             }
         }
@@ -82,7 +82,7 @@ impl Comparator {
     }
 
     /// Whether the comparison of `a` with `b` holds.
-    pub fn holds(self, a: Option<&Value>, b: Option<&Value>) -> bool {
+    pub fn holds(self, a: Option<&SimulatedValue>, b: Option<&SimulatedValue>) -> bool {
         match self {
             Self::Equal => a.is_some() && a == b,
             Self::Different => a != b,
@@ -95,45 +95,45 @@ impl Comparator {
 }
 
 /// Returns the order of two values; `None` unless they are scalars of the same type.
-fn order(a: Option<&Value>, b: Option<&Value>) -> Option<Ordering> {
+fn order(a: Option<&SimulatedValue>, b: Option<&SimulatedValue>) -> Option<Ordering> {
     match (a?, b?) {
-        (Value::S(a), Value::S(b)) => Some(a.cmp(b)),
-        (Value::N(a), Value::N(b)) => Some(a.cmp(b)),
-        (Value::B(a), Value::B(b)) => Some(a.cmp(b)),
+        (SimulatedValue::S(a), SimulatedValue::S(b)) => Some(a.cmp(b)),
+        (SimulatedValue::N(a), SimulatedValue::N(b)) => Some(a.cmp(b)),
+        (SimulatedValue::B(a), SimulatedValue::B(b)) => Some(a.cmp(b)),
         _ => None,
     }
 }
 
 /// A condition on an item.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Condition {
+pub enum ConditionExpression {
     /// At least one of the two conditions holds.
-    Or(Box<Condition>, Box<Condition>),
+    Or(Box<ConditionExpression>, Box<ConditionExpression>),
     /// Both conditions hold.
-    And(Box<Condition>, Box<Condition>),
+    And(Box<ConditionExpression>, Box<ConditionExpression>),
     /// The condition does not hold.
-    Not(Box<Condition>),
+    Not(Box<ConditionExpression>),
     /// The comparison of two operands holds.
-    Compare(Comparator, Compared, Compared),
+    Compare(Comparator, ComparisonOperand, ComparisonOperand),
     /// The first operand is between the two others, both included.
-    Between(Compared, Compared, Compared),
+    Between(ComparisonOperand, ComparisonOperand, ComparisonOperand),
     /// The operand equals one in the list.
-    In(Compared, Vec<Compared>),
+    In(ComparisonOperand, Vec<ComparisonOperand>),
     /// The item has a value at the path.
-    Exists(Path),
+    Exists(AttributePath),
     /// The item has no value at the path.
-    Absent(Path),
+    Absent(AttributePath),
     /// The value at the path has this type.
-    HasType(Path, String),
+    HasType(AttributePath, String),
     /// The first value begins with the second.
-    BeginsWith(Compared, Compared),
+    BeginsWith(ComparisonOperand, ComparisonOperand),
     /// The first value contains the second.
-    Contains(Compared, Compared),
+    Contains(ComparisonOperand, ComparisonOperand),
 }
 
-impl Condition {
+impl ConditionExpression {
     /// Whether an item meets the condition. An item that does not exist counts as an empty one.
-    pub fn holds(&self, item: &Item) -> bool {
+    pub fn holds(&self, item: &AttributeMap) -> bool {
         match self {
             Self::Or(a, b) => a.holds(item) || b.holds(item),
             Self::And(a, b) => a.holds(item) && b.holds(item),
@@ -162,9 +162,11 @@ impl Condition {
 
     /// Whether the condition names an attribute for which `wanted` returns true.
     pub fn mentions(&self, wanted: &dyn Fn(&str) -> bool) -> bool {
-        let operand = |operand: &Compared| match operand {
-            Compared::Path(path) | Compared::Size(path) => wanted(&path.attribute),
-            Compared::Value(_) => false,
+        let operand = |operand: &ComparisonOperand| match operand {
+            ComparisonOperand::Path(path) | ComparisonOperand::Size(path) => {
+                wanted(&path.attribute)
+            }
+            ComparisonOperand::Value(_) => false,
         };
         match self {
             Self::Or(a, b) | Self::And(a, b) => a.mentions(wanted) || b.mentions(wanted),
@@ -182,62 +184,72 @@ impl Condition {
 }
 
 /// Whether a text begins with the text `start`, or bytes begin with the bytes `start`.
-pub fn begins_with(whole: Option<&Value>, start: Option<&Value>) -> bool {
+pub fn begins_with(whole: Option<&SimulatedValue>, start: Option<&SimulatedValue>) -> bool {
     match (whole, start) {
-        (Some(Value::S(whole)), Some(Value::S(start))) => whole.starts_with(start),
-        (Some(Value::B(whole)), Some(Value::B(start))) => whole.starts_with(start),
+        (Some(SimulatedValue::S(whole)), Some(SimulatedValue::S(start))) => {
+            whole.starts_with(start)
+        }
+        (Some(SimulatedValue::B(whole)), Some(SimulatedValue::B(start))) => {
+            whole.starts_with(start)
+        }
         _ => false,
     }
 }
 
-fn contains(whole: Option<&Value>, part: Option<&Value>) -> bool {
+fn contains(whole: Option<&SimulatedValue>, part: Option<&SimulatedValue>) -> bool {
     match (whole, part) {
-        (Some(Value::S(whole)), Some(Value::S(part))) => whole.contains(part.as_str()),
-        (Some(Value::B(whole)), Some(Value::B(part))) => {
+        (Some(SimulatedValue::S(whole)), Some(SimulatedValue::S(part))) => {
+            whole.contains(part.as_str())
+        }
+        (Some(SimulatedValue::B(whole)), Some(SimulatedValue::B(part))) => {
             part.is_empty()
                 || whole
                     .windows(part.len())
                     .any(|window| window == part.as_slice())
         }
-        (Some(Value::Ss(set)), Some(Value::S(part))) => set.contains(part),
-        (Some(Value::Ns(set)), Some(Value::N(part))) => set.contains(part),
-        (Some(Value::Bs(set)), Some(Value::B(part))) => set.contains(part),
-        (Some(Value::L(list)), Some(part)) => list.contains(part),
+        (Some(SimulatedValue::Ss(set)), Some(SimulatedValue::S(part))) => set.contains(part),
+        (Some(SimulatedValue::Ns(set)), Some(SimulatedValue::N(part))) => set.contains(part),
+        (Some(SimulatedValue::Bs(set)), Some(SimulatedValue::B(part))) => set.contains(part),
+        (Some(SimulatedValue::L(list)), Some(part)) => list.contains(part),
         _ => false,
     }
 }
 
 /// Checks the parts of a condition that do not depend on an item. `what` names the request's parameter in errors.
-pub fn checked(condition: Condition, what: &str) -> Result<Condition> {
-    let wrong_type = |operator: &str, value: &Value, word: &str| {
+pub fn checked(condition: ConditionExpression, what: &str) -> Result<ConditionExpression> {
+    let wrong_type = |operator: &str, value: &SimulatedValue, word: &str| {
         Error::invalid(format!(
             "Invalid {what}: Incorrect operand type for operator or function; {word}: {operator}, operand type: {}",
             value.kind()
         ))
     };
     let first = match &condition {
-        Condition::Compare(how, a, b) if a == b => Some((how.sign(), a)),
-        Condition::Between(a, low, high) if a == low || a == high => Some(("BETWEEN", a)),
-        Condition::In(a, list) if list.contains(a) => Some(("IN", a)),
+        ConditionExpression::Compare(how, a, b) if a == b => Some((how.sign(), a)),
+        ConditionExpression::Between(a, low, high) if a == low || a == high => Some(("BETWEEN", a)),
+        ConditionExpression::In(a, list) if list.contains(a) => Some(("IN", a)),
         _ => None,
     };
-    if let Some((sign, Compared::Path(path))) = first {
+    if let Some((sign, ComparisonOperand::Path(path))) = first {
         return Err(Error::invalid(format!(
             "Invalid {what}: The first operand must be distinct from the remaining operands for this operator or function; \
              operator: {sign}, first operand: {path}"
         )));
     }
     match &condition {
-        Condition::Compare(how, a, b) if how.orders() => {
+        ConditionExpression::Compare(how, a, b) if how.orders() => {
             for operand in [a, b] {
-                if let Compared::Value(value) = operand
+                if let ComparisonOperand::Value(value) = operand
                     && !value.is_scalar()
                 {
                     return Err(wrong_type(how.sign(), value, "operator"));
                 }
             }
         }
-        Condition::Between(_, Compared::Value(low), Compared::Value(high)) => {
+        ConditionExpression::Between(
+            _,
+            ComparisonOperand::Value(low),
+            ComparisonOperand::Value(high),
+        ) => {
             if low.kind() != high.kind() {
                 return Err(Error::invalid(format!(
                     "Invalid {what}: The BETWEEN operator requires same data type for lower and upper bounds; lower \
@@ -257,8 +269,8 @@ pub fn checked(condition: Condition, what: &str) -> Result<Condition> {
                 Some(_) => {}
             }
         }
-        Condition::BeginsWith(_, Compared::Value(value))
-            if !matches!(value, Value::S(_) | Value::B(_)) =>
+        ConditionExpression::BeginsWith(_, ComparisonOperand::Value(value))
+            if !matches!(value, SimulatedValue::S(_) | SimulatedValue::B(_)) =>
         {
             return Err(wrong_type("begins_with", value, "operator or function"));
         }

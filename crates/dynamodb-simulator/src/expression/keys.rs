@@ -1,24 +1,24 @@
 //! Key conditions: they select one partition, and a range of its sort keys.
 
-use super::condition::{Comparator, Compared, Condition, begins_with};
-use super::path::Path;
+use super::condition::{Comparator, ComparisonOperand, ConditionExpression, begins_with};
+use super::path::AttributePath;
 use crate::error::{Error, Result};
-use crate::value::Value;
+use crate::value::SimulatedValue;
 
 /// A condition on the sort key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SortCondition {
     /// The comparison of the sort key with the value holds.
-    Compare(Comparator, Value),
+    Compare(Comparator, SimulatedValue),
     /// The sort key is between two values, both included.
-    Between(Value, Value),
+    Between(SimulatedValue, SimulatedValue),
     /// The sort key begins with this value.
-    BeginsWith(Value),
+    BeginsWith(SimulatedValue),
 }
 
 impl SortCondition {
     /// Whether a sort key meets the condition.
-    pub fn holds(&self, key: &Value) -> bool {
+    pub fn holds(&self, key: &SimulatedValue) -> bool {
         match self {
             Self::Compare(how, value) => how.holds(Some(key), Some(value)),
             Self::Between(low, high) => (low..=high).contains(&key),
@@ -31,7 +31,7 @@ impl SortCondition {
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyCondition {
     /// The value of the partition key.
-    pub hash: Value,
+    pub hash: SimulatedValue,
     /// The condition on the sort key; `None` selects all items of the partition.
     pub sort: Option<SortCondition>,
 }
@@ -41,12 +41,12 @@ impl KeyCondition {
     ///
     /// # Errors
     /// If the condition has any other part.
-    pub fn of(condition: &Condition, hash: &str, range: Option<&str>) -> Result<Self> {
-        let parts: Vec<&Condition> = match condition {
-            Condition::And(a, b) => vec![a, b],
+    pub fn of(condition: &ConditionExpression, hash: &str, range: Option<&str>) -> Result<Self> {
+        let parts: Vec<&ConditionExpression> = match condition {
+            ConditionExpression::And(a, b) => vec![a, b],
             one => vec![one],
         };
-        let mut found: (Option<Value>, Option<SortCondition>) = (None, None);
+        let mut found: (Option<SimulatedValue>, Option<SortCondition>) = (None, None);
         for part in parts {
             let (name, sort) = one(part)?;
             let is_second = if name == hash {
@@ -83,15 +83,21 @@ fn missing(name: &str) -> Error {
 
 /// Reads one part of a key condition: the name of a top-level attribute, and how it is compared with values from the
 /// request.
-fn one(condition: &Condition) -> Result<(&str, SortCondition)> {
+fn one(condition: &ConditionExpression) -> Result<(&str, SortCondition)> {
     let unsupported = || Error::invalid("Query key condition not supported");
     match condition {
-        Condition::Compare(how, Compared::Path(path), Compared::Value(value))
-            if *how != Comparator::Different =>
-        {
+        ConditionExpression::Compare(
+            how,
+            ComparisonOperand::Path(path),
+            ComparisonOperand::Value(value),
+        ) if *how != Comparator::Different => {
             Ok((name(path)?, SortCondition::Compare(*how, value.clone())))
         }
-        Condition::Compare(how, Compared::Value(value), Compared::Path(path)) => {
+        ConditionExpression::Compare(
+            how,
+            ComparisonOperand::Value(value),
+            ComparisonOperand::Path(path),
+        ) => {
             let turned = match how {
                 Comparator::Equal => Comparator::Equal,
                 Comparator::Less => Comparator::Greater,
@@ -102,22 +108,25 @@ fn one(condition: &Condition) -> Result<(&str, SortCondition)> {
             };
             Ok((name(path)?, SortCondition::Compare(turned, value.clone())))
         }
-        Condition::Between(Compared::Path(path), Compared::Value(low), Compared::Value(high)) => {
-            Ok((
-                name(path)?,
-                SortCondition::Between(low.clone(), high.clone()),
-            ))
-        }
-        Condition::BeginsWith(Compared::Path(path), Compared::Value(start)) => {
-            Ok((name(path)?, SortCondition::BeginsWith(start.clone())))
-        }
+        ConditionExpression::Between(
+            ComparisonOperand::Path(path),
+            ComparisonOperand::Value(low),
+            ComparisonOperand::Value(high),
+        ) => Ok((
+            name(path)?,
+            SortCondition::Between(low.clone(), high.clone()),
+        )),
+        ConditionExpression::BeginsWith(
+            ComparisonOperand::Path(path),
+            ComparisonOperand::Value(start),
+        ) => Ok((name(path)?, SortCondition::BeginsWith(start.clone()))),
         _ => Err(Error::invalid(
             "Invalid operator used in KeyConditionExpression: OR, NOT, <> and IN are not allowed there",
         )),
     }
 }
 
-fn name(path: &Path) -> Result<&str> {
+fn name(path: &AttributePath) -> Result<&str> {
     if path.steps.is_empty() {
         return Ok(&path.attribute);
     }

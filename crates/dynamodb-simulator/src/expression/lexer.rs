@@ -7,7 +7,7 @@ const LONGEST: usize = 4096;
 
 /// A piece of an expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Token {
+pub enum LexerToken {
     /// A name or a keyword.
     Word(String),
     /// A placeholder for a name, with its `#`.
@@ -20,7 +20,7 @@ pub enum Token {
     Sign(&'static str),
 }
 
-impl Token {
+impl LexerToken {
     /// Returns the token as it is written in the expression.
     pub fn text(&self) -> String {
         match self {
@@ -40,7 +40,7 @@ const SIGNS: &[&str] = &[
 ///
 /// # Errors
 /// If a character begins no token, or if the text is too long or empty.
-pub fn tokens(text: &str, what: &str) -> Result<Vec<Token>> {
+pub fn tokens(text: &str, what: &str) -> Result<Vec<LexerToken>> {
     if text.is_empty() {
         return Err(Error::invalid(format!(
             "Invalid {what}: The expression can not be empty;"
@@ -57,28 +57,28 @@ pub fn tokens(text: &str, what: &str) -> Result<Vec<Token>> {
     while let Some(first) = rest.chars().next() {
         let (token, length) = if first.is_ascii_alphabetic() || first == '_' {
             let length = word(rest);
-            (Token::Word(rest[..length].to_owned()), length)
+            (LexerToken::Word(rest[..length].to_owned()), length)
         } else if matches!(first, '#' | ':') && word(&rest[1..]) > 0 {
             let length = 1 + word(&rest[1..]);
             let text = rest[..length].to_owned();
             (
                 if first == '#' {
-                    Token::Name(text)
+                    LexerToken::Name(text)
                 } else {
-                    Token::Value(text)
+                    LexerToken::Value(text)
                 },
                 length,
             )
         } else if first.is_ascii_digit() {
             let length = rest.bytes().take_while(u8::is_ascii_digit).count();
             let index = rest[..length].parse().map_err(|_| unknown(what, rest))?;
-            (Token::Index(index), length)
+            (LexerToken::Index(index), length)
         } else {
             let sign = SIGNS
                 .iter()
                 .find(|sign| rest.starts_with(**sign))
                 .ok_or_else(|| unknown(what, rest))?;
-            (Token::Sign(sign), sign.len())
+            (LexerToken::Sign(sign), sign.len())
         };
         found.push(token);
         rest = rest[length..].trim_start();

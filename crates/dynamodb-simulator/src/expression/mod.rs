@@ -16,8 +16,8 @@ mod update;
 #[cfg(test)]
 mod tests;
 
-pub use condition::{Comparator, Condition};
+pub use condition::{Comparator, ConditionExpression};
 pub use keys::{KeyCondition, SortCondition};
-pub use parser::{Names, condition, key_condition, projection, update};
-pub use path::{Path, project};
-pub use update::Update;
+pub use parser::{ExpressionPlaceholders, condition, key_condition, projection, update};
+pub use path::{AttributePath, project};
+pub use update::UpdateExpression;

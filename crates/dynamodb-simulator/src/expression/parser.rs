@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::condition::{Comparator, Compared, Condition, checked};
+use super::condition::{Comparator, ComparisonOperand, ConditionExpression, checked};
 use super::keys::KeyCondition;
-use super::lexer::{Token, tokens};
-use super::path::{Path, Step};
+use super::lexer::{LexerToken, tokens};
+use super::path::{AttributePath, PathSegment};
 use super::reserved::is_reserved;
-use super::update::{Term, Update};
+use super::update::{SetOperand, UpdateExpression};
 use crate::error::{Error, Result};
-use crate::value::Value;
+use crate::value::SimulatedValue;
 
 /// LIMIT: operators and functions in one expression, as documented. This limits the size of the tree, too.
 const OPERATORS: usize = 300;
@@ -19,17 +19,17 @@ const IN_OPERANDS: usize = 100;
 /// The placeholders that a request defines in `ExpressionAttributeNames` and `ExpressionAttributeValues`, and which of
 /// them its expressions have used.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct ExpressionPlaceholders {
     /// The attribute name for each placeholder, such as `#name`.
     pub names: BTreeMap<String, String>,
     /// The value for each placeholder, such as `:value`.
-    pub values: BTreeMap<String, Value>,
+    pub values: BTreeMap<String, SimulatedValue>,
     used: BTreeSet<String>,
 }
 
-impl Names {
+impl ExpressionPlaceholders {
     /// Takes the names and values of a request.
-    pub fn new(names: BTreeMap<String, String>, values: BTreeMap<String, Value>) -> Self {
+    pub fn new(names: BTreeMap<String, String>, values: BTreeMap<String, SimulatedValue>) -> Self {
         Self {
             names,
             values,
@@ -61,8 +61,12 @@ impl Names {
 }
 
 /// Parses a condition or a filter. `what` names the request's parameter in errors.
-pub fn condition(text: &str, what: &str, names: &mut Names) -> Result<Condition> {
-    let mut parser = Parser::new(text, what, names)?;
+pub fn condition(
+    text: &str,
+    what: &str,
+    names: &mut ExpressionPlaceholders,
+) -> Result<ConditionExpression> {
+    let mut parser = ExpressionParser::new(text, what, names)?;
     let condition = parser.or()?;
     parser.end()?;
     Ok(condition)
@@ -73,7 +77,7 @@ pub fn key_condition(
     text: &str,
     hash: &str,
     range: Option<&str>,
-    names: &mut Names,
+    names: &mut ExpressionPlaceholders,
 ) -> Result<KeyCondition> {
     KeyCondition::of(
         &condition(text, "KeyConditionExpression", names)?,
@@ -83,9 +87,9 @@ pub fn key_condition(
 }
 
 /// Parses a projection, which is a list of paths that do not overlap.
-pub fn projection(text: &str, names: &mut Names) -> Result<Vec<Path>> {
-    let mut parser = Parser::new(text, "ProjectionExpression", names)?;
-    let mut paths: Vec<Path> = vec![parser.path()?];
+pub fn projection(text: &str, names: &mut ExpressionPlaceholders) -> Result<Vec<AttributePath>> {
+    let mut parser = ExpressionParser::new(text, "ProjectionExpression", names)?;
+    let mut paths: Vec<AttributePath> = vec![parser.path()?];
     while parser.take(",") {
         let path = parser.path()?;
         if let Some(other) = paths.iter().find(|other| other.overlaps(&path)) {
@@ -101,23 +105,23 @@ pub fn projection(text: &str, names: &mut Names) -> Result<Vec<Path>> {
 }
 
 /// Parses an update.
-pub fn update(text: &str, names: &mut Names) -> Result<Update> {
-    let mut parser = Parser::new(text, "UpdateExpression", names)?;
+pub fn update(text: &str, names: &mut ExpressionPlaceholders) -> Result<UpdateExpression> {
+    let mut parser = ExpressionParser::new(text, "UpdateExpression", names)?;
     let update = parser.update()?;
     update.check()?;
     Ok(update)
 }
 
-struct Parser<'a> {
-    tokens: Vec<Token>,
+struct ExpressionParser<'a> {
+    tokens: Vec<LexerToken>,
     at: usize,
     operators: usize,
     what: &'a str,
-    names: &'a mut Names,
+    names: &'a mut ExpressionPlaceholders,
 }
 
-impl<'a> Parser<'a> {
-    fn new(text: &str, what: &'a str, names: &'a mut Names) -> Result<Self> {
+impl<'a> ExpressionParser<'a> {
+    fn new(text: &str, what: &'a str, names: &'a mut ExpressionPlaceholders) -> Result<Self> {
         Ok(Self {
             tokens: tokens(text, what)?,
             at: 0,
@@ -136,10 +140,10 @@ impl<'a> Parser<'a> {
         let token = self
             .tokens
             .get(self.at)
-            .map_or_else(|| "<EOF>".to_owned(), Token::text);
+            .map_or_else(|| "<EOF>".to_owned(), LexerToken::text);
         let from = self.at.saturating_sub(1).min(self.tokens.len());
         let to = (self.at + 2).min(self.tokens.len());
-        let near: Vec<String> = self.tokens[from..to].iter().map(Token::text).collect();
+        let near: Vec<String> = self.tokens[from..to].iter().map(LexerToken::text).collect();
         self.wrong(&format!(
             "Syntax error; token: \"{token}\", near: \"{}\"",
             near.join(" ")
@@ -163,7 +167,7 @@ impl<'a> Parser<'a> {
     }
 
     fn is_sign(&self, ahead: usize, sign: &str) -> bool {
-        matches!(self.tokens.get(self.at + ahead), Some(Token::Sign(found)) if *found == sign)
+        matches!(self.tokens.get(self.at + ahead), Some(LexerToken::Sign(found)) if *found == sign)
     }
 
     fn take(&mut self, sign: &str) -> bool {
@@ -181,7 +185,7 @@ impl<'a> Parser<'a> {
     }
 
     fn is_word(&self, word: &str) -> bool {
-        matches!(self.tokens.get(self.at), Some(Token::Word(found)) if found.eq_ignore_ascii_case(word))
+        matches!(self.tokens.get(self.at), Some(LexerToken::Word(found)) if found.eq_ignore_ascii_case(word))
     }
 
     fn take_word(&mut self, word: &str) -> bool {
@@ -190,28 +194,28 @@ impl<'a> Parser<'a> {
         found
     }
 
-    fn or(&mut self) -> Result<Condition> {
+    fn or(&mut self) -> Result<ConditionExpression> {
         let mut left = self.and()?;
         while self.take_word("OR") {
             self.operator()?;
-            left = Condition::Or(Box::new(left), Box::new(self.and()?));
+            left = ConditionExpression::Or(Box::new(left), Box::new(self.and()?));
         }
         Ok(left)
     }
 
-    fn and(&mut self) -> Result<Condition> {
+    fn and(&mut self) -> Result<ConditionExpression> {
         let mut left = self.not()?;
         while self.take_word("AND") {
             self.operator()?;
-            left = Condition::And(Box::new(left), Box::new(self.not()?));
+            left = ConditionExpression::And(Box::new(left), Box::new(self.not()?));
         }
         Ok(left)
     }
 
-    fn not(&mut self) -> Result<Condition> {
+    fn not(&mut self) -> Result<ConditionExpression> {
         if self.take_word("NOT") {
             self.operator()?;
-            return Ok(Condition::Not(Box::new(self.not()?)));
+            return Ok(ConditionExpression::Not(Box::new(self.not()?)));
         }
         if self.is_sign(0, "(") {
             self.operator()?;
@@ -219,7 +223,7 @@ impl<'a> Parser<'a> {
             let doubled = self.is_sign(0, "(");
             let inner = self.or()?;
             let closed_twice =
-                self.at >= 1 && matches!(self.tokens.get(self.at - 1), Some(Token::Sign(")")));
+                self.at >= 1 && matches!(self.tokens.get(self.at - 1), Some(LexerToken::Sign(")")));
             if doubled && closed_twice && self.one_group() {
                 return Err(self.wrong("The expression has redundant parentheses;"));
             }
@@ -234,18 +238,18 @@ impl<'a> Parser<'a> {
         let mut depth = 0usize;
         for at in (0..self.at).rev() {
             match &self.tokens[at] {
-                Token::Sign(")") => depth += 1,
-                Token::Sign("(") => depth -= 1,
+                LexerToken::Sign(")") => depth += 1,
+                LexerToken::Sign("(") => depth -= 1,
                 _ => {}
             }
             if depth == 0 {
-                return at > 0 && matches!(self.tokens[at - 1], Token::Sign("("));
+                return at > 0 && matches!(self.tokens[at - 1], LexerToken::Sign("("));
             }
         }
         false
     }
 
-    fn comparison(&mut self) -> Result<Condition> {
+    fn comparison(&mut self) -> Result<ConditionExpression> {
         if let Some(condition) = self.function()? {
             return checked(condition, self.what);
         }
@@ -257,7 +261,7 @@ impl<'a> Parser<'a> {
                 return Err(self.unexpected());
             }
             let high = self.operand()?;
-            return checked(Condition::Between(left, low, high), self.what);
+            return checked(ConditionExpression::Between(left, low, high), self.what);
         }
         if self.take_word("IN") {
             self.expect("(")?;
@@ -272,21 +276,21 @@ impl<'a> Parser<'a> {
                     list.len()
                 )));
             }
-            return checked(Condition::In(left, list), self.what);
+            return checked(ConditionExpression::In(left, list), self.what);
         }
         let how = match self.tokens.get(self.at) {
-            Some(Token::Sign(sign)) => Comparator::of(sign),
+            Some(LexerToken::Sign(sign)) => Comparator::of(sign),
             _ => None,
         };
         let how = how.ok_or_else(|| self.unexpected())?;
         self.at += 1;
         let right = self.operand()?;
-        checked(Condition::Compare(how, left, right), self.what)
+        checked(ConditionExpression::Compare(how, left, right), self.what)
     }
 
     /// Parses a function that is a condition by itself; `None` if no such function comes next.
-    fn function(&mut self) -> Result<Option<Condition>> {
-        let Some(Token::Word(name)) = self.tokens.get(self.at) else {
+    fn function(&mut self) -> Result<Option<ConditionExpression>> {
+        let Some(LexerToken::Word(name)) = self.tokens.get(self.at) else {
             return Ok(None);
         };
         if !self.is_sign(1, "(") || name == "size" {
@@ -296,16 +300,18 @@ impl<'a> Parser<'a> {
         self.operator()?;
         self.at += 2;
         let condition = match name.as_str() {
-            "attribute_exists" => Condition::Exists(self.path()?),
-            "attribute_not_exists" => Condition::Absent(self.path()?),
+            "attribute_exists" => ConditionExpression::Exists(self.path()?),
+            "attribute_not_exists" => ConditionExpression::Absent(self.path()?),
             "attribute_type" => {
                 let path = self.path()?;
                 self.expect(",")?;
                 match self.operand()? {
-                    Compared::Value(Value::S(kind)) if KINDS.contains(&kind.as_str()) => {
-                        Condition::HasType(path, kind)
+                    ComparisonOperand::Value(SimulatedValue::S(kind))
+                        if KINDS.contains(&kind.as_str()) =>
+                    {
+                        ConditionExpression::HasType(path, kind)
                     }
-                    Compared::Value(Value::S(kind)) => {
+                    ComparisonOperand::Value(SimulatedValue::S(kind)) => {
                         return Err(self.wrong(&format!(
                             "Invalid attribute type name found; type: {kind}, valid types: {{B,NULL,SS,BOOL,L,BS,N,NS,S,M}}"
                         )));
@@ -323,9 +329,9 @@ impl<'a> Parser<'a> {
                 self.expect(",")?;
                 let part = self.operand()?;
                 if name == "contains" {
-                    Condition::Contains(value, part)
+                    ConditionExpression::Contains(value, part)
                 } else {
-                    Condition::BeginsWith(value, part)
+                    ConditionExpression::BeginsWith(value, part)
                 }
             }
             _ => return Err(self.wrong(&format!("Invalid function name; function: {name}"))),
@@ -334,22 +340,22 @@ impl<'a> Parser<'a> {
         Ok(Some(condition))
     }
 
-    fn operand(&mut self) -> Result<Compared> {
+    fn operand(&mut self) -> Result<ComparisonOperand> {
         match self.tokens.get(self.at) {
-            Some(Token::Value(_)) => Ok(Compared::Value(self.value()?)),
-            Some(Token::Word(word)) if word == "size" && self.is_sign(1, "(") => {
+            Some(LexerToken::Value(_)) => Ok(ComparisonOperand::Value(self.value()?)),
+            Some(LexerToken::Word(word)) if word == "size" && self.is_sign(1, "(") => {
                 self.operator()?;
                 self.at += 2;
                 let path = self.path()?;
                 self.expect(")")?;
-                Ok(Compared::Size(path))
+                Ok(ComparisonOperand::Size(path))
             }
-            _ => Ok(Compared::Path(self.path()?)),
+            _ => Ok(ComparisonOperand::Path(self.path()?)),
         }
     }
 
-    fn value(&mut self) -> Result<Value> {
-        let Some(Token::Value(name)) = self.tokens.get(self.at) else {
+    fn value(&mut self) -> Result<SimulatedValue> {
+        let Some(LexerToken::Value(name)) = self.tokens.get(self.at) else {
             return Err(self.unexpected());
         };
         let Some(value) = self.names.values.get(name) else {
@@ -363,28 +369,28 @@ impl<'a> Parser<'a> {
         Ok(value)
     }
 
-    fn path(&mut self) -> Result<Path> {
+    fn path(&mut self) -> Result<AttributePath> {
         let attribute = self.name()?;
         let mut steps = Vec::new();
         loop {
             if self.take(".") {
-                steps.push(Step::Field(self.name()?));
+                steps.push(PathSegment::Field(self.name()?));
             } else if self.take("[") {
-                let Some(Token::Index(index)) = self.tokens.get(self.at) else {
+                let Some(LexerToken::Index(index)) = self.tokens.get(self.at) else {
                     return Err(self.unexpected());
                 };
-                steps.push(Step::Index(*index));
+                steps.push(PathSegment::Index(*index));
                 self.at += 1;
                 self.expect("]")?;
             } else {
-                return Ok(Path { attribute, steps });
+                return Ok(AttributePath { attribute, steps });
             }
         }
     }
 
     fn name(&mut self) -> Result<String> {
         let name = match self.tokens.get(self.at) {
-            Some(Token::Name(name)) => {
+            Some(LexerToken::Name(name)) => {
                 let Some(meant) = self.names.names.get(name) else {
                     return Err(self.wrong(&format!(
                         "An expression attribute name used in the document path is not defined; attribute name: {name}"
@@ -393,22 +399,22 @@ impl<'a> Parser<'a> {
                 self.names.used.insert(name.clone());
                 meant.clone()
             }
-            Some(Token::Word(word)) if is_reserved(word) => {
+            Some(LexerToken::Word(word)) if is_reserved(word) => {
                 return Err(self.wrong(&format!(
                     "Attribute name is a reserved keyword; reserved keyword: {word}"
                 )));
             }
-            Some(Token::Word(word)) => word.clone(),
+            Some(LexerToken::Word(word)) => word.clone(),
             _ => return Err(self.unexpected()),
         };
         self.at += 1;
         Ok(name)
     }
 
-    fn update(&mut self) -> Result<Update> {
-        let mut update = Update::default();
+    fn update(&mut self) -> Result<UpdateExpression> {
+        let mut update = UpdateExpression::default();
         let mut seen = BTreeSet::new();
-        while let Some(Token::Word(word)) = self.tokens.get(self.at) {
+        while let Some(LexerToken::Word(word)) = self.tokens.get(self.at) {
             let clause = word.to_ascii_uppercase();
             if !["SET", "REMOVE", "ADD", "DELETE"].contains(&clause.as_str()) {
                 return Err(self.unexpected());
@@ -441,30 +447,30 @@ impl<'a> Parser<'a> {
         Ok(update)
     }
 
-    fn sum(&mut self) -> Result<Term> {
+    fn sum(&mut self) -> Result<SetOperand> {
         let left = self.term()?;
         let plus = self.take("+");
         if plus || self.take("-") {
             self.operator()?;
             let (left, right) = (Box::new(left), Box::new(self.term()?));
             return Ok(if plus {
-                Term::Plus(left, right)
+                SetOperand::Plus(left, right)
             } else {
-                Term::Minus(left, right)
+                SetOperand::Minus(left, right)
             });
         }
         Ok(left)
     }
 
-    fn term(&mut self) -> Result<Term> {
+    fn term(&mut self) -> Result<SetOperand> {
         if self.take("(") {
             let inner = self.sum()?;
             self.expect(")")?;
             return Ok(inner);
         }
         match self.tokens.get(self.at) {
-            Some(Token::Value(_)) => Ok(Term::Value(self.value()?)),
-            Some(Token::Word(word)) if self.is_sign(1, "(") => {
+            Some(LexerToken::Value(_)) => Ok(SetOperand::Value(self.value()?)),
+            Some(LexerToken::Word(word)) if self.is_sign(1, "(") => {
                 let name = word.clone();
                 self.operator()?;
                 self.at += 2;
@@ -472,12 +478,12 @@ impl<'a> Parser<'a> {
                     "if_not_exists" => {
                         let path = self.path()?;
                         self.expect(",")?;
-                        Term::IfNotExists(path, Box::new(self.term()?))
+                        SetOperand::IfNotExists(path, Box::new(self.term()?))
                     }
                     "list_append" => {
                         let first = Box::new(self.term()?);
                         self.expect(",")?;
-                        Term::ListAppend(first, Box::new(self.term()?))
+                        SetOperand::ListAppend(first, Box::new(self.term()?))
                     }
                     _ => {
                         return Err(self.wrong(&format!("Invalid function name; function: {name}")));
@@ -486,7 +492,7 @@ impl<'a> Parser<'a> {
                 self.expect(")")?;
                 Ok(term)
             }
-            _ => Ok(Term::Path(self.path()?)),
+            _ => Ok(SetOperand::Path(self.path()?)),
         }
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::value::{Item, Value};
+use crate::value::{AttributeMap, SimulatedValue};
 
 /// One step of a path into a value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum PathSegment {
     /// To a member of a map.
     Field(String),
     /// To an element of a list.
@@ -16,21 +16,21 @@ pub enum Step {
 
 /// A path from an item to one of its values; its first step is an attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Path {
+pub struct AttributePath {
     /// The attribute at which the path begins.
     pub attribute: String,
     /// The steps after the attribute.
-    pub steps: Vec<Step>,
+    pub steps: Vec<PathSegment>,
 }
 
-impl Path {
+impl AttributePath {
     /// Returns the value at the path, if there is one.
-    pub fn find<'a>(&self, item: &'a Item) -> Option<&'a Value> {
+    pub fn find<'a>(&self, item: &'a AttributeMap) -> Option<&'a SimulatedValue> {
         let mut value = item.get(&self.attribute)?;
         for step in &self.steps {
             value = match (step, value) {
-                (Step::Field(name), Value::M(map)) => map.get(name)?,
-                (Step::Index(index), Value::L(list)) => list.get(*index)?,
+                (PathSegment::Field(name), SimulatedValue::M(map)) => map.get(name)?,
+                (PathSegment::Index(index), SimulatedValue::L(list)) => list.get(*index)?,
                 _ => return None,
             };
         }
@@ -42,7 +42,7 @@ impl Path {
         let steps = self
             .steps
             .iter()
-            .take_while(|step| matches!(step, Step::Field(_)));
+            .take_while(|step| matches!(step, PathSegment::Field(_)));
         Self {
             attribute: self.attribute.clone(),
             steps: steps.cloned().collect(),
@@ -62,20 +62,21 @@ impl Path {
             && apart.is_some_and(|pair| {
                 matches!(
                     pair,
-                    (Step::Field(_), Step::Index(_)) | (Step::Index(_), Step::Field(_))
+                    (PathSegment::Field(_), PathSegment::Index(_))
+                        | (PathSegment::Index(_), PathSegment::Field(_))
                 )
             })
     }
 }
 
-impl fmt::Display for Path {
+impl fmt::Display for AttributePath {
     /// Writes the path as the service's errors do: `[a, b, [1]]`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{}", self.attribute)?;
         for step in &self.steps {
             match step {
-                Step::Field(name) => write!(f, ", {name}")?,
-                Step::Index(index) => write!(f, ", [{index}]")?,
+                PathSegment::Field(name) => write!(f, ", {name}")?,
+                PathSegment::Index(index) => write!(f, ", [{index}]")?,
             }
         }
         f.write_str("]")
@@ -84,37 +85,37 @@ impl fmt::Display for Path {
 
 /// The parts of a value that several paths select. Without any steps, the whole value is selected.
 #[derive(Default)]
-struct Selection<'a> {
-    below: BTreeMap<&'a Step, Selection<'a>>,
+struct PathProjection<'a> {
+    below: BTreeMap<&'a PathSegment, PathProjection<'a>>,
 }
 
-impl<'a> Selection<'a> {
-    fn add(&mut self, steps: &'a [Step]) {
+impl<'a> PathProjection<'a> {
+    fn add(&mut self, steps: &'a [PathSegment]) {
         if let Some((first, rest)) = steps.split_first() {
             self.below.entry(first).or_default().add(rest);
         }
     }
 
-    fn of(&self, value: &Value) -> Option<Value> {
+    fn of(&self, value: &SimulatedValue) -> Option<SimulatedValue> {
         if self.below.is_empty() {
             return Some(value.clone());
         }
         match value {
-            Value::M(map) => {
+            SimulatedValue::M(map) => {
                 let chosen = self.below.iter().filter_map(|(step, below)| match step {
-                    Step::Field(name) => Some((name.clone(), below.of(map.get(name)?)?)),
-                    Step::Index(_) => None,
+                    PathSegment::Field(name) => Some((name.clone(), below.of(map.get(name)?)?)),
+                    PathSegment::Index(_) => None,
                 });
-                let chosen: Item = chosen.collect();
-                (!chosen.is_empty()).then_some(Value::M(chosen))
+                let chosen: AttributeMap = chosen.collect();
+                (!chosen.is_empty()).then_some(SimulatedValue::M(chosen))
             }
-            Value::L(list) => {
+            SimulatedValue::L(list) => {
                 let chosen = self.below.iter().filter_map(|(step, below)| match step {
-                    Step::Index(index) => below.of(list.get(*index)?),
-                    Step::Field(_) => None,
+                    PathSegment::Index(index) => below.of(list.get(*index)?),
+                    PathSegment::Field(_) => None,
                 });
-                let chosen: Vec<Value> = chosen.collect();
-                (!chosen.is_empty()).then_some(Value::L(chosen))
+                let chosen: Vec<SimulatedValue> = chosen.collect();
+                (!chosen.is_empty()).then_some(SimulatedValue::L(chosen))
             }
             _ => None,
         }
@@ -123,8 +124,8 @@ impl<'a> Selection<'a> {
 
 /// Returns the part of an item that the paths select. A list keeps only its selected elements, without gaps between
 /// them.
-pub fn project(item: &Item, paths: &[Path]) -> Item {
-    let mut wanted: BTreeMap<&str, Selection<'_>> = BTreeMap::new();
+pub fn project(item: &AttributeMap, paths: &[AttributePath]) -> AttributeMap {
+    let mut wanted: BTreeMap<&str, PathProjection<'_>> = BTreeMap::new();
     for path in paths {
         wanted.entry(&path.attribute).or_default().add(&path.steps);
     }

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
-use super::{Names, condition, key_condition, project, projection, update};
+use super::{ExpressionPlaceholders, condition, key_condition, project, projection, update};
 use crate::wire;
 
-fn names(values: &Json) -> Names {
+fn names(values: &Json) -> ExpressionPlaceholders {
     let values = values
         .as_object()
         .unwrap()
         .iter()
         .map(|(k, v)| (k.clone(), wire::value(v).unwrap()))
         .collect();
-    Names::new(
+    ExpressionPlaceholders::new(
         BTreeMap::from([("#s".to_owned(), "status".to_owned())]),
         values,
     )
@@ -173,10 +173,14 @@ fn a_projection_selects_parts_of_documents() {
         "a": {"M": {"x": {"N": "1"}, "y": {"N": "2"}}}, "l": {"L": [{"N": "0"}, {"N": "1"}, {"N": "2"}]}, "c": {"S": "c"},
     }))
     .unwrap();
-    let paths = projection("l[2], a.y, l[0], nothing", &mut Names::default()).unwrap();
+    let paths = projection(
+        "l[2], a.y, l[0], nothing",
+        &mut ExpressionPlaceholders::default(),
+    )
+    .unwrap();
     let expected = json!({"a": {"M": {"y": {"N": "2"}}}, "l": {"L": [{"N": "0"}, {"N": "2"}]}});
     assert_eq!(wire::item_json(&project(&item, &paths)), expected);
-    assert!(projection("a, a.x", &mut Names::default()).is_err());
+    assert!(projection("a, a.x", &mut ExpressionPlaceholders::default()).is_err());
 }
 
 #[test]

@@ -2,45 +2,45 @@
 //!
 //! Every right-hand side sees the item as it was before the update; the order of the clauses does not matter.
 
-use super::path::{Path, Step};
+use super::path::{AttributePath, PathSegment};
 use crate::error::{Error, Result};
-use crate::value::{Item, Value};
+use crate::value::{AttributeMap, SimulatedValue};
 
 /// The right-hand side of a `SET`.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Term {
+pub enum SetOperand {
     /// The value at a path.
-    Path(Path),
+    Path(AttributePath),
     /// A value from the request.
-    Value(Value),
+    Value(SimulatedValue),
     /// The value at the path, or the value of the term if the path has none.
-    IfNotExists(Path, Box<Term>),
+    IfNotExists(AttributePath, Box<SetOperand>),
     /// The elements of two lists, one list after the other.
-    ListAppend(Box<Term>, Box<Term>),
+    ListAppend(Box<SetOperand>, Box<SetOperand>),
     /// The sum of two numbers.
-    Plus(Box<Term>, Box<Term>),
+    Plus(Box<SetOperand>, Box<SetOperand>),
     /// The difference of two numbers.
-    Minus(Box<Term>, Box<Term>),
+    Minus(Box<SetOperand>, Box<SetOperand>),
 }
 
 /// An update of an item, by its clauses.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Update {
+pub struct UpdateExpression {
     /// `SET path = term`
-    pub sets: Vec<(Path, Term)>,
+    pub sets: Vec<(AttributePath, SetOperand)>,
     /// `REMOVE path`
-    pub removes: Vec<Path>,
+    pub removes: Vec<AttributePath>,
     /// `ADD path value`
-    pub adds: Vec<(Path, Value)>,
+    pub adds: Vec<(AttributePath, SimulatedValue)>,
     /// `DELETE path value`
-    pub deletes: Vec<(Path, Value)>,
+    pub deletes: Vec<(AttributePath, SimulatedValue)>,
 }
 
 fn invalid(text: &str) -> Error {
     Error::invalid(format!("Invalid UpdateExpression: {text}"))
 }
 
-fn wrong_operand(operator: &str, value: &Value) -> Error {
+fn wrong_operand(operator: &str, value: &SimulatedValue) -> Error {
     invalid(&format!(
         "Incorrect operand type for operator or function; operator: {operator}, operand type: {}",
         value.long_kind()
@@ -55,9 +55,9 @@ fn no_way() -> Error {
     Error::invalid("The document path provided in the update expression is invalid for update")
 }
 
-impl Update {
+impl UpdateExpression {
     /// Returns the paths that the update writes.
-    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+    pub fn paths(&self) -> impl Iterator<Item = &AttributePath> {
         let sets = self.sets.iter().map(|(path, _)| path);
         let changed = self.adds.iter().chain(&self.deletes).map(|(path, _)| path);
         sets.chain(&self.removes).chain(changed)
@@ -68,7 +68,7 @@ impl Update {
     /// # Errors
     /// If one path leads through another, or if an operand has a type that its action does not take.
     pub fn check(&self) -> Result<()> {
-        let paths: Vec<&Path> = self.paths().collect();
+        let paths: Vec<&AttributePath> = self.paths().collect();
         for (at, a) in paths.iter().enumerate() {
             for b in &paths[..at] {
                 let both = format!(
@@ -89,13 +89,19 @@ impl Update {
         for (_, value) in &self.adds {
             if !matches!(
                 value,
-                Value::N(_) | Value::Ss(_) | Value::Ns(_) | Value::Bs(_)
+                SimulatedValue::N(_)
+                    | SimulatedValue::Ss(_)
+                    | SimulatedValue::Ns(_)
+                    | SimulatedValue::Bs(_)
             ) {
                 return Err(wrong_operand("ADD", value));
             }
         }
         for (_, value) in &self.deletes {
-            if !matches!(value, Value::Ss(_) | Value::Ns(_) | Value::Bs(_)) {
+            if !matches!(
+                value,
+                SimulatedValue::Ss(_) | SimulatedValue::Ns(_) | SimulatedValue::Bs(_)
+            ) {
                 return Err(wrong_operand("DELETE", value));
             }
         }
@@ -106,9 +112,9 @@ impl Update {
     ///
     /// # Errors
     /// If the update does not fit the item.
-    pub fn applied(&self, before: &Item) -> Result<Item> {
+    pub fn applied(&self, before: &AttributeMap) -> Result<AttributeMap> {
         let mut after = before.clone();
-        let mut writes: Vec<(&Path, Option<Value>)> = Vec::new();
+        let mut writes: Vec<(&AttributePath, Option<SimulatedValue>)> = Vec::new();
         for (path, term) in &self.sets {
             writes.push((path, Some(term.of(before)?)));
         }
@@ -129,7 +135,7 @@ impl Update {
         for (path, value) in writes {
             write(&mut after, path, value)?;
         }
-        let mut removes: Vec<&Path> = self
+        let mut removes: Vec<&AttributePath> = self
             .removes
             .iter()
             .chain(emptied.into_iter().map(|(path, _)| path))
@@ -142,7 +148,7 @@ impl Update {
     }
 }
 
-impl Term {
+impl SetOperand {
     fn check(&self) -> Result<()> {
         let (operator, kind, terms) = match self {
             Self::Path(_) | Self::Value(_) => return Ok(()),
@@ -162,7 +168,7 @@ impl Term {
         Ok(())
     }
 
-    fn of(&self, item: &Item) -> Result<Value> {
+    fn of(&self, item: &AttributeMap) -> Result<SimulatedValue> {
         match self {
             Self::Path(path) => path.find(item).cloned().ok_or_else(|| {
                 Error::invalid("The provided expression refers to an attribute that does not exist in the item")
@@ -170,9 +176,9 @@ impl Term {
             Self::Value(value) => Ok(value.clone()),
             Self::IfNotExists(path, term) => path.find(item).cloned().map_or_else(|| term.of(item), Ok),
             Self::ListAppend(a, b) => match (a.of(item)?, b.of(item)?) {
-                (Value::L(mut a), Value::L(b)) => {
+                (SimulatedValue::L(mut a), SimulatedValue::L(b)) => {
                     a.extend(b);
-                    Ok(Value::L(a))
+                    Ok(SimulatedValue::L(a))
                 }
                 _ => Err(mismatch()),
             },
@@ -182,8 +188,8 @@ impl Term {
     }
 }
 
-fn sum_of_numbers(a: &Value, b: &Value, minus: bool) -> Result<Value> {
-    let (Value::N(a), Value::N(b)) = (a, b) else {
+fn sum_of_numbers(a: &SimulatedValue, b: &SimulatedValue, minus: bool) -> Result<SimulatedValue> {
+    let (SimulatedValue::N(a), SimulatedValue::N(b)) = (a, b) else {
         return Err(mismatch());
     };
     let sum = if minus {
@@ -191,43 +197,61 @@ fn sum_of_numbers(a: &Value, b: &Value, minus: bool) -> Result<Value> {
     } else {
         a.plus(b)
     };
-    sum.map(Value::N)
+    sum.map(SimulatedValue::N)
         .map_err(|wrong| Error::invalid(wrong.sentence("")))
 }
 
 /// Returns the value of an attribute after `ADD`. `there` is its value before, if it has one.
-fn sum(there: Option<&Value>, value: &Value) -> Result<Value> {
+fn sum(there: Option<&SimulatedValue>, value: &SimulatedValue) -> Result<SimulatedValue> {
     match (there, value) {
         (None, value) => Ok(value.clone()),
-        (Some(number @ Value::N(_)), Value::N(_)) => sum_of_numbers(number, value, false),
-        (Some(Value::Ss(a)), Value::Ss(b)) => Ok(Value::Ss(a.union(b).cloned().collect())),
-        (Some(Value::Ns(a)), Value::Ns(b)) => Ok(Value::Ns(a.union(b).cloned().collect())),
-        (Some(Value::Bs(a)), Value::Bs(b)) => Ok(Value::Bs(a.union(b).cloned().collect())),
+        (Some(number @ SimulatedValue::N(_)), SimulatedValue::N(_)) => {
+            sum_of_numbers(number, value, false)
+        }
+        (Some(SimulatedValue::Ss(a)), SimulatedValue::Ss(b)) => {
+            Ok(SimulatedValue::Ss(a.union(b).cloned().collect()))
+        }
+        (Some(SimulatedValue::Ns(a)), SimulatedValue::Ns(b)) => {
+            Ok(SimulatedValue::Ns(a.union(b).cloned().collect()))
+        }
+        (Some(SimulatedValue::Bs(a)), SimulatedValue::Bs(b)) => {
+            Ok(SimulatedValue::Bs(a.union(b).cloned().collect()))
+        }
         _ => Err(mismatch()),
     }
 }
 
 /// Returns the set `there` after `DELETE` has removed the members of `value`; `None` if no member is left.
-fn rest(there: &Value, value: &Value) -> Result<Option<Value>> {
+fn rest(there: &SimulatedValue, value: &SimulatedValue) -> Result<Option<SimulatedValue>> {
     let rest = match (there, value) {
-        (Value::Ss(a), Value::Ss(b)) => Value::Ss(a.difference(b).cloned().collect()),
-        (Value::Ns(a), Value::Ns(b)) => Value::Ns(a.difference(b).cloned().collect()),
-        (Value::Bs(a), Value::Bs(b)) => Value::Bs(a.difference(b).cloned().collect()),
+        (SimulatedValue::Ss(a), SimulatedValue::Ss(b)) => {
+            SimulatedValue::Ss(a.difference(b).cloned().collect())
+        }
+        (SimulatedValue::Ns(a), SimulatedValue::Ns(b)) => {
+            SimulatedValue::Ns(a.difference(b).cloned().collect())
+        }
+        (SimulatedValue::Bs(a), SimulatedValue::Bs(b)) => {
+            SimulatedValue::Bs(a.difference(b).cloned().collect())
+        }
         _ => return Err(mismatch()),
     };
     Ok(rest.length().is_some_and(|n| n > 0).then_some(rest))
 }
 
 /// Writes the value at a path, or removes it if `value` is `None`.
-fn write(item: &mut Item, path: &Path, value: Option<Value>) -> Result<()> {
+fn write(
+    item: &mut AttributeMap,
+    path: &AttributePath,
+    value: Option<SimulatedValue>,
+) -> Result<()> {
     let Some((last, way)) = path.steps.split_last() else {
         set(item, &path.attribute, value);
         return Ok(());
     };
     let there = item.get_mut(&path.attribute).ok_or_else(no_way)?;
     match (last, along(there, way).ok_or_else(no_way)?) {
-        (Step::Field(name), Value::M(map)) => set(map, name, value),
-        (Step::Index(index), Value::L(list)) => match value {
+        (PathSegment::Field(name), SimulatedValue::M(map)) => set(map, name, value),
+        (PathSegment::Index(index), SimulatedValue::L(list)) => match value {
             Some(value) if *index < list.len() => list[*index] = value,
             Some(value) => list.push(value),
             None if *index < list.len() => drop(list.remove(*index)),
@@ -238,18 +262,18 @@ fn write(item: &mut Item, path: &Path, value: Option<Value>) -> Result<()> {
     Ok(())
 }
 
-fn set(map: &mut Item, name: &str, value: Option<Value>) {
+fn set(map: &mut AttributeMap, name: &str, value: Option<SimulatedValue>) {
     match value {
         Some(value) => map.insert(name.to_owned(), value),
         None => map.remove(name),
     };
 }
 
-fn along<'a>(value: &'a mut Value, way: &[Step]) -> Option<&'a mut Value> {
+fn along<'a>(value: &'a mut SimulatedValue, way: &[PathSegment]) -> Option<&'a mut SimulatedValue> {
     way.iter()
         .try_fold(value, |value, step| match (step, value) {
-            (Step::Field(name), Value::M(map)) => map.get_mut(name),
-            (Step::Index(index), Value::L(list)) => list.get_mut(*index),
+            (PathSegment::Field(name), SimulatedValue::M(map)) => map.get_mut(name),
+            (PathSegment::Index(index), SimulatedValue::L(list)) => list.get_mut(*index),
             _ => None,
         })
 }

@@ -1,13 +1,19 @@
 //! Opens shards, and ends them: at their age limit, when a caller asks for it, and when the stream ends.
 
-use super::Stream;
-use super::shard::{Closed, Readers, Shard};
-use crate::options::Options;
+use super::TableStream;
+use super::shard::{RecentShardReads, ShardEnd, StreamShard};
+use crate::options::SimulatorOptions;
 use crate::rng::Rng;
 
-impl Stream {
+impl TableStream {
     /// Opens the first shards, and divides all hashes among them.
-    pub(super) fn begin(&mut self, count: u32, now: u64, options: &Options, rng: &mut Rng) {
+    pub(super) fn begin(
+        &mut self,
+        count: u32,
+        now: u64,
+        options: &SimulatorOptions,
+        rng: &mut Rng,
+    ) {
         let count = u64::from(count.min(options.max_open_shards.max(1)));
         let step = u64::MAX / count;
         for n in 0..count {
@@ -25,7 +31,7 @@ impl Stream {
         parent: Option<String>,
         range: (u64, u64),
         now: u64,
-        options: &Options,
+        options: &SimulatorOptions,
         rng: &mut Rng,
     ) {
         let start = self.sequence(rng);
@@ -33,7 +39,7 @@ impl Stream {
         let life = options.rotate_every_seconds * 1000;
         let ends = (life > 0).then(|| now + (life - rng.below(life / 8 + 1)).max(1));
         let salt = rng.next() as u32;
-        self.shards.push(Shard {
+        self.shards.push(StreamShard {
             id: format!("shardId-{now:020}-{salt:08x}"),
             parent,
             range,
@@ -43,7 +49,7 @@ impl Stream {
             ends,
             records: std::collections::VecDeque::new(),
             trimmed: None,
-            readers: Readers::default(),
+            readers: RecentShardReads::default(),
         });
     }
 
@@ -57,8 +63,9 @@ impl Stream {
     }
 
     /// Ends the shards that have reached their age limit. Each gets one or two children.
-    pub fn rotate_due(&mut self, now: u64, options: &Options, rng: &mut Rng) {
-        let due = |shard: &&Shard| shard.is_open() && shard.ends.is_some_and(|ends| ends <= now);
+    pub fn rotate_due(&mut self, now: u64, options: &SimulatorOptions, rng: &mut Rng) {
+        let due =
+            |shard: &&StreamShard| shard.is_open() && shard.ends.is_some_and(|ends| ends <= now);
         let ids: Vec<String> = self
             .shards
             .iter()
@@ -74,7 +81,14 @@ impl Stream {
     }
 
     /// Ends an open shard, and opens its children: two if `split` is set, otherwise one.
-    pub fn end_shard(&mut self, id: &str, split: bool, now: u64, options: &Options, rng: &mut Rng) {
+    pub fn end_shard(
+        &mut self,
+        id: &str,
+        split: bool,
+        now: u64,
+        options: &SimulatorOptions,
+        rng: &mut Rng,
+    ) {
         let Some((low, high)) = self.close(id, now, rng) else {
             return;
         };
@@ -91,7 +105,7 @@ impl Stream {
     fn close(&mut self, id: &str, now: u64, rng: &mut Rng) -> Option<(u64, u64)> {
         let sequence = self.sequence(rng);
         let shard = self.shard_mut(id).filter(|shard| shard.is_open())?;
-        shard.closed = Some(Closed { at: now, sequence });
+        shard.closed = Some(ShardEnd { at: now, sequence });
         Some(shard.range)
     }
 

@@ -15,25 +15,25 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use shard::{Record, Shard};
-pub use token::{From, Token};
-pub use tree::{View, listing};
+pub use shard::{StreamRecord, StreamShard};
+pub use token::{IteratorPosition, ShardIterator};
+pub use tree::{ShardDescription, listing};
 
-use crate::options::Options;
+use crate::options::SimulatorOptions;
 use crate::rng::Rng;
-use crate::table::Schema;
-use crate::value::{Item, item_size};
+use crate::table::KeySchema;
+use crate::value::{AttributeMap, item_size};
 
 /// A stream of a table.
 #[derive(Clone, Debug)]
-pub struct Stream {
+pub struct TableStream {
     pub arn: String,
     /// The part of the ARN that differs between a table's streams: when the stream was switched on.
     pub label: String,
     /// The name of the stream's table.
     pub table: String,
     /// The table's key.
-    pub schema: Schema,
+    pub schema: KeySchema,
     /// What the stream's records hold: `NEW_IMAGE`, `KEYS_ONLY`, …
     pub view: String,
     /// When the stream was switched on, in milliseconds.
@@ -41,7 +41,7 @@ pub struct Stream {
     /// When the stream was switched off, in milliseconds.
     pub ended: Option<u64>,
     /// The stream's shards, oldest first, without those that were deleted.
-    pub shards: Vec<Shard>,
+    pub shards: Vec<StreamShard>,
     /// How many records were ever written to the stream.
     pub written: u64,
     last: u128,
@@ -50,28 +50,28 @@ pub struct Stream {
 
 /// A change of an item.
 #[derive(Clone, Debug)]
-pub struct Change {
+pub struct ItemChange {
     /// The hash of the item's key, which selects the shard.
     pub token: u64,
     /// The item's key.
-    pub keys: Item,
+    pub keys: AttributeMap,
     /// The item before the change.
-    pub old: Option<Arc<Item>>,
+    pub old: Option<Arc<AttributeMap>>,
     /// The item after the change.
-    pub new: Option<Arc<Item>>,
+    pub new: Option<Arc<AttributeMap>>,
     /// Whether the service deleted the item because it expired.
     pub by_service: bool,
 }
 
-impl Stream {
+impl TableStream {
     /// Creates a stream with its first shards.
     pub fn new(
         arn: String,
         table: &str,
-        schema: Schema,
+        schema: KeySchema,
         view: &str,
         now: u64,
-        options: &Options,
+        options: &SimulatorOptions,
         rng: &mut Rng,
     ) -> Self {
         let label = arn.rsplit('/').next().unwrap_or_default().to_owned();
@@ -99,13 +99,19 @@ impl Stream {
     }
 
     /// Whether the stream ended so long ago that DescribeStream and ListStreams no longer know it.
-    pub fn is_gone(&self, now: u64, options: &Options) -> bool {
+    pub fn is_gone(&self, now: u64, options: &SimulatorOptions) -> bool {
         self.ended
             .is_some_and(|ended| ended + options.retention_seconds * 1000 <= now)
     }
 
     /// Adds a record of a change to the shard of the item's key.
-    pub fn append(&mut self, change: Change, now: u64, options: &Options, rng: &mut Rng) {
+    pub fn append(
+        &mut self,
+        change: ItemChange,
+        now: u64,
+        options: &SimulatorOptions,
+        rng: &mut Rng,
+    ) {
         let sequence = self.sequence(rng);
         let late = rng.below(options.late_milliseconds + 1);
         let (keeps_new, keeps_old) = match self.view.as_str() {
@@ -131,7 +137,7 @@ impl Stream {
         let shard = self.open_shard(change.token);
         // Within a shard, records become visible in the order in which they were written.
         let visible = (now + late).max(shard.records.back().map_or(0, |record| record.visible));
-        let record = Record {
+        let record = StreamRecord {
             sequence,
             at: now,
             visible,
@@ -147,7 +153,7 @@ impl Stream {
         self.written += 1;
     }
 
-    fn open_shard(&mut self, token: u64) -> &mut Shard {
+    fn open_shard(&mut self, token: u64) -> &mut StreamShard {
         let open = self
             .shards
             .iter_mut()
@@ -157,17 +163,17 @@ impl Stream {
     }
 
     /// Returns the shard with the name `id`.
-    pub fn shard(&self, id: &str) -> Option<&Shard> {
+    pub fn shard(&self, id: &str) -> Option<&StreamShard> {
         self.shards.iter().find(|shard| shard.id == id)
     }
 
     /// Returns the shard with the name `id`, to change it.
-    pub fn shard_mut(&mut self, id: &str) -> Option<&mut Shard> {
+    pub fn shard_mut(&mut self, id: &str) -> Option<&mut StreamShard> {
         self.shards.iter_mut().find(|shard| shard.id == id)
     }
 
     /// Deletes the records and the closed shards that are older than the retention.
-    pub fn trim(&mut self, now: u64, options: &Options) {
+    pub fn trim(&mut self, now: u64, options: &SimulatorOptions) {
         // LIMIT: trim at most once a second, because a stream may have thousands of shards.
         if now < self.trimmed_at + 1000 {
             return;

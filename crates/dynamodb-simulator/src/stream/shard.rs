@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::value::Item;
+use crate::value::AttributeMap;
 
 /// A record of one change of one item.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct StreamRecord {
     /// The record's sequence number.
     pub sequence: u128,
     /// When the record was written, in milliseconds.
@@ -19,11 +19,11 @@ pub struct Record {
     /// What happened to the item: `INSERT`, `MODIFY` or `REMOVE`.
     pub event: &'static str,
     /// The item's key.
-    pub keys: Item,
+    pub keys: AttributeMap,
     /// The item after the change, if the stream keeps it.
-    pub new: Option<Arc<Item>>,
+    pub new: Option<Arc<AttributeMap>>,
     /// The item before the change, if the stream keeps it.
-    pub old: Option<Arc<Item>>,
+    pub old: Option<Arc<AttributeMap>>,
     /// The record's size in a page, in bytes.
     pub size: usize,
     /// Whether the service deleted the item because it expired.
@@ -32,7 +32,7 @@ pub struct Record {
 
 /// The end of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Closed {
+pub struct ShardEnd {
     /// When the shard ended, in milliseconds.
     pub at: u64,
     /// The shard's last sequence number.
@@ -41,11 +41,11 @@ pub struct Closed {
 
 /// The calls that read a shard in the last second, oldest first. Each has its time, in milliseconds, and its reader.
 #[derive(Clone, Debug, Default)]
-pub struct Readers {
+pub struct RecentShardReads {
     calls: VecDeque<(u64, u64)>,
 }
 
-impl Readers {
+impl RecentShardReads {
     /// Counts a call of `reader`, unless it exceeds a limit. Within a second, a shard allows `calls` calls from
     /// `readers` readers.
     ///
@@ -80,7 +80,7 @@ impl Readers {
 
 /// A shard. While it is open, it takes the records of all keys whose hashes are in its range.
 #[derive(Clone, Debug)]
-pub struct Shard {
+pub struct StreamShard {
     /// The shard's name.
     pub id: String,
     /// The name of the shard that this one continues.
@@ -92,18 +92,18 @@ pub struct Shard {
     /// The shard's first sequence number.
     pub start: u128,
     /// The shard's end; `None` while the shard is open.
-    pub closed: Option<Closed>,
+    pub closed: Option<ShardEnd>,
     /// When the shard reaches its age limit, in milliseconds; `None` if it has none.
     pub ends: Option<u64>,
     /// The shard's records, oldest first.
-    pub records: VecDeque<Record>,
+    pub records: VecDeque<StreamRecord>,
     /// The sequence number of the newest record that was deleted.
     pub trimmed: Option<u128>,
     /// The recent readers of the shard.
-    pub readers: Readers,
+    pub readers: RecentShardReads,
 }
 
-impl Shard {
+impl StreamShard {
     /// Whether the shard still takes records.
     pub fn is_open(&self) -> bool {
         self.closed.is_none()

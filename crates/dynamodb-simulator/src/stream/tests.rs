@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::options::Options;
+use crate::options::SimulatorOptions;
 use crate::rng::Rng;
-use crate::table::{Key, Schema};
-use crate::value::Value;
+use crate::table::{KeySchema, PrimaryKey};
+use crate::value::SimulatedValue;
 
-fn schema() -> Schema {
+fn schema() -> KeySchema {
     crate::table::tests_schema("id")
 }
 
-fn stream(options: &Options, rng: &mut Rng) -> Stream {
-    Stream::new(
+fn stream(options: &SimulatorOptions, rng: &mut Rng) -> TableStream {
+    TableStream::new(
         "arn:aws:dynamodb:x:0:table/t/stream/s".into(),
         "t",
         schema(),
@@ -24,13 +24,13 @@ fn stream(options: &Options, rng: &mut Rng) -> Stream {
     )
 }
 
-fn change(n: u64) -> Change {
-    let key = Key {
-        hash: Value::S(format!("k{n}")),
+fn change(n: u64) -> ItemChange {
+    let key = PrimaryKey {
+        hash: SimulatedValue::S(format!("k{n}")),
         range: None,
     };
     let item = schema().item(&key);
-    Change {
+    ItemChange {
         token: key.shard_token(),
         keys: item.clone(),
         old: None,
@@ -42,12 +42,12 @@ fn change(n: u64) -> Change {
 #[test]
 fn open_shards_cover_every_hash_exactly_once() {
     for seed in 0..50 {
-        let options = Options {
+        let options = SimulatorOptions {
             shards: 3,
             rotate_every_seconds: 60,
             split_permille: 400,
             seed,
-            ..Options::default()
+            ..SimulatorOptions::default()
         };
         let mut rng = Rng::new(seed);
         let mut stream = stream(&options, &mut rng);
@@ -71,11 +71,11 @@ fn open_shards_cover_every_hash_exactly_once() {
 
 #[test]
 fn child_shards_continue_after_their_parents() {
-    let options = Options {
+    let options = SimulatorOptions {
         shards: 2,
         rotate_every_seconds: 60,
         split_permille: 300,
-        ..Options::default()
+        ..SimulatorOptions::default()
     };
     let mut rng = Rng::new(7);
     let mut stream = stream(&options, &mut rng);
@@ -108,9 +108,9 @@ fn child_shards_continue_after_their_parents() {
 
 #[test]
 fn records_are_seen_late_but_never_out_of_order() {
-    let options = Options {
+    let options = SimulatorOptions {
         late_milliseconds: 5000,
-        ..Options::default()
+        ..SimulatorOptions::default()
     };
     let mut rng = Rng::new(3);
     let mut stream = stream(&options, &mut rng);
@@ -135,9 +135,9 @@ fn records_are_seen_late_but_never_out_of_order() {
 
 #[test]
 fn records_and_shards_beyond_the_retention_are_gone() {
-    let options = Options {
+    let options = SimulatorOptions {
         rotate_every_seconds: 3600,
-        ..Options::default()
+        ..SimulatorOptions::default()
     };
     let mut rng = Rng::new(1);
     let mut stream = stream(&options, &mut rng);
@@ -166,10 +166,10 @@ fn records_and_shards_beyond_the_retention_are_gone() {
 fn listing_may_be_wrong_until_the_lag_has_passed() {
     let (mut childless, mut parentless, mut open_parent) = (0, 0, 0);
     for seed in 0..200 {
-        let options = Options {
+        let options = SimulatorOptions {
             tree_lag_milliseconds: 10_000,
             seed,
-            ..Options::default()
+            ..SimulatorOptions::default()
         };
         let mut rng = Rng::new(seed);
         let mut stream = stream(&options, &mut rng);
@@ -201,23 +201,23 @@ fn listing_may_be_wrong_until_the_lag_has_passed() {
 
 #[test]
 fn only_issued_iterators_are_accepted() {
-    let token = Token {
+    let token = ShardIterator {
         stream: "arn:aws:x/stream/2026-01-01T00:00:00.000".into(),
         shard: "s".into(),
-        from: From::After(7),
+        from: IteratorPosition::After(7),
         looked: 8,
         issued: 9,
         reader: 3,
     };
     let text = token.text();
-    assert_eq!(Token::parse(&text), Some(token));
-    assert_eq!(Token::parse(&text.replace("2026", "2027")), None);
-    assert_eq!(Token::parse("x"), None);
+    assert_eq!(ShardIterator::parse(&text), Some(token));
+    assert_eq!(ShardIterator::parse(&text.replace("2026", "2027")), None);
+    assert_eq!(ShardIterator::parse("x"), None);
 }
 
 #[test]
 fn a_third_reader_within_a_second_is_refused() {
-    let mut readers = shard::Readers::default();
+    let mut readers = shard::RecentShardReads::default();
     assert!(readers.call(1, 0, 2, 5).is_ok() && readers.call(2, 10, 2, 5).is_ok());
     assert!(readers.call(3, 20, 2, 5).is_err());
     assert!(

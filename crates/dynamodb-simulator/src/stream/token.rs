@@ -10,14 +10,14 @@ use crate::rng::hash;
 
 /// The position of an iterator in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum From {
+pub enum IteratorPosition {
     /// The record with this sequence number is next. If there is none, the first later record is.
     At(u128),
     /// The record after this sequence number is next.
     After(u128),
 }
 
-impl From {
+impl IteratorPosition {
     /// Returns the lowest sequence number that may come next.
     pub fn next(self) -> u128 {
         match self {
@@ -29,13 +29,13 @@ impl From {
 
 /// An iterator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
+pub struct ShardIterator {
     /// The stream's ARN.
     pub stream: String,
     /// The shard's name.
     pub shard: String,
     /// The position in the shard.
-    pub from: From,
+    pub from: IteratorPosition,
     /// The time up to which earlier pages have searched the shard, in milliseconds.
     pub looked: u64,
     /// When the iterator was issued, in milliseconds.
@@ -44,12 +44,12 @@ pub struct Token {
     pub reader: u64,
 }
 
-impl Token {
+impl ShardIterator {
     /// Encodes the iterator as text.
     pub fn text(&self) -> String {
         let (how, sequence) = match self.from {
-            From::At(sequence) => ("at", sequence),
-            From::After(sequence) => ("after", sequence),
+            IteratorPosition::At(sequence) => ("at", sequence),
+            IteratorPosition::After(sequence) => ("after", sequence),
         };
         let inner = format!(
             "{}|{how}|{sequence}|{}|{}|{}",
@@ -76,9 +76,9 @@ impl Token {
         let how = parts.next()?;
         let sequence = parts.next()?.parse().ok()?;
         let from = if how == "at" {
-            From::At(sequence)
+            IteratorPosition::At(sequence)
         } else {
-            From::After(sequence)
+            IteratorPosition::After(sequence)
         };
         let (looked, issued) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
         let reader = parts.next()?.parse().ok()?;

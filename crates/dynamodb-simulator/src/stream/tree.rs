@@ -4,14 +4,14 @@
 //! shards for a while. So a listing can have a child next to an open parent, a child without its parent, or a closed
 //! parent without its children. After the lag, the listing is correct. Its order says nothing about the age of shards.
 
-use super::Stream;
-use super::shard::Shard;
-use crate::options::Options;
+use super::TableStream;
+use super::shard::StreamShard;
+use crate::options::SimulatorOptions;
 use crate::rng::{hash, mix};
 
 /// A shard, as DescribeStream lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct ShardDescription {
     /// The shard's name.
     pub id: String,
     /// The name of the shard that this one continues.
@@ -27,7 +27,7 @@ pub fn rank(id: &str) -> (u64, &str) {
     (hash(id.as_bytes()), id)
 }
 
-fn seen(shard: &Shard, now: u64, options: &Options) -> Option<View> {
+fn seen(shard: &StreamShard, now: u64, options: &SimulatorOptions) -> Option<ShardDescription> {
     let random = |what: u64| mix(options.seed ^ hash(shard.id.as_bytes()) ^ what);
     let lag = |what: u64| random(what) % (options.tree_lag_milliseconds + 1);
     if shard.parent.is_some() && now < shard.opened + lag(1) {
@@ -41,7 +41,7 @@ fn seen(shard: &Shard, now: u64, options: &Options) -> Option<View> {
         .closed
         .filter(|closed| now >= closed.at + lag(4))
         .map(|closed| closed.sequence);
-    Some(View {
+    Some(ShardDescription {
         id: shard.id.clone(),
         parent: shard.parent.clone(),
         start: shard.start,
@@ -52,17 +52,17 @@ fn seen(shard: &Shard, now: u64, options: &Options) -> Option<View> {
 /// Returns the shards that DescribeStream lists at the time `now`, beginning after the shard `after`. If `parent` is
 /// set, returns only its children.
 pub fn listing(
-    stream: &Stream,
+    stream: &TableStream,
     parent: Option<&str>,
     after: Option<&str>,
     now: u64,
-    options: &Options,
-) -> Vec<View> {
-    let wanted = |shard: &&Shard| {
+    options: &SimulatorOptions,
+) -> Vec<ShardDescription> {
+    let wanted = |shard: &&StreamShard| {
         parent.is_none_or(|parent| shard.parent.as_deref() == Some(parent))
             && after.is_none_or(|after| rank(&shard.id) > rank(after))
     };
-    let mut views: Vec<View> = stream
+    let mut views: Vec<ShardDescription> = stream
         .shards
         .iter()
         .filter(wanted)

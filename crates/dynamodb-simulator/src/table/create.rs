@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
-use super::schema::{KeyAttribute, Schema};
-use super::{Index, Table};
+use super::schema::{KeyAttribute, KeySchema};
+use super::{SecondaryIndex, SimulatedTable};
 use crate::error::{Error, Result};
-use crate::input::Input;
+use crate::input::CallParameters;
 
 /// LIMIT: indexes of a table, as documented: 20 global and 5 local ones.
 const GLOBAL: usize = 20;
 const LOCAL: usize = 5;
 
 /// Returns the table that a request describes. The caller sets its times, its ARN and its stream.
-pub fn created(input: &Input<'_>) -> Result<Table> {
+pub fn created(input: &CallParameters<'_>) -> Result<SimulatedTable> {
     let name = input.required_text("TableName")?;
     if !(3..=255).contains(&name.len())
         || !name
@@ -39,7 +39,7 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
             )));
         }
         for json in list {
-            let index = index(&Input::new(json)?, local, &definitions)?;
+            let index = index(&CallParameters::new(json)?, local, &definitions)?;
             if local && (schema.range.is_none() || index.schema.hash != schema.hash) {
                 return Err(Error::parameter(
                     "Table KeySchema does not have a range key, which is required when specifying a LocalSecondaryIndex, or the index has another hash key",
@@ -49,7 +49,10 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
         }
     }
     let used = |name: &String| {
-        schema.has(name) || indexes.iter().any(|index: &Index| index.schema.has(name))
+        schema.has(name)
+            || indexes
+                .iter()
+                .any(|index: &SecondaryIndex| index.schema.has(name))
     };
     if let Some(unused) = definitions.keys().find(|name| !used(name)) {
         return Err(Error::parameter(format!(
@@ -62,7 +65,7 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
                 .join(", "),
         )));
     }
-    Ok(Table {
+    Ok(SimulatedTable {
         name: name.to_owned(),
         arn: String::new(),
         id: String::new(),
@@ -87,7 +90,7 @@ pub fn created(input: &Input<'_>) -> Result<Table> {
 
 /// Returns the view type of the stream that a request asks for. `Some(None)` means that the request switches the stream
 /// off, and `None` that it does not name a stream.
-pub fn view_type(input: &Input<'_>) -> Result<Option<Option<String>>> {
+pub fn view_type(input: &CallParameters<'_>) -> Result<Option<Option<String>>> {
     let Some(stream) = input.part("StreamSpecification")? else {
         return Ok(None);
     };
@@ -108,11 +111,11 @@ pub fn view_type(input: &Input<'_>) -> Result<Option<Option<String>>> {
     Ok(Some(Some(view.to_owned())))
 }
 
-fn definitions(input: &Input<'_>) -> Result<BTreeMap<String, String>> {
+fn definitions(input: &CallParameters<'_>) -> Result<BTreeMap<String, String>> {
     input.required("AttributeDefinitions")?;
     let mut definitions = BTreeMap::new();
     for json in input.list("AttributeDefinitions")? {
-        let one = Input::new(json)?;
+        let one = CallParameters::new(json)?;
         let kind = one.required_text("AttributeType")?;
         if !["S", "N", "B"].contains(&kind) {
             let name = "attributeDefinitions.member.attributeType";
@@ -137,13 +140,13 @@ fn definitions(input: &Input<'_>) -> Result<BTreeMap<String, String>> {
     Ok(definitions)
 }
 
-fn schema(json: &Json, definitions: &BTreeMap<String, String>) -> Result<Schema> {
+fn schema(json: &Json, definitions: &BTreeMap<String, String>) -> Result<KeySchema> {
     let list = json.as_array().map(Vec::as_slice).unwrap_or_default();
     let attribute = |at: usize, role: &str| -> Result<Option<KeyAttribute>> {
         let Some(json) = list.get(at) else {
             return Ok(None);
         };
-        let one = Input::new(json)?;
+        let one = CallParameters::new(json)?;
         if one.required_text("KeyType")? != role {
             return Err(Error::invalid(format!(
                 "Invalid KeySchema: element {} is not a {role} key type",
@@ -169,17 +172,21 @@ fn schema(json: &Json, definitions: &BTreeMap<String, String>) -> Result<Schema>
             "Invalid KeySchema: it has more than two members, or names one attribute twice",
         ));
     }
-    Ok(Schema { hash, range })
+    Ok(KeySchema { hash, range })
 }
 
-fn index(input: &Input<'_>, local: bool, definitions: &BTreeMap<String, String>) -> Result<Index> {
+fn index(
+    input: &CallParameters<'_>,
+    local: bool,
+    definitions: &BTreeMap<String, String>,
+) -> Result<SecondaryIndex> {
     let projection = input.required("Projection")?.clone();
     if !["ALL", "KEYS_ONLY", "INCLUDE"]
         .contains(&projection["ProjectionType"].as_str().unwrap_or_default())
     {
         return Err(Error::parameter("Unknown ProjectionType"));
     }
-    Ok(Index {
+    Ok(SecondaryIndex {
         name: input.required_text("IndexName")?.to_owned(),
         schema: schema(input.required("KeySchema")?, definitions)?,
         local,
@@ -188,7 +195,7 @@ fn index(input: &Input<'_>, local: bool, definitions: &BTreeMap<String, String>)
     })
 }
 
-fn throughput(input: &Input<'_>) -> Result<Option<Json>> {
+fn throughput(input: &CallParameters<'_>) -> Result<Option<Json>> {
     let provisioned = input.part("ProvisionedThroughput")?;
     match (
         input.text("BillingMode")?.unwrap_or("PROVISIONED"),

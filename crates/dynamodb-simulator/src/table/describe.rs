@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use serde_json::{Value as Json, json};
 
-use super::schema::Schema;
-use super::{Index, Table};
+use super::schema::KeySchema;
+use super::{SecondaryIndex, SimulatedTable};
 
 /// Describes the key attributes of a table or an index.
-pub fn key_schema(schema: &Schema) -> Json {
+pub fn key_schema(schema: &KeySchema) -> Json {
     let roles = ["HASH", "RANGE"];
     schema
         .attributes()
@@ -39,7 +39,7 @@ fn throughput(units: Option<&Json>) -> Json {
     })
 }
 
-fn index(table: &Table, index: &Index) -> Json {
+fn index(table: &SimulatedTable, index: &SecondaryIndex) -> Json {
     let held = table
         .items()
         .filter(|(_, item)| index.schema.index_key(item).is_some())
@@ -60,7 +60,7 @@ fn index(table: &Table, index: &Index) -> Json {
 }
 
 /// Returns the description of a table. `view` is the view type of its stream, if a stream is on.
-pub fn describe(table: &Table, view: Option<&str>, now: u64) -> Json {
+pub fn describe(table: &SimulatedTable, view: Option<&str>, now: u64) -> Json {
     let status = if now < table.busy.0 {
         table.busy.1
     } else {

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 pub use create::{created, view_type};
 pub use describe::{describe, key_schema, seconds, utc};
-pub use schema::{Key, Place, Schema};
+pub use schema::{KeySchema, PrimaryKey, ScanPosition};
 use serde_json::Value as Json;
 
 use crate::error::{Error, Result};
 use crate::rng::{hash, mix};
-use crate::value::{Item, Value, item_size};
+use crate::value::{AttributeMap, SimulatedValue, item_size};
 
 /// LIMIT: bytes of an item, as documented.
 pub const LARGEST_ITEM: usize = 400 * 1024;
@@ -24,10 +24,10 @@ const TOO_OLD: u64 = 5 * 365 * 24 * 3600 * 1000;
 
 /// A secondary index.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Index {
+pub struct SecondaryIndex {
     pub name: String,
     /// The index's key.
-    pub schema: Schema,
+    pub schema: KeySchema,
     /// Whether the index is local: it shares the table's partition key, and its reads can be consistent.
     pub local: bool,
     /// Which attributes the index holds, as requested.
@@ -36,9 +36,9 @@ pub struct Index {
     pub throughput: Option<Json>,
 }
 
-impl Index {
+impl SecondaryIndex {
     /// Returns the attributes that the index holds; `None` if it holds all of them.
-    pub fn attributes(&self, table: &Schema) -> Option<BTreeSet<String>> {
+    pub fn attributes(&self, table: &KeySchema) -> Option<BTreeSet<String>> {
         if self.projection["ProjectionType"] == "ALL" {
             return None;
         }
@@ -60,18 +60,18 @@ impl Index {
 
 /// A table.
 #[derive(Clone, Debug)]
-pub struct Table {
+pub struct SimulatedTable {
     pub name: String,
     pub arn: String,
     pub id: String,
     /// When the table was created, in milliseconds.
     pub created: u64,
     /// The table's key.
-    pub schema: Schema,
+    pub schema: KeySchema,
     /// The key attributes of the table and its indexes, as requested.
     pub definitions: Json,
     /// The table's indexes.
-    pub indexes: Vec<Index>,
+    pub indexes: Vec<SecondaryIndex>,
     /// The provisioned throughput, as requested; `None` for an on-demand table.
     pub throughput: Option<Json>,
     /// The maximum throughput of an on-demand table, as requested. The simulator does not enforce it.
@@ -90,14 +90,14 @@ pub struct Table {
     pub recovery: Option<u64>,
     /// The sum of the sizes of all items, in bytes.
     pub bytes: usize,
-    items: BTreeMap<Place, Arc<Item>>,
-    expiring: BTreeSet<(u64, Place)>,
+    items: BTreeMap<ScanPosition, Arc<AttributeMap>>,
+    expiring: BTreeSet<(u64, ScanPosition)>,
     /// The longest time from an item's expiry to its deletion, in seconds, and the seed that decides the exact time.
     pub ttl_delay: (u64, u64),
 }
 
-impl Table {
-    pub fn get(&self, place: &Place) -> Option<&Arc<Item>> {
+impl SimulatedTable {
+    pub fn get(&self, place: &ScanPosition) -> Option<&Arc<AttributeMap>> {
         self.items.get(place)
     }
 
@@ -106,16 +106,16 @@ impl Table {
     }
 
     /// Returns all items, in the order of a Scan.
-    pub fn items(&self) -> impl Iterator<Item = (&Place, &Arc<Item>)> {
+    pub fn items(&self) -> impl Iterator<Item = (&ScanPosition, &Arc<AttributeMap>)> {
         self.items.iter()
     }
 
     /// Returns the items between two places.
     pub fn between(
         &self,
-        from: Bound<&Place>,
-        to: Bound<&Place>,
-    ) -> impl DoubleEndedIterator<Item = (&Place, &Arc<Item>)> {
+        from: Bound<&ScanPosition>,
+        to: Bound<&ScanPosition>,
+    ) -> impl DoubleEndedIterator<Item = (&ScanPosition, &Arc<AttributeMap>)> {
         // `BTreeMap::range` would panic if `from` is after `to`.
         let turned = match (from, to) {
             (Bound::Included(a), Bound::Included(b)) => a > b,
@@ -131,7 +131,11 @@ impl Table {
     }
 
     /// Writes an item at a place, or deletes the item there. Returns the old item.
-    pub fn store(&mut self, place: &Place, item: Option<Arc<Item>>) -> Option<Arc<Item>> {
+    pub fn store(
+        &mut self,
+        place: &ScanPosition,
+        item: Option<Arc<AttributeMap>>,
+    ) -> Option<Arc<AttributeMap>> {
         if let Some(item) = &item {
             self.bytes += item_size(item);
             if let Some(due) = self.due(place, item) {
@@ -165,8 +169,8 @@ impl Table {
     }
 
     /// Returns when an item will be deleted because it has expired; `None` if that never happens.
-    fn due(&self, place: &Place, item: &Item) -> Option<u64> {
-        let Some(Value::N(seconds)) = item.get(self.ttl.as_ref()?) else {
+    fn due(&self, place: &ScanPosition, item: &AttributeMap) -> Option<u64> {
+        let Some(SimulatedValue::N(seconds)) = item.get(self.ttl.as_ref()?) else {
             return None;
         };
         let expires = u64::try_from(seconds.whole()?).ok()?.checked_mul(1000)?;
@@ -177,13 +181,13 @@ impl Table {
     }
 
     /// Returns the place of the next item that will be deleted because it has expired, and the time.
-    pub fn next_expiry(&self) -> Option<(u64, &Place)> {
+    pub fn next_expiry(&self) -> Option<(u64, &ScanPosition)> {
         self.expiring.first().map(|(due, place)| (*due, place))
     }
 
     /// Takes the next expired item off the list. Returns its place if the item must be deleted. An item that expired
     /// more than five years ago stays in the table.
-    pub fn expire_first(&mut self, now: u64) -> Option<Place> {
+    pub fn expire_first(&mut self, now: u64) -> Option<ScanPosition> {
         let (due, place) = self.expiring.pop_first()?;
         (due + TOO_OLD > now).then_some(place)
     }
@@ -192,7 +196,7 @@ impl Table {
     ///
     /// # Errors
     /// If the item is too large, or has a value that the key of an index cannot hold.
-    pub fn check(&self, item: &Item) -> Result<()> {
+    pub fn check(&self, item: &AttributeMap) -> Result<()> {
         if item_size(item) > LARGEST_ITEM {
             return Err(Error::invalid(
                 "Item size has exceeded the maximum allowed size",
@@ -226,7 +230,7 @@ impl Table {
     }
 
     /// Returns the index with this `name`.
-    pub fn index(&self, name: &str) -> Result<&Index> {
+    pub fn index(&self, name: &str) -> Result<&SecondaryIndex> {
         let found = self.indexes.iter().find(|index| index.name == name);
         found.ok_or_else(|| {
             Error::invalid(format!(
@@ -238,8 +242,8 @@ impl Table {
 
 /// Returns a schema whose key is one text attribute, for tests.
 #[cfg(test)]
-pub fn tests_schema(name: &str) -> Schema {
-    Schema {
+pub fn tests_schema(name: &str) -> KeySchema {
+    KeySchema {
         hash: schema::KeyAttribute {
             name: name.into(),
             kind: "S".into(),

@@ -2,7 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::rng::hash;
-use crate::value::{Item, Value};
+use crate::value::{AttributeMap, SimulatedValue};
 
 /// LIMIT: bytes of a partition key, as documented.
 const LONGEST_HASH: usize = 2048;
@@ -11,26 +11,26 @@ const LONGEST_RANGE: usize = 1024;
 
 /// The key of an item. Its values are texts, numbers or bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
+pub struct PrimaryKey {
     /// The partition key.
-    pub hash: Value,
+    pub hash: SimulatedValue,
     /// The sort key, if the table has one.
-    pub range: Option<Value>,
+    pub range: Option<SimulatedValue>,
 }
 
 /// The place of an item in a Scan, which orders partitions by the hash of their key, and then items by sort key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct ScanPosition {
     /// The hash of the partition key.
     pub token: u64,
     /// The item's key.
-    pub key: Key,
+    pub key: PrimaryKey,
 }
 
-impl Key {
+impl PrimaryKey {
     /// Returns the place of the item with this key.
-    pub fn place(self) -> Place {
-        Place {
+    pub fn place(self) -> ScanPosition {
+        ScanPosition {
             token: hash(&bytes(&self.hash)),
             key: self,
         }
@@ -45,11 +45,11 @@ impl Key {
     }
 }
 
-fn bytes(value: &Value) -> Vec<u8> {
+fn bytes(value: &SimulatedValue) -> Vec<u8> {
     match value {
-        Value::S(text) => text.as_bytes().to_vec(),
-        Value::N(number) => number.to_string().into_bytes(),
-        Value::B(bytes) => bytes.clone(),
+        SimulatedValue::S(text) => text.as_bytes().to_vec(),
+        SimulatedValue::N(number) => number.to_string().into_bytes(),
+        SimulatedValue::B(bytes) => bytes.clone(),
         _ => unreachable!("a key's values are texts, numbers or bytes"),
     }
 }
@@ -64,14 +64,14 @@ pub struct KeyAttribute {
 
 /// The key attributes of a table or an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Schema {
+pub struct KeySchema {
     /// The partition key.
     pub hash: KeyAttribute,
     /// The sort key, if there is one.
     pub range: Option<KeyAttribute>,
 }
 
-impl Schema {
+impl KeySchema {
     /// Returns the key attributes, partition key first.
     pub fn attributes(&self) -> impl Iterator<Item = &KeyAttribute> {
         std::iter::once(&self.hash).chain(&self.range)
@@ -86,7 +86,7 @@ impl Schema {
     ///
     /// # Errors
     /// If the item lacks a key attribute, or has a value there that cannot be a key.
-    pub fn key_of(&self, item: &Item) -> Result<Key> {
+    pub fn key_of(&self, item: &AttributeMap) -> Result<PrimaryKey> {
         for attribute in self.attributes() {
             let name = &attribute.name;
             let value = item
@@ -104,7 +104,7 @@ impl Schema {
     }
 
     /// Reads a key from a request. It must have the key attributes and no other.
-    pub fn named(&self, key: &Item) -> Result<Key> {
+    pub fn named(&self, key: &AttributeMap) -> Result<PrimaryKey> {
         let fits = |attribute: &KeyAttribute| {
             key.get(&attribute.name)
                 .is_some_and(|value| value.kind() == attribute.kind)
@@ -117,7 +117,7 @@ impl Schema {
         self.checked(key)
     }
 
-    fn checked(&self, item: &Item) -> Result<Key> {
+    fn checked(&self, item: &AttributeMap) -> Result<PrimaryKey> {
         let part = |attribute: &KeyAttribute, limit: usize, what: &str| {
             let value = &item[&attribute.name];
             if value.size() == 0 {
@@ -149,14 +149,14 @@ impl Schema {
                 "Aggregated size of all range keys has exceeded the size limit of ",
             )
         });
-        Ok(Key {
+        Ok(PrimaryKey {
             hash,
             range: range.transpose()?,
         })
     }
 
     /// Returns the key of an item in an index; `None` if the index does not hold the item.
-    pub fn index_key(&self, item: &Item) -> Option<Key> {
+    pub fn index_key(&self, item: &AttributeMap) -> Option<PrimaryKey> {
         let part = |attribute: &KeyAttribute| {
             item.get(&attribute.name)
                 .filter(|value| value.kind() == attribute.kind)
@@ -164,16 +164,16 @@ impl Schema {
         };
         let hash = part(&self.hash)?;
         match &self.range {
-            Some(range) => Some(Key {
+            Some(range) => Some(PrimaryKey {
                 hash,
                 range: Some(part(range)?),
             }),
-            None => Some(Key { hash, range: None }),
+            None => Some(PrimaryKey { hash, range: None }),
         }
     }
 
     /// Converts a key to the attributes of an item.
-    pub fn item(&self, key: &Key) -> Item {
+    pub fn item(&self, key: &PrimaryKey) -> AttributeMap {
         let values = std::iter::once(&key.hash).chain(&key.range);
         self.attributes()
             .zip(values)

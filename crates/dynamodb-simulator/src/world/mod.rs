@@ -12,18 +12,18 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::faults::{Fault, Script, Window};
-use crate::input::Input;
-use crate::options::Options;
+use crate::error::{Error, ExceptionKind, Result};
+use crate::faults::{FaultScript, InjectedFault, RateLimitWindow};
+use crate::input::CallParameters;
+use crate::options::SimulatorOptions;
 use crate::rng::Rng;
-use crate::stream::{Change, Stream};
-use crate::table::{Key, Place, Table};
-use crate::value::Item;
+use crate::stream::{ItemChange, TableStream};
+use crate::table::{PrimaryKey, ScanPosition, SimulatedTable};
+use crate::value::AttributeMap;
 
 /// A request of a client.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub struct ClientRequest<'a> {
     /// The header `X-Amz-Target`, which names the call.
     pub target: &'a str,
     /// The header `Authorization`. Its signature is not checked.
@@ -34,7 +34,7 @@ pub struct Request<'a> {
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ServiceResponse {
     /// An HTTP response.
     Response {
         /// The HTTP status.
@@ -50,30 +50,30 @@ pub enum Answer {
 
 /// A simulated service.
 #[derive(Debug)]
-pub struct World {
-    pub(crate) options: Options,
+pub struct SimulatedService {
+    pub(crate) options: SimulatorOptions,
     pub(crate) rng: Rng,
     pub(crate) now: u64,
     /// How far the call `/_simulator/advance` has moved time, in milliseconds.
     pub(crate) advanced: u64,
-    pub(crate) tables: BTreeMap<String, Table>,
-    pub(crate) streams: BTreeMap<String, Stream>,
-    pub(crate) script: Script,
+    pub(crate) tables: BTreeMap<String, SimulatedTable>,
+    pub(crate) streams: BTreeMap<String, TableStream>,
+    pub(crate) script: FaultScript,
     /// The fault of the current call. The call's own code simulates some of the faults.
-    pub(crate) fault: Option<Fault>,
+    pub(crate) fault: Option<InjectedFault>,
     /// The tokens of finished transactions, each with the hash of its request and the time at which it finished.
     pub(crate) tokens: BTreeMap<String, (u64, u64)>,
     /// How much of each limit was used, by the limit's name.
-    pub(crate) windows: BTreeMap<String, Window>,
+    pub(crate) windows: BTreeMap<String, RateLimitWindow>,
     /// How many calls got an answer, and how many of the answers were errors, by the call's name.
     pub(crate) counts: BTreeMap<String, (u64, u64)>,
     /// The read units and the write units that all tables have given. Each read counts as a consistent one.
     pub(crate) units: [u64; 2],
 }
 
-impl World {
+impl SimulatedService {
     /// Creates a service without tables.
-    pub fn new(options: Options) -> Self {
+    pub fn new(options: SimulatorOptions) -> Self {
         Self {
             rng: Rng::new(options.seed),
             options,
@@ -81,7 +81,7 @@ impl World {
             advanced: 0,
             tables: BTreeMap::new(),
             streams: BTreeMap::new(),
-            script: Script::default(),
+            script: FaultScript::default(),
             fault: None,
             tokens: BTreeMap::new(),
             windows: BTreeMap::new(),
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Answers a request that arrives at the time `now`, in milliseconds since 1970.
-    pub fn handle(&mut self, now: u64, request: &Request<'_>) -> Answer {
+    pub fn handle(&mut self, now: u64, request: &ClientRequest<'_>) -> ServiceResponse {
         self.tick(now);
         let operation = request
             .target
@@ -106,19 +106,19 @@ impl World {
         });
         self.fault = fault;
         let done = match (known, fault) {
-            (None, _) => Err(Error::new(ErrorKind::UnknownOperation, "")),
-            (_, Some(Fault::LostRequest)) => return Answer::Disconnect,
-            (_, Some(Fault::InternalError)) => Err(internal()),
-            (_, Some(Fault::NotFound)) => Err(Error::new(
-                ErrorKind::ResourceNotFound,
+            (None, _) => Err(Error::new(ExceptionKind::UnknownOperation, "")),
+            (_, Some(InjectedFault::LostRequest)) => return ServiceResponse::Disconnect,
+            (_, Some(InjectedFault::InternalError)) => Err(internal()),
+            (_, Some(InjectedFault::NotFound)) => Err(Error::new(
+                ExceptionKind::ResourceNotFound,
                 "Requested resource not found",
             )),
             (Some(call), _) => self.run(call, request),
         };
-        if fault == Some(Fault::LostAnswer) {
-            return Answer::Disconnect;
+        if fault == Some(InjectedFault::LostAnswer) {
+            return ServiceResponse::Disconnect;
         }
-        let done = if fault == Some(Fault::InternalErrorDone) {
+        let done = if fault == Some(InjectedFault::InternalErrorDone) {
             Err(internal())
         } else {
             done
@@ -129,10 +129,10 @@ impl World {
         self.respond(done)
     }
 
-    fn run(&mut self, call: calls::Call, request: &Request<'_>) -> Result<Json> {
+    fn run(&mut self, call: calls::CallHandler, request: &ClientRequest<'_>) -> Result<Json> {
         let Some(authorization) = request.authorization else {
             return Err(Error::new(
-                ErrorKind::MissingAuthenticationToken,
+                ExceptionKind::MissingAuthenticationToken,
                 "Request must contain either a valid (registered) AWS access key ID or X.509 certificate.",
             ));
         };
@@ -143,13 +143,13 @@ impl World {
             .any(|key| authorization.contains(&format!("Credential={key}/")))
         {
             return Err(Error::new(
-                ErrorKind::UnrecognizedClient,
+                ExceptionKind::UnrecognizedClient,
                 "The security token included in the request is invalid.",
             ));
         }
         let json: Json = serde_json::from_slice(request.body).map_err(|error| {
             Error::new(
-                ErrorKind::Serialization,
+                ExceptionKind::Serialization,
                 format!("The body is not JSON: {error}"),
             )
         })?;
@@ -158,16 +158,16 @@ impl World {
             request.target.rsplit('.').next().unwrap_or_default(),
             &json,
         )?;
-        call(self, &Input::new(&json)?)
+        call(self, &CallParameters::new(&json)?)
     }
 
-    fn respond(&mut self, done: Result<Json>) -> Answer {
+    fn respond(&mut self, done: Result<Json>) -> ServiceResponse {
         let id = format!("{:016X}{:016X}", self.rng.next(), self.rng.next());
         let (status, json) = match done {
             Ok(json) => (200, json),
             Err(error) => (error.kind.wire().1, error.body()),
         };
-        Answer::Response {
+        ServiceResponse::Response {
             status,
             body: json.to_string().into_bytes(),
             id,
@@ -182,7 +182,7 @@ impl World {
                 .streams
                 .values()
                 .filter(|stream| stream.ended.is_none())
-                .filter_map(Stream::next_end)
+                .filter_map(TableStream::next_end)
                 .min();
             let expiry = self
                 .tables
@@ -244,8 +244,8 @@ impl World {
     pub(crate) fn write(
         &mut self,
         table: &str,
-        place: &Place,
-        new: Option<Item>,
+        place: &ScanPosition,
+        new: Option<AttributeMap>,
         by_service: bool,
     ) {
         let table = self
@@ -261,7 +261,7 @@ impl World {
             && let Some(stream) = self.streams.get_mut(arn)
         {
             let keys = table.schema.item(&place.key);
-            let change = Change {
+            let change = ItemChange {
                 token: place.key.shard_token(),
                 keys,
                 old,
@@ -273,17 +273,22 @@ impl World {
     }
 
     /// Returns the table that a request names, by its name or its ARN.
-    pub(crate) fn table(&self, name: &str) -> Result<&Table> {
+    pub(crate) fn table(&self, name: &str) -> Result<&SimulatedTable> {
         let short = name.rsplit_once(":table/").map_or(name, |(_, short)| short);
         let found = self
             .tables
             .get(short)
             .filter(|table| table.busy.1 != "CREATING" || table.busy.0 <= self.now);
-        found.ok_or_else(|| Error::new(ErrorKind::ResourceNotFound, "Requested resource not found"))
+        found.ok_or_else(|| {
+            Error::new(
+                ExceptionKind::ResourceNotFound,
+                "Requested resource not found",
+            )
+        })
     }
 
     /// Returns the item with this `key`, if it exists.
-    pub(crate) fn item(&self, table: &str, key: &Key) -> Option<&Arc<Item>> {
+    pub(crate) fn item(&self, table: &str, key: &PrimaryKey) -> Option<&Arc<AttributeMap>> {
         self.tables.get(table)?.get(&key.clone().place())
     }
 
@@ -298,12 +303,12 @@ impl World {
             self.options.read_units_per_second
         };
         let window = self.windows.entry(format!("{write} {table}")).or_default();
-        if self.fault != Some(Fault::Throttle) && window.take(units, limit, self.now) {
+        if self.fault != Some(InjectedFault::Throttle) && window.take(units, limit, self.now) {
             self.units[usize::from(write)] += units;
             return Ok(());
         }
         Err(Error::new(
-            ErrorKind::ProvisionedThroughputExceeded,
+            ExceptionKind::ProvisionedThroughputExceeded,
             "The level of configured provisioned throughput for the table was exceeded. Consider increasing your \
              provisioning level with the UpdateTable API.",
         ))
@@ -315,22 +320,26 @@ impl World {
     /// If no call is left in this second, or if a fault throttles the call.
     pub(crate) fn admit(&mut self, what: &str, limit: u32) -> Result<()> {
         let window = self.windows.entry(what.to_owned()).or_default();
-        if self.fault != Some(Fault::Throttle) && window.take(1, limit, self.now) {
+        if self.fault != Some(InjectedFault::Throttle) && window.take(1, limit, self.now) {
             return Ok(());
         }
-        Err(Error::new(ErrorKind::Throttling, "Rate exceeded"))
+        Err(Error::new(ExceptionKind::Throttling, "Rate exceeded"))
     }
 }
 
 fn internal() -> Error {
     Error::new(
-        ErrorKind::InternalServerError,
+        ExceptionKind::InternalServerError,
         "The request processing has failed because of an unknown error, exception or failure.",
     )
 }
 
 /// Returns the capacity that a call used of one table, if the request asks for it.
-pub(crate) fn capacity(input: &Input<'_>, table: &str, units: f64) -> Result<Option<Json>> {
+pub(crate) fn capacity(
+    input: &CallParameters<'_>,
+    table: &str,
+    units: f64,
+) -> Result<Option<Json>> {
     let is_asked = !matches!(input.text("ReturnConsumedCapacity")?, None | Some("NONE"));
     Ok(is_asked.then(|| json!({ "TableName": table, "CapacityUnits": units })))
 }

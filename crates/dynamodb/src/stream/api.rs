@@ -1,7 +1,7 @@
 //! Calls the service to read a table's stream, and decides what each error means for the reader.
 //!
 //! AWS allows ten DescribeStream calls a second for a whole account, so this module spaces out its calls. It retries
-//! transient errors only in [`Streams::list`] and [`Streams::prove`]. For pages, [`super::schedule`] decides when to
+//! transient errors only in [`StreamsClient::list`] and [`StreamsClient::prove`]. For pages, [`super::schedule`] decides when to
 //! try again. The service deletes old records by its own clock, so this module reads the time from the answers.
 
 use std::fmt::Debug;
@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType, StreamDescription, StreamStatus};
-use driftless_core::backoff::Backoff;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::backoff::RetryBackoff;
+use driftless_core::error::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::lenient;
-use super::lineage::Listed;
-use super::offset::Offset;
-use crate::clock::{Clock, local_time};
-use crate::connect::{Access, is_transient};
-use crate::fault::{ApiError, Cause, cause};
+use super::lineage::ListedShard;
+use super::offset::ShardOffset;
+use crate::clock::{ServerClockInterceptor, local_time};
+use crate::connect::{TableClient, is_transient};
+use crate::fault::{ApiError, DynamoErrorCause, cause};
 
 /// LIMIT: the shortest time between two calls of DescribeStream. That leaves half of the ten calls a second to the
 /// account's other programs.
@@ -36,16 +36,16 @@ const RECORDS: i32 = 1000;
 
 /// Calls the service for the stream of one table. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Streams {
-    access: Access,
+pub(crate) struct StreamsClient {
+    access: TableClient,
     /// When DescribeStream may be called again.
     next: Arc<Mutex<Instant>>,
 }
 
 /// All shards of a stream, as the service listed them.
 #[derive(Clone, Debug)]
-pub(crate) struct Listing {
-    pub shards: Vec<Listed>,
+pub(crate) struct ShardListing {
+    pub shards: Vec<ListedShard>,
     /// When the listing began.
     pub asked: Instant,
     /// The service's time when it began to answer, in seconds since the Unix epoch.
@@ -58,7 +58,7 @@ pub(crate) struct Listing {
 
 /// A page of a shard's records.
 #[derive(Debug)]
-pub(crate) struct Page {
+pub(crate) struct RecordPage {
     /// The records, in order.
     pub records: Vec<Record>,
     /// The iterator of the next page; `None` if the shard has ended.
@@ -82,16 +82,16 @@ pub(crate) enum ReadError {
     Permanent(Error),
 }
 
-impl Streams {
+impl StreamsClient {
     /// Creates a client for the stream of a table. Sends no request.
-    pub(crate) fn new(access: &Access) -> Self {
+    pub(crate) fn new(access: &TableClient) -> Self {
         Self {
             access: access.clone(),
             next: Arc::new(Mutex::new(Instant::now())),
         }
     }
 
-    pub(crate) fn access(&self) -> &Access {
+    pub(crate) fn access(&self) -> &TableClient {
         &self.access
     }
 
@@ -99,7 +99,7 @@ impl Streams {
     ///
     /// # Errors
     /// PositionLost if the stream does not exist.
-    pub(crate) async fn list(&self, stream: &str) -> Result<Listing> {
+    pub(crate) async fn list(&self, stream: &str) -> Result<ShardListing> {
         let (mut shards, mut after, mut second) = (Vec::new(), None::<String>, None);
         let asked = Instant::now();
         for _ in 0..PAGES {
@@ -112,13 +112,13 @@ impl Streams {
                     .sequence_number_range
                     .is_some_and(|range| range.ending_sequence_number.is_some());
                 let parent = shard.parent_shard_id.filter(|parent| !parent.is_empty());
-                shards.push(Listed { id, parent, closed });
+                shards.push(ListedShard { id, parent, closed });
             }
             after = page.last_evaluated_shard_id;
             if after.is_none() {
                 let second = second.unwrap_or_else(local_time);
                 let created = page.creation_request_date_time.map(|at| at.secs());
-                return Ok(Listing {
+                return Ok(ShardListing {
                     shards,
                     asked,
                     second,
@@ -141,7 +141,7 @@ impl Streams {
         let client = self.access.streams().await?;
         let attempt = || async {
             self.wait_for_turn().await;
-            let (clock, asked) = (Clock::default(), Instant::now());
+            let (clock, asked) = (ServerClockInterceptor::default(), Instant::now());
             let request = client
                 .describe_stream()
                 .stream_arn(stream)
@@ -157,7 +157,7 @@ impl Streams {
             )
         };
 
-        let (answer, _) = Backoff::new(PAUSES.0, PAUSES.1)
+        let (answer, _) = RetryBackoff::new(PAUSES.0, PAUSES.1)
             .tries(TRIES)
             .retry(attempt, |outcome| {
                 matches!(
@@ -191,7 +191,7 @@ impl Streams {
         &self,
         stream: &str,
         shard: &str,
-        offset: Option<&Offset>,
+        offset: Option<&ShardOffset>,
     ) -> Result<String> {
         let should_retry = |answer: &Result<String, ReadError>| {
             matches!(
@@ -199,7 +199,7 @@ impl Streams {
                 Err(ReadError::Throttled | ReadError::Transient(_) | ReadError::Expired)
             )
         };
-        let answer = Backoff::new(PAUSES.0, PAUSES.1)
+        let answer = RetryBackoff::new(PAUSES.0, PAUSES.1)
             .tries(TRIES)
             .retry(|| self.iterator(stream, shard, offset), should_retry);
         answer
@@ -215,7 +215,7 @@ impl Streams {
         &self,
         stream: &str,
         shard: &str,
-        offset: Option<&Offset>,
+        offset: Option<&ShardOffset>,
     ) -> Result<String, ReadError> {
         let attempt = || format!("start to read shard {shard}");
         let transient = |why: &str| ReadError::Transient(Error::transient(why).during(attempt()));
@@ -224,7 +224,7 @@ impl Streams {
             .get_shard_iterator()
             .stream_arn(stream)
             .shard_id(shard);
-        let number = offset.and_then(Offset::number);
+        let number = offset.and_then(ShardOffset::number);
         let asked = match &number {
             Some(number) => asked
                 .shard_iterator_type(ShardIteratorType::AfterSequenceNumber)
@@ -235,14 +235,14 @@ impl Streams {
         let answer = match asked.send().await {
             Ok(answer) => answer,
             // The shard does not have this sequence number, so the checkpoint belongs to another stream.
-            Err(error) if cause(&error) == Cause::InvalidRequest && number.is_some() => {
+            Err(error) if cause(&error) == DynamoErrorCause::InvalidRequest && number.is_some() => {
                 return Err(ReadError::Lost(lost(
                     &attempt(),
                     "the shard does not have the checkpoint's record",
                 )));
             }
             // DynamoDB has just listed the shard, so it exists. It may take a moment until the shard can be read.
-            Err(error) if cause(&error) == Cause::Missing && number.is_none() => {
+            Err(error) if cause(&error) == DynamoErrorCause::Missing && number.is_none() => {
                 return Err(transient("the shard is listed, but not readable yet"));
             }
             Err(error) => return Err(self.translate(&attempt(), &error)),
@@ -256,9 +256,9 @@ impl Streams {
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub(crate) async fn page(&self, shard: &str, iterator: &str) -> Result<Page, ReadError> {
+    pub(crate) async fn page(&self, shard: &str, iterator: &str) -> Result<RecordPage, ReadError> {
         let client = self.access.streams().await.map_err(ReadError::of)?;
-        let clock = Clock::default();
+        let clock = ServerClockInterceptor::default();
         let asked = client.get_records().shard_iterator(iterator).limit(RECORDS);
         let answer = asked.customize().interceptor(clock.clone()).send().await;
         let answer = answer.or_else(|error| {
@@ -269,7 +269,7 @@ impl Streams {
             body.and_then(lenient::page)
                 .ok_or_else(|| self.translate(&format!("read shard {shard}"), &error))
         })?;
-        Ok(Page {
+        Ok(RecordPage {
             records: answer.records.unwrap_or_default(),
             next: answer.next_shard_iterator.filter(|next| !next.is_empty()),
             second: clock.second(),
@@ -289,11 +289,11 @@ impl Streams {
                 attempt,
                 "the next records are older than a day, so DynamoDB has deleted them",
             )),
-            (_, Cause::Missing) => {
+            (_, DynamoErrorCause::Missing) => {
                 ReadError::Lost(lost(attempt, "the stream or the shard no longer exists"))
             }
-            (_, Cause::Throttled | Cause::Limit) => ReadError::Throttled,
-            (_, Cause::Unsupported) => ReadError::Permanent(Error::config(format!(
+            (_, DynamoErrorCause::Throttled | DynamoErrorCause::Limit) => ReadError::Throttled,
+            (_, DynamoErrorCause::Unsupported) => ReadError::Permanent(Error::config(format!(
                 "cannot {attempt}: that address does not serve DynamoDB Streams; set `streams_endpoint`"
             ))),
             (_, cause) if is_transient(cause) => {
@@ -318,7 +318,7 @@ impl ReadError {
         match self {
             Self::Lost(error) | Self::Transient(error) | Self::Permanent(error) => error,
             Self::Throttled => Error::new(
-                Fault::Throttled(Duration::from_secs(1)),
+                ErrorKind::Throttled(Duration::from_secs(1)),
                 format!(
                     "cannot {attempt}: too many programs read the stream; a shard allows two readers"
                 ),
@@ -341,7 +341,7 @@ mod tests {
     use aws_sdk_dynamodbstreams::operation::get_shard_iterator::GetShardIteratorError;
 
     use super::*;
-    use crate::{Options, Role};
+    use crate::{DynamoOptions, DynamoRole};
 
     #[test]
     fn endpoint_without_streams_is_a_config_error() {
@@ -351,15 +351,19 @@ mod tests {
         let error = SdkError::service_error(GetShardIteratorError::generic(said), ());
         assert_ne!(
             cause(&error),
-            Cause::InvalidRequest,
+            DynamoErrorCause::InvalidRequest,
             "it must not be `InvalidRequest`, which means a lost position"
         );
-        let streams = Streams::new(&Access::new(&Options::new("stream", Role::Source, "table")));
+        let streams = StreamsClient::new(&TableClient::new(&DynamoOptions::new(
+            "stream",
+            DynamoRole::Source,
+            "table",
+        )));
         let ReadError::Permanent(error) = streams.translate("list shards", &error) else {
             panic!("the error must be `Permanent`, because a retry does not help")
         };
         assert!(
-            error.fault() == Fault::Config && error.to_string().contains("`streams_endpoint`"),
+            error.fault() == ErrorKind::Config && error.to_string().contains("`streams_endpoint`"),
             "{error}"
         );
     }

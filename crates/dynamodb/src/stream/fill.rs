@@ -6,32 +6,32 @@ use std::sync::Arc;
 
 use aws_sdk_dynamodbstreams::types::Record;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Position, Steps, Table};
-use driftless_core::pool::Pool;
-use driftless_core::store::Store as _;
+use driftless_core::model::{ChangeBatch, Position, PositionStepping, SourceTable};
+use driftless_core::pool::BatchPool;
+use driftless_core::store::RowStore as _;
 use tokio::sync::mpsc;
 
 use super::offset::{
-    Offset, {self},
+    ShardOffset, {self},
 };
 use super::overlap::SnapshotOverlap;
 use super::record;
-use crate::layout::Keys;
+use crate::layout::DynamoKeyCodec;
 use crate::store::DynamoStore;
 
 /// Fills batches and sends them to the tail.
-pub(super) struct Filler {
-    pub(super) pool: Pool,
-    pub(super) out: mpsc::Sender<Result<Batch>>,
+pub(super) struct BatchFiller {
+    pub(super) pool: BatchPool,
+    pub(super) out: mpsc::Sender<Result<ChangeBatch>>,
     pub(super) store: DynamoStore,
     pub(super) arn: String,
-    pub(super) keys: Keys,
-    pub(super) table: Arc<Table>,
+    pub(super) keys: DynamoKeyCodec,
+    pub(super) table: Arc<SourceTable>,
     /// For each shard in which records from before the snapshot position may follow.
     pub(super) overlaps: BTreeMap<String, SnapshotOverlap>,
 }
 
-impl Filler {
+impl BatchFiller {
     /// Sends the records of a page, which follow the position `from`. Returns the position after them. The
     /// page `is_exact` if its reader began at the snapshot position itself.
     ///
@@ -40,10 +40,10 @@ impl Filler {
     pub(super) async fn records(
         &mut self,
         shard: &str,
-        from: &Offset,
+        from: &ShardOffset,
         is_exact: bool,
         records: Vec<Record>,
-    ) -> Result<Offset> {
+    ) -> Result<ShardOffset> {
         let failed = |error: Error| error.during(format!("follow shard {shard}"));
         let mut at = from.clone();
         let mut records = records.into_iter().peekable();
@@ -61,7 +61,7 @@ impl Filler {
                 waiting.begin(
                     &offset::partition(&self.arn, shard),
                     at.position(),
-                    Steps::Ordinal,
+                    PositionStepping::Ordinal,
                 );
             }
             let table = waiting.table(&self.table);
@@ -71,7 +71,11 @@ impl Filler {
 
             let current = self
                 .store
-                .get(&self.table, &overlap.keys_to_compare(), Batch::unpooled())
+                .get(
+                    &self.table,
+                    &overlap.keys_to_compare(),
+                    ChangeBatch::unpooled(),
+                )
                 .await?;
             overlap.compare(&current);
             if at.snapshot().is_none() {
@@ -147,13 +151,17 @@ impl Filler {
         self.send(batch).await
     }
 
-    async fn batch(&self, shard: &str, from: Position) -> Batch {
+    async fn batch(&self, shard: &str, from: Position) -> ChangeBatch {
         let mut batch = self.pool.take().await;
-        batch.begin(&offset::partition(&self.arn, shard), from, Steps::Ordinal);
+        batch.begin(
+            &offset::partition(&self.arn, shard),
+            from,
+            PositionStepping::Ordinal,
+        );
         batch
     }
 
-    async fn send(&self, batch: Batch) -> Result<()> {
+    async fn send(&self, batch: ChangeBatch) -> Result<()> {
         self.out.send(Ok(batch)).await.map_err(|_| Error::stopped())
     }
 }

@@ -13,10 +13,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Evidence, Feed, Way};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, Checkpoint, Position};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
 use driftless_core::telemetry::names;
 use futures_util::future::BoxFuture;
 use metrics::gauge;
@@ -24,21 +24,21 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::api::{Listing, Page, ReadError, Streams, lost};
-use super::fill::Filler;
-use super::head::{EmptyPages, PageTimes, PendingHead, Reach};
-use super::lineage::Lineage;
+use super::api::{ReadError, RecordPage, ShardListing, StreamsClient, lost};
+use super::fill::BatchFiller;
+use super::head::{EmptyPages, PageTimes, PendingHead, ShardSearchTime};
+use super::lineage::ShardLineage;
 use super::offset::{
-    Offset, {self},
+    ShardOffset, {self},
 };
-use super::open::{Opened, refuse_if_trimmed};
-use super::pages::{Answer, Pages};
+use super::open::{OpenedStream, refuse_if_trimmed};
+use super::pages::{PageRequestOutcome, PendingPageRequests};
 use super::record;
-use super::schedule::{PageSize, Schedule};
-use super::shared::{HeadRequest, StreamState};
+use super::schedule::{PageSize, ShardPollSchedule};
+use super::shared::{StreamHeadRequest, StreamState};
 use crate::clock::local_time;
-use crate::options::{Changes, Options, SHARED_UNITS};
-use crate::{Access, DynamoStore, cost};
+use crate::options::{CaptureSetting, DynamoOptions, SHARED_UNITS};
+use crate::{DynamoStore, TableClient, cost};
 
 /// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
 const PLENTY: usize = 100;
@@ -67,49 +67,49 @@ const IDLE_UPDATE: i64 = 600;
 
 /// A shard that is being read.
 struct ShardReader {
-    offset: Offset,
+    offset: ShardOffset,
     iterator: Option<String>,
-    schedule: Schedule,
+    schedule: ShardPollSchedule,
     is_asked: bool,
     failures: u32,
     /// When DynamoDB began to throttle this shard; `None` if it does not throttle it.
     throttled: Option<Instant>,
     /// Counts the empty pages since the shard's last record.
     empty_pages: EmptyPages,
-    reach: Reach,
-    /// Whether the iterator descends from one of [`Opened::latest`].
+    reach: ShardSearchTime,
+    /// Whether the iterator descends from one of [`OpenedStream::latest`].
     is_exact: bool,
     /// Everything that was written to the shard before this second has been read.
     seen: i64,
 }
 
 /// A shard whose records were all sent. Its end was not sent yet.
-struct Drained {
+struct DrainedShard {
     at: Instant,
-    offset: Offset,
+    offset: ShardOffset,
     seen: i64,
     /// When driftless requested the first listing that showed a child of this shard.
     child_listed: Option<Instant>,
     listings: u32,
 }
 
-type ListingFuture = BoxFuture<'static, Result<(Listing, bool)>>;
+type ListingFuture = BoxFuture<'static, Result<(ShardListing, bool)>>;
 
-pub(super) struct Follower {
-    streams: Streams,
+pub(super) struct DynamoStreamFollower {
+    streams: StreamsClient,
     shared: Arc<StreamState>,
-    filler: Filler,
-    lineage: Lineage,
+    filler: BatchFiller,
+    lineage: ShardLineage,
     readers: BTreeMap<String, ShardReader>,
-    drained: BTreeMap<String, Drained>,
-    pages: Pages,
+    drained: BTreeMap<String, DrainedShard>,
+    pages: PendingPageRequests,
     next_listing: Option<ListingFuture>,
     list_at: Option<Instant>,
     /// How many repeated listings were scheduled since a shard last ended; at most [`RELISTINGS`].
     relistings: u32,
     /// When listings first showed a gap; `None` if the last listing shows none.
     gap_since: Option<Instant>,
-    head_requests: mpsc::UnboundedReceiver<HeadRequest>,
+    head_requests: mpsc::UnboundedReceiver<StreamHeadRequest>,
     pending_heads: Vec<(PendingHead, oneshot::Sender<Checkpoint>)>,
     iterators: BTreeMap<String, String>,
     latest: BTreeMap<String, String>,
@@ -117,22 +117,22 @@ pub(super) struct Follower {
     finding_servers: Option<BoxFuture<'static, ()>>,
     find_servers_at: Instant,
     /// What the last head rested on.
-    evidence: Evidence,
-    /// See [`Opened::created`].
+    evidence: CompletenessEvidence,
+    /// See [`OpenedStream::created`].
     created: Option<i64>,
     settle: Duration,
 }
 
-impl Follower {
+impl DynamoStreamFollower {
     pub(super) fn new(
-        streams: &Streams,
+        streams: &StreamsClient,
         shared: &Arc<StreamState>,
-        pool: &Pool,
-        opened: Opened,
-        head_requests: mpsc::UnboundedReceiver<HeadRequest>,
-        out: mpsc::Sender<Result<Batch>>,
+        pool: &BatchPool,
+        opened: OpenedStream,
+        head_requests: mpsc::UnboundedReceiver<StreamHeadRequest>,
+        out: mpsc::Sender<Result<ChangeBatch>>,
     ) -> Self {
-        let Opened {
+        let OpenedStream {
             arn,
             created,
             keys,
@@ -143,13 +143,13 @@ impl Follower {
         } = opened;
         let settle = streams.access().options().stream_settle;
         // These lookups cover two minutes of writes at most. Behind a slow snapshot, they would hold up the stream.
-        let lookups = Access::new(&Options {
+        let lookups = TableClient::new(&DynamoOptions {
             read_limit: Some(SHARED_UNITS),
             ..streams.access().options().clone()
         });
         Self {
-            pages: Pages::new(streams, &arn, pool.count() * pool.batch_bytes()),
-            filler: Filler {
+            pages: PendingPageRequests::new(streams, &arn, pool.count() * pool.batch_bytes()),
+            filler: BatchFiller {
                 pool: pool.clone(),
                 out,
                 store: DynamoStore::new(&lookups),
@@ -173,7 +173,7 @@ impl Follower {
             latest,
             finding_servers: None,
             find_servers_at: Instant::now() + streams.access().options().timing.periods.guard,
-            evidence: Evidence::Unconfirmed,
+            evidence: CompletenessEvidence::Unconfirmed,
             created,
             settle,
         }
@@ -182,7 +182,7 @@ impl Follower {
     /// Reads until an error occurs or the tail is gone. Sends the error to the tail.
     pub(super) async fn run(mut self) {
         let Err(error) = self.follow().await;
-        if error.fault() != Fault::Stopped {
+        if error.fault() != ErrorKind::Stopped {
             drop(self.filler.out.send(Err(error)).await);
         }
     }
@@ -199,7 +199,7 @@ impl Follower {
             let (at, seen) = (Instant::now(), offset.seen());
             self.drained.insert(
                 shard,
-                Drained {
+                DrainedShard {
                     at,
                     offset,
                     seen,
@@ -245,7 +245,7 @@ impl Follower {
             let shared = Arc::clone(&self.shared);
             self.finding_servers = Some(Box::pin(async move { drop(shared.find_servers().await) }));
         }
-        if options.changes == Changes::Auto && self.shared.readers.lock().has_no_room() {
+        if options.changes == CaptureSetting::Auto && self.shared.readers.lock().has_no_room() {
             let why = "two auth servers read its stream, and AWS refuses a third reader";
             return Err(lost(&format!("follow table {}", options.table), why));
         }
@@ -256,26 +256,26 @@ impl Follower {
         let (others, now) = (self.shared.readers.lock(), Instant::now());
         let way = others
             .paused_until(now)
-            .map_or(Way::Stream, |_| Way::Paused);
+            .map_or(CaptureMethod::Stream, |_| CaptureMethod::Paused);
         let (options, may_pause) = (
             self.streams.access().options(),
-            others.is_wary(now) || way == Way::Paused,
+            others.is_wary(now) || way == CaptureMethod::Paused,
         );
         let usual = cost::stream(options, self.readers.len(), others.is_crowded(), may_pause);
-        *self.shared.feed.lock() = Some(Feed {
+        *self.shared.feed.lock() = Some(CaptureProfile {
             way,
             evidence: self.evidence,
             ..usual
         });
     }
 
-    /// Sends the first position of each late shard (see [`Lineage::late`]). Then begins to read the shards that are
+    /// Sends the first position of each late shard (see [`ShardLineage::late`]). Then begins to read the shards that are
     /// ready.
     async fn begin_shards(&mut self) -> Result<()> {
         for (shard, offset) in self.lineage.late() {
             self.announce(&shard, offset).await?;
         }
-        let ready: Vec<(String, Offset)> = self
+        let ready: Vec<(String, ShardOffset)> = self
             .lineage
             .ready()
             .filter(|(id, _)| !self.readers.contains_key(*id))
@@ -302,12 +302,12 @@ impl Follower {
                 EmptyPages::since(seen)
             };
             let reach = if is_exact {
-                Reach(seen)
+                ShardSearchTime(seen)
             } else {
-                Reach::after(&offset, &id, self.created)
+                ShardSearchTime::after(&offset, &id, self.created)
             };
             let iterator = latest.or(proven);
-            let schedule = Schedule::new(Instant::now(), least, quiet);
+            let schedule = ShardPollSchedule::new(Instant::now(), least, quiet);
             let (is_asked, failures, throttled) = (false, 0, None);
             self.readers.insert(
                 id,
@@ -329,7 +329,7 @@ impl Follower {
         Ok(())
     }
 
-    async fn announce(&mut self, shard: &str, offset: Offset) -> Result<()> {
+    async fn announce(&mut self, shard: &str, offset: ShardOffset) -> Result<()> {
         self.filler
             .resume_at(shard, Position::Start, offset.position())
             .await?;
@@ -400,8 +400,8 @@ impl Follower {
             .unwrap_or(far)
     }
 
-    async fn answered(&mut self, answer: Answer) -> Result<()> {
-        let Answer {
+    async fn answered(&mut self, answer: PageRequestOutcome) -> Result<()> {
+        let PageRequestOutcome {
             shard,
             asked,
             iterator,
@@ -431,8 +431,10 @@ impl Follower {
                     return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
                 reader.empty_pages = EmptyPages::after(&reader.offset, self.created);
-                (reader.reach, reader.is_exact) =
-                    (Reach::after(&reader.offset, &shard, self.created), false);
+                (reader.reach, reader.is_exact) = (
+                    ShardSearchTime::after(&reader.offset, &shard, self.created),
+                    false,
+                );
                 reader.schedule.renewed(now);
                 return Ok(());
             }
@@ -503,7 +505,7 @@ impl Follower {
         &mut self,
         shard: &str,
         (asked, now): (Instant, Instant),
-        page: Page,
+        page: RecordPage,
     ) -> Result<()> {
         let Some(reader) = self.readers.get_mut(shard) else {
             return Ok(());
@@ -559,7 +561,7 @@ impl Follower {
             reader.seen = reader.seen.max(second - settle - MAX_SKEW);
         }
         if reader.offset.is_begin() && reader.seen - reader.offset.seen() >= IDLE_UPDATE {
-            let fresh = Offset::begin(reader.seen).with_snapshot(reader.offset.snapshot());
+            let fresh = ShardOffset::begin(reader.seen).with_snapshot(reader.offset.snapshot());
             self.filler
                 .resume_at(shard, reader.offset.position(), fresh.position())
                 .await?;
@@ -587,7 +589,7 @@ impl Follower {
             self.readers.remove(shard);
             self.drained.insert(
                 shard.to_owned(),
-                Drained {
+                DrainedShard {
                     at: now,
                     offset,
                     seen,

@@ -12,15 +12,15 @@
 //! If a shard has ended, the reader must pass its children instead.
 //!
 //! DynamoDB also returns empty pages for idle periods in the middle of a shard. So the older the last record is, the
-//! more empty pages in a row are required. That is a guess, so each head comes with its [`Evidence`].
+//! more empty pages in a row are required. That is a guess, so each head comes with its [`CompletenessEvidence`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use driftless_core::source::Evidence;
+use driftless_core::source::CompletenessEvidence;
 use tokio::time::Instant;
 
-use super::offset::Offset;
+use super::offset::ShardOffset;
 
 /// A request for a head that was not answered yet.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(crate) struct PendingHead {
     second: Option<i64>,
     passed: BTreeSet<String>,
     /// The weakest evidence by which a shard was passed.
-    pub evidence: Evidence,
+    pub evidence: CompletenessEvidence,
 }
 
 /// The timestamps of one page of records. They show whether the reader has caught up with the shard.
@@ -48,7 +48,7 @@ pub(crate) struct PageTimes {
     /// When the previous page was requested. Set only if the shard is open and seems idle (enough empty pages in a
     /// row).
     pub quiet: Option<Instant>,
-    /// Whether the reader's [`Reach`] is the present.
+    /// Whether the reader's [`ShardSearchTime`] is the present.
     pub is_current: bool,
 }
 
@@ -57,12 +57,12 @@ const PAGE_SECONDS: i64 = 10;
 
 /// The time up to which a reader has searched its shard, in seconds of the service's clock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reach(pub i64);
+pub(crate) struct ShardSearchTime(pub i64);
 
-impl Reach {
+impl ShardSearchTime {
     /// Returns the reach of a new iterator after `offset`. The name of a `shard` has the time of its beginning, in
     /// milliseconds. No shard is older than its stream, which was `created` at that time.
-    pub(crate) fn after(offset: &Offset, shard: &str, created: Option<i64>) -> Self {
+    pub(crate) fn after(offset: &ShardOffset, shard: &str, created: Option<i64>) -> Self {
         let began = shard
             .split('-')
             .nth(1)
@@ -119,7 +119,7 @@ impl EmptyPages {
     /// Starts a count of empty pages for a reader that resumes after `offset`. If no record was read yet, the shard may
     /// be as old as its stream, which was `created` at that Unix time. If that is unknown too, the shard counts as idle
     /// only after [`MAX_EMPTY_PAGES`] empty pages.
-    pub(crate) fn after(offset: &Offset, created: Option<i64>) -> Self {
+    pub(crate) fn after(offset: &ShardOffset, created: Option<i64>) -> Self {
         Self::since(if offset.is_begin() {
             created.unwrap_or(0)
         } else {
@@ -157,7 +157,7 @@ impl PendingHead {
             settle,
             second: None,
             passed: BTreeSet::new(),
-            evidence: Evidence::Observed,
+            evidence: CompletenessEvidence::Observed,
         }
     }
 
@@ -184,9 +184,9 @@ impl PendingHead {
         let is_new = (is_quiet || is_later) && self.passed.insert(shard.to_owned());
         if is_new && !is_later {
             self.evidence = self.evidence.max(if times.is_current {
-                Evidence::Estimated
+                CompletenessEvidence::Estimated
             } else {
-                Evidence::Unconfirmed
+                CompletenessEvidence::Unconfirmed
             });
         }
     }
@@ -246,7 +246,7 @@ mod tests {
             let page = |_: &u32| empty_pages.page(now, second).is_some();
             (1..100).find(page).unwrap()
         };
-        let record = |second| EmptyPages::after(&Offset::after("17", second).unwrap(), None);
+        let record = |second| EmptyPages::after(&ShardOffset::after("17", second).unwrap(), None);
         for (ago, expected) in [
             (0, 2),
             (59, 2),
@@ -270,7 +270,7 @@ mod tests {
         // A shard's first record may lie anywhere after its beginning.
         let unread = |created| {
             pages(
-                EmptyPages::after(&Offset::begin(100_000), created),
+                EmptyPages::after(&ShardOffset::begin(100_000), created),
                 Some(100_000),
             )
         };

@@ -20,11 +20,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::offset::Offset;
+use super::offset::ShardOffset;
 
 /// A shard, as the service lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Listed {
+pub(crate) struct ListedShard {
     /// The shard's name.
     pub id: String,
     /// The name of the shard that this one continues.
@@ -35,24 +35,24 @@ pub(crate) struct Listed {
 
 /// What the checkpoints of all lanes together say about a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum ShardProgress {
     /// Only some lanes have a position in the shard, so it is read from its beginning.
     InSomeLanes,
     /// Everything up to this position was sent.
-    At(Offset),
+    At(ShardOffset),
     /// The whole shard was sent.
     Ended,
 }
 
 /// The parent of each listed shard.
-type Parents<'a> = BTreeMap<&'a str, Option<&'a str>>;
+type ShardParents<'a> = BTreeMap<&'a str, Option<&'a str>>;
 
 /// A gap in the stream, with one sentence about what is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Gap(pub String);
+pub(crate) struct StreamGap(pub String);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum ShardStage {
     /// The shard was listed, but its first position was not sent yet.
     Found,
     /// The shard's first position was sent. Its parent may not have ended.
@@ -67,10 +67,10 @@ enum Stage {
 }
 
 #[derive(Clone, Debug)]
-struct Node {
+struct ShardNode {
     parent: Option<String>,
-    offset: Offset,
-    stage: Stage,
+    offset: ShardOffset,
+    stage: ShardStage,
     /// Whether the lanes must still remember the shard's end.
     keep_end: bool,
     /// Whether this process sent the shard's end.
@@ -79,8 +79,8 @@ struct Node {
     gone: Option<i64>,
 }
 
-impl Node {
-    fn new(parent: Option<String>, offset: Offset, stage: Stage) -> Self {
+impl ShardNode {
+    fn new(parent: Option<String>, offset: ShardOffset, stage: ShardStage) -> Self {
         Self {
             parent,
             offset,
@@ -102,35 +102,35 @@ const OPEN: i64 = 12 * 3600;
 
 /// The shards of one stream: their parents, and how far each was read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lineage(BTreeMap<String, Node>);
+pub(crate) struct ShardLineage(BTreeMap<String, ShardNode>);
 
-impl Lineage {
+impl ShardLineage {
     /// Builds the lineage from a `listing` of the shards. `known` holds each shard's progress according to the lanes'
     /// checkpoints. `now` is the time of the listing by the service's clock, in seconds.
     ///
     /// # Errors
-    /// A [`Gap`] if unread records may be missing.
+    /// A [`StreamGap`] if unread records may be missing.
     pub(crate) fn open(
-        known: &BTreeMap<String, Progress>,
-        listing: &[Listed],
+        known: &BTreeMap<String, ShardProgress>,
+        listing: &[ListedShard],
         now: i64,
-    ) -> Result<Self, Gap> {
+    ) -> Result<Self, StreamGap> {
         let parents = parents_of(listing);
         let passed = passed(known, &parents);
         let mut lineage = Self::default();
         for (id, known) in known {
-            let has_ended = *known == Progress::Ended || passed.contains(id.as_str());
+            let has_ended = *known == ShardProgress::Ended || passed.contains(id.as_str());
             if !has_ended && !parents.contains_key(id.as_str()) {
-                return Err(Gap(format!(
+                return Err(StreamGap(format!(
                     "DynamoDB no longer lists shard {id}, and driftless has not read all of it"
                 )));
             }
             let (offset, stage) = match known {
-                Progress::At(offset) if has_ended => (offset.clone(), Stage::EndPending),
-                Progress::At(offset) => (offset.clone(), Stage::Announced),
-                Progress::Ended => (Offset::begin(now - OPEN), Stage::Ended),
+                ShardProgress::At(offset) if has_ended => (offset.clone(), ShardStage::EndPending),
+                ShardProgress::At(offset) => (offset.clone(), ShardStage::Announced),
+                ShardProgress::Ended => (ShardOffset::begin(now - OPEN), ShardStage::Ended),
                 // `add_listing` adds this shard below, like a new one.
-                Progress::InSomeLanes => continue,
+                ShardProgress::InSomeLanes => continue,
             };
             let parent = parents
                 .get(id.as_str())
@@ -139,9 +139,9 @@ impl Lineage {
                 .map(str::to_owned);
             lineage.0.insert(
                 id.clone(),
-                Node {
-                    keep_end: stage == Stage::Ended,
-                    ..Node::new(parent, offset, stage)
+                ShardNode {
+                    keep_end: stage == ShardStage::Ended,
+                    ..ShardNode::new(parent, offset, stage)
                 },
             );
         }
@@ -152,18 +152,18 @@ impl Lineage {
     /// Adds the new shards of a later `listing`, and notes which known shards are missing from that listing.
     ///
     /// # Errors
-    /// A [`Gap`] if records before a new shard may be missing. That shard and its descendants are not added; all other
+    /// A [`StreamGap`] if records before a new shard may be missing. That shard and its descendants are not added; all other
     /// new shards are.
-    pub(crate) fn listed(&mut self, listing: &[Listed], now: i64) -> Result<(), Gap> {
+    pub(crate) fn listed(&mut self, listing: &[ListedShard], now: i64) -> Result<(), StreamGap> {
         self.add_listing(listing, now, |_| false)
     }
 
     fn add_listing(
         &mut self,
-        listing: &[Listed],
+        listing: &[ListedShard],
         now: i64,
         is_known: impl Fn(&str) -> bool,
-    ) -> Result<(), Gap> {
+    ) -> Result<(), StreamGap> {
         let parents = parents_of(listing);
         for (id, node) in &mut self.0 {
             node.gone = if parents.contains_key(id.as_str()) {
@@ -178,15 +178,15 @@ impl Lineage {
             if let Some(node) = self.0.get_mut(&shard.id) {
                 node.parent.clone_from(&shard.parent);
             } else if before.contains(shard.id.as_str()) {
-                let node = Node::new(
+                let node = ShardNode::new(
                     shard.parent.clone(),
-                    Offset::begin(now - OPEN),
-                    Stage::Ended,
+                    ShardOffset::begin(now - OPEN),
+                    ShardStage::Ended,
                 );
                 self.0.insert(shard.id.clone(), node);
             }
         }
-        let new: Vec<&Listed> = listing
+        let new: Vec<&ListedShard> = listing
             .iter()
             .filter(|shard| !self.0.contains_key(&shard.id))
             .collect();
@@ -209,16 +209,20 @@ impl Lineage {
         // that would hide the gap.
         let follows_gap = |id: &str| ancestors(Some(id), &parents).any(|id| refused.contains(id));
         for shard in new.into_iter().filter(|shard| !follows_gap(&shard.id)) {
-            let node = Node::new(shard.parent.clone(), Offset::begin(now), Stage::Found);
+            let node = ShardNode::new(
+                shard.parent.clone(),
+                ShardOffset::begin(now),
+                ShardStage::Found,
+            );
             self.0.insert(shard.id.clone(), node);
         }
         missing.map_or(Ok(()), Err)
     }
 
     /// Returns the ancestors of every announced shard. A shard is announced once its first position was sent.
-    fn before_known<'a>(&self, parents: &Parents<'a>) -> BTreeSet<&'a str> {
+    fn before_known<'a>(&self, parents: &ShardParents<'a>) -> BTreeSet<&'a str> {
         let mut before = BTreeSet::new();
-        let is_remembered = |node: &Node| node.stage != Stage::Found;
+        let is_remembered = |node: &ShardNode| node.stage != ShardStage::Found;
         for (id, _) in self.0.iter().filter(|(_, node)| is_remembered(node)) {
             let first = parents.get(id.as_str()).copied().flatten();
             for ancestor in ancestors(first, parents) {
@@ -232,9 +236,9 @@ impl Lineage {
     }
 
     /// Fails unless the new shard `shard` descends from a known one.
-    fn descends(&self, shard: &Listed, parents: &Parents<'_>) -> Result<(), Gap> {
+    fn descends(&self, shard: &ListedShard, parents: &ShardParents<'_>) -> Result<(), StreamGap> {
         let Some(first) = shard.parent.as_deref() else {
-            return Err(Gap(format!(
+            return Err(StreamGap(format!(
                 "changes before shard {} may be missing: it has no parent, and did not exist when driftless began to \
                  follow the stream",
                 shard.id
@@ -245,11 +249,11 @@ impl Lineage {
                 // The parent ended before this child was found. If the service no longer lists the parent, it may have
                 // deleted the child's first records, too.
                 Some(node)
-                    if node.stage == Stage::Ended
+                    if node.stage == ShardStage::Ended
                         && ancestor == first
                         && !parents.contains_key(first) =>
                 {
-                    return Err(Gap(format!(
+                    return Err(StreamGap(format!(
                         "the first records of shard {} may be gone: when driftless found the shard, DynamoDB no longer \
                          listed its parent {first}",
                         shard.id
@@ -260,7 +264,7 @@ impl Lineage {
                 None => break,
             }
         }
-        Err(Gap(format!(
+        Err(StreamGap(format!(
             "shard {} follows {first}, which driftless has not read",
             shard.id
         )))
@@ -269,14 +273,22 @@ impl Lineage {
     /// Fails if driftless may already have read and forgotten the closed `shard`. That is possible if an earlier
     /// process sent the end of the shard's nearest known ancestor. If this process sent that end, `shard` is unread and
     /// was only listed late.
-    fn refuse_forgotten(&self, shard: &Listed, parents: &Parents<'_>) -> Result<(), Gap> {
-        let known = |id: &str| self.0.get(id).filter(|node| node.stage != Stage::Found);
+    fn refuse_forgotten(
+        &self,
+        shard: &ListedShard,
+        parents: &ShardParents<'_>,
+    ) -> Result<(), StreamGap> {
+        let known = |id: &str| {
+            self.0
+                .get(id)
+                .filter(|node| node.stage != ShardStage::Found)
+        };
         let before =
             ancestors(shard.parent.as_deref(), parents).find_map(|id| Some((id, known(id)?)));
         match before {
-            Some((before, node)) if node.stage == Stage::Ended && !node.is_ours => {
+            Some((before, node)) if node.stage == ShardStage::Ended && !node.is_ours => {
                 let what = format!("a closed shard that follows {before}");
-                Err(Gap(format!(
+                Err(StreamGap(format!(
                     "driftless does not know whether it has read shard {}, {what}",
                     shard.id
                 )))
@@ -287,23 +299,24 @@ impl Lineage {
 
     /// Returns the shards to read now, each with the position to start after. A shard is ready once its first position
     /// was sent and its parent has ended.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = (&str, &Offset)> {
-        let ready =
-            move |node: &Node| node.stage == Stage::Announced && self.parent_has_ended(node);
+    pub(crate) fn ready(&self) -> impl Iterator<Item = (&str, &ShardOffset)> {
+        let ready = move |node: &ShardNode| {
+            node.stage == ShardStage::Announced && self.parent_has_ended(node)
+        };
         self.0
             .iter()
             .filter(move |(_, node)| ready(node))
             .map(|(id, node)| (id.as_str(), &node.offset))
     }
 
-    fn parent_has_ended(&self, node: &Node) -> bool {
+    fn parent_has_ended(&self, node: &ShardNode) -> bool {
         // If the parent is unknown, it ended before its child was first remembered.
         let parent = node.parent.as_ref().and_then(|parent| self.0.get(parent));
-        parent.is_none_or(|parent| parent.stage == Stage::Ended)
+        parent.is_none_or(|parent| parent.stage == ShardStage::Ended)
     }
 
     /// Notes that everything in the shard `id` was sent, up to the position `offset`.
-    pub(crate) fn moved(&mut self, id: &str, offset: &Offset) {
+    pub(crate) fn moved(&mut self, id: &str, offset: &ShardOffset) {
         if let Some(node) = self.0.get_mut(id) {
             node.offset.clone_from(offset);
         }
@@ -312,7 +325,7 @@ impl Lineage {
     /// Notes that all records of a shard were sent.
     pub(crate) fn drained(&mut self, id: &str) {
         if let Some(node) = self.0.get_mut(id) {
-            node.stage = Stage::Drained;
+            node.stage = ShardStage::Drained;
         }
     }
 
@@ -329,19 +342,22 @@ impl Lineage {
     pub(crate) fn is_found(&self, id: &str) -> bool {
         self.0
             .get(id)
-            .is_some_and(|node| node.stage == Stage::Found)
+            .is_some_and(|node| node.stage == ShardStage::Found)
     }
 
     /// Returns the *late* shards, each with its first position. A shard is late if it first appeared in a listing after
     /// its parent had ended. Its position holds the time of the parent's end, because its records may be that old.
-    pub(crate) fn late(&self) -> Vec<(String, Offset)> {
-        let found = self.0.iter().filter(|(_, node)| node.stage == Stage::Found);
-        let late = |(id, node): (&String, &Node)| {
+    pub(crate) fn late(&self) -> Vec<(String, ShardOffset)> {
+        let found = self
+            .0
+            .iter()
+            .filter(|(_, node)| node.stage == ShardStage::Found);
+        let late = |(id, node): (&String, &ShardNode)| {
             let parent = self
                 .0
                 .get(node.parent.as_ref()?)
-                .filter(|parent| parent.stage == Stage::Ended)?;
-            Some((id.clone(), Offset::begin(parent.offset.seen())))
+                .filter(|parent| parent.stage == ShardStage::Ended)?;
+            Some((id.clone(), ShardOffset::begin(parent.offset.seen())))
         };
         found.filter_map(late).collect()
     }
@@ -351,31 +367,35 @@ impl Lineage {
     pub(crate) fn end_pending(&self) -> Vec<String> {
         self.0
             .iter()
-            .filter(|(_, node)| node.stage == Stage::EndPending)
+            .filter(|(_, node)| node.stage == ShardStage::EndPending)
             .map(|(id, _)| id.clone())
             .collect()
     }
 
     /// Records that `offset` was sent as the first position of a shard.
-    pub(crate) fn announce(&mut self, id: &str, offset: Offset) {
-        if let Some(node) = self.0.get_mut(id).filter(|node| node.stage == Stage::Found) {
-            (node.offset, node.stage) = (offset, Stage::Announced);
+    pub(crate) fn announce(&mut self, id: &str, offset: ShardOffset) {
+        if let Some(node) = self
+            .0
+            .get_mut(id)
+            .filter(|node| node.stage == ShardStage::Found)
+        {
+            (node.offset, node.stage) = (offset, ShardStage::Announced);
         }
     }
 
     /// Notes that the end of a shard was sent. `seen` is a Unix time in seconds: everything written before it was read.
     pub(crate) fn end(&mut self, id: &str, seen: i64) {
         if let Some(node) = self.0.get_mut(id) {
-            (node.stage, node.keep_end, node.is_ours) = (Stage::Ended, true, true);
-            node.offset = Offset::begin(seen);
+            (node.stage, node.keep_end, node.is_ours) = (ShardStage::Ended, true, true);
+            node.offset = ShardOffset::begin(seen);
         }
     }
 
     /// Lets the lanes forget the end of each shard that was missing from all listings for `long` seconds. `now` is the
     /// time of the service's clock, in seconds.
     pub(crate) fn forget_old_ends(&mut self, now: i64, long: i64) {
-        let is_gone = |node: &Node, long: i64| {
-            node.stage == Stage::Ended
+        let is_gone = |node: &ShardNode, long: i64| {
+            node.stage == ShardStage::Ended
                 && node
                     .gone
                     .is_some_and(|gone| now.saturating_sub(gone) >= long)
@@ -391,25 +411,25 @@ impl Lineage {
     pub(crate) fn ended(&self) -> impl Iterator<Item = &str> {
         self.0
             .iter()
-            .filter(|(_, node)| node.stage == Stage::Ended && node.keep_end)
+            .filter(|(_, node)| node.stage == ShardStage::Ended && node.keep_end)
             .map(|(id, _)| id.as_str())
     }
 
     /// Returns the shards that have not ended, with their positions.
-    pub(crate) fn open_shards(&self) -> impl Iterator<Item = (&str, &Offset)> {
+    pub(crate) fn open_shards(&self) -> impl Iterator<Item = (&str, &ShardOffset)> {
         self.0
             .iter()
-            .filter(|(_, node)| node.stage != Stage::Ended)
+            .filter(|(_, node)| node.stage != ShardStage::Ended)
             .map(|(id, node)| (id.as_str(), &node.offset))
     }
 
     /// Returns the position of a shard; `None` if the shard is unknown.
-    pub(crate) fn offset(&self, id: &str) -> Option<&Offset> {
+    pub(crate) fn offset(&self, id: &str) -> Option<&ShardOffset> {
         self.0.get(id).map(|node| &node.offset)
     }
 }
 
-fn parents_of(listing: &[Listed]) -> Parents<'_> {
+fn parents_of(listing: &[ListedShard]) -> ShardParents<'_> {
     listing
         .iter()
         .map(|shard| (shard.id.as_str(), shard.parent.as_deref()))
@@ -417,10 +437,13 @@ fn parents_of(listing: &[Listed]) -> Parents<'_> {
 }
 
 /// Returns the ancestors of each shard that is in the checkpoints of all lanes. These ancestors have ended.
-fn passed<'a>(known: &'a BTreeMap<String, Progress>, parents: &Parents<'a>) -> BTreeSet<&'a str> {
+fn passed<'a>(
+    known: &'a BTreeMap<String, ShardProgress>,
+    parents: &ShardParents<'a>,
+) -> BTreeSet<&'a str> {
     let by_all = known
         .iter()
-        .filter(|(_, known)| **known != Progress::InSomeLanes);
+        .filter(|(_, known)| **known != ShardProgress::InSomeLanes);
     by_all
         .flat_map(|(id, _)| ancestors(parents.get(id.as_str()).copied().flatten(), parents))
         .collect()
@@ -428,14 +451,17 @@ fn passed<'a>(known: &'a BTreeMap<String, Progress>, parents: &Parents<'a>) -> B
 
 /// Returns the shard `first`, its parent, its grandparent, and so on. Stops after a shard that has no parent or is not
 /// listed. Terminates even if the listing has a cycle.
-fn ancestors<'a>(first: Option<&'a str>, parents: &Parents<'a>) -> impl Iterator<Item = &'a str> {
+fn ancestors<'a>(
+    first: Option<&'a str>,
+    parents: &ShardParents<'a>,
+) -> impl Iterator<Item = &'a str> {
     let next = |id: &&'a str| parents.get(id).copied().flatten();
     std::iter::successors(first, next).take(parents.len() + 1)
 }
 
 /// Returns the shards that have no child in `listing`. A new pipeline begins to read at these shards, because all new
 /// records go to them or to their future children.
-pub(crate) fn leaves(listing: &[Listed]) -> Vec<&str> {
+pub(crate) fn leaves(listing: &[ListedShard]) -> Vec<&str> {
     let followed: BTreeSet<&str> = listing
         .iter()
         .filter_map(|shard| shard.parent.as_deref())

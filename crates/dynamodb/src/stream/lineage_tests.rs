@@ -3,11 +3,11 @@
 
 use super::*;
 
-fn list(all: &[(&str, &str)]) -> Vec<Listed> {
+fn list(all: &[(&str, &str)]) -> Vec<ListedShard> {
     let parent = |parent: &str| (!parent.is_empty()).then(|| parent.to_owned());
     let closed = |id: &str| all.iter().any(|(_, above)| *above == id);
     all.iter()
-        .map(|(id, above)| Listed {
+        .map(|(id, above)| ListedShard {
             id: (*id).to_owned(),
             parent: parent(above),
             closed: closed(id),
@@ -15,29 +15,29 @@ fn list(all: &[(&str, &str)]) -> Vec<Listed> {
         .collect()
 }
 
-fn known(all: &[(&str, Progress)]) -> BTreeMap<String, Progress> {
+fn known(all: &[(&str, ShardProgress)]) -> BTreeMap<String, ShardProgress> {
     all.iter()
         .map(|(id, known)| ((*id).to_owned(), known.clone()))
         .collect()
 }
 
-fn at(number: u64) -> Progress {
-    Progress::At(offset(number))
+fn at(number: u64) -> ShardProgress {
+    ShardProgress::At(offset(number))
 }
 
-fn offset(number: u64) -> Offset {
+fn offset(number: u64) -> ShardOffset {
     if number == 0 {
-        Offset::begin(1)
+        ShardOffset::begin(1)
     } else {
-        Offset::after(&number.to_string(), 1).unwrap()
+        ShardOffset::after(&number.to_string(), 1).unwrap()
     }
 }
 
-fn late(lineage: &Lineage) -> Vec<String> {
+fn late(lineage: &ShardLineage) -> Vec<String> {
     lineage.late().into_iter().map(|(id, _)| id).collect()
 }
 
-fn ready(lineage: &Lineage) -> Vec<&str> {
+fn ready(lineage: &ShardLineage) -> Vec<&str> {
     lineage.ready().map(|(id, _)| id).collect()
 }
 
@@ -46,7 +46,7 @@ const NOW: i64 = 100;
 #[test]
 fn child_shard_is_ready_only_after_its_parent_ended() {
     let listing = list(&[("a", ""), ("b", "a"), ("c", "b")]);
-    let mut lineage = Lineage::open(&known(&[("a", at(5))]), &listing, NOW).unwrap();
+    let mut lineage = ShardLineage::open(&known(&[("a", at(5))]), &listing, NOW).unwrap();
     assert_eq!(ready(&lineage), ["a"]);
     lineage.drained("a");
     assert!(ready(&lineage).is_empty());
@@ -68,14 +68,15 @@ fn child_shard_is_ready_only_after_its_parent_ended() {
 fn shard_with_a_known_descendant_counts_as_ended() {
     // `a` and `b` were forgotten, and a late listing names them again.
     let listing = list(&[("a", ""), ("b", "a"), ("c", "b")]);
-    let lineage = Lineage::open(&known(&[("c", at(9))]), &listing, NOW).unwrap();
+    let lineage = ShardLineage::open(&known(&[("c", at(9))]), &listing, NOW).unwrap();
     assert_eq!(ready(&lineage), ["c"]);
     // Some lanes missed the end of `a`, but all of them know its child.
-    let lineage = Lineage::open(&known(&[("a", at(5)), ("b", at(0))]), &listing[..2], NOW).unwrap();
+    let lineage =
+        ShardLineage::open(&known(&[("a", at(5)), ("b", at(0))]), &listing[..2], NOW).unwrap();
     assert_eq!(lineage.end_pending(), ["a"]);
     // If only some lanes know the child, `a` may not have ended.
-    let lineage = Lineage::open(
-        &known(&[("a", at(5)), ("b", Progress::InSomeLanes)]),
+    let lineage = ShardLineage::open(
+        &known(&[("a", at(5)), ("b", ShardProgress::InSomeLanes)]),
         &listing[..2],
         NOW,
     )
@@ -88,14 +89,14 @@ fn shard_with_a_known_descendant_counts_as_ended() {
 
 #[test]
 fn unlisted_shard_that_has_not_ended_is_a_gap() {
-    let gap = Lineage::open(&known(&[("a", at(5))]), &list(&[("b", "a")]), NOW).unwrap_err();
+    let gap = ShardLineage::open(&known(&[("a", at(5))]), &list(&[("b", "a")]), NOW).unwrap_err();
     assert!(
         gap.0.contains("DynamoDB no longer lists shard a"),
         "{gap:?}"
     );
     // A shard that has ended need not be listed.
-    let lineage = Lineage::open(
-        &known(&[("a", Progress::Ended), ("b", at(0))]),
+    let lineage = ShardLineage::open(
+        &known(&[("a", ShardProgress::Ended), ("b", at(0))]),
         &list(&[("b", "a")]),
         NOW,
     )
@@ -107,8 +108,8 @@ fn unlisted_shard_that_has_not_ended_is_a_gap() {
 fn shard_with_unknown_parents_is_a_gap() {
     // `a` has ended, and its child `b` was trimmed before driftless read it. So `c` must not start as if nothing were
     // missing.
-    let gap = Lineage::open(
-        &known(&[("a", Progress::Ended)]),
+    let gap = ShardLineage::open(
+        &known(&[("a", ShardProgress::Ended)]),
         &list(&[("a", ""), ("c", "b")]),
         NOW,
     )
@@ -118,16 +119,16 @@ fn shard_with_unknown_parents_is_a_gap() {
             .contains("shard c follows b, which driftless has not read"),
         "{gap:?}"
     );
-    let gap =
-        Lineage::open(&known(&[("a", at(1))]), &list(&[("a", ""), ("x", "")]), NOW).unwrap_err();
+    let gap = ShardLineage::open(&known(&[("a", at(1))]), &list(&[("a", ""), ("x", "")]), NOW)
+        .unwrap_err();
     assert!(
         gap.0.contains("changes before shard x may be missing"),
         "{gap:?}"
     );
     // `x` never started, and its parent is no longer listed. So the first records of `x` may be trimmed, too.
-    let one = known(&[("a", Progress::Ended), ("b", at(1))]);
-    assert!(Lineage::open(&one, &list(&[("b", "a"), ("x", "a")]), NOW).is_err());
-    let late = Lineage::open(&one, &list(&[("a", ""), ("b", "a"), ("x", "a")]), NOW).unwrap();
+    let one = known(&[("a", ShardProgress::Ended), ("b", at(1))]);
+    assert!(ShardLineage::open(&one, &list(&[("b", "a"), ("x", "a")]), NOW).is_err());
+    let late = ShardLineage::open(&one, &list(&[("a", ""), ("b", "a"), ("x", "a")]), NOW).unwrap();
     assert_eq!(
         self::late(&late),
         ["x"],
@@ -137,7 +138,8 @@ fn shard_with_unknown_parents_is_a_gap() {
 
 #[test]
 fn later_listings_add_shards_but_never_remove_them() {
-    let mut lineage = Lineage::open(&known(&[("a", at(5))]), &list(&[("a", "")]), NOW).unwrap();
+    let mut lineage =
+        ShardLineage::open(&known(&[("a", at(5))]), &list(&[("a", "")]), NOW).unwrap();
     lineage.listed(&list(&[]), NOW).unwrap();
     assert_eq!(ready(&lineage), ["a"]);
     assert!(
@@ -166,9 +168,13 @@ fn later_listings_add_shards_but_never_remove_them() {
 #[test]
 fn ended_shard_is_named_until_listings_lack_it_for_long() {
     let whole = list(&[("a", ""), ("b", "a"), ("c", "b")]);
-    let from = known(&[("a", Progress::Ended), ("b", Progress::Ended), ("c", at(1))]);
-    let mut lineage = Lineage::open(&from, &whole, 0).unwrap();
-    let named = |lineage: &Lineage| lineage.ended().map(str::to_owned).collect::<Vec<_>>();
+    let from = known(&[
+        ("a", ShardProgress::Ended),
+        ("b", ShardProgress::Ended),
+        ("c", at(1)),
+    ]);
+    let mut lineage = ShardLineage::open(&from, &whole, 0).unwrap();
+    let named = |lineage: &ShardLineage| lineage.ended().map(str::to_owned).collect::<Vec<_>>();
     lineage.listed(&whole[1..], 100).unwrap();
     lineage.forget_old_ends(100, 50);
     lineage.listed(&whole, 140).unwrap();
@@ -202,11 +208,11 @@ fn ended_shard_is_named_until_listings_lack_it_for_long() {
 #[test]
 fn forgotten_shard_in_a_late_listing_is_a_gap() {
     // `s` and `c` were forgotten. The listing has `s`, but lacks `c`, which would show that `s` has ended.
-    let from = known(&[("p", Progress::Ended), ("t", at(1)), ("d", at(1))]);
+    let from = known(&[("p", ShardProgress::Ended), ("t", at(1)), ("d", at(1))]);
     let listing = list(&[("p", ""), ("s", "p"), ("t", "p"), ("d", "c")]);
     let mut closed = listing.clone();
     closed[1].closed = true;
-    let gap = Lineage::open(&from, &closed, NOW).unwrap_err();
+    let gap = ShardLineage::open(&from, &closed, NOW).unwrap_err();
     assert!(
         gap.0
             .contains("whether it has read shard s, a closed shard that follows p"),
@@ -214,12 +220,16 @@ fn forgotten_shard_in_a_late_listing_is_a_gap() {
     );
     // The same if the first listing lacked `s`.
     let mut lineage =
-        Lineage::open(&from, &list(&[("p", ""), ("t", "p"), ("d", "")]), NOW).unwrap();
+        ShardLineage::open(&from, &list(&[("p", ""), ("t", "p"), ("d", "")]), NOW).unwrap();
     assert!(lineage.listed(&closed, NOW).is_err());
     assert!(lineage.late().is_empty());
     // `s` cannot have been forgotten if it is open, or if its parent ended in this process. Then it is only late.
-    assert_eq!(late(&Lineage::open(&from, &listing, NOW).unwrap()), ["s"]);
-    let mut lineage = Lineage::open(&known(&[("p", at(1))]), &list(&[("p", "")]), NOW).unwrap();
+    assert_eq!(
+        late(&ShardLineage::open(&from, &listing, NOW).unwrap()),
+        ["s"]
+    );
+    let mut lineage =
+        ShardLineage::open(&known(&[("p", at(1))]), &list(&[("p", "")]), NOW).unwrap();
     lineage.end("p", NOW);
     let mut over = list(&[("p", ""), ("s", "p")]);
     over[1].closed = true;
@@ -227,20 +237,23 @@ fn forgotten_shard_in_a_late_listing_is_a_gap() {
     assert_eq!(late(&lineage), ["s"]);
     // A shard that any lane still knows was not forgotten.
     let from = known(&[
-        ("p", Progress::Ended),
-        ("s", Progress::InSomeLanes),
+        ("p", ShardProgress::Ended),
+        ("s", ShardProgress::InSomeLanes),
         ("t", at(1)),
         ("d", at(1)),
     ]);
-    assert_eq!(late(&Lineage::open(&from, &closed, NOW).unwrap()), ["s"]);
+    assert_eq!(
+        late(&ShardLineage::open(&from, &closed, NOW).unwrap()),
+        ["s"]
+    );
 }
 
 #[test]
 fn shards_after_a_gap_are_not_started() {
     // `g` has ended. Its child `p` was listed only after `p` had ended, too, and `c` follows `p`. The other child,
     // `p2`, is being read.
-    let from = known(&[("g", Progress::Ended), ("p2", at(1))]);
-    let mut lineage = Lineage::open(&from, &list(&[("g", ""), ("p2", "g")]), NOW).unwrap();
+    let from = known(&[("g", ShardProgress::Ended), ("p2", at(1))]);
+    let mut lineage = ShardLineage::open(&from, &list(&[("g", ""), ("p2", "g")]), NOW).unwrap();
     let listing = list(&[("c", "p"), ("g", ""), ("p", "g"), ("p2", "g")]);
     for _ in 0..2 {
         let gap = lineage.listed(&listing, NOW).unwrap_err();
@@ -258,19 +271,21 @@ fn shards_after_a_gap_are_not_started() {
 
 #[test]
 fn late_shard_is_dated_back_to_its_parents_end() {
-    let mut lineage = Lineage::open(&known(&[("a", at(5))]), &list(&[("a", "")]), NOW).unwrap();
+    let mut lineage =
+        ShardLineage::open(&known(&[("a", at(5))]), &list(&[("a", "")]), NOW).unwrap();
     lineage.end("a", 7);
     lineage
         .listed(&list(&[("a", ""), ("b", "a")]), 20_000)
         .unwrap();
-    assert_eq!(lineage.late(), [("b".to_owned(), Offset::begin(7))]);
+    assert_eq!(lineage.late(), [("b".to_owned(), ShardOffset::begin(7))]);
     // If the parent ended in an earlier process, the time of its end is unknown.
     let now = 1_000_000;
-    let from = known(&[("a", Progress::Ended), ("b", at(1))]);
-    let lineage = Lineage::open(&from, &list(&[("a", ""), ("b", "a"), ("x", "a")]), now).unwrap();
+    let from = known(&[("a", ShardProgress::Ended), ("b", at(1))]);
+    let lineage =
+        ShardLineage::open(&from, &list(&[("a", ""), ("b", "a"), ("x", "a")]), now).unwrap();
     assert_eq!(
         lineage.late(),
-        [("x".to_owned(), Offset::begin(now - OPEN))]
+        [("x".to_owned(), ShardOffset::begin(now - OPEN))]
     );
 }
 
@@ -278,7 +293,7 @@ fn late_shard_is_dated_back_to_its_parents_end() {
 fn cyclic_listing_does_not_hang() {
     let listing = list(&[("a", "b"), ("b", "a"), ("c", "c")]);
     let mut lineage =
-        Lineage::open(&known(&[("a", at(1))]), &listing[..2], NOW).unwrap_or_default();
+        ShardLineage::open(&known(&[("a", at(1))]), &listing[..2], NOW).unwrap_or_default();
     drop(lineage.listed(&listing, NOW));
     assert!(ready(&lineage).len() + leaves(&listing).len() <= 2 * listing.len());
 }
@@ -355,13 +370,13 @@ impl World {
     }
 
     /// Returns a listing of the shards. Unless `right` is set, it may lack some of them.
-    fn listing(&mut self, right: bool) -> Vec<Listed> {
+    fn listing(&mut self, right: bool) -> Vec<ListedShard> {
         let mut all = Vec::new();
         for at in 0..self.shards.len() {
             if right || self.dice.below(5) > 0 {
                 let shard = &self.shards[at];
                 let parent = shard.parent.map(|parent| self.shards[parent].id.clone());
-                all.push(Listed {
+                all.push(ListedShard {
                     id: shard.id.clone(),
                     parent,
                     closed: !shard.open,
@@ -377,22 +392,22 @@ impl World {
 }
 
 /// What the reader sent, in order. Each entry is a shard with its position.
-type Log = Vec<(String, Progress)>;
+type Log = Vec<(String, ShardProgress)>;
 
 /// Returns what all lanes have passed: the lowest position of each shard, or `InSomeLanes` if a lane does not know the
 /// shard.
-fn met(lanes: &[BTreeMap<String, Progress>]) -> BTreeMap<String, Progress> {
+fn met(lanes: &[BTreeMap<String, ShardProgress>]) -> BTreeMap<String, ShardProgress> {
     let ids: BTreeSet<&String> = lanes.iter().flat_map(BTreeMap::keys).collect();
     let least = |id: &String| {
         let all = lanes.iter().map(|lane| lane.get(id));
         all.map(|known| match known {
-            None | Some(Progress::InSomeLanes) => (0, Progress::InSomeLanes),
-            Some(Progress::At(offset)) => (1, Progress::At(offset.clone())),
-            Some(Progress::Ended) => (2, Progress::Ended),
+            None | Some(ShardProgress::InSomeLanes) => (0, ShardProgress::InSomeLanes),
+            Some(ShardProgress::At(offset)) => (1, ShardProgress::At(offset.clone())),
+            Some(ShardProgress::Ended) => (2, ShardProgress::Ended),
         })
         .min_by(|(rank, known), (other, than)| {
             rank.cmp(other).then_with(|| match (known, than) {
-                (Progress::At(one), Progress::At(two)) => one.cmp(two),
+                (ShardProgress::At(one), ShardProgress::At(two)) => one.cmp(two),
                 _ => std::cmp::Ordering::Equal,
             })
         })
@@ -403,7 +418,7 @@ fn met(lanes: &[BTreeMap<String, Progress>]) -> BTreeMap<String, Progress> {
 }
 
 /// Reads for `steps` steps, as the task does. Appends everything that it sends to `log`.
-fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
+fn read(world: &mut World, lineage: &mut ShardLineage, log: &mut Log, steps: usize) {
     let mut drained: BTreeSet<String> = BTreeSet::new();
     for id in lineage.end_pending() {
         lineage.drained(&id);
@@ -415,7 +430,7 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
             log.push((id.clone(), at(0)));
             lineage.announce(&id, offset(0));
         }
-        let ready: Vec<(String, Offset)> = lineage
+        let ready: Vec<(String, ShardOffset)> = lineage
             .ready()
             .map(|(id, offset)| (id.to_owned(), offset.clone()))
             .collect();
@@ -450,7 +465,7 @@ fn read(world: &mut World, lineage: &mut Lineage, log: &mut Log, steps: usize) {
                     log.push((child.clone(), at(0)));
                     lineage.announce(&child, offset(0));
                 }
-                log.push((id.clone(), Progress::Ended));
+                log.push((id.clone(), ShardProgress::Ended));
                 lineage.end(&id, NOW);
             }
         }
@@ -484,7 +499,7 @@ fn killed(seed: u64, forgets: bool) -> usize {
         world.step();
     }
     let right = world.listing(true);
-    let begin: BTreeMap<String, Progress> = leaves(&right)
+    let begin: BTreeMap<String, ShardProgress> = leaves(&right)
         .into_iter()
         .map(|id| (id.to_owned(), at(0)))
         .collect();
@@ -495,7 +510,7 @@ fn killed(seed: u64, forgets: bool) -> usize {
     for attempt in 0..12 {
         let from = met(&lanes);
         if forgets {
-            let over = |id: &String| from.get(id) == Some(&Progress::Ended);
+            let over = |id: &String| from.get(id) == Some(&ShardProgress::Ended);
             lanes
                 .iter_mut()
                 .for_each(|lane| lane.retain(|id, _| !over(id)));
@@ -503,13 +518,13 @@ fn killed(seed: u64, forgets: bool) -> usize {
         let from = met(&lanes);
         let wrong = forgets
             .then(|| world.listing(false))
-            .map(|wrong| Lineage::open(&from, &wrong, NOW));
+            .map(|wrong| ShardLineage::open(&from, &wrong, NOW));
         gaps += usize::from(matches!(wrong, Some(Err(_))));
         let mut lineage = match wrong {
             Some(Ok(lineage)) => lineage,
             _ => {
                 let listing = world.listing(true);
-                Lineage::open(&from, &listing, NOW)
+                ShardLineage::open(&from, &listing, NOW)
                     .unwrap_or_else(|gap| panic!("seed {seed}: {gap:?}"))
             }
         };
@@ -530,8 +545,8 @@ fn killed(seed: u64, forgets: bool) -> usize {
             for (id, known) in &log[..passed] {
                 let old = lane.get(id).cloned();
                 let further = match (&old, known) {
-                    (Some(Progress::Ended), _) => false,
-                    (Some(Progress::At(old)), Progress::At(new)) => new > old,
+                    (Some(ShardProgress::Ended), _) => false,
+                    (Some(ShardProgress::At(old)), ShardProgress::At(new)) => new > old,
                     _ => true,
                 };
                 if further {
@@ -549,14 +564,20 @@ fn killed(seed: u64, forgets: bool) -> usize {
 
 /// Checks each shard that had no child at the beginning, and each later shard: all its records arrived in order, after
 /// those of its parent.
-fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Progress>, taken: &Log) {
+fn check(
+    seed: u64,
+    world: &World,
+    first: usize,
+    begin: &BTreeMap<String, ShardProgress>,
+    taken: &Log,
+) {
     let mut reached: BTreeMap<&str, u64> = BTreeMap::new();
     let mut ended: BTreeSet<&str> = BTreeSet::new();
     for (id, known) in taken {
         let shard = &world.shards[world.find(id)];
         match known {
-            Progress::Ended => drop(ended.insert(id)),
-            Progress::At(offset) => {
+            ShardProgress::Ended => drop(ended.insert(id)),
+            ShardProgress::At(offset) => {
                 let number: u64 = offset.number().map_or(0, |number| number.parse().unwrap());
                 if number > 0 {
                     let parent = shard.parent.map(|parent| &world.shards[parent]);
@@ -572,7 +593,7 @@ fn check(seed: u64, world: &World, first: usize, begin: &BTreeMap<String, Progre
                     assert_eq!(number, before + 1, "seed {seed}: {id}");
                 }
             }
-            Progress::InSomeLanes => unreachable!(),
+            ShardProgress::InSomeLanes => unreachable!(),
         }
     }
     for (at, shard) in world.shards.iter().enumerate() {

@@ -34,6 +34,6 @@ pub(crate) mod schedule;
 mod shared;
 pub(crate) mod tail;
 
-pub(crate) use api::{ReadError, Streams};
+pub(crate) use api::{ReadError, StreamsClient};
 pub(crate) use open::{followable, snapshot_position};
 pub(crate) use shared::StreamState;

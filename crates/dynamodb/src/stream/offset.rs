@@ -16,7 +16,7 @@
 //! and the time of the snapshot. Positions keep that time for as long as older records may follow.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Micros, PartitionId, Position};
+use driftless_core::model::{Checkpoint, PartitionId, Position, UnixMicros};
 
 /// LIMIT: digits of a sequence number, set by the service.
 const DIGITS: usize = 40;
@@ -36,25 +36,25 @@ pub fn is_ahead_without_record(partition: &PartitionId, one: &Position, other: &
     if !partition.as_str().starts_with(KIND) {
         return false;
     }
-    match (Offset::read(one), Offset::read(other)) {
+    match (ShardOffset::read(one), ShardOffset::read(other)) {
         (Ok(Some(one)), Ok(Some(other))) => one.is_begin() && one.seen > other.seen,
         _ => false,
     }
 }
 
 /// Returns the end of the second in which the snapshot position was taken, if older records may follow `checkpoint`.
-pub(crate) fn snapshot_time(checkpoint: &Checkpoint) -> Option<Micros> {
+pub(crate) fn snapshot_time(checkpoint: &Checkpoint) -> Option<UnixMicros> {
     let second = checkpoint
         .iter()
         .filter(|(partition, _)| shard_of(partition).is_some())
-        .filter_map(|(_, position)| Offset::read(position).ok()??.snapshot)
+        .filter_map(|(_, position)| ShardOffset::read(position).ok()??.snapshot)
         .max()?;
     second.checked_add(1)?.checked_mul(1_000_000)
 }
 
 /// A position in a shard.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Offset {
+pub(crate) struct ShardOffset {
     /// The sequence number of the last record that was read, padded with zeros.
     number: [u8; DIGITS],
     seen: i64,
@@ -62,7 +62,7 @@ pub(crate) struct Offset {
     snapshot: Option<i64>,
 }
 
-impl Offset {
+impl ShardOffset {
     /// Returns the offset before the first record. `seen` is a Unix time in seconds: the reader has read everything
     /// that was written before that time.
     pub(crate) fn begin(seen: i64) -> Self {
@@ -201,12 +201,18 @@ mod tests {
 
     #[test]
     fn position_encoding_is_stable() {
-        let offset = Offset::after("100000000003498069978", 1_775_044_800).unwrap();
+        let offset = ShardOffset::after("100000000003498069978", 1_775_044_800).unwrap();
         let text = "@0000000000000000000100000000003498069978/001775044800";
         assert_eq!(offset.position().to_string(), text);
-        assert_eq!(Offset::read(&text.parse().unwrap()).unwrap(), Some(offset));
+        assert_eq!(
+            ShardOffset::read(&text.parse().unwrap()).unwrap(),
+            Some(offset)
+        );
         let begin = "@0000000000000000000000000000000000000000/001775044800";
-        assert_eq!(Offset::begin(1_775_044_800).position().to_string(), begin);
+        assert_eq!(
+            ShardOffset::begin(1_775_044_800).position().to_string(),
+            begin
+        );
     }
 
     #[test]
@@ -217,11 +223,11 @@ mod tests {
             "000000000000000000017",
         ] {
             assert_eq!(
-                Offset::after(text, 0).unwrap().number().as_deref(),
+                ShardOffset::after(text, 0).unwrap().number().as_deref(),
                 Some(text)
             );
         }
-        assert_eq!(Offset::begin(7).number(), None);
+        assert_eq!(ShardOffset::begin(7).number(), None);
         for broken in [
             "",
             "0",
@@ -231,37 +237,37 @@ mod tests {
             "99999999999999999999999999999999999999999",
             "١",
         ] {
-            assert!(Offset::after(broken, 0).is_err(), "{broken}");
+            assert!(ShardOffset::after(broken, 0).is_err(), "{broken}");
         }
     }
 
     #[test]
     fn foreign_positions_are_refused() {
-        assert_eq!(Offset::read(&Position::Start).unwrap(), None);
+        assert_eq!(ShardOffset::read(&Position::Start).unwrap(), None);
         for broken in ["", "1", "0/0", "00000000/0153B248", "\u{ff}"] {
             assert!(
-                broken.is_empty() || Offset::read(&Position::at(broken)).is_err(),
+                broken.is_empty() || ShardOffset::read(&Position::at(broken)).is_err(),
                 "{broken}"
             );
         }
-        assert!(Offset::read(&Position::End).is_err());
+        assert!(ShardOffset::read(&Position::End).is_err());
     }
 
     proptest! {
         #[test]
         fn positions_sort_by_sequence_number(a in 1u128.., b in 1u128.., at in 0i64..2_000_000_000) {
-            let offset = |number: u128| Offset::after(&format!("{number:021}"), at).unwrap();
+            let offset = |number: u128| ShardOffset::after(&format!("{number:021}"), at).unwrap();
             let (one, two) = (offset(a), offset(b));
             prop_assert_eq!(one.position().cmp(&two.position()), a.cmp(&b));
             prop_assert_eq!(one.cmp(&two), a.cmp(&b));
-            prop_assert!(Position::Start < Offset::begin(at).position() && Offset::begin(at).position() < one.position());
-            prop_assert_eq!(Offset::read(&one.position()).unwrap(), Some(one));
+            prop_assert!(Position::Start < ShardOffset::begin(at).position() && ShardOffset::begin(at).position() < one.position());
+            prop_assert_eq!(ShardOffset::read(&one.position()).unwrap(), Some(one));
         }
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
-            drop(Offset::read(&Position::at(&bytes)));
-            drop(Offset::after(&String::from_utf8_lossy(&bytes), 0));
+            drop(ShardOffset::read(&Position::at(&bytes)));
+            drop(ShardOffset::after(&String::from_utf8_lossy(&bytes), 0));
         }
     }
 }

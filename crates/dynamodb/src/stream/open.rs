@@ -15,21 +15,21 @@ use std::time::Duration;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::types::{StreamSpecification, StreamViewType};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Layout, Position, Table};
-use driftless_core::store::Store as _;
+use driftless_core::model::{Checkpoint, DataLayout, Position, SourceTable};
+use driftless_core::store::RowStore as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use super::api::{ReadError, Streams, lost};
-use super::lineage::{Lineage, Progress, leaves};
+use super::api::{ReadError, StreamsClient, lost};
+use super::lineage::{ShardLineage, ShardProgress, leaves};
 use super::offset::{
-    Offset, {self},
+    ShardOffset, {self},
 };
 use super::shared::StreamState;
-use crate::connect::Access;
-use crate::describe::{Described, present};
-use crate::layout::Keys;
-use crate::options::{Changes, Options};
+use crate::connect::TableClient;
+use crate::describe::{DescribedTable, present};
+use crate::layout::DynamoKeyCodec;
+use crate::options::{CaptureSetting, DynamoOptions};
 use crate::store::DynamoStore;
 
 /// Seconds for which the service keeps a record.
@@ -44,13 +44,13 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// LIMIT: iterators that are requested at the same time.
 const AT_ONCE: usize = 8;
 
-pub(super) struct Opened {
+pub(super) struct OpenedStream {
     pub(super) arn: String,
     /// When the stream was turned on, in seconds of the service's clock.
     pub(super) created: Option<i64>,
-    pub(super) keys: Keys,
-    pub(super) table: Arc<Table>,
-    pub(super) lineage: Lineage,
+    pub(super) keys: DynamoKeyCodec,
+    pub(super) table: Arc<SourceTable>,
+    pub(super) lineage: ShardLineage,
     /// The iterator at which the reader of each shard begins.
     pub(super) iterators: BTreeMap<String, String>,
     /// Iterators that begin exactly at the snapshot position, if this process has just taken it.
@@ -63,7 +63,7 @@ pub(super) struct Opened {
 /// # Errors
 /// Refused if there is no stream, or if its records lack the new state of items. If the pipeline has `followed` a
 /// stream before, a missing stream is Transient instead, because an operator may turn the stream on again.
-pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String> {
+pub(crate) async fn stream_arn(access: &TableClient, followed: bool) -> Result<String> {
     let table = present(access).await?;
     match followable(access.options(), &table) {
         Ok(None) => turn_on_stream(access).await,
@@ -80,14 +80,17 @@ pub(crate) async fn stream_arn(access: &Access, followed: bool) -> Result<String
 ///
 /// # Errors
 /// Refused if there is no stream, or if its records lack the new state of items.
-pub(crate) fn followable(options: &Options, table: &Described) -> Result<Option<String>> {
+pub(crate) fn followable(
+    options: &DynamoOptions,
+    table: &DescribedTable,
+) -> Result<Option<String>> {
     match table.shape.stream {
         None if options.manage_stream => Ok(None),
         _ => stream_of(options, table).map(Some),
     }
 }
 
-async fn turn_on_stream(access: &Access) -> Result<String> {
+async fn turn_on_stream(access: &TableClient) -> Result<String> {
     let name = access.table();
     let attempt = format!("turn on the stream of table {name}");
     let stream = StreamSpecification::builder()
@@ -121,19 +124,21 @@ async fn turn_on_stream(access: &Access) -> Result<String> {
 }
 
 /// Returns advice on how to give a table a stream that driftless can follow.
-fn advice(options: &Options) -> String {
+fn advice(options: &DynamoOptions) -> String {
     let by_hand = format!(
         "turn one on with `aws dynamodb update-table --table-name {} --stream-specification \
          StreamEnabled=true,StreamViewType=NEW_IMAGE`, or set `manage: {{ stream: true }}` so that `run` does it",
         options.table
     );
     match options.layout {
-        Layout::Cluster => format!("{by_hand}; Teleport also turns one on when it opens the table"),
-        Layout::Raw => by_hand,
+        DataLayout::Cluster => {
+            format!("{by_hand}; Teleport also turns one on when it opens the table")
+        }
+        DataLayout::Raw => by_hand,
     }
 }
 
-fn stream_of(options: &Options, table: &Described) -> Result<String> {
+fn stream_of(options: &DynamoOptions, table: &DescribedTable) -> Result<String> {
     let (name, advice) = (&options.table, advice(options));
     match (table.shape.stream.as_deref(), &table.stream) {
         (Some("NEW_IMAGE" | "NEW_AND_OLD_IMAGES"), Some(arn)) => Ok(arn.clone()),
@@ -146,7 +151,7 @@ fn stream_of(options: &Options, table: &Described) -> Result<String> {
     }
 }
 
-fn no_stream(options: &Options) -> String {
+fn no_stream(options: &DynamoOptions) -> String {
     format!(
         "cannot follow table {}: it has no stream; {}",
         options.table,
@@ -161,7 +166,7 @@ fn no_stream(options: &Options) -> String {
 /// # Errors
 /// As [`stream_arn`].
 pub(crate) async fn snapshot_position(
-    streams: &Streams,
+    streams: &StreamsClient,
     shared: &StreamState,
     again: bool,
 ) -> Result<Option<Checkpoint>> {
@@ -193,7 +198,7 @@ pub(crate) async fn snapshot_position(
     {
         return Ok(None);
     }
-    let begin = Offset::begin(first.second)
+    let begin = ShardOffset::begin(first.second)
         .with_snapshot(Some(listing.second))
         .position();
     let position: Checkpoint = latest
@@ -206,13 +211,13 @@ pub(crate) async fn snapshot_position(
 
 /// Tries to read a shard beside two auth servers, if there is a choice. That saves a resync right after the snapshot.
 async fn has_room(
-    streams: &Streams,
+    streams: &StreamsClient,
     shared: &StreamState,
     shard: &str,
     iterator: &str,
 ) -> Result<bool> {
     let options = streams.access().options();
-    if options.changes != Changes::Auto || shared.is_running() {
+    if options.changes != CaptureSetting::Auto || shared.is_running() {
         return Ok(true);
     }
     shared.find_servers().await?;
@@ -234,19 +239,24 @@ async fn has_room(
 ///
 /// # Errors
 /// PositionLost if DynamoDB has deleted a record after `from`.
-pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened> {
+pub(super) async fn open(streams: &StreamsClient, from: &Checkpoint) -> Result<OpenedStream> {
     let access = streams.access();
     let arn = stream_arn(access, !from.is_empty()).await?;
     let attempt = format!("follow table {}", access.table());
     let mut known = known(from, &arn).map_err(|error| error.during(&attempt))?;
     let mut listing = streams.list(&arn).await?;
     if known.is_empty() {
-        let begin = |id: &str| (id.to_owned(), Progress::At(Offset::begin(listing.second)));
+        let begin = |id: &str| {
+            (
+                id.to_owned(),
+                ShardProgress::At(ShardOffset::begin(listing.second)),
+            )
+        };
         known = leaves(&listing.shards).into_iter().map(begin).collect();
     }
     // If a shard was read less than `stale` seconds ago, it exists, even if a listing lacks it.
-    let seen_of = |progress: &Progress| {
-        if let Progress::At(offset) = progress {
+    let seen_of = |progress: &ShardProgress| {
+        if let ShardProgress::At(offset) = progress {
             Some(offset.seen())
         } else {
             None
@@ -256,7 +266,7 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     let (mut pause, mut looks) = (access.options().stream_settle, 0);
     let stale = i64::try_from((pause * STALE).as_secs()).unwrap_or(i64::MAX);
     let lineage = loop {
-        match Lineage::open(&known, &listing.shards, listing.second) {
+        match ShardLineage::open(&known, &listing.shards, listing.second) {
             Ok(lineage) => break lineage,
             Err(gap)
                 if looks > 0
@@ -283,8 +293,8 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
     let table = table.ok_or_else(|| {
         Error::transient(format!("cannot {attempt}: the table has just been deleted"))
     })?;
-    let keys = Keys::of(access.options().layout, &table)?;
-    Ok(Opened {
+    let keys = DynamoKeyCodec::of(access.options().layout, &table)?;
+    Ok(OpenedStream {
         arn,
         created: listing.created,
         keys,
@@ -297,7 +307,7 @@ pub(super) async fn open(streams: &Streams, from: &Checkpoint) -> Result<Opened>
 
 /// Fails if DynamoDB may have deleted the first record of a shard before driftless has read it. `second` is the
 /// service's time.
-pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
+pub(super) fn refuse_if_trimmed(offset: &ShardOffset, second: i64) -> Result<()> {
     if offset.is_begin() && second.saturating_sub(offset.seen()) > DAY - SLACK {
         return Err(lost(
             "read the shard's first record",
@@ -308,11 +318,11 @@ pub(super) fn refuse_if_trimmed(offset: &Offset, second: i64) -> Result<()> {
 }
 
 async fn iterators(
-    streams: &Streams,
+    streams: &StreamsClient,
     arn: &str,
-    ready: Vec<(String, Option<Offset>)>,
+    ready: Vec<(String, Option<ShardOffset>)>,
 ) -> Result<BTreeMap<String, String>> {
-    let prove = |(id, offset): (String, Option<Offset>)| async move {
+    let prove = |(id, offset): (String, Option<ShardOffset>)| async move {
         let iterator = Box::pin(streams.prove(arn, &id, offset.as_ref())).await?;
         Ok((id, iterator))
     };
@@ -323,7 +333,7 @@ async fn iterators(
 }
 
 /// Reads from a checkpoint how far each shard of the stream `arn` was read.
-fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
+fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, ShardProgress>> {
     let mut known = BTreeMap::new();
     let ours = from.iter().filter(|(partition, _)| !partition.is_engine());
     for (partition, position) in ours {
@@ -336,8 +346,10 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
             )));
         };
         let progress = match position {
-            Position::End => Progress::Ended,
-            position => Offset::read(position)?.map_or(Progress::InSomeLanes, Progress::At),
+            Position::End => ShardProgress::Ended,
+            position => {
+                ShardOffset::read(position)?.map_or(ShardProgress::InSomeLanes, ShardProgress::At)
+            }
         };
         known.insert(shard.to_owned(), progress);
     }
@@ -346,7 +358,7 @@ fn known(from: &Checkpoint, arn: &str) -> Result<BTreeMap<String, Progress>> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
     use driftless_core::model::PartitionId;
 
     use super::*;
@@ -359,33 +371,38 @@ mod tests {
         let of = |name: PartitionId, at| [(name, at)].into_iter().collect::<Checkpoint>();
         let walk = of(PartitionId::new("!snapshot/1"), Position::End);
         assert!(known(&walk, ARN).unwrap().is_empty());
-        let ours = of(offset::partition(ARN, "s"), Offset::begin(5).position());
+        let ours = of(
+            offset::partition(ARN, "s"),
+            ShardOffset::begin(5).position(),
+        );
         assert_eq!(
             known(&ours, ARN).unwrap()["s"],
-            Progress::At(Offset::begin(5))
+            ShardProgress::At(ShardOffset::begin(5))
         );
         assert_eq!(
             known(&of(offset::partition(ARN, "s"), Position::Start), ARN).unwrap()["s"],
-            Progress::InSomeLanes
+            ShardProgress::InSomeLanes
         );
         for other in [offset::partition("arn:x", "s"), PartitionId::new("etcd/1")] {
             assert_eq!(
                 known(&of(other, Position::Start), ARN).unwrap_err().fault(),
-                Fault::PositionLost
+                ErrorKind::PositionLost
             );
         }
     }
 
     #[test]
     fn shard_not_started_within_a_day_is_a_lost_position() {
-        let begin = Offset::begin(1_000);
+        let begin = ShardOffset::begin(1_000);
         assert!(refuse_if_trimmed(&begin, 1_000 + DAY - SLACK).is_ok());
         assert_eq!(
             refuse_if_trimmed(&begin, 1_001 + DAY - SLACK)
                 .unwrap_err()
                 .fault(),
-            Fault::PositionLost
+            ErrorKind::PositionLost
         );
-        assert!(refuse_if_trimmed(&Offset::after("17", 1_000).unwrap(), 1_000 + 9 * DAY).is_ok());
+        assert!(
+            refuse_if_trimmed(&ShardOffset::after("17", 1_000).unwrap(), 1_000 + 9 * DAY).is_ok()
+        );
     }
 }

@@ -10,21 +10,21 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use driftless_core::model::{Batch, Micros, Op, Row};
+use driftless_core::model::{ChangeBatch, ChangeOp, RowChange, UnixMicros};
 
-const SECOND: Micros = 1_000_000;
+const SECOND: UnixMicros = 1_000_000;
 /// LIMIT: by how much the time of a record may be too early. It is approximate, and may be rounded to a minute.
-const EARLY: Micros = 120 * SECOND;
+const EARLY: UnixMicros = 120 * SECOND;
 /// LIMIT: how long after the beginning of its second a snapshot position is taken.
-const LATE: Micros = 2 * SECOND;
+const LATE: UnixMicros = 2 * SECOND;
 /// LIMIT: bytes of records that wait: a page, and what a shard takes within [`LATE`].
 const WAITING_BYTES: usize = 3 << 20;
 
 /// The records of one shard around a snapshot position.
 pub(super) struct SnapshotOverlap {
-    snapshot: Micros,
+    snapshot: UnixMicros,
     /// The records that were read, and not yet sent.
-    pub(super) waiting: Batch,
+    pub(super) waiting: ChangeBatch,
     /// How many of them were compared with the table.
     compared: usize,
     /// The last doubtful record of each key among those.
@@ -43,7 +43,7 @@ impl SnapshotOverlap {
     pub(super) fn new(second: i64) -> Self {
         Self {
             snapshot: second * SECOND,
-            waiting: Batch::unpooled(),
+            waiting: ChangeBatch::unpooled(),
             compared: 0,
             last: HashMap::new(),
             sent: HashSet::new(),
@@ -59,12 +59,12 @@ impl SnapshotOverlap {
     }
 
     /// Notes which of the new records have made the `current` rows of the table.
-    pub(super) fn compare(&mut self, current: &Batch) {
+    pub(super) fn compare(&mut self, current: &ChangeBatch) {
         let bodies: HashMap<_, _> = current.rows().map(|row| (row.key, row.body)).collect();
         for (index, row) in self.waiting.rows().enumerate().skip(self.compared) {
             if self.is_doubtful(&row) {
                 let is_in_table =
-                    bodies.get(row.key).copied() == (row.op == Op::Put).then_some(row.body);
+                    bodies.get(row.key).copied() == (row.op == ChangeOp::Put).then_some(row.body);
                 self.last
                     .insert(row.key.to_vec(), DoubtfulRecord { index, is_in_table });
             }
@@ -79,11 +79,11 @@ impl SnapshotOverlap {
     }
 
     /// Takes out the waiting records. Also returns the indices of the changes to send.
-    pub(super) fn release(&mut self) -> (Batch, HashSet<usize>) {
+    pub(super) fn release(&mut self) -> (ChangeBatch, HashSet<usize>) {
         let doubtful = self.last.values().filter(|record| self.is_needed(record));
         let mut needed: HashSet<_> = doubtful.map(|record| record.index).collect();
 
-        let records = std::mem::replace(&mut self.waiting, Batch::unpooled());
+        let records = std::mem::replace(&mut self.waiting, ChangeBatch::unpooled());
         self.compared = 0;
         self.last.clear();
         self.sent
@@ -95,7 +95,7 @@ impl SnapshotOverlap {
         (records, needed)
     }
 
-    fn is_doubtful(&self, row: &Row<'_>) -> bool {
+    fn is_doubtful(&self, row: &RowChange<'_>) -> bool {
         row.at == 0 || (self.snapshot - EARLY..self.snapshot + LATE).contains(&row.at)
     }
 
@@ -117,20 +117,20 @@ mod tests {
     use super::*;
 
     /// Adds a page with changes of one key, each in some second. The table no longer has the key.
-    fn read(overlap: &mut SnapshotOverlap, page: &[(Op, i64)]) {
+    fn read(overlap: &mut SnapshotOverlap, page: &[(ChangeOp, i64)]) {
         let table = overlap.waiting.table(&Arc::default());
         for (op, second) in page {
             overlap
                 .waiting
                 .push(*op, false, table, b"key", &[], second * SECOND);
         }
-        overlap.compare(&Batch::unpooled());
+        overlap.compare(&ChangeBatch::unpooled());
     }
 
     #[test]
     fn an_old_delete_does_not_stand_for_a_later_one() {
         let mut overlap = SnapshotOverlap::new(100);
-        read(&mut overlap, &[(Op::Delete, 90), (Op::Put, 91)]);
+        read(&mut overlap, &[(ChangeOp::Delete, 90), (ChangeOp::Put, 91)]);
 
         assert!(!overlap.must_wait());
         assert!(overlap.release().1.is_empty());
@@ -139,13 +139,16 @@ mod tests {
     #[test]
     fn an_old_delete_at_the_end_of_a_page_is_undone() {
         let mut overlap = SnapshotOverlap::new(100);
-        read(&mut overlap, &[(Op::Delete, 90)]);
+        read(&mut overlap, &[(ChangeOp::Delete, 90)]);
         assert_eq!(overlap.release().1, HashSet::from([0]));
 
-        read(&mut overlap, &[(Op::Put, 91)]);
+        read(&mut overlap, &[(ChangeOp::Put, 91)]);
         assert!(overlap.must_wait());
 
-        read(&mut overlap, &[(Op::Put, 92), (Op::Delete, 200)]);
+        read(
+            &mut overlap,
+            &[(ChangeOp::Put, 92), (ChangeOp::Delete, 200)],
+        );
         assert_eq!(overlap.release().1, HashSet::from([1, 2]));
     }
 }

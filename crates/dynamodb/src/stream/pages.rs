@@ -7,8 +7,8 @@ use driftless_core::error::{Error, Result};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::api::{Page, ReadError, Streams};
-use super::offset::Offset;
+use super::api::{ReadError, RecordPage, StreamsClient};
+use super::offset::ShardOffset;
 
 /// LIMIT: bytes of memory that a page of 1 MB takes while it is parsed. This decides how many pages are requested at
 /// the same time.
@@ -21,25 +21,25 @@ const AT_ONCE: usize = 16;
 const TICK: Duration = Duration::from_millis(1);
 
 /// The outcome of a request for a page.
-pub(super) struct Answer {
+pub(super) struct PageRequestOutcome {
     pub(super) shard: String,
     /// When the page was requested.
     pub(super) asked: Instant,
     pub(super) iterator: Option<String>,
-    pub(super) page: Result<Page, ReadError>,
+    pub(super) page: Result<RecordPage, ReadError>,
 }
 
 /// The page requests of one stream that are in flight.
-pub(super) struct Pages {
-    streams: Streams,
+pub(super) struct PendingPageRequests {
+    streams: StreamsClient,
     arn: String,
     at_once: usize,
-    asked: JoinSet<Answer>,
+    asked: JoinSet<PageRequestOutcome>,
 }
 
-impl Pages {
+impl PendingPageRequests {
     /// Creates an empty set of requests. The pages in flight may take about `memory` bytes.
-    pub(super) fn new(streams: &Streams, arn: &str, memory: usize) -> Self {
+    pub(super) fn new(streams: &StreamsClient, arn: &str, memory: usize) -> Self {
         let at_once = (memory / PAGE_BYTES).clamp(1, AT_ONCE);
         Self {
             streams: streams.clone(),
@@ -60,7 +60,7 @@ impl Pages {
         &mut self,
         shard: String,
         due: Instant,
-        offset: Offset,
+        offset: ShardOffset,
         iterator: Option<String>,
     ) {
         let (streams, arn) = (self.streams.clone(), self.arn.clone());
@@ -73,7 +73,7 @@ impl Pages {
                 None => match streams.iterator(&arn, &shard, Some(&offset)).await {
                     Ok(iterator) => iterator,
                     Err(failure) => {
-                        return Answer {
+                        return PageRequestOutcome {
                             shard,
                             asked: due,
                             iterator: None,
@@ -84,7 +84,7 @@ impl Pages {
             };
             let asked = Instant::now();
             let page = streams.page(&shard, &iterator).await;
-            Answer {
+            PageRequestOutcome {
                 shard,
                 asked,
                 iterator: Some(iterator),
@@ -94,7 +94,7 @@ impl Pages {
     }
 
     /// Waits for the next answer; `None` if no page was requested. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<Result<Answer>> {
+    pub(super) async fn next(&mut self) -> Option<Result<PageRequestOutcome>> {
         let answer = self.asked.join_next().await?;
         Some(answer.map_err(|_| {
             Error::bug("cannot read a shard: the task that requests its pages has failed")

@@ -17,14 +17,14 @@ const REFUSALS: u32 = 3;
 const PROVEN: Duration = Duration::from_secs(20 * 60);
 
 /// For each auth server with a valid heartbeat, when that expires.
-pub(crate) type Servers = BTreeMap<String, i64>;
+pub(crate) type AuthServerExpiries = BTreeMap<String, i64>;
 
 /// What is known about the other readers of a stream.
 #[derive(Debug, Default)]
-pub(crate) struct Readers {
+pub(crate) struct OtherStreamReaders {
     /// How long driftless gives way.
     pause: Duration,
-    servers: Option<Servers>,
+    servers: Option<AuthServerExpiries>,
     /// Since when no server has come or gone, and driftless was not refused.
     steady_since: Option<Instant>,
     paused_until: Option<Instant>,
@@ -35,7 +35,7 @@ pub(crate) struct Readers {
     served: Option<Instant>,
 }
 
-impl Readers {
+impl OtherStreamReaders {
     pub(crate) fn new(pause: Duration) -> Self {
         Self {
             pause,
@@ -78,7 +78,7 @@ impl Readers {
     }
 
     /// Notes the servers that are alive. Any new heartbeat may be that of a restart.
-    pub(crate) fn set_servers(&mut self, now: Instant, servers: Servers) {
+    pub(crate) fn set_servers(&mut self, now: Instant, servers: AuthServerExpiries) {
         let known = self.servers.as_ref();
         let has_news = known.is_some_and(|known| {
             servers
@@ -132,8 +132,8 @@ mod tests {
     /// `+` a page. Returns `p` for each event that pauses, and `n` while there is no room.
     fn play(events: &str) -> String {
         let (mut readers, mut servers, start) = (
-            Readers::new(Duration::from_secs(12)),
-            Servers::new(),
+            OtherStreamReaders::new(Duration::from_secs(12)),
+            AuthServerExpiries::new(),
             Instant::now(),
         );
         let outcome = |(minute, event): (u32, char)| {

@@ -7,13 +7,13 @@
 use aws_sdk_dynamodb::types::AttributeValue;
 use aws_sdk_dynamodbstreams::types::{AttributeValue as Streamed, OperationType, Record};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Micros, Op};
+use driftless_core::model::{ChangeBatch, ChangeOp, UnixMicros};
 
-use super::offset::Offset;
+use super::offset::ShardOffset;
 use crate::body::{
-    Attributes, DEPTH, {self},
+    DEPTH, ItemAttributes, {self},
 };
-use crate::layout::{Keys, TELEPORT};
+use crate::layout::{DynamoKeyCodec, TELEPORT};
 use crate::shape::PATH;
 
 /// The bytes to reserve for an encoded item.
@@ -27,18 +27,18 @@ const USUAL_BODY: usize = 2 << 10;
 /// Corrupt if the record is invalid, or if it does not come after the previous record.
 pub(crate) fn push(
     record: Record,
-    keys: &Keys,
-    before: &Offset,
-    batch: &mut Batch,
+    keys: &DynamoKeyCodec,
+    before: &ShardOffset,
+    batch: &mut ChangeBatch,
     table: u16,
-) -> Result<Offset> {
+) -> Result<ShardOffset> {
     let change = record.dynamodb.ok_or_else(|| broken("it has no item"))?;
     let number = change
         .sequence_number
         .ok_or_else(|| broken("it has no sequence number"))?;
     let made = change.approximate_creation_date_time;
     let second = made.as_ref().map_or(before.seen(), |made| made.secs());
-    let offset = Offset::after(&number, second)?
+    let offset = ShardOffset::after(&number, second)?
         .with_snapshot(before.snapshot().filter(|snapshot| second <= snapshot + 1));
     if !offset.follows(before) {
         return Err(broken(
@@ -55,7 +55,7 @@ pub(crate) fn push(
         // record without one is a deletion.
         (event, None) => {
             if let Some(key) = keys.key(&converted(key, 0)?)? {
-                batch.push(Op::Delete, false, table, &key, &[], at);
+                batch.push(ChangeOp::Delete, false, table, &key, &[], at);
                 if event == Some(OperationType::Remove) && record.user_identity.is_none() {
                     batch.mark_by_client();
                 }
@@ -67,7 +67,7 @@ pub(crate) fn push(
                 let mut bytes = Vec::with_capacity(USUAL_BODY);
                 body::encode(&item, &keys.names(), &mut bytes)?;
                 batch.push(
-                    Op::Put,
+                    ChangeOp::Put,
                     event == Some(OperationType::Insert),
                     table,
                     &key,
@@ -91,13 +91,16 @@ pub(crate) fn is_under(record: &Record, prefix: &[u8]) -> bool {
         .is_some_and(|key| key.as_bytes().starts_with(prefix))
 }
 
-fn micros(seconds: i64, nanos: u32) -> Micros {
+fn micros(seconds: i64, nanos: u32) -> UnixMicros {
     seconds
         .saturating_mul(1_000_000)
         .saturating_add(i64::from(nanos / 1_000))
 }
 
-fn converted(all: std::collections::HashMap<String, Streamed>, depth: u32) -> Result<Attributes> {
+fn converted(
+    all: std::collections::HashMap<String, Streamed>,
+    depth: u32,
+) -> Result<ItemAttributes> {
     all.into_iter()
         .map(|(name, value)| Ok((name, convert(value, depth)?)))
         .collect()

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use aws_sdk_dynamodb::primitives::{Blob, DateTime};
 use aws_sdk_dynamodbstreams::types::{Identity, StreamRecord};
-use driftless_core::model::{PartitionId, Steps};
+use driftless_core::model::{PartitionId, PositionStepping};
 
 use super::*;
-use crate::shape::Part;
+use crate::shape::KeyAttributeShape;
 
 fn keyed(path: &str) -> std::collections::HashMap<String, Streamed> {
     [
@@ -37,12 +37,12 @@ fn record(event: OperationType, number: &str, path: &str, image: &[(&str, Stream
         .build()
 }
 
-fn batch() -> (Batch, u16) {
-    let mut batch = Batch::unpooled();
+fn batch() -> (ChangeBatch, u16) {
+    let mut batch = ChangeBatch::unpooled();
     batch.begin(
         &PartitionId::new("p"),
-        Offset::begin(0).position(),
-        Steps::Ordinal,
+        ShardOffset::begin(0).position(),
+        PositionStepping::Ordinal,
     );
     let table = batch.table(&Arc::default());
     (batch, table)
@@ -109,14 +109,14 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
         .iter()
         .map(|(name, streamed, _)| (*name, streamed.clone()))
         .collect();
-    let mut item: Attributes = types
+    let mut item: ItemAttributes = types
         .into_iter()
         .map(|(name, _, scanned)| (name.to_owned(), scanned))
         .collect();
     item.insert("HashKey".into(), AttributeValue::S("teleport".into()));
     item.insert("FullPath".into(), AttributeValue::S("teleport/a".into()));
     let mut expected = Vec::new();
-    body::encode(&item, &Keys::Teleport.names(), &mut expected).unwrap();
+    body::encode(&item, &DynamoKeyCodec::Teleport.names(), &mut expected).unwrap();
 
     let (mut batch, table) = batch();
     let offset = push(
@@ -126,8 +126,8 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
             "teleport/a",
             &image,
         ),
-        &Keys::Teleport,
-        &Offset::begin(0),
+        &DynamoKeyCodec::Teleport,
+        &ShardOffset::begin(0),
         &mut batch,
         table,
     )
@@ -135,7 +135,7 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
     let row = batch.row(0);
     assert_eq!(
         (row.op, row.fresh, row.key, row.body),
-        (Op::Put, false, &b"/a"[..], &expected[..])
+        (ChangeOp::Put, false, &b"/a"[..], &expected[..])
     );
     assert_eq!(row.at, 1_775_044_800_000_000);
     assert_eq!(*batch.upto(), offset.position());
@@ -144,16 +144,16 @@ fn stream_record_has_the_same_bytes_as_a_scan() {
 
 #[test]
 fn raw_stream_keys_equal_scanned_keys() {
-    let part = |name: &str, kind| Part {
+    let part = |name: &str, kind| KeyAttributeShape {
         name: name.into(),
         kind,
     };
-    let keys = Keys::Raw(part("HashKey", 'S'), Some(part("FullPath", 'S')));
+    let keys = DynamoKeyCodec::Raw(part("HashKey", 'S'), Some(part("FullPath", 'S')));
     let (mut batch, table) = batch();
     push(
         record(OperationType::Insert, "1", "x", &[]),
         &keys,
-        &Offset::begin(0),
+        &ShardOffset::begin(0),
         &mut batch,
         table,
     )
@@ -172,7 +172,7 @@ fn raw_stream_keys_equal_scanned_keys() {
 #[test]
 fn manual_and_expiry_removals_are_both_deletes() {
     let (mut batch, table) = batch();
-    let mut offset = Offset::begin(0);
+    let mut offset = ShardOffset::begin(0);
     let mut expired = record(OperationType::Remove, "2", "teleport/b", &[]);
     expired.user_identity = Some(
         Identity::builder()
@@ -194,16 +194,23 @@ fn manual_and_expiry_removals_are_both_deletes() {
         others,
         local,
     ] {
-        offset = push(record, &Keys::Teleport, &offset, &mut batch, table).unwrap();
+        offset = push(
+            record,
+            &DynamoKeyCodec::Teleport,
+            &offset,
+            &mut batch,
+            table,
+        )
+        .unwrap();
     }
     let rows: Vec<_> = batch.rows().map(|row| (row.op, row.key.to_vec())).collect();
     assert_eq!(
         rows,
-        [b"/a", b"/b", b"/c"].map(|key| (Op::Delete, key.to_vec()))
+        [b"/a", b"/b", b"/c"].map(|key| (ChangeOp::Delete, key.to_vec()))
     );
     assert_eq!(
         *batch.upto(),
-        Offset::after("4", 1_775_044_800).unwrap().position()
+        ShardOffset::after("4", 1_775_044_800).unwrap().position()
     );
 }
 
@@ -224,11 +231,18 @@ fn invalid_record_is_corrupt_and_not_shown() {
         spoil(record.dynamodb.as_mut().unwrap());
         broken.push(record);
     }
-    let before = Offset::after("4", 7).unwrap();
+    let before = ShardOffset::after("4", 7).unwrap();
     for record in broken {
         let (mut batch, table) = batch();
-        let error = push(record, &Keys::Teleport, &before, &mut batch, table).unwrap_err();
-        assert_eq!(error.fault(), driftless_core::error::Fault::Corrupt);
+        let error = push(
+            record,
+            &DynamoKeyCodec::Teleport,
+            &before,
+            &mut batch,
+            table,
+        )
+        .unwrap_err();
+        assert_eq!(error.fault(), driftless_core::error::ErrorKind::Corrupt);
         assert!(
             !error.to_string().to_lowercase().contains("planted"),
             "{error}"
@@ -242,7 +256,7 @@ fn invalid_record_is_corrupt_and_not_shown() {
     assert!(
         push(
             record(OperationType::Insert, "5", "teleport/a", &[("d", deep)]),
-            &Keys::Teleport,
+            &DynamoKeyCodec::Teleport,
             &before,
             &mut batch,
             table

@@ -34,7 +34,7 @@ pub(crate) enum PageSize {
 
 /// Decides when the next request to one shard is due.
 #[derive(Clone, Debug)]
-pub(crate) struct Schedule {
+pub(crate) struct ShardPollSchedule {
     /// The configured pause between an answer and the next request.
     pub(super) least: Duration,
     /// The shortest allowed pause after throttling; zero if the service never throttled a request.
@@ -50,7 +50,7 @@ pub(crate) struct Schedule {
     quiet: Duration,
 }
 
-impl Schedule {
+impl ShardPollSchedule {
     /// Creates the schedule of a shard. The pause after an answer is at least `least`. The first request is due at
     /// once.
     pub(crate) fn new(now: Instant, least: Duration, quiet: Duration) -> Self {
@@ -71,7 +71,7 @@ impl Schedule {
         self.due
     }
 
-    /// Like [`Schedule::due`], but may return an earlier time, because the caller needs a page that is requested at or
+    /// Like [`ShardPollSchedule::due`], but may return an earlier time, because the caller needs a page that is requested at or
     /// after `since`. The earlier time still respects the minimum pause and any backoff.
     pub(crate) fn due_for(&self, since: Instant) -> Instant {
         let soonest = self.answered.map_or(since, |answered| {
@@ -128,7 +128,7 @@ mod tests {
     const QUIET: Duration = Duration::from_secs(1);
 
     fn pauses(
-        schedule: &mut Schedule,
+        schedule: &mut ShardPollSchedule,
         now: &mut Instant,
         size: PageSize,
         times: usize,
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn quiet_shard_is_polled_less_often_than_a_busy_one() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(1), QUIET);
+        let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(1), QUIET);
         assert_eq!(
             pauses(&mut schedule, &mut now, PageSize::Nothing, 6),
             [100, 200, 400, 800, 1000, 1000]
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn shards_are_never_polled_faster_than_configured() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(250), QUIET);
+        let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(250), QUIET);
         assert_eq!(
             pauses(&mut schedule, &mut now, PageSize::Plenty, 2),
             [250, 250]
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(schedule.due_for(now) - now, Duration::from_millis(250));
         schedule.renewed(now);
         assert_eq!(schedule.due() - now, Duration::from_millis(250));
-        let mut seldom = Schedule::new(now, Duration::from_secs(10), QUIET);
+        let mut seldom = ShardPollSchedule::new(now, Duration::from_secs(10), QUIET);
         assert_eq!(pauses(&mut seldom, &mut now, PageSize::Some, 1), [10_000]);
         seldom.throttled(now);
         seldom.failed(now, 9);
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn throttling_slows_polling_for_minutes() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(50), QUIET);
+        let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(50), QUIET);
         for expected in [200, 400, 800, 1600, 3200, 5000, 5000] {
             schedule.throttled(now);
             assert_eq!((schedule.due() - now).as_millis(), expected);
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn failures_back_off_until_the_next_answer() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(50), QUIET);
+        let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(50), QUIET);
         for (times, expected) in (1..).zip([200, 400, 800, 1600, 3200, 5000]) {
             schedule.failed(now, times);
             assert_eq!((schedule.due() - now).as_millis(), expected);
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn waiter_does_not_speed_up_a_throttled_shard() {
         let begun = Instant::now();
-        let mut schedule = Schedule::new(begun, Duration::from_millis(50), QUIET);
+        let mut schedule = ShardPollSchedule::new(begun, Duration::from_millis(50), QUIET);
         schedule.answered(begun, PageSize::Nothing);
         let mut now = begun;
         let mut asked = 0;
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn waiter_makes_a_quiet_shard_due_sooner() {
         let mut now = Instant::now();
-        let mut schedule = Schedule::new(now, Duration::from_millis(50), QUIET);
+        let mut schedule = ShardPollSchedule::new(now, Duration::from_millis(50), QUIET);
         assert_eq!(schedule.due_for(now), now);
         pauses(&mut schedule, &mut now, PageSize::Nothing, 8);
         schedule.answered(now, PageSize::Nothing);

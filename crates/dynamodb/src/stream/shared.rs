@@ -5,31 +5,31 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
-use driftless_core::source::Feed;
+use driftless_core::source::CaptureProfile;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::readers::Readers;
-use crate::connect::Access;
+use super::readers::OtherStreamReaders;
+use crate::connect::TableClient;
 use crate::read::TableReader;
 
 /// A request for the head.
-pub(super) struct HeadRequest {
+pub(super) struct StreamHeadRequest {
     pub(super) at: Instant,
     pub(super) answer: oneshot::Sender<Checkpoint>,
 }
 
 /// A running tail, which answers requests for the head.
 #[derive(Clone)]
-struct Running {
+struct RunningTail {
     number: u64,
-    head_requests: mpsc::UnboundedSender<HeadRequest>,
+    head_requests: mpsc::UnboundedSender<StreamHeadRequest>,
 }
 
 /// The state that one source and its running tail share.
 pub(crate) struct StreamState {
-    running: watch::Sender<Option<Running>>,
+    running: watch::Sender<Option<RunningTail>>,
     tails: AtomicU64,
     /// Whether this process has opened a tail, or will open one.
     expected: AtomicBool,
@@ -37,21 +37,23 @@ pub(crate) struct StreamState {
     table: TableReader,
     /// See [`TableReader::start_lock`].
     pub(super) start_lock: OnceCell<Option<String>>,
-    pub(crate) readers: Mutex<Readers>,
-    pub(crate) feed: Mutex<Option<Feed>>,
+    pub(crate) readers: Mutex<OtherStreamReaders>,
+    pub(crate) feed: Mutex<Option<CaptureProfile>>,
     /// The last snapshot position, and for each of its shards an iterator that begins exactly there.
     pub(super) latest: Mutex<Option<(Checkpoint, BTreeMap<String, String>)>>,
 }
 
 impl StreamState {
-    pub(crate) fn new(access: &Access) -> Self {
+    pub(crate) fn new(access: &TableClient) -> Self {
         Self {
             running: watch::Sender::default(),
             tails: AtomicU64::default(),
             expected: AtomicBool::default(),
             problem: Mutex::default(),
             table: TableReader::new(access),
-            readers: Mutex::new(Readers::new(access.options().timing.periods.give_way)),
+            readers: Mutex::new(OtherStreamReaders::new(
+                access.options().timing.periods.give_way,
+            )),
             start_lock: OnceCell::new(),
             feed: Mutex::default(),
             latest: Mutex::default(),
@@ -83,11 +85,11 @@ impl StreamState {
     }
 
     /// Registers a new tail as the running one. Returns a number that identifies the tail in [`StreamState::end`].
-    pub(super) fn begin(&self, head_requests: mpsc::UnboundedSender<HeadRequest>) -> u64 {
+    pub(super) fn begin(&self, head_requests: mpsc::UnboundedSender<StreamHeadRequest>) -> u64 {
         self.expect(true);
         // ORDERING: Relaxed: each tail only needs a number of its own.
         let number = self.tails.fetch_add(1, Ordering::Relaxed);
-        self.running.send_replace(Some(Running {
+        self.running.send_replace(Some(RunningTail {
             number,
             head_requests,
         }));
@@ -116,7 +118,10 @@ impl StreamState {
             }
             if let Some(now) = now {
                 let (answer, answered) = oneshot::channel();
-                if now.head_requests.send(HeadRequest { at, answer }).is_ok()
+                if now
+                    .head_requests
+                    .send(StreamHeadRequest { at, answer })
+                    .is_ok()
                     && let Ok(head) = answered.await
                 {
                     return Ok(Some(head));

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::model::Checkpoint;
-use driftless_core::pool::Pool;
+use driftless_core::pool::BatchPool;
 use driftless_core::tail::TaskTail;
 use tokio::sync::mpsc;
 
-use super::api::Streams;
-use super::follow::Follower;
+use super::api::StreamsClient;
+use super::follow::DynamoStreamFollower;
 use super::shared::StreamState;
 
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(
-    streams: &Streams,
+    streams: &StreamsClient,
     shared: &Arc<StreamState>,
     from: &Checkpoint,
-    pool: &Pool,
+    pool: &BatchPool,
 ) -> Result<TaskTail> {
     let (mut opened, ()) = tokio::try_join!(biased; super::open::open(streams, from), async {
         // The reader asks again soon, and the stream's own error says more.
@@ -33,6 +33,7 @@ pub(crate) async fn open(
     }
     let (ask, head_requests) = mpsc::unbounded_channel();
     let (number, at_end) = (shared.begin(ask), Arc::clone(shared));
-    let follow = |out| Follower::new(streams, shared, pool, opened, head_requests, out).run();
+    let follow =
+        |out| DynamoStreamFollower::new(streams, shared, pool, opened, head_requests, out).run();
     Ok(TaskTail::start(follow, move || at_end.end(number)))
 }

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use driftless_dynamodb::{Access, DynamoSink, DynamoSource, DynamoStore, Role};
+use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient};
 use driftless_testkit::boto::{name, server, value};
-use driftless_testkit::conformance::{Rig, pipeline};
+use driftless_testkit::conformance::{ConformanceRig, pipeline};
 
 use crate::options_at;
 
-async fn rig() -> Rig {
+async fn rig() -> ConformanceRig {
     let (server, from, to) = (server(), name("contracts"), name("copied"));
     server.teleport(&from);
-    let access = Access::new(&options_at(server, Role::Source, &from));
-    let copied = Access::new(&options_at(server, Role::Sink, &to));
-    Rig {
+    let access = TableClient::new(&options_at(server, DynamoRole::Source, &from));
+    let copied = TableClient::new(&options_at(server, DynamoRole::Sink, &to));
+    ConformanceRig {
         source: Arc::new(DynamoSource::new(&access)),
         store: Arc::new(DynamoStore::new(&access)),
         control: Some(Arc::new(copied.clone())),

@@ -4,36 +4,47 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, Op, PartitionId, PipelineId, Position, Steps};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, PipelineId, Position, PositionStepping,
+};
 use driftless_core::sink::Sink as _;
-use driftless_core::store::Store as _;
-use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
-use driftless_testkit::boto::{Dynamo, name, simulated, value};
+use driftless_core::store::RowStore as _;
+use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
+use driftless_testkit::boto::{DynamoServer, name, simulated, value};
 use serde_json::json;
 
 use super::writing::{blocking, claim, commit, row};
 use crate::options_at;
 
-async fn simulator() -> &'static Dynamo {
+async fn simulator() -> &'static DynamoServer {
     blocking(|| simulated(&json!({}))).await
 }
 
-fn sink(server: &Dynamo, table: &str) -> DynamoSink {
-    DynamoSink::new(&Access::new(&options_at(server, Role::Sink, table)))
+fn sink(server: &DynamoServer, table: &str) -> DynamoSink {
+    DynamoSink::new(&TableClient::new(&options_at(
+        server,
+        DynamoRole::Sink,
+        table,
+    )))
 }
 
-fn store(server: &Dynamo, role: Role, table: &str) -> DynamoStore {
-    DynamoStore::new(&Access::new(&options_at(server, role, table)))
+fn store(server: &DynamoServer, role: DynamoRole, table: &str) -> DynamoStore {
+    DynamoStore::new(&TableClient::new(&options_at(server, role, table)))
 }
 
 /// Makes the next `times` calls of an operation fail.
-async fn fail(server: &'static Dynamo, operation: &'static str, fault: &'static str, times: u64) {
+async fn fail(
+    server: &'static DynamoServer,
+    operation: &'static str,
+    fault: &'static str,
+    times: u64,
+) {
     let rule = json!({"operation": operation, "times": times, "fault": fault});
     blocking(move || server.service.simulate("script", &json!({"rules": [rule]}))).await;
 }
 
-async fn resync(server: &'static Dynamo) {
+async fn resync(server: &'static DynamoServer) {
     blocking(move || {
         server
             .service
@@ -43,7 +54,7 @@ async fn resync(server: &'static Dynamo) {
 }
 
 /// The events of the table's own stream, in order, such as `INSERT teleport/k`.
-async fn history(server: &'static Dynamo, table: &str) -> Vec<String> {
+async fn history(server: &'static DynamoServer, table: &str) -> Vec<String> {
     let look = json!({"table": table, "records": true});
     let world = blocking(move || server.service.simulate("world", &look)).await;
     let shards = world["streams"][0]["shards"].as_array().unwrap().clone();
@@ -77,7 +88,7 @@ async fn commits_survive_temporary_faults_and_apply_once() {
     for (number, (fault, times)) in (1..).zip(faults) {
         fail(server, "TransactWriteItems", fault, times).await;
         let path = format!("/{fault}");
-        let put = [(Op::Put, path.as_str(), row(fault.as_bytes(), None))];
+        let put = [(ChangeOp::Put, path.as_str(), row(fault.as_bytes(), None))];
         writer
             .commit(commit(number, &put))
             .await
@@ -106,8 +117,8 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     let first = commit(
         1,
         &[
-            (Op::Put, "/k", row(b"1", None)),
-            (Op::Put, "/gone", row(b"1", None)),
+            (ChangeOp::Put, "/k", row(b"1", None)),
+            (ChangeOp::Put, "/gone", row(b"1", None)),
         ],
     );
     fail(server, "TransactWriteItems", "lost_answer", 1_000).await;
@@ -123,15 +134,15 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
         .commit(commit(
             2,
             &[
-                (Op::Put, "/k", row(b"2", None)),
-                (Op::Delete, "/gone", vec![]),
+                (ChangeOp::Put, "/k", row(b"2", None)),
+                (ChangeOp::Delete, "/gone", vec![]),
             ],
         ))
         .await
         .unwrap();
     // The request of this commit never arrives, so it is sent again.
     fail(server, "TransactWriteItems", "lost_request", 1_000).await;
-    let third = commit(3, &[(Op::Put, "/third", row(b"3", None))]);
+    let third = commit(3, &[(ChangeOp::Put, "/third", row(b"3", None))]);
     let sent = tokio::spawn(writer.commit(Arc::clone(&third)));
     while blocking(move || server.service.simulate("world", &json!({}))).await["rules"] == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -153,7 +164,7 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     seen[..2].sort_by(|a, b| b.cmp(a));
     assert_eq!(seen, wanted);
     // The response is lost, and another process claims the lane before the retry.
-    let fourth = commit(4, &[(Op::Put, "/k", row(b"4", None))]);
+    let fourth = commit(4, &[(ChangeOp::Put, "/k", row(b"4", None))]);
     fail(server, "TransactWriteItems", "lost_answer", 1).await;
     let sent = tokio::spawn(writer.commit(Arc::clone(&fourth)));
     while number().await == 3 {
@@ -162,11 +173,14 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
     sent.abort();
     let (taken, mut newer) = sink.claim(&claim("unknown", Some(1))).await.unwrap();
     newer
-        .commit(commit(taken.number + 1, &[(Op::Delete, "/k", vec![])]))
+        .commit(commit(
+            taken.number + 1,
+            &[(ChangeOp::Delete, "/k", vec![])],
+        ))
         .await
         .unwrap();
     let fenced = writer.commit(fourth).await.unwrap_err();
-    assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
+    assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
     assert_eq!(
         history(server, &table).await.last().unwrap(),
         "REMOVE teleport/k"
@@ -191,11 +205,14 @@ async fn unprocessed_keys_are_requested_again() {
         }
     })
     .await;
-    let store = store(server, Role::Source, &table);
+    let store = store(server, DynamoRole::Source, &table);
     let of = store.tables().await.unwrap().remove(0);
     fail(server, "BatchGetItem", "unprocessed", 6).await;
     let asked: Vec<&[u8]> = wanted.iter().map(|key| key.as_bytes()).collect();
-    let found = store.get(&of, &asked, Batch::unpooled()).await.unwrap();
+    let found = store
+        .get(&of, &asked, ChangeBatch::unpooled())
+        .await
+        .unwrap();
     let mut found: Vec<&[u8]> = found.rows().map(|row| row.key).collect();
     found.sort_unstable();
     assert_eq!(found, asked);
@@ -226,13 +243,17 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
             .simulate("options", &json!({ "faults": faults }));
     })
     .await;
-    let store = store(server, Role::Source, &table);
+    let store = store(server, DynamoRole::Source, &table);
     let mut seen = Vec::new();
     for range in store.ranges(3).await.unwrap() {
         let mut after = Position::Start;
         while after != Position::End {
-            let mut page = Batch::unpooled();
-            page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+            let mut page = ChangeBatch::unpooled();
+            page.begin(
+                &PartitionId::new("!scan"),
+                after.clone(),
+                PositionStepping::Key,
+            );
             let page = store.scan(&range, &after, page, 2_000).await.unwrap();
             seen.extend(
                 page.rows()
@@ -250,11 +271,11 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
     let (server, table) = (simulator().await, name("namespaces"));
-    let mut options = options_at(server, Role::Sink, &name("beside"));
+    let mut options = options_at(server, DynamoRole::Sink, &name("beside"));
     options.checkpoints = format!("{table}_driftless");
     let sinks = [
         sink(server, &table),
-        DynamoSink::new(&Access::new(&options)),
+        DynamoSink::new(&TableClient::new(&options)),
     ];
     for (sink, (name, last)) in sinks.iter().zip([("first", 3), ("second", 1)]) {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
@@ -264,7 +285,7 @@ async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
         );
         for number in 1..=last {
             writer
-                .commit(commit(number, &[(Op::Put, "/k", row(b"1", None))]))
+                .commit(commit(number, &[(ChangeOp::Put, "/k", row(b"1", None))]))
                 .await
                 .unwrap();
         }
@@ -283,17 +304,17 @@ async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
 async fn forgetting_a_stream_removes_only_its_own_records() {
     let (server, table) = (simulator().await, name("left"));
     let ours = format!("{table}_driftless");
-    let mut options = options_at(server, Role::Sink, &name("beside"));
+    let mut options = options_at(server, DynamoRole::Sink, &name("beside"));
     options.checkpoints.clone_from(&ours);
     let (one, other) = (
         sink(server, &table),
-        DynamoSink::new(&Access::new(&options)),
+        DynamoSink::new(&TableClient::new(&options)),
     );
     let (first, second) = (PipelineId::new("first"), PipelineId::new("second"));
     for (sink, name) in [(&one, "first"), (&other, "second")] {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
         writer
-            .commit(commit(1, &[(Op::Put, "/k", row(b"1", None))]))
+            .commit(commit(1, &[(ChangeOp::Put, "/k", row(b"1", None))]))
             .await
             .unwrap();
         sink.keepalive(&PipelineId::new(name), 0, record.epoch)

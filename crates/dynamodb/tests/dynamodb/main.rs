@@ -11,19 +11,19 @@ mod tail;
 mod types;
 mod writing;
 
-use driftless_core::yaml::Secret;
-use driftless_dynamodb::{Options, Role};
-use driftless_testkit::boto::{Dynamo, SECRET};
+use driftless_core::yaml::SecretString;
+use driftless_dynamodb::{DynamoOptions, DynamoRole};
+use driftless_testkit::boto::{DynamoServer, SECRET};
 use driftless_testkit::timing::timing;
 
 /// Options for a table.
-fn options_at(server: &Dynamo, role: Role, table: &str) -> Options {
-    Options {
+fn options_at(server: &DynamoServer, role: DynamoRole, table: &str) -> DynamoOptions {
+    DynamoOptions {
         region: Some("us-east-1".into()),
         endpoint: Some(server.url()),
-        keys: Some((Secret::new("test"), Secret::new(SECRET))),
+        keys: Some((SecretString::new("test"), SecretString::new(SECRET))),
         reader_pause: std::time::Duration::from_millis(50),
         timing: timing(),
-        ..Options::new("test", role, table)
+        ..DynamoOptions::new("test", role, table)
     }
 }

@@ -1,9 +1,9 @@
 //! How many requests it takes to read a cluster's table, as a whole or by keys.
 
-use driftless_core::model::{Batch, PartitionId, Position, Steps};
-use driftless_core::store::Store as _;
-use driftless_dynamodb::{Access, DynamoStore, Role};
-use driftless_testkit::boto::{Dynamo, simulated, value};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping};
+use driftless_core::store::RowStore as _;
+use driftless_dynamodb::{DynamoRole, DynamoStore, TableClient};
+use driftless_testkit::boto::{DynamoServer, simulated, value};
 use serde_json::json;
 
 use super::writing::blocking;
@@ -17,7 +17,7 @@ fn key(number: usize) -> String {
 }
 
 /// Creates a table of small items, in which every hundredth item is large.
-async fn filled(table: &'static str) -> (&'static Dynamo, DynamoStore) {
+async fn filled(table: &'static str) -> (&'static DynamoServer, DynamoStore) {
     let server = blocking(move || {
         let server = simulated(&json!({}));
         server.teleport(table);
@@ -31,12 +31,16 @@ async fn filled(table: &'static str) -> (&'static Dynamo, DynamoStore) {
     .await;
     (
         server,
-        DynamoStore::new(&Access::new(&options_at(server, Role::Source, table))),
+        DynamoStore::new(&TableClient::new(&options_at(
+            server,
+            DynamoRole::Source,
+            table,
+        ))),
     )
 }
 
 /// How often a call was made so far.
-async fn calls(server: &'static Dynamo, call: &str) -> u64 {
+async fn calls(server: &'static DynamoServer, call: &str) -> u64 {
     let world = blocking(move || server.service.simulate("world", &json!({}))).await;
     world["calls"][call]["all"].as_u64().unwrap_or(0)
 }
@@ -50,8 +54,8 @@ async fn a_page_takes_at_most_two_queries() {
     let (before, mut pages, mut rows, mut after) =
         (calls(server, "Query").await, 0, 0, Position::Start);
     while after != Position::End {
-        let mut page = Batch::unpooled();
-        page.begin(&PartitionId::new("p"), after.clone(), Steps::Key);
+        let mut page = ChangeBatch::unpooled();
+        page.begin(&PartitionId::new("p"), after.clone(), PositionStepping::Key);
         let page = store.scan(&range, &after, page, BYTES).await.unwrap();
         assert!(page.bytes() < 2 * BYTES, "{} bytes", page.bytes());
         (pages, rows, after) = (pages + 1, rows + page.len(), page.upto().clone());
@@ -72,7 +76,10 @@ async fn adjacent_small_items_are_read_by_query_and_scattered_ones_by_key() {
     let found = async |numbers: &[usize]| {
         let keys: Vec<String> = numbers.iter().map(|&number| key(number)).collect();
         let keys: Vec<&[u8]> = keys.iter().map(String::as_bytes).collect();
-        let rows = store.get(&table, &keys, Batch::unpooled()).await.unwrap();
+        let rows = store
+            .get(&table, &keys, ChangeBatch::unpooled())
+            .await
+            .unwrap();
         let mut found: Vec<String> = rows
             .rows()
             .map(|row| String::from_utf8(row.key.to_vec()).unwrap())

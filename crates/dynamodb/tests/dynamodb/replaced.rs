@@ -1,9 +1,9 @@
 //! A claim notices that the destination table is no longer the one that its record describes.
 
-use driftless_core::model::{CheckpointEntry, Layout, PartitionId};
+use driftless_core::model::{CheckpointEntry, DataLayout, PartitionId};
 use driftless_core::sink::Sink as _;
-use driftless_core::store::Store as _;
-use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
+use driftless_core::store::RowStore as _;
+use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
 use driftless_testkit::boto::{name, server};
 use serde_json::json;
 
@@ -17,16 +17,16 @@ async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
     blocking(move || server().teleport(&made)).await;
     let side = |role, table: &str| {
         let options = options_at(server(), role, table);
-        Access::new(&driftless_dynamodb::Options {
-            layout: Layout::Raw,
+        TableClient::new(&driftless_dynamodb::DynamoOptions {
+            layout: DataLayout::Raw,
             ..options
         })
     };
-    let tables = DynamoStore::new(&side(Role::Source, &from))
+    let tables = DynamoStore::new(&side(DynamoRole::Source, &from))
         .tables()
         .await
         .unwrap();
-    let sink = DynamoSink::new(&side(Role::Sink, &to));
+    let sink = DynamoSink::new(&side(DynamoRole::Sink, &to));
     let (_, mut writer) = sink.claim(&claim("raw", None)).await.unwrap();
     sink.prepare(&tables, true).await.unwrap();
     writer.commit(commit(1, &[])).await.unwrap();

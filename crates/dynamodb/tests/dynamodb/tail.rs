@@ -5,43 +5,43 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Checkpoint, Op, PartitionId, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Source as _, Tail};
-use driftless_core::yaml::Secret;
-use driftless_dynamodb::{Access, DynamoSource, Options, Role};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeOp, Checkpoint, PartitionId, Position};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{ChangeStream, Source as _};
+use driftless_core::yaml::SecretString;
+use driftless_dynamodb::{DynamoOptions, DynamoRole, DynamoSource, TableClient};
 use driftless_testkit::scale::{figure, full};
-use driftless_testkit::simulated::{OtherReader, Simulated, TABLE};
+use driftless_testkit::simulated::{OtherReader, SimulatedDynamo, TABLE};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
 const HOUR: u64 = 3600;
 
-fn options(source: &Simulated) -> Options {
-    Options {
+fn options(source: &SimulatedDynamo) -> DynamoOptions {
+    DynamoOptions {
         region: Some("us-east-1".into()),
         endpoint: Some(source.service.url()),
-        keys: Some((Secret::new("test"), Secret::new("planted-9"))),
+        keys: Some((SecretString::new("test"), SecretString::new("planted-9"))),
         stream_settle: Duration::from_millis(30),
         reader_pause: Duration::from_millis(1),
-        ..Options::new("test", Role::Source, TABLE)
+        ..DynamoOptions::new("test", DynamoRole::Source, TABLE)
     }
 }
 
 /// A simulator with a stopped clock, and with no rate limits unless a test sets them.
-pub fn simulator(more: Value) -> Simulated {
+pub fn simulator(more: Value) -> SimulatedDynamo {
     let mut all = json!({"get_records_per_second": 0, "describe_stream_per_second": 0, "rotate_every_seconds": 0});
     all.as_object_mut()
         .unwrap()
         .extend(more.as_object().unwrap().clone());
-    Simulated::start(&all, 0)
+    SimulatedDynamo::start(&all, 0)
 }
 
 /// A stream reader that acts as a destination with one lane: it keeps the received values and a checkpoint.
-pub struct Reading {
+pub struct TestStreamReader {
     source: DynamoSource,
-    tail: Box<dyn Tail>,
+    tail: Box<dyn ChangeStream>,
     ledger: Checkpoint,
     /// The values of each key, in order of arrival. `None` is a delete.
     got: BTreeMap<String, Vec<Option<String>>>,
@@ -49,16 +49,16 @@ pub struct Reading {
     order: Vec<(PartitionId, bool)>,
 }
 
-impl Reading {
+impl TestStreamReader {
     /// Starts at a new snapshot position. The clock moves on, so that later records are known to be later.
-    pub async fn begin(from: &Simulated) -> Self {
+    pub async fn begin(from: &SimulatedDynamo) -> Self {
         let reading = Self::begin_as(&options(from)).await;
         from.service.advance(2);
         reading
     }
 
-    async fn begin_as(options: &Options) -> Self {
-        let source = DynamoSource::new(&Access::new(options));
+    async fn begin_as(options: &DynamoOptions) -> Self {
+        let source = DynamoSource::new(&TableClient::new(options));
         let snapshot_position = source.snapshot_position().await.unwrap();
         Self::open(source, snapshot_position).await.unwrap()
     }
@@ -67,7 +67,7 @@ impl Reading {
         source: DynamoSource,
         ledger: Checkpoint,
     ) -> Result<Self, driftless_core::error::Error> {
-        let pool = Pool::for_memory(64 << 20);
+        let pool = BatchPool::for_memory(64 << 20);
         // While the clock stands still, a reader that misses records would wait for them forever.
         let tail = tokio::time::timeout(PATIENCE, source.tail(&ledger, &pool))
             .await
@@ -82,9 +82,13 @@ impl Reading {
     }
 
     /// Simulates a kill, and starts again at the checkpoint.
-    async fn again(mut self, from: &Simulated) -> Result<Self, driftless_core::error::Error> {
+    async fn again(mut self, from: &SimulatedDynamo) -> Result<Self, driftless_core::error::Error> {
         let got = std::mem::take(&mut self.got);
-        let next = Self::open(DynamoSource::new(&Access::new(&options(from))), self.stop()).await?;
+        let next = Self::open(
+            DynamoSource::new(&TableClient::new(&options(from))),
+            self.stop(),
+        )
+        .await?;
         Ok(Self { got, ..next })
     }
 
@@ -98,7 +102,7 @@ impl Reading {
             .await
             .expect("a batch arrives in time")?;
         for row in batch.rows() {
-            let value = (row.op == Op::Put).then(|| {
+            let value = (row.op == ChangeOp::Put).then(|| {
                 let item = driftless_dynamodb::item::to_item(row.body).unwrap();
                 String::from_utf8(item.value).unwrap()
             });
@@ -130,7 +134,7 @@ impl Reading {
     }
 
     /// Reads until an error. Returns its fault and its message.
-    async fn fails(&mut self) -> (Fault, String) {
+    async fn fails(&mut self) -> (ErrorKind, String) {
         loop {
             if let Err(error) = self.step().await {
                 return (error.fault(), error.to_string());
@@ -140,7 +144,11 @@ impl Reading {
 
     /// Requests the head from the running reader, and reads the tail until the head is known.
     async fn head(&mut self) -> Checkpoint {
-        let source = DynamoSource::new(&Access::new(&Options::new("none", Role::Source, TABLE)));
+        let source = DynamoSource::new(&TableClient::new(&DynamoOptions::new(
+            "none",
+            DynamoRole::Source,
+            TABLE,
+        )));
         let source = std::mem::replace(&mut self.source, source);
         let head = {
             let mut asked = source.head();
@@ -164,22 +172,26 @@ impl Reading {
 }
 
 /// Fails unless reading from this checkpoint is a gap. Returns the error message.
-async fn lost(source: &Simulated, ledger: Checkpoint) -> String {
-    let again = Reading::open(DynamoSource::new(&Access::new(&options(source))), ledger).await;
+async fn lost(source: &SimulatedDynamo, ledger: Checkpoint) -> String {
+    let again = TestStreamReader::open(
+        DynamoSource::new(&TableClient::new(&options(source))),
+        ledger,
+    )
+    .await;
     let error = again.map(drop).unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     error.to_string()
 }
 
-fn calls(source: &Simulated, call: &str) -> u64 {
+fn calls(source: &SimulatedDynamo, call: &str) -> u64 {
     source.world()["calls"][call]["all"].as_u64().unwrap_or(0)
 }
 
-fn end_shards(source: &Simulated, how: &str) {
+fn end_shards(source: &SimulatedDynamo, how: &str) {
     source.service.simulate(how, &json!({"table": TABLE}));
 }
 
-fn script(source: &Simulated, rules: Value) {
+fn script(source: &SimulatedDynamo, rules: Value) {
     source
         .service
         .simulate("script", &json!({ "rules": rules }));
@@ -188,7 +200,7 @@ fn script(source: &Simulated, rules: Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn redpanda_4687_a_late_child_shard_is_read_from_its_first_record() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     // All of this is written before the reader knows the child shard.
     source.put("/a", b"1", None);
     end_shards(&source, "rotate");
@@ -207,7 +219,7 @@ async fn redpanda_4687_a_late_child_shard_is_read_from_its_first_record() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_3614_children_of_an_ended_shard_are_found_after_a_restart() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     end_shards(&source, "split");
     reading.ends(1).await;
@@ -231,7 +243,7 @@ async fn data_prepper_3614_children_of_an_ended_shard_are_found_after_a_restart(
 #[tokio::test(flavor = "multi_thread")]
 async fn flink_151_a_child_shard_starts_after_the_end_of_its_parent() {
     let source = simulator(json!({"shards": 3}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     for round in 0..6 {
         for n in 0..30 {
             source.put(&format!("/{n}"), format!("{round}").as_bytes(), None);
@@ -269,7 +281,7 @@ async fn flink_151_a_child_shard_starts_after_the_end_of_its_parent() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redpanda_4545_an_expired_iterator_resumes_after_the_last_record() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     // This record is written while the iterator waits in front of it. Then the iterator expires.
@@ -294,7 +306,7 @@ async fn redpanda_4545_an_expired_iterator_resumes_after_the_last_record() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_6260_an_empty_page_is_not_the_end_of_a_shard() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     script(
         &source,
         json!([{"operation": "GetRecords", "times": 6, "fault": "empty_page"}]),
@@ -309,15 +321,18 @@ async fn data_prepper_6260_an_empty_page_is_not_the_end_of_a_shard() {
 /// Whether the head includes a record that was written before it was requested, after a quiet stretch of `pages` pages.
 pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
     let source = simulator(json!({"page_seconds": 3 * HOUR / pages}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     let ledger = reading.stop();
     source.service.advance(3 * HOUR);
     source.put("/a", b"2", None);
-    let mut reading = Reading::open(DynamoSource::new(&Access::new(&options(&source))), ledger)
-        .await
-        .unwrap();
+    let mut reading = TestStreamReader::open(
+        DynamoSource::new(&TableClient::new(&options(&source))),
+        ledger,
+    )
+    .await
+    .unwrap();
     let head = reading.head().await;
     // The head is decided. To judge it, the test needs the record's position, and not the remaining empty pages.
     source
@@ -339,7 +354,7 @@ async fn data_prepper_6260_a_run_of_few_empty_pages_is_not_the_head() {
 #[tokio::test(flavor = "multi_thread")]
 async fn kinesumer_26_the_last_page_of_a_closed_shard_is_delivered() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     reading.head().await;
     // A single page has all records of the shard and its end.
     for n in 0..50 {
@@ -355,7 +370,7 @@ async fn camel_24861_every_page_of_a_listing_is_read() {
     let source = simulator(json!({}));
     // A page has a hundred shards. Only all pages together show which shard has no child.
     (0..250).for_each(|_| end_shards(&source, "rotate"));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     let begun: Vec<_> = reading
         .ledger
         .iter()
@@ -373,7 +388,7 @@ async fn camel_24861_every_page_of_a_listing_is_read() {
 #[ignore = "make test-long"]
 async fn hundreds_of_open_shards_are_followed_into_their_children() {
     let source = simulator(json!({"shards": 250, "max_open_shards": 1000}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     assert_eq!(reading.ledger.len(), 250);
     for n in 0..1000 {
         source.put(&format!("/{n}"), b"1", None);
@@ -395,7 +410,7 @@ async fn camel_24861_shards_missing_from_stale_listings_are_read_completely() {
     // For up to a minute, a listing lacks shards, or lists them without their parents.
     let source = simulator(json!({"shards": 4, "tree_lag_milliseconds": 60_000, "seed": 3}));
     // The loop below lets that minute pass within `stream_settle`, as the configuration promises.
-    let mut reading = Reading::begin_as(&Options {
+    let mut reading = TestStreamReader::begin_as(&DynamoOptions {
         stream_settle: Duration::from_millis(500),
         ..options(&source)
     })
@@ -420,7 +435,7 @@ async fn camel_24861_shards_missing_from_stale_listings_are_read_completely() {
 #[tokio::test(flavor = "multi_thread")]
 async fn kcl_164_a_closed_shard_without_listed_children_is_checked_again() {
     let source = simulator(json!({"tree_lag_milliseconds": 600_000, "seed": 5}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     end_shards(&source, "rotate");
     source.put("/a", b"2", None);
@@ -442,12 +457,12 @@ async fn kcl_164_a_closed_shard_without_listed_children_is_checked_again() {
 async fn a_child_shard_listed_long_after_its_sibling_is_read() {
     let source = simulator(json!({"tree_lag_milliseconds": 600_000, "seed": 1}));
     // The reader trusts a listing after this time, which is far shorter than the simulator's ten minutes.
-    let late = Options {
+    let late = DynamoOptions {
         stream_settle: Duration::from_millis(300),
         ..options(&source)
     };
-    let opened = Reading::open(
-        DynamoSource::new(&Access::new(&late)),
+    let opened = TestStreamReader::open(
+        DynamoSource::new(&TableClient::new(&late)),
         Checkpoint::default(),
     )
     .await;
@@ -493,7 +508,7 @@ async fn a_child_shard_listed_long_after_its_sibling_is_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     // The pin lists twice, and the reader once. It repeats that three times, because a listing may lack shards for
     // long.
     let before = 2 + 1 + 3;
@@ -530,7 +545,7 @@ async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() 
 #[tokio::test(flavor = "multi_thread")]
 async fn spanner_migration_tool_347_a_child_of_a_trimmed_shard_is_a_gap() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     source.put("/a", b"2", None);
@@ -548,7 +563,7 @@ async fn spanner_migration_tool_347_a_child_of_a_trimmed_shard_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_child_shard_trimmed_before_its_first_read_is_a_gap() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     end_shards(&source, "rotate");
     reading.ends(1).await;
@@ -565,7 +580,7 @@ async fn a_child_shard_trimmed_before_its_first_read_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_trimmed_before_it_is_read_is_a_gap() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     let ledger = reading.stop();
@@ -574,7 +589,7 @@ async fn a_record_trimmed_before_it_is_read_is_a_gap() {
     source.put("/a", b"3", None);
     lost(&source, ledger).await;
 
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"4", None);
     reading.until("/a", "4").await;
     script(
@@ -582,13 +597,13 @@ async fn a_record_trimmed_before_it_is_read_is_a_gap() {
         json!([{"operation": "GetRecords", "times": 1, "fault": "trimmed_data"}]),
     );
     let (fault, said) = reading.fails().await;
-    assert_eq!(fault, Fault::PositionLost, "{said}");
+    assert_eq!(fault, ErrorKind::PositionLost, "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ironsource_8_a_shard_that_no_longer_exists_is_a_gap() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     // Throttling keeps the reader from reading for a long time.
@@ -600,13 +615,13 @@ async fn ironsource_8_a_shard_that_no_longer_exists_is_a_gap() {
     end_shards(&source, "rotate");
     source.service.advance(26 * HOUR);
     let (fault, said) = reading.fails().await;
-    assert_eq!(fault, Fault::PositionLost, "{said}");
+    assert_eq!(fault, ErrorKind::PositionLost, "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kinesis_adapter_1_5_a_forgotten_shard_is_not_read_again_while_listed() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     end_shards(&source, "rotate");
     source.put("/a", b"2", None);
@@ -628,7 +643,7 @@ async fn kinesis_adapter_1_5_a_forgotten_shard_is_not_read_again_while_listed() 
 #[tokio::test(flavor = "multi_thread")]
 async fn redpanda_4529_a_checkpoint_of_an_earlier_stream_is_a_gap() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     let update = |enabled: bool| {
@@ -643,7 +658,7 @@ async fn redpanda_4529_a_checkpoint_of_an_earlier_stream_is_a_gap() {
     let (fault, said) = reading.fails().await;
     assert_eq!(
         fault,
-        Fault::Transient,
+        ErrorKind::Transient,
         "driftless waits for the stream: {said}"
     );
     assert!(
@@ -653,7 +668,7 @@ async fn redpanda_4529_a_checkpoint_of_an_earlier_stream_is_a_gap() {
     source.service.advance(5);
     update(true);
     let error = reading.again(&source).await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     assert!(
         error.to_string().contains("turned off and on again"),
         "{error}"
@@ -663,7 +678,7 @@ async fn redpanda_4529_a_checkpoint_of_an_earlier_stream_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 async fn spiceai_10755_temporary_errors_do_not_end_the_stream() {
     let source = simulator(json!({"shards": 2}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     let faults = [
         "throttle",
         "internal_error",
@@ -692,7 +707,7 @@ async fn spiceai_10755_temporary_errors_do_not_end_the_stream() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_head_covers_all_existing_records_without_extra_iterators() {
     let source = simulator(json!({"shards": 3, "late_milliseconds": 0}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     for n in 0..200 {
         source.put(&format!("/{n}"), b"1", None);
     }
@@ -721,7 +736,7 @@ async fn an_expired_item_arrives_as_a_delete() {
     let source = simulator(json!({"ttl_delay_seconds": 1}));
     let ttl = json!({"TableName": TABLE, "TimeToLiveSpecification": {"Enabled": true, "AttributeName": "Expires"}});
     assert_eq!(source.service.call("UpdateTimeToLive", &ttl).status, 200);
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     let now = source.world()["now_milliseconds"].as_u64().unwrap() / 1000;
     source.put("/a", b"1", Some(now + 60));
     reading.until("/a", "1").await;
@@ -734,9 +749,9 @@ async fn an_expired_item_arrives_as_a_delete() {
 #[tokio::test(flavor = "multi_thread")]
 async fn teleport_25170_one_auth_server_is_not_throttled_beside_our_reader() {
     // Virtual time runs at real speed, with the service's limits. A slow machine only makes the requests rarer.
-    let source = Simulated::start(&json!({}), 1);
-    let reader_pause = Options::new("test", Role::Source, TABLE).reader_pause;
-    let mut reading = Reading::begin_as(&Options {
+    let source = SimulatedDynamo::start(&json!({}), 1);
+    let reader_pause = DynamoOptions::new("test", DynamoRole::Source, TABLE).reader_pause;
+    let mut reading = TestStreamReader::begin_as(&DynamoOptions {
         reader_pause,
         ..options(&source)
     })
@@ -762,7 +777,7 @@ async fn teleport_25170_one_auth_server_is_not_throttled_beside_our_reader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_third_reader_backs_off_and_catches_up_later() {
     let source = simulator(json!({}));
-    let mut reading = Reading::begin(&source).await;
+    let mut reading = TestStreamReader::begin(&source).await;
     let mut others = [OtherReader::of(&source), OtherReader::of(&source)];
     // The first two readers of a second keep the shard while the clock stands still.
     while !others.iter_mut().all(OtherReader::is_served) {
@@ -794,7 +809,7 @@ async fn a_change_right_after_the_snapshot_position_is_read_although_it_was_over
     for moves_to_child in [false, true] {
         let source = simulator(json!({}));
         source.put("/a", b"older", None);
-        let reading = Reading::begin_as(&options(&source)).await;
+        let reading = TestStreamReader::begin_as(&options(&source)).await;
         source.put("/a", b"for an hour", None);
         source.service.advance(HOUR);
         if moves_to_child {

@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, Changes, Claim, Commit, Layout, Op, Owner, PipelineId, Scope};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, ChangeSelection, DataLayout, LaneClaim, LaneCommit, OwnerId, PipelineId,
+    PipelineScope,
+};
 use driftless_core::sink::Sink as _;
-use driftless_core::store::Store as _;
-use driftless_dynamodb::{Access, DynamoSink, DynamoStore, Role};
+use driftless_core::store::RowStore as _;
+use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
 use driftless_testkit::attributes::{item, put_at, servers, sorted_at, table};
 use driftless_testkit::boto::name;
 use serde_json::json;
@@ -15,17 +18,20 @@ use super::writing::blocking;
 use crate::options_at;
 
 /// A commit of the key's current row at the source, as the stream would deliver it: the whole item, or a delete.
-async fn told(store: &DynamoStore, key: &[u8], number: u64) -> Arc<Commit> {
+async fn told(store: &DynamoStore, key: &[u8], number: u64) -> Arc<LaneCommit> {
     let table = store.tables().await.unwrap().remove(0);
-    let mut batch = store.get(&table, &[key], Batch::unpooled()).await.unwrap();
+    let mut batch = store
+        .get(&table, &[key], ChangeBatch::unpooled())
+        .await
+        .unwrap();
     if batch.is_empty() {
         let index = batch.table(&table);
-        batch.push(Op::Delete, false, index, key, b"", 0);
+        batch.push(ChangeOp::Delete, false, index, key, b"", 0);
     }
-    let (batch, mut changes) = (Arc::new(batch), Changes::default());
+    let (batch, mut changes) = (Arc::new(batch), ChangeSelection::default());
     let held = changes.hold(&batch);
     changes.pick(held, 0);
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number,
         changes,
         forget: vec![],
@@ -39,8 +45,8 @@ async fn every_update_is_copied_as_the_whole_item() {
         let (from, to) = (name("changed"), name("changed"));
         let options = |role, table: &str| {
             let mut options = options_at(server, role, table);
-            options.layout = Layout::Raw;
-            Access::new(&options)
+            options.layout = DataLayout::Raw;
+            TableClient::new(&options)
         };
         let (made, key) = (
             from.clone(),
@@ -53,19 +59,19 @@ async fn every_update_is_copied_as_the_whole_item() {
         })
         .await;
         let (store, sink) = (
-            DynamoStore::new(&options(Role::Source, &from)),
-            DynamoSink::new(&options(Role::Sink, &to)),
+            DynamoStore::new(&options(DynamoRole::Source, &from)),
+            DynamoSink::new(&options(DynamoRole::Sink, &to)),
         );
-        let scope = Scope {
+        let scope = PipelineScope {
             layout: "raw".into(),
             extent: String::new(),
             lanes: 1,
             history: None,
         };
-        let claim = Claim {
+        let claim = LaneClaim {
             pipeline: PipelineId::new("changed"),
             lane: 0,
-            owner: Owner("test".into()),
+            owner: OwnerId("test".into()),
             scope,
             seen_epoch: None,
             seen_commit: None,
@@ -77,7 +83,7 @@ async fn every_update_is_copied_as_the_whole_item() {
         // announced before.
         assert_eq!(
             sink.prepare(&tables, true).await.unwrap_err().fault(),
-            Fault::Transient
+            ErrorKind::Transient
         );
         sink.prepare(&tables, true).await.unwrap();
         let mut key_bytes = Vec::new();
@@ -128,11 +134,11 @@ async fn every_update_is_copied_as_the_whole_item() {
 
 async fn first_key(store: &DynamoStore) -> Vec<u8> {
     let range = store.ranges(1).await.unwrap().remove(0);
-    let mut page = Batch::unpooled();
+    let mut page = ChangeBatch::unpooled();
     page.begin(
         &driftless_core::model::PartitionId::new("!scan"),
         driftless_core::model::Position::Start,
-        driftless_core::model::Steps::Key,
+        driftless_core::model::PositionStepping::Key,
     );
     let page = store
         .scan(

@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::Fault;
+use driftless_core::error::ErrorKind;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, PipelineId, Position,
-    Scope,
+    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit,
+    OwnerId, PartitionId, PipelineId, PipelineScope, Position,
 };
 use driftless_core::sink::Sink as _;
 use driftless_dynamodb::item::from_item;
-use driftless_dynamodb::{Access, DynamoSink, Role};
+use driftless_dynamodb::{DynamoRole, DynamoSink, TableClient};
 use driftless_testkit::boto::{name, server, value};
 use driftless_testkit::teleport::now_us;
 use serde_json::json;
 
 use crate::options_at;
 
-pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> Claim {
-    let scope = Scope {
+pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> LaneClaim {
+    let scope = PipelineScope {
         layout: "teleport".into(),
         extent: String::new(),
         lanes: 1,
         history: None,
     };
-    let (pipeline, owner) = (PipelineId::new(pipeline), Owner("test".into()));
-    Claim {
+    let (pipeline, owner) = (PipelineId::new(pipeline), OwnerId("test".into()));
+    LaneClaim {
         pipeline,
         lane: 0,
         owner,
@@ -36,12 +36,16 @@ pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> Claim {
 }
 
 fn sink(table: &str) -> DynamoSink {
-    DynamoSink::new(&Access::new(&options_at(server(), Role::Sink, table)))
+    DynamoSink::new(&TableClient::new(&options_at(
+        server(),
+        DynamoRole::Sink,
+        table,
+    )))
 }
 
 pub fn row(value: &[u8], expires_us: Option<i128>) -> Vec<u8> {
     let mut out = Vec::new();
-    let item = Item {
+    let item = BackendItem {
         value: value.to_vec(),
         expires: expires_us.map(|at| at * 1_000),
         revision: b"r".to_vec(),
@@ -50,8 +54,8 @@ pub fn row(value: &[u8], expires_us: Option<i128>) -> Vec<u8> {
     out
 }
 
-pub fn commit(number: u64, rows: &[(Op, &str, Vec<u8>)]) -> Arc<Commit> {
-    let (mut batch, mut changes) = (Batch::unpooled(), Changes::default());
+pub fn commit(number: u64, rows: &[(ChangeOp, &str, Vec<u8>)]) -> Arc<LaneCommit> {
+    let (mut batch, mut changes) = (ChangeBatch::unpooled(), ChangeSelection::default());
     let table = batch.table(&Arc::default());
     for (op, key, body) in rows {
         batch.push(*op, false, table, key.as_bytes(), body, 0);
@@ -64,7 +68,7 @@ pub fn commit(number: u64, rows: &[(Op, &str, Vec<u8>)]) -> Arc<Commit> {
     let upto = [(PartitionId::new("p"), Position::at(format!("{number:04}")))]
         .into_iter()
         .collect();
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number,
         changes,
         forget: vec![],
@@ -115,7 +119,10 @@ async fn a_clear_deletes_only_teleports_items() {
     writer
         .commit(commit(
             1,
-            &[(Op::Clear, "", vec![]), (Op::Put, "/new", row(b"1", None))],
+            &[
+                (ChangeOp::Clear, "", vec![]),
+                (ChangeOp::Put, "/new", row(b"1", None)),
+            ],
         ))
         .await
         .unwrap();
@@ -123,10 +130,10 @@ async fn a_clear_deletes_only_teleports_items() {
     // A writer with an older epoch deletes nothing.
     let (_, _newer) = sink.claim(&claim("cleared", Some(1))).await.unwrap();
     let fenced = writer
-        .commit(commit(2, &[(Op::Clear, "", vec![])]))
+        .commit(commit(2, &[(ChangeOp::Clear, "", vec![])]))
         .await
         .unwrap_err();
-    assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
+    assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
     assert_eq!(paths(&table).await.len(), 2);
 }
 
@@ -137,9 +144,13 @@ async fn items_that_have_expired_when_written_are_deleted() {
     let (_, mut writer) = sink.claim(&claim("expired", None)).await.unwrap();
     let at = now_us() / 1_000_000 * 1_000_000;
     let rows = [
-        (Op::Put, "/past", row(b"1", Some(at - 5_000_000))),
-        (Op::Put, "/future", row(b"1", Some(at + 3_600_000_001))),
-        (Op::Put, "/never", row(b"", None)),
+        (ChangeOp::Put, "/past", row(b"1", Some(at - 5_000_000))),
+        (
+            ChangeOp::Put,
+            "/future",
+            row(b"1", Some(at + 3_600_000_001)),
+        ),
+        (ChangeOp::Put, "/never", row(b"", None)),
     ];
     writer.commit(commit(1, &rows)).await.unwrap();
     assert_eq!(paths(&table).await, ["teleport/future", "teleport/never"]);
@@ -181,10 +192,10 @@ async fn a_commit_with_many_partitions_is_one_transaction() {
         .collect();
     let rows: Vec<_> = rows
         .iter()
-        .map(|key| (Op::Put, key.as_str(), row(b"x", None)))
+        .map(|key| (ChangeOp::Put, key.as_str(), row(b"x", None)))
         .collect();
     let first = commit(1, &rows);
-    let commit = Commit {
+    let commit = LaneCommit {
         number: 1,
         changes: first.changes.clone(),
         forget: vec![],
@@ -200,9 +211,9 @@ async fn a_commit_with_many_partitions_is_one_transaction() {
     assert_eq!(paths(&table).await.len(), sink.limits().changes);
     // One commit forgets all ended partitions at once.
     let forget = (0..699).map(shard).collect();
-    let commit = Commit {
+    let commit = LaneCommit {
         number: 2,
-        changes: Changes::default(),
+        changes: ChangeSelection::default(),
         forget,
         upto: Checkpoint::default(),
     };
@@ -225,11 +236,11 @@ async fn an_oversized_item_is_refused_with_its_whole_commit() {
     let sink = sink(&table);
     let (_, mut writer) = sink.claim(&claim("large", None)).await.unwrap();
     let rows = [
-        (Op::Put, "/a", row(b"1", None)),
-        (Op::Put, "/b/c/planted", row(&[7; 420_000], None)),
+        (ChangeOp::Put, "/a", row(b"1", None)),
+        (ChangeOp::Put, "/b/c/planted", row(&[7; 420_000], None)),
     ];
     let refused = writer.commit(commit(1, &rows)).await.unwrap_err();
-    assert_eq!(refused.fault(), Fault::Rejected, "{refused}");
+    assert_eq!(refused.fault(), ErrorKind::Rejected, "{refused}");
     assert!(
         refused.to_string().contains("/b/… #") && !refused.to_string().contains("planted"),
         "{refused}"
@@ -243,15 +254,15 @@ async fn a_table_belongs_to_one_pipeline_and_a_pipeline_to_one_table() {
     let one = sink(&table);
     one.claim(&claim("one", None)).await.unwrap();
     let refused = one.claim(&claim("two", None)).await.map(drop).unwrap_err();
-    assert_eq!(refused.fault(), Fault::Config, "{refused}");
+    assert_eq!(refused.fault(), ErrorKind::Config, "{refused}");
     assert!(
         refused.to_string().contains("belongs to pipeline one"),
         "{refused}"
     );
-    let mut options = options_at(server(), Role::Sink, &name("another"));
+    let mut options = options_at(server(), DynamoRole::Sink, &name("another"));
     options.checkpoints = format!("{table}_driftless");
     options.pipeline = "one".into();
-    let access = Access::new(&options);
+    let access = TableClient::new(&options);
     let other = DynamoSink::new(&access);
     let refused = other
         .claim(&claim("one", Some(1)))
@@ -313,7 +324,7 @@ async fn only_one_of_two_concurrent_new_pipelines_gets_the_table() {
         );
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
         assert!(
-            lost.fault() == Fault::Config && lost.to_string().contains("belongs to pipeline"),
+            lost.fault() == ErrorKind::Config && lost.to_string().contains("belongs to pipeline"),
             "{lost}"
         );
     }
@@ -338,7 +349,7 @@ async fn a_table_is_free_after_its_pipeline_record_was_deleted_by_hand() {
         "{refused}"
     );
     // `foreign: true` lets a second pipeline share the table.
-    sink.claim(&Claim {
+    sink.claim(&LaneClaim {
         foreign: true,
         ..claim("third", None)
     })
@@ -359,7 +370,7 @@ async fn only_one_of_two_concurrent_claims_succeeds() {
         let won = taken.iter().filter(|taken| taken.is_ok()).count();
         assert_eq!(won, 1, "{taken:?}");
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
-        assert_eq!(lost.fault(), Fault::Fenced, "{lost}");
+        assert_eq!(lost.fault(), ErrorKind::Fenced, "{lost}");
         let record = first
             .inspect(&PipelineId::new("raced"))
             .await

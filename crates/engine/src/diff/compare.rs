@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Micros, Row};
+use driftless_core::model::{ChangeBatch, RowChange, UnixMicros};
 use foldhash::fast::FixedState;
 
 /// How the two sides differ in one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Difference {
+pub enum RowDifference {
     /// Only the source has the key.
     Missing,
     /// Both sides have the key, with different contents.
@@ -22,38 +22,38 @@ pub enum Difference {
 /// in `asked`. Returns each difference with its row's index in `page`. A row that has expired at `now` counts as
 /// absent.
 pub(crate) fn against_sink(
-    page: &Batch,
+    page: &ChangeBatch,
     asked: &[usize],
-    sink: &Batch,
-    converter: &dyn Converter,
-    now: Micros,
-) -> Result<Vec<(usize, Difference)>> {
+    sink: &ChangeBatch,
+    converter: &dyn RowConverter,
+    now: UnixMicros,
+) -> Result<Vec<(usize, RowDifference)>> {
     differences(page, asked, sink, converter, now, |row, there| {
         converter.same(row, there)
     })
 }
 
-/// The same for a resync, which also renews the rows that [expire early](Converter::expires_early).
+/// The same for a resync, which also renews the rows that [expire early](RowConverter::expires_early).
 pub(crate) fn to_resync(
-    page: &Batch,
+    page: &ChangeBatch,
     asked: &[usize],
-    sink: &Batch,
-    converter: &dyn Converter,
-    now: Micros,
-) -> Result<Vec<(usize, Difference)>> {
+    sink: &ChangeBatch,
+    converter: &dyn RowConverter,
+    now: UnixMicros,
+) -> Result<Vec<(usize, RowDifference)>> {
     differences(page, asked, sink, converter, now, |row, there| {
         Ok(converter.same(row, there)? && !converter.expires_early(row, there)?)
     })
 }
 
 fn differences(
-    page: &Batch,
+    page: &ChangeBatch,
     asked: &[usize],
-    sink: &Batch,
-    converter: &dyn Converter,
-    now: Micros,
-    is_same: impl Fn(Row<'_>, Row<'_>) -> Result<bool>,
-) -> Result<Vec<(usize, Difference)>> {
+    sink: &ChangeBatch,
+    converter: &dyn RowConverter,
+    now: UnixMicros,
+    is_same: impl Fn(RowChange<'_>, RowChange<'_>) -> Result<bool>,
+) -> Result<Vec<(usize, RowDifference)>> {
     let held = by_key(sink);
     let mut differences = Vec::new();
     for (index, row) in asked.iter().map(|&index| (index, page.row(index))) {
@@ -61,10 +61,10 @@ fn differences(
         let there = held.get(row.key).map(|&at| sink.row(at));
         let there = there.filter(|held| !matches!(converter.expired(*held, true, now), Ok(true)));
         match there {
-            None if !expired => differences.push((index, Difference::Missing)),
-            Some(_) if expired => differences.push((index, Difference::Extra)),
+            None if !expired => differences.push((index, RowDifference::Missing)),
+            Some(_) if expired => differences.push((index, RowDifference::Extra)),
             Some(there) if !is_same(row, there)? => {
-                differences.push((index, Difference::Different))
+                differences.push((index, RowDifference::Different))
             }
             None | Some(_) => {}
         }
@@ -76,11 +76,11 @@ fn differences(
 /// index of each such row in the page, and whether the row has expired. An expired row is not a difference, but may be
 /// removed.
 pub(crate) fn extras(
-    page: &Batch,
+    page: &ChangeBatch,
     asked: &[usize],
-    source: &Batch,
-    converter: &dyn Converter,
-    now: Micros,
+    source: &ChangeBatch,
+    converter: &dyn RowConverter,
+    now: UnixMicros,
 ) -> Result<Vec<(usize, bool)>> {
     let held = by_key(source);
     let mut extras = Vec::new();
@@ -96,7 +96,7 @@ pub(crate) fn extras(
 }
 
 /// Returns the index of each row of a batch, by key. All rows must be of one table.
-pub(crate) fn by_key(batch: &Batch) -> HashMap<&[u8], usize, FixedState> {
+pub(crate) fn by_key(batch: &ChangeBatch) -> HashMap<&[u8], usize, FixedState> {
     let mut rows =
         HashMap::with_capacity_and_hasher(batch.len(), FixedState::with_seed(0x6b65_7973));
     rows.extend(

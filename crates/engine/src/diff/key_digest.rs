@@ -1,9 +1,9 @@
 //! A digest of the keys of a copy. It shows whether another program has added or removed keys since `clone` finished
 //! the copy.
 
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Row};
+use driftless_core::model::{ChangeBatch, RowChange};
 
 use crate::key_hash::key_hash;
 
@@ -19,8 +19,8 @@ impl KeyDigest {
     /// Adds the keys of a page.
     pub(crate) fn add(
         &mut self,
-        page: &Batch,
-        converter: &dyn Converter,
+        page: &ChangeBatch,
+        converter: &dyn RowConverter,
         from_sink: bool,
     ) -> Result<()> {
         for row in page.rows() {
@@ -34,8 +34,8 @@ impl KeyDigest {
     /// Removes a row's key from the digest. The key must have been added before.
     pub(crate) fn remove(
         &mut self,
-        row: Row<'_>,
-        converter: &dyn Converter,
+        row: RowChange<'_>,
+        converter: &dyn RowConverter,
         from_sink: bool,
     ) -> Result<()> {
         if let Some(hash) = hash(row, converter, from_sink)? {
@@ -52,7 +52,7 @@ impl std::fmt::Display for KeyDigest {
 }
 
 /// Returns the hash of a row's key, or `None` for a row that the digest leaves out.
-fn hash(row: Row<'_>, converter: &dyn Converter, from_sink: bool) -> Result<Option<u64>> {
+fn hash(row: RowChange<'_>, converter: &dyn RowConverter, from_sink: bool) -> Result<Option<u64>> {
     if row.table.is_pseudo() || converter.expires(row, from_sink)? {
         return Ok(None);
     }

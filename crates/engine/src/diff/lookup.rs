@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Table};
-use driftless_core::store::Store;
+use driftless_core::model::{ChangeBatch, SourceTable};
+use driftless_core::store::RowStore;
 
 /// LIMIT: keys in the first request. Most pages have fewer, and take one request.
 const FIRST: usize = 256;
@@ -18,7 +18,7 @@ const FIRST: usize = 256;
 const BYTES: usize = 4 << 20;
 
 /// Decides which keys to request next. Pure.
-struct Chunks {
+struct LookupChunker {
     /// Indices of the keys still to request. Each request takes its indices from the end of this list.
     left: Vec<usize>,
     /// How many indices of `left` to request next.
@@ -27,7 +27,7 @@ struct Chunks {
     each: usize,
 }
 
-impl Chunks {
+impl LookupChunker {
     fn new(count: usize) -> Self {
         let step = count.div_ceil(FIRST).max(1);
         let (first, others): (Vec<_>, Vec<_>) =
@@ -54,16 +54,20 @@ impl Chunks {
 }
 
 /// A lookup of keys in one table of a store.
-pub(crate) struct Lookup<'a> {
-    store: &'a dyn Store,
-    table: &'a Arc<Table>,
+pub(crate) struct KeyLookup<'a> {
+    store: &'a dyn RowStore,
+    table: &'a Arc<SourceTable>,
     keys: Vec<&'a [u8]>,
-    chunks: Chunks,
+    chunks: LookupChunker,
 }
 
-impl<'a> Lookup<'a> {
-    pub(crate) fn new(store: &'a dyn Store, table: &'a Arc<Table>, keys: Vec<&'a [u8]>) -> Self {
-        let chunks = Chunks::new(keys.len());
+impl<'a> KeyLookup<'a> {
+    pub(crate) fn new(
+        store: &'a dyn RowStore,
+        table: &'a Arc<SourceTable>,
+        keys: Vec<&'a [u8]>,
+    ) -> Self {
+        let chunks = LookupChunker::new(keys.len());
         Self {
             store,
             table,
@@ -74,13 +78,16 @@ impl<'a> Lookup<'a> {
 
     /// Requests the next keys. Returns their indices, and the rows that the store has under these keys. Returns `None`
     /// when all keys were requested.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Vec<usize>, Batch)>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(Vec<usize>, ChangeBatch)>> {
         let asked = self.chunks.next();
         if asked.is_empty() {
             return Ok(None);
         }
         let keys: Vec<&[u8]> = asked.iter().map(|&index| self.keys[index]).collect();
-        let rows = self.store.get(self.table, &keys, Batch::unpooled()).await?;
+        let rows = self
+            .store
+            .get(self.table, &keys, ChangeBatch::unpooled())
+            .await?;
         self.chunks.answered(asked.len(), rows.bytes());
         Ok(Some((asked, rows)))
     }
@@ -92,7 +99,7 @@ mod tests {
 
     /// Requests all keys of a page. Returns the bytes of the heaviest answer, and the number of answers.
     fn ask(count: usize, weigh: impl Fn(usize) -> usize) -> (usize, usize) {
-        let mut chunks = Chunks::new(count);
+        let mut chunks = LookupChunker::new(count);
         let (mut seen, mut heaviest, mut answers) = (vec![false; count], 0, 0);
         loop {
             let slice = chunks.next();

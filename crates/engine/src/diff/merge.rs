@@ -3,23 +3,23 @@
 //! Most stores scan in the same order, so nearly every row finds its counterpart in the other scan's current page. The
 //! caller looks up only the unpaired rows. If the orders differ, fewer rows are paired, but the result is the same.
 
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Micros};
+use driftless_core::model::{ChangeBatch, UnixMicros};
 
 use crate::diff::compare;
 
 /// A page of one scan.
-pub(super) struct Page {
-    pub(super) rows: Batch,
+pub(super) struct ScanPage {
+    pub(super) rows: ChangeBatch,
     /// For each row, whether the other scan has returned a row with the same key.
     paired: Vec<bool>,
     /// Indices of the source's rows that differ from their counterparts.
     pub(super) differing: Vec<usize>,
 }
 
-impl Page {
-    pub(super) fn new(rows: Batch) -> Self {
+impl ScanPage {
+    pub(super) fn new(rows: ChangeBatch) -> Self {
         Self {
             paired: vec![false; rows.len()],
             rows,
@@ -47,19 +47,19 @@ impl Page {
 }
 
 /// A page that the merge has finished with.
-pub(super) enum Finished {
-    Source(Page),
-    Sink(Page),
+pub(super) enum MergedPage {
+    Source(ScanPage),
+    Sink(ScanPage),
 }
 
 /// Pairs and compares the rows of the two current pages, then removes and returns the page that ends first. `source` or
 /// `sink` is `None` once its scan has ended. Returns `None` when both scans have ended.
 pub(super) fn step(
-    source: &mut Option<Page>,
-    sink: &mut Option<Page>,
-    converter: &dyn Converter,
-    now: Micros,
-) -> Result<Option<Finished>> {
+    source: &mut Option<ScanPage>,
+    sink: &mut Option<ScanPage>,
+    converter: &dyn RowConverter,
+    now: UnixMicros,
+) -> Result<Option<MergedPage>> {
     let mut source_ends_first = source.is_some();
     if let (Some(source), Some(sink)) = (source.as_mut(), sink.as_mut()) {
         let (by_key, mut met) = (compare::by_key(&sink.rows), Vec::new());
@@ -77,9 +77,9 @@ pub(super) fn step(
         source_ends_first = source.unpaired_end() <= sink.unpaired_end();
     }
     Ok(if source_ends_first {
-        source.take().map(Finished::Source)
+        source.take().map(MergedPage::Source)
     } else {
-        sink.take().map(Finished::Sink)
+        sink.take().map(MergedPage::Sink)
     })
 }
 
@@ -88,7 +88,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use driftless_core::model::Op;
+    use driftless_core::model::ChangeOp;
     use driftless_testkit::memory;
     use proptest::prelude::*;
 
@@ -96,37 +96,44 @@ mod tests {
 
     type Rows = BTreeMap<u8, bool>;
 
-    fn pages(rows: &Rows, size: usize, is_reversed: bool) -> impl Iterator<Item = Page> {
+    fn pages(rows: &Rows, size: usize, is_reversed: bool) -> impl Iterator<Item = ScanPage> {
         let mut rows: Vec<_> = rows.iter().collect();
         if is_reversed {
             rows.reverse();
         }
         let page = |rows: &[(&u8, &bool)]| {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             let table = batch.table(&Arc::default());
             rows.iter().for_each(|(key, body)| {
-                batch.push(Op::Put, false, table, &[**key], &[u8::from(**body)], 0)
+                batch.push(
+                    ChangeOp::Put,
+                    false,
+                    table,
+                    &[**key],
+                    &[u8::from(**body)],
+                    0,
+                )
             });
-            Page::new(batch)
+            ScanPage::new(batch)
         };
         rows.chunks(size).map(page).collect::<Vec<_>>().into_iter()
     }
 
     /// Returns the differing keys, the unpaired keys of the source, and those of the sink.
     fn merge(
-        mut sources: impl Iterator<Item = Page>,
-        mut sinks: impl Iterator<Item = Page>,
+        mut sources: impl Iterator<Item = ScanPage>,
+        mut sinks: impl Iterator<Item = ScanPage>,
     ) -> [Vec<u8>; 3] {
         let (mut source, mut sink, mut keys) =
             (sources.next(), sinks.next(), [const { Vec::new() }; 3]);
         while let Some(finished) = step(&mut source, &mut sink, &*memory::converter(), 0).unwrap() {
             match finished {
-                Finished::Source(page) => {
+                MergedPage::Source(page) => {
                     keys[0].extend(page.differing.iter().map(|index| page.rows.key(*index)[0]));
                     keys[1].extend(page.unpaired().1.concat());
                     source = sources.next();
                 }
-                Finished::Sink(page) => {
+                MergedPage::Sink(page) => {
                     keys[2].extend(page.unpaired().1.concat());
                     sink = sinks.next();
                 }

@@ -5,11 +5,11 @@
 
 use driftless_core::append_only::AppendOnly;
 use driftless_core::error::Result;
-use driftless_core::model::{Micros, Row};
-use driftless_core::pages::{Pages, each_row};
-use driftless_core::store::Store;
+use driftless_core::model::{RowChange, UnixMicros};
+use driftless_core::pages::{PageReader, each_row};
+use driftless_core::store::RowStore;
 
-use super::lookup::Lookup;
+use super::lookup::KeyLookup;
 
 /// LIMIT: bytes of a page of the source.
 const PAGE_BYTES: usize = 1 << 20;
@@ -20,9 +20,9 @@ const PAGE_BYTES: usize = 1 << 20;
 /// When a side does not answer.
 pub async fn count(
     log: &dyn AppendOnly,
-    source: &dyn Store,
-    sink: &dyn Store,
-    now: Micros,
+    source: &dyn RowStore,
+    sink: &dyn RowStore,
+    now: UnixMicros,
 ) -> Result<u64> {
     let mut owed = 0;
     each_row(sink, |row| owed += u64::from(log.is_owed(row, now))).await?;
@@ -32,14 +32,14 @@ pub async fn count(
 
     let mut found = 0;
     for range in &ranges {
-        let mut pages = Pages::new(source, range, PAGE_BYTES);
+        let mut pages = PageReader::new(source, range, PAGE_BYTES);
         while let Some(page) = pages.next().await? {
             let keys = page.rows().map(|row| row.key).collect();
-            let mut lookup = Lookup::new(sink, &range.table, keys);
+            let mut lookup = KeyLookup::new(sink, &range.table, keys);
             while let Some((_, events)) = lookup.next().await? {
                 for row in events.rows() {
                     let key = log.sink_key(row.key);
-                    found += u64::from(log.is_owed(Row { key, ..row }, now));
+                    found += u64::from(log.is_owed(RowChange { key, ..row }, now));
                 }
             }
         }

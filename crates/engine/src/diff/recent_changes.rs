@@ -9,7 +9,9 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 
 use driftless_core::damage::RollbackPolicy;
-use driftless_core::model::{Batch, Checkpoint, Micros, Op, PartitionId, Row};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange, UnixMicros,
+};
 use twox_hash::XxHash64;
 
 use crate::lane::take::new_rows;
@@ -21,7 +23,7 @@ const CAPACITY: usize = 8192;
 #[derive(Clone, Debug)]
 struct ChangeDigest {
     partition: PartitionId,
-    at: Micros,
+    at: UnixMicros,
     key: u64,
     /// Of key and body, for a put.
     write: Option<u64>,
@@ -35,7 +37,7 @@ pub(crate) struct RecentChanges {
     /// Oldest first.
     changes: VecDeque<ChangeDigest>,
     /// The latest commit time of the changes that have made room.
-    forgotten_until: Micros,
+    forgotten_until: UnixMicros,
 }
 
 impl RecentChanges {
@@ -52,7 +54,7 @@ impl RecentChanges {
     }
 
     /// Notes the stream's next `batch`. The lanes have got everything up to `routed`.
-    pub(crate) fn note(&mut self, batch: &Batch, routed: &Checkpoint) {
+    pub(crate) fn note(&mut self, batch: &ChangeBatch, routed: &Checkpoint) {
         for row in new_rows(batch, self.reached.get(&batch.partition)) {
             if self.changes.len() == CAPACITY
                 && let Some(oldest) = self.changes.pop_front()
@@ -64,8 +66,8 @@ impl RecentChanges {
                 partition: batch.partition.clone(),
                 at: row.at,
                 key,
-                write: (row.op == Op::Put).then(|| hash_write(key, row.body)),
-                is_insert: row.op == Op::Put && row.fresh,
+                write: (row.op == ChangeOp::Put).then(|| hash_write(key, row.body)),
+                is_insert: row.op == ChangeOp::Put && row.fresh,
             });
         }
 
@@ -121,7 +123,7 @@ pub(crate) struct ForkSearch {
 }
 
 impl ForkSearch {
-    pub(crate) fn note(&mut self, row: Row<'_>, policy: &dyn RollbackPolicy) {
+    pub(crate) fn note(&mut self, row: RowChange<'_>, policy: &dyn RollbackPolicy) {
         if let Some(&index) = self
             .first_writes
             .get(&hash_write(hash_key(row.key), row.body))

@@ -9,11 +9,11 @@ use std::collections::{BTreeSet, HashMap};
 
 use driftless_core::damage::RollbackPolicy;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Checkpoint};
-use driftless_core::pages::{Pages, each_row_within};
+use driftless_core::model::{ChangeBatch, Checkpoint};
+use driftless_core::pages::{PageReader, each_row_within};
 
 use super::recent_changes::ChangedSinceFork;
-use crate::pipeline::Pipeline;
+use crate::pipeline::EnginePipeline;
 
 /// LIMIT: bytes of one side that are compared at a time.
 const PAGE_BYTES: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub(crate) struct SourceFork {
 
 impl SourceFork {
     /// Returns `None` if the source has gone back within its lineage: nothing tells that from the next time.
-    async fn of(pipeline: &Pipeline, lanes: &[Checkpoint]) -> Result<Option<Self>> {
+    async fn of(pipeline: &EnginePipeline, lanes: &[Checkpoint]) -> Result<Option<Self>> {
         let Some(source) = &pipeline.source_identity else {
             return Ok(None);
         };
@@ -75,7 +75,7 @@ impl SourceFork {
 impl RollbackLoss {
     /// Returns `None` if nothing is lost.
     pub(crate) async fn find(
-        pipeline: &Pipeline,
+        pipeline: &EnginePipeline,
         policy: &dyn RollbackPolicy,
         lanes: &[Checkpoint],
     ) -> Result<Option<Self>> {
@@ -94,7 +94,7 @@ impl RollbackLoss {
     }
 
     async fn read_both_sides(
-        pipeline: &Pipeline,
+        pipeline: &EnginePipeline,
         policy: &dyn RollbackPolicy,
         lanes: &[Checkpoint],
     ) -> Result<Option<Self>> {
@@ -107,7 +107,7 @@ impl RollbackLoss {
             (&pipeline.source_store, false),
         ] {
             for range in store.ranges(1).await? {
-                let mut pages = Pages::new(&**store, &range, PAGE_BYTES);
+                let mut pages = PageReader::new(&**store, &range, PAGE_BYTES);
                 while let Some(page) = pages.next().await? {
                     loss.compare(pipeline, policy, &page, from_sink).await?;
                 }
@@ -118,9 +118,9 @@ impl RollbackLoss {
 
     async fn compare(
         &mut self,
-        pipeline: &Pipeline,
+        pipeline: &EnginePipeline,
         policy: &dyn RollbackPolicy,
-        page: &Batch,
+        page: &ChangeBatch,
         from_sink: bool,
     ) -> Result<()> {
         let now = pipeline.clock.wall();
@@ -148,7 +148,7 @@ impl RollbackLoss {
         };
         let keys: Vec<_> = lasting.iter().map(|row| row.key).collect();
         let others = other_side
-            .get(first.table, &keys, Batch::unpooled())
+            .get(first.table, &keys, ChangeBatch::unpooled())
             .await?;
         let others: HashMap<_, _> = others.rows().map(|row| (row.key, row)).collect();
 
@@ -174,7 +174,7 @@ impl RollbackLoss {
 }
 
 async fn changed_since_fork(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     policy: &dyn RollbackPolicy,
     lanes: &[Checkpoint],
 ) -> Result<Option<ChangedSinceFork>> {

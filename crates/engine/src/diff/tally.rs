@@ -2,7 +2,7 @@
 
 /// The numbers of rows that a comparison has found and written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Tally {
+pub struct ComparisonCounts {
     /// Rows of the source that were compared.
     pub compared: u64,
     /// Rows that the sink lacked.
@@ -15,7 +15,7 @@ pub struct Tally {
     pub kept: u64,
 }
 
-impl Tally {
+impl ComparisonCounts {
     /// Returns the number of rows that were written or removed.
     pub fn repaired(&self) -> u64 {
         self.missing + self.different + self.extra - self.kept

@@ -15,24 +15,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::append_only::AppendOnly;
-use driftless_core::convert::Converter;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros, PipelineId, Row, Table, Unseen};
-use driftless_core::pages::Pages;
+use driftless_core::convert::RowConverter;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{
+    Checkpoint, PipelineId, RowChange, SourceTable, UncomparedData, UnixMicros,
+};
+use driftless_core::pages::PageReader;
 use driftless_core::sink::Sink;
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::telemetry::waits::WaitGuard;
 use foldhash::fast::FixedState;
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
 use crate::clock::Clock;
-use crate::diff::compare::{self, Difference};
-use crate::diff::lookup::Lookup;
-use crate::diff::merge::{self, Finished, Page};
+use crate::diff::compare::{self, RowDifference};
+use crate::diff::lookup::KeyLookup;
+use crate::diff::merge::{self, MergedPage, ScanPage};
 use crate::diff::missing_events;
-use crate::mode::Mode;
+use crate::mode::ReplicationMode;
 use crate::plan;
 
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
@@ -54,27 +56,27 @@ const PARTS: usize = 4;
 const BOUND_BYTES: usize = 256;
 
 /// The two sides of a comparison.
-pub struct Sides {
+pub struct ComparedStores {
     /// The pipeline that copies the source into the sink. Its frontier shows which changes the sink has.
     pub pipeline: PipelineId,
     /// Whether rows that only the sink has are differences.
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// Whether each side is one table in the order of its keys, so that parts of it can be compared in parallel.
     pub is_key_value: bool,
     /// The pipeline's memory in bytes, which limits the size of a page.
     pub memory: usize,
     /// Asks for the source's head.
-    pub head: Box<dyn Fn() -> Fut<'static, Checkpoint> + Send + Sync>,
+    pub head: Box<dyn Fn() -> BoxedFuture<'static, Checkpoint> + Send + Sync>,
     /// The source's current rows.
-    pub source_store: Arc<dyn Store>,
+    pub source_store: Arc<dyn RowStore>,
     /// The sink. The comparison reads the pipeline's frontier from it.
     pub sink: Arc<dyn Sink>,
     /// The sink's current rows.
-    pub sink_store: Arc<dyn Store>,
+    pub sink_store: Arc<dyn RowStore>,
     /// Set if the source is a log whose events the sink must keep.
     pub append_only: Option<Arc<dyn AppendOnly>>,
     /// Converts between the two backends.
-    pub converter: Arc<dyn Converter>,
+    pub converter: Arc<dyn RowConverter>,
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// How long the frontier may stand still before the comparison assumes that no process advances it.
@@ -85,7 +87,7 @@ pub struct Sides {
 
 /// The result of a comparison.
 #[derive(Clone, Debug, Default)]
-pub struct Verdict {
+pub struct ComparisonResult {
     /// Whether a process advanced the frontier during the comparison.
     pub live: bool,
     /// Rows of the source that were compared.
@@ -107,12 +109,12 @@ pub struct Verdict {
     /// The source's head when the comparison ended.
     pub head: Checkpoint,
     /// Tables that were not compared because the source refuses access to them.
-    pub refused: Vec<Unseen>,
+    pub refused: Vec<UncomparedData>,
     /// Some of the differing keys, with their tables.
-    pub samples: Vec<(String, Vec<u8>, Difference)>,
+    pub samples: Vec<(String, Vec<u8>, RowDifference)>,
 }
 
-impl Verdict {
+impl ComparisonResult {
     /// Returns the number of rows that are missing, extra or different.
     pub fn differences(&self) -> u64 {
         self.missing + self.extra + self.different
@@ -133,11 +135,17 @@ impl Verdict {
         self.samples.truncate(show);
     }
 
-    fn count_difference(&mut self, table: &str, key: &[u8], difference: Difference, show: usize) {
+    fn count_difference(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        difference: RowDifference,
+        show: usize,
+    ) {
         match difference {
-            Difference::Missing => self.missing += 1,
-            Difference::Extra => self.extra += 1,
-            Difference::Different => self.different += 1,
+            RowDifference::Missing => self.missing += 1,
+            RowDifference::Extra => self.extra += 1,
+            RowDifference::Different => self.different += 1,
         }
         if self.samples.len() < show {
             self.samples
@@ -150,10 +158,10 @@ impl Verdict {
 ///
 /// # Errors
 /// When a side cannot be read. If the source refuses access to one table, the others are still compared.
-pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
-    let mut verdict = Verdict {
+pub async fn verify(sides: &ComparedStores, show: usize) -> Result<ComparisonResult> {
+    let mut verdict = ComparisonResult {
         live: sides.live,
-        ..Verdict::default()
+        ..ComparisonResult::default()
     };
     let ranges = sides.source_store.ranges(1).await?;
     let mut sink_ranges = sides.mode.swept_ranges(&*sides.sink_store, 1).await?;
@@ -175,7 +183,7 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
         )
         .await
         {
-            Err(error) if error.fault() == Fault::Refused => {
+            Err(error) if error.fault() == ErrorKind::Refused => {
                 refused.push((&range.table.name, error))
             }
             compared => compared?
@@ -218,9 +226,9 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
         );
         verdict.kept_removed += Box::pin(counting).await?;
     }
-    let unseen = |(name, error): (&String, Error)| Unseen {
+    let unseen = |(name, error): (&String, Error)| UncomparedData {
         is_requested: true,
-        ..Unseen::new(format!("table {name} was not compared: {error}"), "")
+        ..UncomparedData::new(format!("table {name} was not compared: {error}"), "")
     };
     verdict.refused = refused.into_iter().map(unseen).collect();
     verdict.head = (sides.head)().await?;
@@ -228,10 +236,14 @@ pub async fn verify(sides: &Sides, show: usize) -> Result<Verdict> {
 }
 
 /// A range of the source and a range of the sink, which should have the same keys.
-type Part = [Option<Range>; 2];
+type RangePair = [Option<ScanRange>; 2];
 
 /// If the stores are key-value stores, splits both ranges at the same keys. Otherwise returns them as one part.
-async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Result<Vec<Part>> {
+async fn parts(
+    sides: &ComparedStores,
+    of_source: &ScanRange,
+    of_sink: Option<ScanRange>,
+) -> Result<Vec<RangePair>> {
     let undivided = vec![[Some(of_source.clone()), of_sink.clone()]];
     let Some(of_sink) = of_sink.filter(|_| sides.is_key_value) else {
         return Ok(undivided);
@@ -252,7 +264,7 @@ async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Resu
         .collect();
     let mut parts = Vec::new();
     for pair in bounds.windows(2) {
-        let of = async |store: &dyn Store, whole: &Range| {
+        let of = async |store: &dyn RowStore, whole: &ScanRange| {
             store.range(&whole.part(&pair[0], &pair[1])?).await.ok()
         };
         let part = [
@@ -270,19 +282,19 @@ async fn parts(sides: &Sides, of_source: &Range, of_sink: Option<Range>) -> Resu
 
 /// Compares all rows of a part. `table` is the source's table. `live` says whether a process advances the frontier.
 async fn compare_part(
-    sides: &Sides,
-    table: &Arc<Table>,
-    part: &Part,
+    sides: &ComparedStores,
+    table: &Arc<SourceTable>,
+    part: &RangePair,
     show: usize,
     live: bool,
-) -> Result<Verdict> {
+) -> Result<ComparisonResult> {
     let fill = PAGE_BYTES.min(sides.memory / PAGE_SHARE);
     let (source_scan, mut sources) = scan(sides.source_store.as_ref(), part[0].as_ref(), fill);
     let (sink_scan, mut sinks) = scan(sides.sink_store.as_ref(), part[1].as_ref(), fill);
     let compared = async {
-        let mut verdict = Verdict {
+        let mut verdict = ComparisonResult {
             live,
-            ..Verdict::default()
+            ..ComparisonResult::default()
         };
         let (mut source, mut sink) = (sources.recv().await, sinks.recv().await);
         while let Some(finished) = merge::step(
@@ -292,7 +304,7 @@ async fn compare_part(
             sides.clock.wall(),
         )? {
             match finished {
-                Finished::Source(page) => {
+                MergedPage::Source(page) => {
                     if !table.is_pseudo() {
                         verdict.compared += page.rows.len() as u64;
                         for row in page.rows.rows() {
@@ -309,7 +321,7 @@ async fn compare_part(
                     .await?;
                     source = sources.recv().await;
                 }
-                Finished::Sink(page) => {
+                MergedPage::Sink(page) => {
                     recheck(
                         sides,
                         table,
@@ -331,18 +343,18 @@ async fn compare_part(
 
 /// Returns a future that reads a range one page ahead of the comparison, and the receiver of these pages.
 fn scan<'a>(
-    store: &'a dyn Store,
-    range: Option<&'a Range>,
+    store: &'a dyn RowStore,
+    range: Option<&'a ScanRange>,
     fill: usize,
-) -> (Fut<'a, ()>, mpsc::Receiver<Page>) {
+) -> (BoxedFuture<'a, ()>, mpsc::Receiver<ScanPage>) {
     let (sender, receiver) = mpsc::channel(1);
     let scanned = async move {
         let Some(range) = range else { return Ok(()) };
-        let mut pages = Pages::new(store, range, fill);
+        let mut pages = PageReader::new(store, range, fill);
         while let Ok(room) = sender.reserve().await
             && let Some(rows) = pages.next().await?
         {
-            room.send(Page::new(rows));
+            room.send(ScanPage::new(rows));
         }
         Ok(())
     };
@@ -350,9 +362,13 @@ fn scan<'a>(
 }
 
 /// Returns the keys in a source page whose rows may differ. If the merge has not paired a row, looks it up in the sink.
-async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
+async fn suspects_of_source(
+    sides: &ComparedStores,
+    table: &Arc<SourceTable>,
+    page: ScanPage,
+) -> Result<Vec<SuspectKey>> {
     let ((unpaired, keys), mut suspects) = (page.unpaired(), page.differing.clone());
-    let mut others = Lookup::new(sides.sink_store.as_ref(), table, keys);
+    let mut others = KeyLookup::new(sides.sink_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
         let found = compare::against_sink(
@@ -366,21 +382,25 @@ async fn suspects_of_source(sides: &Sides, table: &Arc<Table>, page: Page) -> Re
         suspects.extend(
             found
                 .into_iter()
-                .filter(|(_, found)| *found != Difference::Extra)
+                .filter(|(_, found)| *found != RowDifference::Extra)
                 .map(|(index, _)| index),
         );
     }
     Ok(suspects
         .into_iter()
-        .map(|index| Suspect::new(page.rows.key(index)))
+        .map(|index| SuspectKey::new(page.rows.key(index)))
         .collect())
 }
 
 /// Returns the keys in a sink page that the source may lack. If the merge has not paired a row, looks it up in the
 /// source.
-async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Result<Vec<Suspect>> {
+async fn suspects_of_sink(
+    sides: &ComparedStores,
+    table: &Arc<SourceTable>,
+    page: ScanPage,
+) -> Result<Vec<SuspectKey>> {
     let ((unpaired, keys), mut suspects) = (page.unpaired(), Vec::new());
-    let mut others = Lookup::new(sides.source_store.as_ref(), table, keys);
+    let mut others = KeyLookup::new(sides.source_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
         let found = compare::extras(
@@ -392,30 +412,30 @@ async fn suspects_of_sink(sides: &Sides, table: &Arc<Table>, page: Page) -> Resu
         )?;
         // An expired row counts as absent on both sides.
         let extras = found.into_iter().filter(|(_, expired)| !expired);
-        suspects.extend(extras.map(|(index, _)| Suspect::new(page.rows.key(index))));
+        suspects.extend(extras.map(|(index, _)| SuspectKey::new(page.rows.key(index))));
     }
     Ok(suspects)
 }
 
 /// A key whose rows may differ between the two sides.
-struct Suspect {
+struct SuspectKey {
     key: Vec<u8>,
     /// Hash of the source's body, read before the check waits for the copy to catch up.
-    before: Option<Body>,
+    before: Option<BodyHash>,
     /// Hashes of the bodies of both sides, if the last check found them different.
-    differed: Option<[Option<Body>; 2]>,
+    differed: Option<[Option<BodyHash>; 2]>,
 }
 
 /// The hash of a row's body, kept instead of the body to save memory. A collision costs at most one more check.
-type Body = u64;
+type BodyHash = u64;
 
 const HASHER: FixedState = FixedState::with_seed(0x0076_6572_6966_7900);
 
-fn body(row: Option<Row<'_>>) -> Option<Body> {
+fn body(row: Option<RowChange<'_>>) -> Option<BodyHash> {
     row.map(|row| HASHER.hash_one(row.body))
 }
 
-impl Suspect {
+impl SuspectKey {
     fn new(key: &[u8]) -> Self {
         Self {
             key: key.to_vec(),
@@ -425,7 +445,7 @@ impl Suspect {
     }
 }
 
-fn keys(suspects: &[Suspect]) -> Vec<&[u8]> {
+fn keys(suspects: &[SuspectKey]) -> Vec<&[u8]> {
     suspects
         .iter()
         .map(|suspect| suspect.key.as_slice())
@@ -434,11 +454,11 @@ fn keys(suspects: &[Suspect]) -> Vec<&[u8]> {
 
 /// Checks the keys in `suspects` until each is equal, different, or has changed during every check.
 async fn recheck(
-    sides: &Sides,
-    table: &Arc<Table>,
-    mut suspects: Vec<Suspect>,
+    sides: &ComparedStores,
+    table: &Arc<SourceTable>,
+    mut suspects: Vec<SuspectKey>,
     show: usize,
-    verdict: &mut Verdict,
+    verdict: &mut ComparisonResult,
 ) -> Result<()> {
     for turn in 1..=CHECKS_MAX {
         if suspects.is_empty() {
@@ -461,14 +481,14 @@ async fn recheck(
     Ok(())
 }
 
-/// Reads each suspect's row from the source, and stores the hash of the row's body in [`Suspect::before`].
+/// Reads each suspect's row from the source, and stores the hash of the row's body in [`SuspectKey::before`].
 async fn hash_source_rows(
-    sides: &Sides,
-    table: &Arc<Table>,
-    suspects: &mut [Suspect],
+    sides: &ComparedStores,
+    table: &Arc<SourceTable>,
+    suspects: &mut [SuspectKey],
 ) -> Result<()> {
     let mut found = vec![None; suspects.len()];
-    let mut source = Lookup::new(sides.source_store.as_ref(), table, keys(suspects));
+    let mut source = KeyLookup::new(sides.source_store.as_ref(), table, keys(suspects));
     while let Some((asked, rows)) = source.next().await? {
         let by_key = compare::by_key(&rows);
         for index in asked {
@@ -490,17 +510,17 @@ async fn hash_source_rows(
 /// each confirmed difference in `verdict`, and keeps at most n keys as samples. With `show: None`, counts nothing and
 /// returns the differing keys for another check, too.
 async fn check_once(
-    sides: &Sides,
-    table: &Arc<Table>,
-    suspects: Vec<Suspect>,
+    sides: &ComparedStores,
+    table: &Arc<SourceTable>,
+    suspects: Vec<SuspectKey>,
     show: Option<usize>,
-    verdict: &mut Verdict,
-) -> Result<Vec<Suspect>> {
+    verdict: &mut ComparisonResult,
+) -> Result<Vec<SuspectKey>> {
     let mut again = Vec::new();
-    let mut sink = Lookup::new(sides.sink_store.as_ref(), table, keys(&suspects));
+    let mut sink = KeyLookup::new(sides.sink_store.as_ref(), table, keys(&suspects));
     while let Some((asked, held)) = sink.next().await? {
         let there = compare::by_key(&held);
-        let mut source = Lookup::new(
+        let mut source = KeyLookup::new(
             sides.source_store.as_ref(),
             table,
             asked.iter().map(|&at| &*suspects[at].key).collect(),
@@ -525,22 +545,22 @@ async fn check_once(
                     both,
                     verdict.live,
                 )? {
-                    Outcome::Equal => {}
-                    Outcome::Unclear(differed) => again.push(Suspect {
+                    KeyCheckOutcome::Equal => {}
+                    KeyCheckOutcome::Unclear(differed) => again.push(SuspectKey {
                         differed,
-                        ..Suspect::new(key)
+                        ..SuspectKey::new(key)
                     }),
-                    Outcome::Differs(Difference::Extra) if log.is_some() => {
+                    KeyCheckOutcome::Differs(RowDifference::Extra) if log.is_some() => {
                         verdict.kept_removed += 1
                     }
-                    Outcome::Differs(Difference::Different) if is_protected() => {
+                    KeyCheckOutcome::Differs(RowDifference::Different) if is_protected() => {
                         verdict.kept_changed += 1
                     }
-                    Outcome::Differs(difference) => match show {
+                    KeyCheckOutcome::Differs(difference) => match show {
                         Some(show) => verdict.count_difference(&table.name, key, difference, show),
-                        None => again.push(Suspect {
+                        None => again.push(SuspectKey {
                             differed: suspect.differed,
-                            ..Suspect::new(key)
+                            ..SuspectKey::new(key)
                         }),
                     },
                 }
@@ -551,24 +571,24 @@ async fn check_once(
 }
 
 /// The result of one check of a key.
-enum Outcome {
+enum KeyCheckOutcome {
     Equal,
-    Differs(Difference),
+    Differs(RowDifference),
     /// The key needs another check: its source row has changed, or the previous check did not find the same difference.
-    Unclear(Option<[Option<Body>; 2]>),
+    Unclear(Option<[Option<BodyHash>; 2]>),
 }
 
 /// Judges a key by its current rows in source and sink. If no process advances the frontier (`live` is false), one
 /// check decides.
 fn judge_key(
-    converter: &dyn Converter,
-    now: Micros,
-    suspect: &Suspect,
-    [new, held]: [Option<Row<'_>>; 2],
+    converter: &dyn RowConverter,
+    now: UnixMicros,
+    suspect: &SuspectKey,
+    [new, held]: [Option<RowChange<'_>>; 2],
     live: bool,
-) -> Result<Outcome> {
+) -> Result<KeyCheckOutcome> {
     if live && suspect.before != body(new) {
-        return Ok(Outcome::Unclear(None));
+        return Ok(KeyCheckOutcome::Unclear(None));
     }
     let bodies = [body(new), body(held)];
     let new = match new {
@@ -580,26 +600,26 @@ fn judge_key(
         _ => None,
     };
     let difference = match (new, held) {
-        (None, None) => return Ok(Outcome::Equal),
-        (Some(_), None) => Difference::Missing,
-        (None, Some(_)) => Difference::Extra,
-        (Some(row), Some(held)) if converter.same(row, held)? => return Ok(Outcome::Equal),
-        (Some(_), Some(_)) => Difference::Different,
+        (None, None) => return Ok(KeyCheckOutcome::Equal),
+        (Some(_), None) => RowDifference::Missing,
+        (None, Some(_)) => RowDifference::Extra,
+        (Some(row), Some(held)) if converter.same(row, held)? => return Ok(KeyCheckOutcome::Equal),
+        (Some(_), Some(_)) => RowDifference::Different,
     };
     let again = Some(bodies);
     Ok(if live && suspect.differed != again {
-        Outcome::Unclear(again)
+        KeyCheckOutcome::Unclear(again)
     } else {
-        Outcome::Differs(difference)
+        KeyCheckOutcome::Differs(difference)
     })
 }
 
 /// Waits until the frontier covers `head`. Returns false if the frontier stands still for longer than
-/// [`Sides::patience`].
-async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
+/// [`ComparedStores::patience`].
+async fn frontier_passes(sides: &ComparedStores, head: &Checkpoint) -> Result<bool> {
     let mut seen = Checkpoint::default();
     let mut still_since = sides.clock.now();
-    let _waits = Waiting::on("the running driftless process to copy the latest changes");
+    let _waits = WaitGuard::on("the running driftless process to copy the latest changes");
     loop {
         let Some(record) = sides.sink.inspect(&sides.pipeline).await? else {
             return Ok(false);
@@ -628,55 +648,55 @@ async fn frontier_passes(sides: &Sides, head: &Checkpoint) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{Batch, Op};
+    use driftless_core::model::{ChangeBatch, ChangeOp};
     use driftless_testkit::memory;
 
     use super::*;
 
     #[test]
     fn single_difference_of_a_changing_row_does_not_count() {
-        let mut rows = Batch::unpooled();
+        let mut rows = ChangeBatch::unpooled();
         let table = rows.table(&Arc::default());
         for body in [b"one", b"two"] {
-            rows.push(Op::Put, false, table, b"k", body, 0);
+            rows.push(ChangeOp::Put, false, table, b"k", body, 0);
         }
         let (one, two) = (Some(rows.row(0)), Some(rows.row(1)));
         let converter = memory::converter();
         let check_once = |before, differed, both, live| {
-            let suspect = Suspect {
+            let suspect = SuspectKey {
                 before: body(before),
                 differed,
-                ..Suspect::new(b"k")
+                ..SuspectKey::new(b"k")
             };
             judge_key(&*converter, 0, &suspect, both, live).unwrap()
         };
         // The source had `two` in between, and the sink has received it.
-        let Outcome::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
+        let KeyCheckOutcome::Unclear(Some(seen)) = check_once(one, None, [one, two], true) else {
             panic!("a single comparison decides nothing")
         };
         assert!(matches!(
             check_once(two, Some(seen), [two, two], true),
-            Outcome::Equal
+            KeyCheckOutcome::Equal
         ));
         assert!(matches!(
             check_once(two, Some(seen), [one, two], true),
-            Outcome::Unclear(None)
+            KeyCheckOutcome::Unclear(None)
         ));
         assert!(
             matches!(
                 check_once(two, Some(seen), [two, one], true),
-                Outcome::Unclear(Some(_))
+                KeyCheckOutcome::Unclear(Some(_))
             ),
             "the row differs in another way than before"
         );
         assert!(matches!(
             check_once(one, Some(seen), [one, two], true),
-            Outcome::Differs(Difference::Different)
+            KeyCheckOutcome::Differs(RowDifference::Different)
         ));
         assert!(
             matches!(
                 check_once(one, None, [one, None], false),
-                Outcome::Differs(Difference::Missing)
+                KeyCheckOutcome::Differs(RowDifference::Missing)
             ),
             "no process runs, so one comparison is enough"
         );

@@ -1,48 +1,50 @@
 //! Passes changes to the lanes. Gives each batch a sequence number, and records the position that each partition has
-//! reached. During a resync, also records in a [`Window`] which keys the tail changes.
+//! reached. During a resync, also records in a [`ChangedKeyWindow`] which keys the tail changes.
 
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::guard::Guard;
-use driftless_core::model::{Batch, Checkpoint, Hold, Micros, PartitionId, Position};
+use driftless_core::guard::LiveClusterGuard;
+use driftless_core::model::{
+    BrakeHold, ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros,
+};
 
-use crate::brake::Brake;
-use crate::flow::frontier::Frontier;
+use crate::brake::DamageBrake;
+use crate::flow::frontier::CommitFrontier;
 use crate::flow::needless_deletes::NeedlessDeletes;
-use crate::flow::window::Window;
-use crate::lane::inbox::Feeder;
-use crate::lane::route::{Router, Work};
+use crate::flow::window::ChangedKeyWindow;
+use crate::lane::inbox::LaneQueueSender;
+use crate::lane::route::{LaneRouter, LaneWork};
 
 /// Feeds the lanes of one session.
-pub(crate) struct Dispatcher {
-    router: Router,
-    inboxes: Vec<Feeder>,
-    frontier: Frontier,
+pub(crate) struct LaneDispatcher {
+    router: LaneRouter,
+    inboxes: Vec<LaneQueueSender>,
+    frontier: CommitFrontier,
     /// The position up to which each partition was passed to the lanes.
     routed: Checkpoint,
     /// The open window. It records which keys the tail changes while a resync reads rows.
-    pub(crate) window: Option<Window>,
+    pub(crate) window: Option<ChangedKeyWindow>,
     /// Set if the tail's last batch ended in the middle of a source transaction: the position that the batch reached.
     open: Option<(PartitionId, Position)>,
-    guard: Option<Arc<dyn Guard>>,
+    guard: Option<Arc<dyn LiveClusterGuard>>,
     /// Sees every change, and judges those of the tail.
-    pub(crate) brake: Option<Brake>,
+    pub(crate) brake: Option<DamageBrake>,
     pub(crate) needless_deletes: Option<NeedlessDeletes>,
 }
 
-impl Dispatcher {
+impl LaneDispatcher {
     /// Creates a dispatcher with one lane for each of `inboxes`. If a batch holds heartbeats of auth servers, the
     /// dispatcher reports them to `guard`, so that the guard recognizes their copies in the sink.
     pub(crate) fn new(
-        inboxes: Vec<Feeder>,
-        frontier: Frontier,
-        guard: Option<Arc<dyn Guard>>,
+        inboxes: Vec<LaneQueueSender>,
+        frontier: CommitFrontier,
+        guard: Option<Arc<dyn LiveClusterGuard>>,
     ) -> Self {
         let lanes = u16::try_from(inboxes.len()).expect("a pipeline has fewer than 65 536 lanes");
         let routed = frontier.checkpoint().clone();
         Self {
-            router: Router::new(lanes),
+            router: LaneRouter::new(lanes),
             inboxes,
             frontier,
             routed,
@@ -55,7 +57,11 @@ impl Dispatcher {
     }
 
     /// Passes a batch of the tail to the lanes, as far as the brake allows. After a hold, pass nothing more.
-    pub(crate) fn changes(&mut self, mut batch: Batch, now: Micros) -> Result<Option<Hold>> {
+    pub(crate) fn changes(
+        &mut self,
+        mut batch: ChangeBatch,
+        now: UnixMicros,
+    ) -> Result<Option<BrakeHold>> {
         let hold = self
             .brake
             .as_mut()
@@ -67,7 +73,7 @@ impl Dispatcher {
     }
 
     /// Passes a batch to the lanes.
-    pub(crate) fn batch(&mut self, batch: Batch) -> Result<()> {
+    pub(crate) fn batch(&mut self, batch: ChangeBatch) -> Result<()> {
         self.note_heartbeats(&batch)?;
         if !batch.partition.is_engine() {
             self.note_open(&batch);
@@ -79,7 +85,7 @@ impl Dispatcher {
     }
 
     /// Passes some changes of a batch to the lanes: those at the indices `keep`.
-    pub(crate) fn picked(&mut self, batch: Batch, keep: Vec<u32>) -> Result<()> {
+    pub(crate) fn picked(&mut self, batch: ChangeBatch, keep: Vec<u32>) -> Result<()> {
         self.note_heartbeats(&batch)?;
         self.send(batch, Some(keep))
     }
@@ -97,7 +103,7 @@ impl Dispatcher {
             self.routed.advance(partition, position);
         }
         for inbox in &self.inboxes {
-            inbox.give(Work::Entries {
+            inbox.give(LaneWork::Entries {
                 seq,
                 forget: forget.to_vec(),
                 upto: upto.to_vec(),
@@ -110,7 +116,7 @@ impl Dispatcher {
     pub(crate) fn flush(&self) -> Result<()> {
         self.inboxes
             .iter()
-            .try_for_each(|inbox| inbox.give(Work::Flush))
+            .try_for_each(|inbox| inbox.give(LaneWork::Flush))
     }
 
     /// Ends the lanes: they finish what they have and get nothing more.
@@ -124,7 +130,7 @@ impl Dispatcher {
     }
 
     /// Returns the frontier, which records the progress of all lanes.
-    pub(crate) fn frontier(&self) -> &Frontier {
+    pub(crate) fn frontier(&self) -> &CommitFrontier {
         &self.frontier
     }
 
@@ -147,7 +153,7 @@ impl Dispatcher {
     /// Makes the lanes save the auth server heartbeats of `batch` in their checkpoints, so that the next process does
     /// not mistake them for servers on the destination. Call it before you pass `batch` to the lanes. Inside a source
     /// transaction, a later call saves the heartbeats.
-    fn note_heartbeats(&mut self, batch: &Batch) -> Result<()> {
+    fn note_heartbeats(&mut self, batch: &ChangeBatch) -> Result<()> {
         let Some(guard) = &self.guard else {
             return Ok(());
         };
@@ -161,7 +167,7 @@ impl Dispatcher {
         })
     }
 
-    fn note_open(&mut self, batch: &Batch) {
+    fn note_open(&mut self, batch: &ChangeBatch) {
         let reached = if batch.is_open() {
             batch.position(batch.len() - 1)
         } else {
@@ -174,7 +180,7 @@ impl Dispatcher {
         self.open = earlier.or_else(|| batch.is_open().then(|| (batch.partition.clone(), reached)));
     }
 
-    fn send(&mut self, mut batch: Batch, keep: Option<Vec<u32>>) -> Result<()> {
+    fn send(&mut self, mut batch: ChangeBatch, keep: Option<Vec<u32>>) -> Result<()> {
         if let Some(needless) = &mut self.needless_deletes {
             needless.apply(&mut batch)?;
         }
@@ -205,7 +211,7 @@ impl Dispatcher {
             .iter()
             .zip(self.router.shares(seq, &batch, keep))
         {
-            inbox.give(Work::Share(share))?;
+            inbox.give(LaneWork::Share(share))?;
         }
         Ok(())
     }

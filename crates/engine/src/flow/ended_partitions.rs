@@ -19,16 +19,16 @@ use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position};
 /// LIMIT: partitions in one step. It keeps the commit small if many partitions have closed; later steps do the rest.
 const AT_ONCE: usize = 128;
 
-/// A change of the checkpoint that every lane has to commit; see [`crate::flow::dispatcher::Dispatcher::entry`].
+/// A change of the checkpoint that every lane has to commit; see [`crate::flow::dispatcher::LaneDispatcher::entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Step {
+pub(crate) struct CheckpointUpdate {
     /// Partitions to remove from the checkpoint.
     pub forget: Vec<PartitionId>,
     /// Partitions to advance.
     pub upto: Vec<(PartitionId, Position)>,
 }
 
-impl Step {
+impl CheckpointUpdate {
     fn first(partitions: Vec<PartitionId>) -> Option<Self> {
         let entries = partitions.iter().map(|partition| {
             (
@@ -85,8 +85,8 @@ impl EndedPartitions {
 
     /// A crash may have interrupted the removal of closed partitions. If so, returns the step that restarts the removal
     /// in all lanes. Later calls return `None`. Commit this step in all lanes before any other work.
-    pub(crate) fn recovery_step(&mut self) -> Option<Step> {
-        Step::first(std::mem::take(&mut self.begun))
+    pub(crate) fn recovery_step(&mut self) -> Option<CheckpointUpdate> {
+        CheckpointUpdate::first(std::mem::take(&mut self.begun))
     }
 
     /// Notes which partitions are closed in all lanes. Call it when you request the source's head. `frontier` is the
@@ -116,14 +116,14 @@ impl EndedPartitions {
         frontier: &Checkpoint,
         routed: &Checkpoint,
         head: &Checkpoint,
-    ) -> Option<Step> {
+    ) -> Option<CheckpointUpdate> {
         let entries = frontier
             .iter()
             .map(|(name, _)| name)
             .filter(|name| marked(name).is_some() && routed.names(name));
         let entries: Vec<_> = entries.cloned().collect();
         if !entries.is_empty() {
-            return Some(Step {
+            return Some(CheckpointUpdate {
                 forget: entries,
                 upto: Vec::new(),
             });
@@ -136,7 +136,7 @@ impl EndedPartitions {
             .gone
             .iter()
             .filter(|name| *frontier.get(name) == Position::End && routed.names(name));
-        Step::first(gone.take(AT_ONCE).cloned().collect())
+        CheckpointUpdate::first(gone.take(AT_ONCE).cloned().collect())
     }
 }
 
@@ -154,7 +154,7 @@ mod tests {
         all.iter().map(|name| PartitionId::new(*name)).collect()
     }
 
-    fn take(lane: &mut Checkpoint, step: &Step) {
+    fn take(lane: &mut Checkpoint, step: &CheckpointUpdate) {
         lane.retain(|name| !step.forget.contains(name));
         step.upto
             .iter()
@@ -216,7 +216,7 @@ mod tests {
         let second = over.next(&frontier, &routed, &head).unwrap();
         assert_eq!(
             second,
-            Step {
+            CheckpointUpdate {
                 forget: names(&["!over/a"]),
                 upto: vec![]
             }

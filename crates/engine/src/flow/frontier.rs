@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 
 use driftless_core::model::{Checkpoint, PartitionId, Position};
 
-use crate::lane::progress::Progress;
+use crate::lane::progress::LaneProgress;
 
 /// The dispatches that are not yet durable in every lane, and the checkpoint before them.
 #[derive(Debug, Default)]
-pub(crate) struct Frontier {
-    lanes: Vec<Progress>,
-    open: VecDeque<Dispatched>,
+pub(crate) struct CommitFrontier {
+    lanes: Vec<LaneProgress>,
+    open: VecDeque<DispatchedBatch>,
     checkpoint: Checkpoint,
     next_seq: u64,
     changes_open: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Frontier {
 const OPEN_MAX: usize = 1024;
 
 #[derive(Debug)]
-struct Dispatched {
+struct DispatchedBatch {
     /// The first and last sequence number of the dispatches that were merged into this one.
     first: u64,
     last: u64,
@@ -35,7 +35,7 @@ struct Dispatched {
     upto: Vec<(PartitionId, Position)>,
 }
 
-impl Dispatched {
+impl DispatchedBatch {
     /// Merges the next dispatch, with the sequence number `seq`, into this one.
     fn join(&mut self, seq: u64, changes: u64, upto: Vec<(PartitionId, Position)>) {
         self.last = seq;
@@ -50,9 +50,9 @@ impl Dispatched {
     }
 }
 
-impl Frontier {
+impl CommitFrontier {
     /// Creates a frontier at `checkpoint`, which all lanes have passed.
-    pub(crate) fn new(lanes: Vec<Progress>, checkpoint: Checkpoint) -> Self {
+    pub(crate) fn new(lanes: Vec<LaneProgress>, checkpoint: Checkpoint) -> Self {
         Self {
             lanes,
             open: VecDeque::new(),
@@ -77,7 +77,7 @@ impl Frontier {
         let full = self.open.len() >= OPEN_MAX;
         match self.open.back_mut().filter(|_| full && forget.is_empty()) {
             Some(back) => back.join(seq, changes, upto),
-            None => self.open.push_back(Dispatched {
+            None => self.open.push_back(DispatchedBatch {
                 first: seq,
                 last: seq,
                 changes,
@@ -90,7 +90,7 @@ impl Frontier {
 
     /// Advances past every dispatch that is durable in every lane. Returns true if the frontier moved.
     pub(crate) fn advance(&mut self) -> bool {
-        let done = self.lanes.iter().map(Progress::get).min().unwrap_or(0);
+        let done = self.lanes.iter().map(LaneProgress::get).min().unwrap_or(0);
         assert!(
             done < self.next_seq,
             "a lane must report only dispatches that exist"
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn frontier_never_passes_an_uncommitted_change() {
-        let lanes = [Progress::default(), Progress::default()];
-        let mut frontier = Frontier::new(lanes.to_vec(), Checkpoint::default());
+        let lanes = [LaneProgress::default(), LaneProgress::default()];
+        let mut frontier = CommitFrontier::new(lanes.to_vec(), Checkpoint::default());
         let partition = PartitionId::new("p");
         for n in 1..=3u8 {
             frontier.dispatch(1, vec![], vec![(partition.clone(), Position::at([n]))]);
@@ -151,8 +151,8 @@ mod tests {
 
     #[test]
     fn open_dispatches_stay_bounded_during_a_sink_outage() {
-        let lane = Progress::default();
-        let mut frontier = Frontier::new(vec![lane.clone()], Checkpoint::default());
+        let lane = LaneProgress::default();
+        let mut frontier = CommitFrontier::new(vec![lane.clone()], Checkpoint::default());
         let (partition, other) = (PartitionId::new("p"), PartitionId::new("q"));
         let at = |n: u64| Position::at(n.to_be_bytes());
         let last = 10 * OPEN_MAX as u64;

@@ -1,29 +1,29 @@
-//! Lets a [`Guard`] check the destination while a session runs.
+//! Lets a [`LiveClusterGuard`] check the destination while a session runs.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::guard::Guard;
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::guard::LiveClusterGuard;
+use driftless_core::source::BoxedFuture;
 
 use crate::clock::Clock;
 
 /// Makes the guard check the destination every few seconds during a session.
-pub(crate) struct Watch {
-    guard: Option<Arc<dyn Guard>>,
+pub(crate) struct GuardMonitor {
+    guard: Option<Arc<dyn LiveClusterGuard>>,
     clock: Arc<dyn Clock>,
 
     due: Duration,
-    check: Option<Fut<'static, ()>>,
+    check: Option<BoxedFuture<'static, ()>>,
     every: Duration,
 }
 
-impl Watch {
+impl GuardMonitor {
     /// Creates a watch. Its first check is due a few seconds later, because the caller has just checked the
     /// destination.
     pub(crate) fn new(
-        guard: Option<Arc<dyn Guard>>,
+        guard: Option<Arc<dyn LiveClusterGuard>>,
         clock: Arc<dyn Clock>,
         every: Duration,
     ) -> Self {
@@ -58,7 +58,7 @@ impl Watch {
             self.check = None;
             self.due = self.clock.now() + self.every;
             match checked {
-                Err(error) if error.fault() == Fault::Live => return error,
+                Err(error) if error.fault() == ErrorKind::Live => return error,
                 // No alarm: a destination that does not answer accepts no writes either.
                 Err(_) | Ok(()) => {}
             }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Edit, Op, Row};
+use driftless_core::model::{ChangeBatch, ChangeEdit, ChangeOp, RowChange};
 
 use crate::key_hash::key_hash;
 use crate::pipeline::KeyPredicate;
@@ -27,27 +27,27 @@ impl NeedlessDeletes {
     }
 
     /// Notes a row of the sink, or a change on its way there.
-    pub(crate) fn note(&mut self, row: Row<'_>) {
-        if row.op != Op::Delete && (self.picks)(row.key) {
+    pub(crate) fn note(&mut self, row: RowChange<'_>) {
+        if row.op != ChangeOp::Delete && (self.picks)(row.key) {
             self.stored.insert(key_hash("", row.key));
         }
     }
 
     /// Notes the writes of `batch`. If it comes from the tail, leaves out its needless deletes.
-    pub(crate) fn apply(&mut self, batch: &mut Batch) -> Result<()> {
+    pub(crate) fn apply(&mut self, batch: &mut ChangeBatch) -> Result<()> {
         batch.rows().for_each(|row| self.note(row));
         if batch.partition.is_engine() {
             return Ok(());
         }
 
         batch.edit(|row, _| {
-            let is_needless = row.op == Op::Delete
+            let is_needless = row.op == ChangeOp::Delete
                 && (self.picks)(row.key)
                 && !self.stored.contains(&key_hash("", row.key));
             Ok(if is_needless {
-                Edit::LeaveOut
+                ChangeEdit::LeaveOut
             } else {
-                Edit::Keep
+                ChangeEdit::Keep
             })
         })
     }

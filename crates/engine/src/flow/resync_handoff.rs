@@ -1,30 +1,30 @@
 //! Passes rows from the comparer to the loop that feeds the lanes. The *comparer* reads both stores during a resync or
 //! repair.
 //!
-//! The comparer opens a [`Window`], which records the keys that the tail changes. Then the comparer reads rows, and
+//! The comparer opens a [`ChangedKeyWindow`], which records the keys that the tail changes. Then the comparer reads rows, and
 //! gives the loop these rows and the source's head. The loop passes the tail's changes to the lanes up to that head. It
 //! then closes the window, writes the rows whose keys did not change, and tells the comparer which rows to reread.
 
 use std::collections::HashSet;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position};
+use driftless_core::model::{ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position};
 use driftless_core::telemetry::waits::waiting;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
-use crate::flow::dispatcher::Dispatcher;
-use crate::flow::window::{RowState, Window};
+use crate::flow::dispatcher::LaneDispatcher;
+use crate::flow::window::{ChangedKeyWindow, RowState};
 
 /// A request of the comparer.
-enum Request {
+enum ResyncRequest {
     /// Open this window, which records from now on which keys the tail changes.
-    Open(Window, oneshot::Sender<()>),
+    Open(ChangedKeyWindow, oneshot::Sender<()>),
     /// Write these rows once the lanes have received the tail up to `until`. The answer has the indices of rows to read
     /// again.
     Write {
         until: Checkpoint,
-        rows: Batch,
+        rows: ChangeBatch,
         answer: oneshot::Sender<Vec<u32>>,
     },
     /// Commit these positions after all rows that were written before. The answer comes when they are durable in every
@@ -43,19 +43,19 @@ enum Request {
 
 /// Holds the comparer's request. There is at most one at a time.
 #[derive(Default)]
-pub(crate) struct Handoff {
-    request: Mutex<Option<Request>>,
+pub(crate) struct ResyncHandoff {
+    request: Mutex<Option<ResyncRequest>>,
     placed: Notify,
 }
 
-impl Handoff {
-    pub(crate) async fn open(&self, window: Window) -> Result<()> {
-        self.ask(|answer| Request::Open(window, answer)).await
+impl ResyncHandoff {
+    pub(crate) async fn open(&self, window: ChangedKeyWindow) -> Result<()> {
+        self.ask(|answer| ResyncRequest::Open(window, answer)).await
     }
 
     /// Writes rows once the lanes have received the tail up to `until`. Returns the indices of rows to read again.
-    pub(crate) async fn write(&self, until: Checkpoint, rows: Batch) -> Result<Vec<u32>> {
-        let answer = self.ask(|answer| Request::Write {
+    pub(crate) async fn write(&self, until: Checkpoint, rows: ChangeBatch) -> Result<Vec<u32>> {
+        let answer = self.ask(|answer| ResyncRequest::Write {
             until,
             rows,
             answer,
@@ -70,7 +70,7 @@ impl Handoff {
         forget: Vec<PartitionId>,
         upto: Vec<(PartitionId, Position)>,
     ) -> Result<()> {
-        let answer = self.ask(|answer| Request::Entries {
+        let answer = self.ask(|answer| ResyncRequest::Entries {
             forget,
             upto,
             answer,
@@ -88,16 +88,16 @@ impl Handoff {
     }
 
     /// Handles the request, if there is one and it can be handled now.
-    pub(crate) fn serve(&self, dispatcher: &mut Dispatcher) -> Result<()> {
+    pub(crate) fn serve(&self, dispatcher: &mut LaneDispatcher) -> Result<()> {
         let mut slot = self.lock();
         let due = match slot.as_ref() {
             None => false,
-            Some(Request::Write { until, .. }) => {
+            Some(ResyncRequest::Write { until, .. }) => {
                 dispatcher.routed().covers(&until.tail()) && !dispatcher.is_open()
             }
-            Some(Request::Recorded { seq, .. }) => dispatcher.frontier().has_passed(*seq),
-            Some(Request::Open(..)) => true,
-            Some(Request::Entries { .. }) => !dispatcher.is_open(),
+            Some(ResyncRequest::Recorded { seq, .. }) => dispatcher.frontier().has_passed(*seq),
+            Some(ResyncRequest::Open(..)) => true,
+            Some(ResyncRequest::Entries { .. }) => !dispatcher.is_open(),
         };
         let Some(request) = slot.take_if(|_| due) else {
             return Ok(());
@@ -105,23 +105,23 @@ impl Handoff {
         drop(slot);
         // If an answer cannot be sent, ignore that: the comparer has ended.
         match request {
-            Request::Open(window, answer) => {
+            ResyncRequest::Open(window, answer) => {
                 dispatcher.window = Some(window);
                 answer.send(()).unwrap_or_default();
             }
-            Request::Write { rows, answer, .. } => {
+            ResyncRequest::Write { rows, answer, .. } => {
                 let again = close_window(dispatcher, rows)?;
                 drop(answer.send(again));
             }
-            Request::Entries {
+            ResyncRequest::Entries {
                 forget,
                 upto,
                 answer,
             } => {
                 let seq = dispatcher.edit_checkpoint(&forget, &upto)?;
-                *self.lock() = Some(Request::Recorded { seq, answer });
+                *self.lock() = Some(ResyncRequest::Recorded { seq, answer });
             }
-            Request::Recorded { answer, .. } => answer.send(()).unwrap_or_default(),
+            ResyncRequest::Recorded { answer, .. } => answer.send(()).unwrap_or_default(),
         }
         Ok(())
     }
@@ -130,7 +130,7 @@ impl Handoff {
     /// over at once, even if the future is never polled.
     fn ask<T>(
         &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> Request,
+        request: impl FnOnce(oneshot::Sender<T>) -> ResyncRequest,
     ) -> impl Future<Output = Result<T>> {
         let (sender, answer) = oneshot::channel();
         let before = self.lock().replace(request(sender));
@@ -142,18 +142,18 @@ impl Handoff {
         async move { answer.await.map_err(|_| Error::stopped()) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Request>> {
+    fn lock(&self) -> MutexGuard<'_, Option<ResyncRequest>> {
         self.request.lock()
     }
 }
 
-fn close_window(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>> {
+fn close_window(dispatcher: &mut LaneDispatcher, mut rows: ChangeBatch) -> Result<Vec<u32>> {
     let window = dispatcher.window.take().unwrap_or_default();
     let (mut keep, mut again, mut patched) = (Vec::new(), Vec::new(), HashSet::new());
     for (index, row) in rows.rows().enumerate() {
         match window.row_state(&row.table.name, row.key) {
             RowState::Clean => keep.push(index as u32),
-            RowState::Patched if row.op == Op::Put => {
+            RowState::Patched if row.op == ChangeOp::Put => {
                 keep.push(index as u32);
                 patched.insert(row.key.to_vec());
             }
@@ -182,23 +182,23 @@ fn close_window(dispatcher: &mut Dispatcher, mut rows: Batch) -> Result<Vec<u32>
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::Steps;
+    use driftless_core::model::PositionStepping;
 
     use super::*;
-    use crate::flow::frontier::Frontier;
+    use crate::flow::frontier::CommitFrontier;
     use crate::lane::inbox::inbox;
-    use crate::lane::progress::Progress;
-    use crate::lane::route::Work;
+    use crate::lane::progress::LaneProgress;
+    use crate::lane::route::LaneWork;
 
-    fn tail_batch(key: &str, to: u8) -> Batch {
-        let mut batch = Batch::unpooled();
+    fn tail_batch(key: &str, to: u8) -> ChangeBatch {
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(
             &PartitionId::new("p"),
             Position::at([to - 1]),
-            Steps::Ordinal,
+            PositionStepping::Ordinal,
         );
         let table = batch.table(&Arc::default());
-        batch.push(Op::Delete, false, table, key.as_bytes(), b"", 0);
+        batch.push(ChangeOp::Delete, false, table, key.as_bytes(), b"", 0);
         batch.resume_at(Position::at([to]));
         batch
     }
@@ -206,16 +206,20 @@ mod tests {
     #[tokio::test]
     async fn repair_rows_wait_for_the_head_and_skip_touched_keys() {
         let (feeder, work) = inbox(8);
-        let frontier = Frontier::new(vec![Progress::default()], Checkpoint::default());
-        let mut dispatcher = Dispatcher::new(vec![feeder], frontier, None);
-        let handoff = Handoff::default();
+        let frontier = CommitFrontier::new(vec![LaneProgress::default()], Checkpoint::default());
+        let mut dispatcher = LaneDispatcher::new(vec![feeder], frontier, None);
+        let handoff = ResyncHandoff::default();
         let comparer = async {
-            handoff.open(Window::default()).await.unwrap();
-            let mut rows = Batch::unpooled();
-            rows.begin(&PartitionId::new("!repair"), Position::Start, Steps::Key);
+            handoff.open(ChangedKeyWindow::default()).await.unwrap();
+            let mut rows = ChangeBatch::unpooled();
+            rows.begin(
+                &PartitionId::new("!repair"),
+                Position::Start,
+                PositionStepping::Key,
+            );
             let table = rows.table(&Arc::default());
-            rows.push(Op::Put, false, table, b"a", b"old", 0);
-            rows.push(Op::Put, false, table, b"b", b"value", 0);
+            rows.push(ChangeOp::Put, false, table, b"a", b"old", 0);
+            rows.push(ChangeOp::Put, false, table, b"b", b"value", 0);
             let until = [(PartitionId::new("p"), Position::at([2]))]
                 .into_iter()
                 .collect();
@@ -238,7 +242,8 @@ mod tests {
         };
         let (again, ()) = tokio::join!(comparer, feeder);
         assert!(again.is_empty());
-        let Some(Work::Share(share)) = std::iter::from_fn(|| work.receiver.try_recv().ok()).last()
+        let Some(LaneWork::Share(share)) =
+            std::iter::from_fn(|| work.receiver.try_recv().ok()).last()
         else {
             panic!("the row must reach the lane")
         };

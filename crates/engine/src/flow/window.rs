@@ -17,7 +17,7 @@
 use std::collections::HashSet;
 use std::hash::BuildHasher;
 
-use driftless_core::model::{Batch, Op};
+use driftless_core::model::{ChangeBatch, ChangeOp};
 use foldhash::fast::FixedState;
 
 /// LIMIT: changed keys that one window remembers. Their hashes have 8 bytes each, and take at most 16 MiB in all. If
@@ -44,7 +44,7 @@ pub(crate) enum RowState {
 /// Records which keys the tail changes while a page is read. Keys are recorded by a 64-bit hash. If two hashes
 /// collide, an unchanged row is read again, or is skipped as [`RowState::Superseded`].
 #[derive(Default)]
-pub(crate) struct Window {
+pub(crate) struct ChangedKeyWindow {
     replaced: HashSet<u64, FixedState>,
     patched: HashSet<u64, FixedState>,
     /// Keys to which a patch has moved a row. The engine rereads these rows, because the sink completes such a patch
@@ -53,14 +53,14 @@ pub(crate) struct Window {
     /// Keys whose patches are kept.
     watched: HashSet<u64, FixedState>,
     /// The patches of the keys in `watched`, in the order of the tail.
-    pub(crate) patches: Batch,
+    pub(crate) patches: ChangeBatch,
     cleared: Vec<String>,
     overflowed: bool,
 }
 
 const HASHER: FixedState = FixedState::with_seed(0x7769_6e64_6f77);
 
-impl Window {
+impl ChangedKeyWindow {
     /// Creates a window that keeps the patches of `keys`.
     pub(crate) fn watching<'k>(table: &str, keys: impl Iterator<Item = &'k [u8]>) -> Self {
         let mut window = Self::default();
@@ -71,7 +71,7 @@ impl Window {
     }
 
     /// Records the changes of a batch that the tail dispatches while the window is open.
-    pub(crate) fn note(&mut self, batch: &Batch) {
+    pub(crate) fn note(&mut self, batch: &ChangeBatch) {
         let touched = self.replaced.len() + self.patched.len() + self.moved.len();
         if touched + batch.len() > TOUCHED_MAX || self.patches.bytes() > PATCHES_MAX {
             self.overflowed = true;
@@ -80,19 +80,19 @@ impl Window {
         for row in batch.rows() {
             let hash = HASHER.hash_one((row.table.name.as_str(), row.key));
             match row.op {
-                Op::Put | Op::Delete => drop(self.replaced.insert(hash)),
-                Op::Patch if row.from.is_some_and(|from| from != row.key) => {
+                ChangeOp::Put | ChangeOp::Delete => drop(self.replaced.insert(hash)),
+                ChangeOp::Patch if row.from.is_some_and(|from| from != row.key) => {
                     self.moved.insert(hash);
                 }
-                Op::Patch => {
+                ChangeOp::Patch => {
                     self.patched.insert(hash);
                     if self.watched.contains(&hash) {
                         let table = self.patches.table(row.table);
                         self.patches
-                            .push(Op::Patch, false, table, row.key, row.body, row.at);
+                            .push(ChangeOp::Patch, false, table, row.key, row.body, row.at);
                     }
                 }
-                Op::Clear => self.cleared.push(row.table.name.clone()),
+                ChangeOp::Clear => self.cleared.push(row.table.name.clone()),
             }
         }
     }
@@ -123,19 +123,23 @@ impl Window {
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::{PartitionId, Position, Steps};
+    use driftless_core::model::{PartitionId, Position, PositionStepping};
 
     use super::*;
 
     #[test]
     fn scan_does_not_overwrite_keys_touched_by_the_tail() {
-        let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(
+            &PartitionId::new("p"),
+            Position::Start,
+            PositionStepping::Ordinal,
+        );
         let table = batch.table(&Arc::default());
-        batch.push(Op::Put, false, table, b"put", b"", 0);
-        batch.push(Op::Delete, false, table, b"deleted", b"", 0);
-        batch.push(Op::Patch, false, table, b"patched", b"", 0);
-        let mut window = Window::default();
+        batch.push(ChangeOp::Put, false, table, b"put", b"", 0);
+        batch.push(ChangeOp::Delete, false, table, b"deleted", b"", 0);
+        batch.push(ChangeOp::Patch, false, table, b"patched", b"", 0);
+        let mut window = ChangedKeyWindow::default();
         window.note(&batch);
         assert_eq!(window.row_state("", b"put"), RowState::Superseded);
         assert_eq!(window.row_state("", b"deleted"), RowState::Superseded);
@@ -146,8 +150,12 @@ mod tests {
 
     #[test]
     fn window_keeps_the_patches_of_watched_keys() {
-        let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(
+            &PartitionId::new("p"),
+            Position::Start,
+            PositionStepping::Ordinal,
+        );
         let table = batch.table(&Arc::default());
         for (key, body) in [
             (b"hot", b"1"),
@@ -155,12 +163,20 @@ mod tests {
             (b"hot", b"3"),
             (b"new", b"4"),
         ] {
-            batch.push(Op::Patch, false, table, key, body, 0);
+            batch.push(ChangeOp::Patch, false, table, key, body, 0);
         }
-        batch.push_moved(Op::Patch, false, table, b"moved", b"5", Some(b"old"), 0);
-        batch.push(Op::Put, false, table, b"new", b"6", 0);
+        batch.push_moved(
+            ChangeOp::Patch,
+            false,
+            table,
+            b"moved",
+            b"5",
+            Some(b"old"),
+            0,
+        );
+        batch.push(ChangeOp::Put, false, table, b"new", b"6", 0);
         let keys: [&[u8]; 3] = [b"hot", b"new", b"moved"];
-        let mut window = Window::watching("", keys.into_iter());
+        let mut window = ChangedKeyWindow::watching("", keys.into_iter());
         window.note(&batch);
         assert_eq!(
             (window.row_state("", b"hot"), window.row_state("", b"any")),

@@ -10,14 +10,16 @@ use std::sync::Arc;
 
 use driftless_core::append_only::{AppendOnly, EventAge, TamperAlarm};
 use driftless_core::control::{ControlRecord, ControlStore};
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Changes, Micros, Op, PipelineId, Row};
-use driftless_core::store::Store;
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, ChangeSelection, PipelineId, RowChange, UnixMicros,
+};
+use driftless_core::store::RowStore;
 
-use crate::diff::lookup::Lookup;
+use crate::diff::lookup::KeyLookup;
 use crate::diff::missing_events;
-use crate::pipeline::Pipeline;
+use crate::pipeline::EnginePipeline;
 use crate::report;
 use crate::status::StatusHandle;
 
@@ -25,15 +27,15 @@ use crate::status::StatusHandle;
 pub(crate) struct AppendOnlyFilter {
     log: Arc<dyn AppendOnly>,
     pipeline: PipelineId,
-    converter: Arc<dyn Converter>,
-    sink_store: Arc<dyn Store>,
+    converter: Arc<dyn RowConverter>,
+    sink_store: Arc<dyn RowStore>,
     control: Option<Arc<dyn ControlStore>>,
     status: StatusHandle,
 }
 
 impl AppendOnlyFilter {
     /// Returns the filter of `pipeline`, if that copies an append-only log.
-    pub(crate) fn of(pipeline: &Pipeline) -> Option<Self> {
+    pub(crate) fn of(pipeline: &EnginePipeline) -> Option<Self> {
         Some(Self {
             log: pipeline.append_only.clone()?,
             pipeline: pipeline.settings.id.clone(),
@@ -48,10 +50,10 @@ impl AppendOnlyFilter {
     /// `fills_empty_sink`, all its earlier commits must have landed.
     pub(crate) async fn apply(
         &self,
-        changes: &Changes,
+        changes: &ChangeSelection,
         fills_empty_sink: bool,
-        now: Micros,
-    ) -> Result<Changes> {
+        now: UnixMicros,
+    ) -> Result<ChangeSelection> {
         let stored = if fills_empty_sink || !self.log.can_overwrite() {
             Vec::new()
         } else {
@@ -65,7 +67,11 @@ impl AppendOnlyFilter {
     }
 
     /// Raises the alarm if the `source` lacks events of the sink. Reads both from end to end.
-    pub(crate) async fn report_missing(&self, source: &dyn Store, now: Micros) -> Result<()> {
+    pub(crate) async fn report_missing(
+        &self,
+        source: &dyn RowStore,
+        now: UnixMicros,
+    ) -> Result<()> {
         let missing = missing_events::count(&*self.log, source, &*self.sink_store, now).await?;
         if missing == 0 {
             return Ok(());
@@ -78,18 +84,18 @@ impl AppendOnlyFilter {
     }
 
     /// Reads the sink's events under the keys of `changes`.
-    async fn stored_events(&self, changes: &Changes) -> Result<Vec<Batch>> {
+    async fn stored_events(&self, changes: &ChangeSelection) -> Result<Vec<ChangeBatch>> {
         let events = || {
             changes
                 .iter()
-                .filter(|row| row.op != Op::Clear && self.log.covers(row.table))
+                .filter(|row| row.op != ChangeOp::Clear && self.log.covers(row.table))
         };
         let Some(last) = events().last() else {
             return Ok(Vec::new());
         };
         let keys: BTreeSet<_> = events().map(|row| row.key).collect();
 
-        let mut lookup = Lookup::new(&*self.sink_store, last.table, Vec::from_iter(keys));
+        let mut lookup = KeyLookup::new(&*self.sink_store, last.table, Vec::from_iter(keys));
         let mut stored = Vec::new();
         while let Some((_, rows)) = lookup.next().await? {
             stored.push(rows);
@@ -100,13 +106,13 @@ impl AppendOnlyFilter {
     /// Plays `changes` over the `stored` events, in order. Pure.
     fn judge(
         &self,
-        changes: &Changes,
-        stored: &[Batch],
-        now: Micros,
-    ) -> Result<(Changes, TamperAlarm)> {
-        let mut events: HashMap<&[u8], Row<'_>> = stored
+        changes: &ChangeSelection,
+        stored: &[ChangeBatch],
+        now: UnixMicros,
+    ) -> Result<(ChangeSelection, TamperAlarm)> {
+        let mut events: HashMap<&[u8], RowChange<'_>> = stored
             .iter()
-            .flat_map(Batch::rows)
+            .flat_map(ChangeBatch::rows)
             .map(|row| (row.key, row))
             .collect();
         let mut last_allowed = HashMap::new();
@@ -117,26 +123,28 @@ impl AppendOnlyFilter {
                 continue;
             }
             let event = events.get(change.key).copied();
-            if let (Op::Put, Some(event)) = (change.op, event)
+            if let (ChangeOp::Put, Some(event)) = (change.op, event)
                 && self.converter.same(change, event)?
             {
                 continue;
             }
 
             match (change.op, event.map(|event| self.log.age(event, now))) {
-                (Op::Clear, _) => attempts.truncates += 1,
-                (Op::Put, None | Some(EventAge::Expired)) => {
+                (ChangeOp::Clear, _) => attempts.truncates += 1,
+                (ChangeOp::Put, None | Some(EventAge::Expired)) => {
                     events.insert(change.key, change);
                     last_allowed.insert(change.key, index);
                 }
-                (Op::Delete, Some(EventAge::Expired)) => {
+                (ChangeOp::Delete, Some(EventAge::Expired)) => {
                     events.remove(change.key);
                     last_allowed.insert(change.key, index);
                 }
-                (Op::Delete, None) if self.log.is_early_delete(change) => attempts.deletes += 1,
-                (Op::Delete, None | Some(EventAge::ExpiredAtSource)) => {}
-                (Op::Delete, Some(EventAge::Current)) => attempts.deletes += 1,
-                (Op::Put | Op::Patch, _) => attempts.updates += 1,
+                (ChangeOp::Delete, None) if self.log.is_early_delete(change) => {
+                    attempts.deletes += 1
+                }
+                (ChangeOp::Delete, None | Some(EventAge::ExpiredAtSource)) => {}
+                (ChangeOp::Delete, Some(EventAge::Current)) => attempts.deletes += 1,
+                (ChangeOp::Put | ChangeOp::Patch, _) => attempts.updates += 1,
             }
         }
 

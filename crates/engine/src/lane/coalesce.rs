@@ -9,9 +9,9 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use driftless_core::append_only::AppendOnly;
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Changes, Op, Row, Table};
+use driftless_core::model::{ChangeBatch, ChangeOp, ChangeSelection, RowChange, SourceTable};
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 
@@ -19,12 +19,12 @@ const HASHER: FixedState = FixedState::with_seed(0x6472_6966_746c_6573);
 
 /// Collects changes of one commit.
 #[derive(Default)]
-pub(crate) struct Coalescer {
-    changes: Changes,
-    index: HashTable<Slot>,
+pub(crate) struct ChangeCoalescer {
+    changes: ChangeSelection,
+    index: HashTable<CoalescerSlot>,
     /// The tables of the collected changes, each name once. A key is hashed together with its table's index here.
-    tables: Vec<Arc<Table>>,
-    /// For each change before the last `Op::Clear`: whether a later clear cancelled it. Empty if there was no clear.
+    tables: Vec<Arc<SourceTable>>,
+    /// For each change before the last `ChangeOp::Clear`: whether a later clear cancelled it. Empty if there was no clear.
     dead: Vec<bool>,
     bytes: usize,
     /// Extra bytes to count for a patch, because the lane may have to replace it by the whole row.
@@ -35,13 +35,13 @@ pub(crate) struct Coalescer {
 }
 
 #[derive(Clone, Copy)]
-struct Slot {
+struct CoalescerSlot {
     hash: u64,
     table: u16,
     pick: u32,
 }
 
-impl Coalescer {
+impl ChangeCoalescer {
     /// Returns the number of collected changes, including those that a later clear of their table has cancelled.
     pub(crate) fn len(&self) -> usize {
         self.changes.len()
@@ -52,8 +52,8 @@ impl Coalescer {
         self.bytes
     }
 
-    /// Keeps a batch alive. Returns its number for [`Coalescer::add`].
-    pub(crate) fn hold(&mut self, batch: &Arc<Batch>) -> u32 {
+    /// Keeps a batch alive. Returns its number for [`ChangeCoalescer::add`].
+    pub(crate) fn hold(&mut self, batch: &Arc<ChangeBatch>) -> u32 {
         self.changes.hold(batch)
     }
 
@@ -61,10 +61,10 @@ impl Coalescer {
     /// earlier changes first.
     pub(crate) fn add(
         &mut self,
-        batch: &Batch,
+        batch: &ChangeBatch,
         held: u32,
         at: usize,
-        converter: &dyn Converter,
+        converter: &dyn RowConverter,
     ) -> Result<bool> {
         let row = batch.row(at);
         let table = self.table(row.table);
@@ -77,21 +77,21 @@ impl Coalescer {
             self.append(held, position, &row);
             return Ok(true);
         }
-        if row.op == Op::Clear {
+        if row.op == ChangeOp::Clear {
             self.clear(table);
             self.append(held, position, &row);
             return Ok(true);
         }
         let hash = HASHER.hash_one((table, row.key));
         let found = self.find(hash, table, row.key);
-        if row.op == Op::Patch {
+        if row.op == ChangeOp::Patch {
             return self.patch(held, position, &row, table, hash, found, converter);
         }
         match found {
             Some(pick) => {
                 let old = self.changes.row(pick);
                 // An insert that is updated within the commit is still an insert. An insert after a delete is not.
-                let fresh = old.op == Op::Put && old.fresh && row.op == Op::Put;
+                let fresh = old.op == ChangeOp::Put && old.fresh && row.op == ChangeOp::Put;
                 self.bytes += row.body.len();
                 self.changes.replace(pick, held, position, fresh);
             }
@@ -109,7 +109,7 @@ impl Coalescer {
     }
 
     /// Returns the commit's changes in order, and starts the next commit.
-    pub(crate) fn finish(&mut self) -> Changes {
+    pub(crate) fn finish(&mut self) -> ChangeSelection {
         let mut changes = std::mem::take(&mut self.changes);
         if !self.dead.is_empty() {
             let dead = std::mem::take(&mut self.dead);
@@ -126,11 +126,11 @@ impl Coalescer {
         &mut self,
         held: u32,
         position: u32,
-        row: &Row<'_>,
+        row: &RowChange<'_>,
         table: u16,
         hash: u64,
         found: Option<usize>,
-        converter: &dyn Converter,
+        converter: &dyn RowConverter,
     ) -> Result<bool> {
         let moved = row.from.filter(|from| *from != row.key);
         let older = match moved {
@@ -150,15 +150,19 @@ impl Coalescer {
         let image = self.changes.row(older);
         // The older image was removed, or is itself a patch that needs another key's row. Only the sink can fill this
         // patch.
-        if image.op == Op::Delete
-            || (image.op == Op::Patch && (moved.is_some() || image.from.is_some()))
+        if image.op == ChangeOp::Delete
+            || (image.op == ChangeOp::Patch && (moved.is_some() || image.from.is_some()))
         {
             return Ok(false);
         }
-        let fresh = image.op == Op::Put && image.fresh && moved.is_none();
+        let fresh = image.op == ChangeOp::Put && image.fresh && moved.is_none();
         self.scratch.clear();
         let whole = converter.fill(image, *row, &mut self.scratch)?;
-        let op = if whole { Op::Put } else { Op::Patch };
+        let op = if whole {
+            ChangeOp::Put
+        } else {
+            ChangeOp::Patch
+        };
         let pick = match found {
             Some(pick) => {
                 self.changes.replace(pick, held, position, fresh);
@@ -184,21 +188,21 @@ impl Coalescer {
         self.index.retain(|slot| slot.table != table);
     }
 
-    fn enter(&mut self, hash: u64, table: u16, held: u32, position: u32, row: &Row<'_>) {
+    fn enter(&mut self, hash: u64, table: u16, held: u32, position: u32, row: &RowChange<'_>) {
         let pick =
             u32::try_from(self.changes.len()).expect("a commit holds fewer than 2^32 changes");
         self.append(held, position, row);
         self.index
-            .insert_unique(hash, Slot { hash, table, pick }, |slot| slot.hash);
+            .insert_unique(hash, CoalescerSlot { hash, table, pick }, |slot| slot.hash);
     }
 
-    fn append(&mut self, held: u32, position: u32, row: &Row<'_>) {
+    fn append(&mut self, held: u32, position: u32, row: &RowChange<'_>) {
         self.bytes += row.key.len() + row.body.len();
         self.changes.pick(held, position);
     }
 
     fn find(&self, hash: u64, table: u16, key: &[u8]) -> Option<usize> {
-        let is_same = |slot: &Slot| {
+        let is_same = |slot: &CoalescerSlot| {
             slot.hash == hash
                 && slot.table == table
                 && self.changes.row(slot.pick as usize).key == key
@@ -208,8 +212,8 @@ impl Coalescer {
             .map(|slot| slot.pick as usize)
     }
 
-    fn table(&mut self, table: &Arc<Table>) -> u16 {
-        let same = |known: &Arc<Table>| Arc::ptr_eq(known, table);
+    fn table(&mut self, table: &Arc<SourceTable>) -> u16 {
+        let same = |known: &Arc<SourceTable>| Arc::ptr_eq(known, table);
         let at = self
             .tables
             .iter()
@@ -225,23 +229,27 @@ impl Coalescer {
 
 #[cfg(test)]
 mod tests {
-    use driftless_testkit::memory::{Body, converter};
+    use driftless_testkit::memory::{MemoryRowBody, converter};
 
     use super::*;
 
     /// Coalesces `changes`, up to the first one that is not taken. Returns the operation and key of each result, and
     /// the number of changes that were taken.
-    fn coalesced(changes: &[(Op, &str, Option<&str>)]) -> (Vec<String>, usize) {
-        let mut batch = Batch::unpooled();
+    fn coalesced(changes: &[(ChangeOp, &str, Option<&str>)]) -> (Vec<String>, usize) {
+        let mut batch = ChangeBatch::unpooled();
         let table = batch.table(&Arc::default());
         for (op, key, from) in changes {
-            let second = (*op == Op::Put).then_some(&b"rest"[..]);
-            let body = Body {
+            let second = (*op == ChangeOp::Put).then_some(&b"rest"[..]);
+            let body = MemoryRowBody {
                 version: 1,
                 fields: [Some(b"first"), second],
             }
             .bytes();
-            let body = if *op == Op::Delete { &[][..] } else { &body };
+            let body = if *op == ChangeOp::Delete {
+                &[][..]
+            } else {
+                &body
+            };
             batch.push_moved(
                 *op,
                 false,
@@ -252,7 +260,7 @@ mod tests {
                 0,
             );
         }
-        let (batch, mut coalescer) = (Arc::new(batch), Coalescer::default());
+        let (batch, mut coalescer) = (Arc::new(batch), ChangeCoalescer::default());
         let held = coalescer.hold(&batch);
         let taken = |at: &usize| {
             coalescer
@@ -273,14 +281,20 @@ mod tests {
 
     #[test]
     fn moved_row_is_found_before_its_delete() {
-        let (moved, gone) = ((Op::Patch, "b", Some("a")), (Op::Delete, "a", None));
+        let (moved, gone) = (
+            (ChangeOp::Patch, "b", Some("a")),
+            (ChangeOp::Delete, "a", None),
+        );
         assert_eq!(
             coalesced(&[moved, gone]),
             (vec!["Patch b".into(), "Delete a".into()], 2)
         );
 
         // Each key moves to the next: every row is read before any is written.
-        let next = [(Op::Patch, "a", Some("0")), (Op::Delete, "0", None)];
+        let next = [
+            (ChangeOp::Patch, "a", Some("0")),
+            (ChangeOp::Delete, "0", None),
+        ];
         let chain = coalesced(&[&[moved, gone][..], &next].concat());
         assert_eq!(
             chain,
@@ -293,19 +307,22 @@ mod tests {
 
     #[test]
     fn moved_row_merges_with_its_put_or_ends_the_commit() {
-        let (moved, gone) = ((Op::Patch, "b", Some("a")), (Op::Delete, "a", None));
-        let put = (Op::Put, "a", None);
+        let (moved, gone) = (
+            (ChangeOp::Patch, "b", Some("a")),
+            (ChangeOp::Delete, "a", None),
+        );
+        let put = (ChangeOp::Put, "a", None);
         assert_eq!(
             coalesced(&[put, moved, gone]),
             (vec!["Delete a".into(), "Put b".into()], 3)
         );
         // The sink never had the row of this put. It may have an older row under the key, which the patch must not use.
         assert_eq!(coalesced(&[put, gone, moved]).1, 2);
-        let again = [moved, gone, (Op::Patch, "c", Some("b"))];
+        let again = [moved, gone, (ChangeOp::Patch, "c", Some("b"))];
         assert_eq!(
             coalesced(&again),
             (vec!["Patch b".into(), "Delete a".into()], 2)
         );
-        assert_eq!(coalesced(&[moved, gone, (Op::Patch, "b", None)]).1, 2);
+        assert_eq!(coalesced(&[moved, gone, (ChangeOp::Patch, "b", None)]).1, 2);
     }
 }

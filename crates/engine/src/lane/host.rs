@@ -1,15 +1,15 @@
 //! Runs each lane on a thread of its own.
 
 use driftless_core::error::Error;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::lane::runner::{Runner, run_on_thread};
+use crate::lane::runner::{LaneRunner, run_on_thread};
 
 /// Runs lanes: each on its own thread or, in a simulation, step by step.
-pub trait Host: Send + Sync {
+pub trait LaneExecutor: Send + Sync {
     /// Starts a lane. The future completes when the lane ends.
-    fn start(&self, name: String, runner: Runner) -> Fut<'static, ()>;
+    fn start(&self, name: String, runner: LaneRunner) -> BoxedFuture<'static, ()>;
 }
 
 /// Starts each lane on an operating-system thread. The given runtime drives the lane's I/O.
@@ -23,8 +23,8 @@ impl ThreadHost {
     }
 }
 
-impl Host for ThreadHost {
-    fn start(&self, name: String, runner: Runner) -> Fut<'static, ()> {
+impl LaneExecutor for ThreadHost {
+    fn start(&self, name: String, runner: LaneRunner) -> BoxedFuture<'static, ()> {
         let runtime = self.0.clone();
         let (sender, ended) = tokio::sync::oneshot::channel();
         let abandoned = CancellationToken::new();

@@ -9,43 +9,43 @@ use crossbeam_channel::{Receiver, Sender, TrySendError};
 use driftless_core::error::{Error, Result};
 use tokio::sync::Notify;
 
-use crate::lane::route::Work;
+use crate::lane::route::LaneWork;
 
 /// The dispatcher's end of the queue.
 #[derive(Debug)]
-pub(crate) struct Feeder {
-    sender: Sender<Work>,
+pub(crate) struct LaneQueueSender {
+    sender: Sender<LaneWork>,
     wakeup: Arc<Notify>,
 }
 
 /// The lane's end of the queue.
 #[derive(Debug)]
-pub(crate) struct Inbox {
-    pub(crate) receiver: Receiver<Work>,
+pub(crate) struct LaneQueueReceiver {
+    pub(crate) receiver: Receiver<LaneWork>,
     /// Notified when work may have arrived.
     pub(crate) wakeup: Arc<Notify>,
 }
 
 /// Creates a queue into a lane, with room for `capacity` pieces of work.
-pub(crate) fn inbox(capacity: usize) -> (Feeder, Inbox) {
+pub(crate) fn inbox(capacity: usize) -> (LaneQueueSender, LaneQueueReceiver) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);
     let wakeup = Arc::new(Notify::new());
     (
-        Feeder {
+        LaneQueueSender {
             sender,
             wakeup: Arc::clone(&wakeup),
         },
-        Inbox { receiver, wakeup },
+        LaneQueueReceiver { receiver, wakeup },
     )
 }
 
-impl Feeder {
+impl LaneQueueSender {
     /// Passes work to the lane.
     ///
     /// # Errors
     /// Stopped, if the lane has ended; the lane reports its own error. Bug, if the queue is full: it has room for every
     /// batch of the pool, plus some marks.
-    pub(crate) fn give(&self, work: Work) -> Result<()> {
+    pub(crate) fn give(&self, work: LaneWork) -> Result<()> {
         self.sender.try_send(work).map_err(|error| match error {
             TrySendError::Disconnected(_) => Error::stopped(),
             TrySendError::Full(_) => {

@@ -2,11 +2,11 @@
 //!
 //! Other processes take a pipeline over if its lanes' records stop changing. Each commit changes a lane's record. But
 //! the record stays the same while the sink stages a large source transaction, or while one commit takes long. So the
-//! lane wraps every wait for the sink in a [`Keepalive`].
+//! lane wraps every wait for the sink in a [`LaneKeepalive`].
 //!
 //! Invariants:
 //!
-//! - A keepalive is sent only if the record has not changed for `Periods::keepalive`.
+//! - A keepalive is sent only if the record has not changed for `TaskPeriods::keepalive`.
 //! - The lane's own thread sends it, so a lane that hangs sends none.
 //! - The lane goes on whether or not the keepalive succeeds.
 
@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use driftless_core::model::PipelineId;
 use driftless_core::sink::Sink;
-use driftless_core::source::Fut;
-use driftless_core::timing::Timing;
+use driftless_core::source::BoxedFuture;
+use driftless_core::timing::TimingSettings;
 
 use crate::clock::Clock;
 
 /// Sends the keepalives of one lane under one epoch.
-pub(crate) struct Keepalive {
+pub(crate) struct LaneKeepalive {
     sink: Arc<dyn Sink>,
     pipeline: PipelineId,
     lane: u16,
@@ -30,13 +30,13 @@ pub(crate) struct Keepalive {
     clock: Arc<dyn Clock>,
     /// When the record last changed, or a keepalive last tried to change it.
     last_change: Duration,
-    pending: Option<Fut<'static, ()>>,
+    pending: Option<BoxedFuture<'static, ()>>,
     interval: Duration,
     /// How long to wait for an answer. After that, the lane drops the keepalive and sends the next one.
     timeout: Duration,
 }
 
-impl Keepalive {
+impl LaneKeepalive {
     /// Creates the keepalives of a lane that was just claimed under `epoch`.
     pub(crate) fn new(
         sink: Arc<dyn Sink>,
@@ -44,7 +44,7 @@ impl Keepalive {
         lane: u16,
         epoch: u64,
         clock: Arc<dyn Clock>,
-        timing: &Timing,
+        timing: &TimingSettings,
     ) -> Self {
         let (interval, timeout) = (timing.periods.keepalive(), timing.limits.keepalive_answer());
         Self {
@@ -125,24 +125,27 @@ impl Keepalive {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::model::{Batch, LaneRecord, PartitionId, Position, Steps};
-    use driftless_core::sink::Limits;
+    use driftless_core::model::{ChangeBatch, LaneRecord, PartitionId, Position, PositionStepping};
+    use driftless_core::sink::CommitLimits;
     use driftless_testkit::memory;
 
     use super::*;
-    use crate::lane::route::{Share, Work};
-    use crate::lane::{Action, Lane};
+    use crate::lane::route::{LaneBatchShare, LaneWork};
+    use crate::lane::{LaneAction, LaneStateMachine};
 
     #[test]
     fn idle_lane_commits_before_a_keepalive_is_due() {
-        let limits = Limits {
+        let limits = CommitLimits {
             changes: 10,
             bytes: 1 << 20,
             stage: true,
             in_flight: 4,
         };
-        let (converter, periods) = (Arc::from(memory::converter()), Timing::default().periods);
-        let mut lane = Lane::new(
+        let (converter, periods) = (
+            Arc::from(memory::converter()),
+            TimingSettings::default().periods,
+        );
+        let mut lane = LaneStateMachine::new(
             limits,
             converter,
             &LaneRecord::default(),
@@ -154,22 +157,22 @@ mod tests {
             let now = Duration::from_millis(10) * tick;
             // First no work at all, then positions that arrive late in the time between two commits.
             if tick > 1_000 && tick % 293 == 0 {
-                let mut batch = Batch::unpooled();
+                let mut batch = ChangeBatch::unpooled();
                 let base = if seq == 0 {
                     Position::Start
                 } else {
                     Position::at([seq])
                 };
-                batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
+                batch.begin(&PartitionId::new("p"), base, PositionStepping::Ordinal);
                 seq += 1;
                 batch.resume_at(Position::at([seq]));
-                lane.push(Work::Share(Share {
+                lane.push(LaneWork::Share(LaneBatchShare {
                     seq: u64::from(seq),
                     batch: Arc::new(batch),
                     picks: None,
                 }));
             }
-            if matches!(lane.next(now, 0).unwrap(), Action::Commit(_)) {
+            if matches!(lane.next(now, 0).unwrap(), LaneAction::Commit(_)) {
                 lane.landed(now);
                 moved = now;
             }

@@ -26,17 +26,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::{Converter, LeftOut, Verdict};
+use driftless_core::convert::{ConversionResult, RowConverter, UnstorableReason};
 use driftless_core::error::Result;
 use driftless_core::model::{
-    Changes, Checkpoint, Commit, LaneRecord, Micros, Op, PartitionId, Position, shown,
+    ChangeOp, ChangeSelection, Checkpoint, LaneCommit, LaneRecord, PartitionId, Position,
+    UnixMicros, shown,
 };
-use driftless_core::sink::Limits;
-use driftless_core::timing::Periods;
+use driftless_core::sink::CommitLimits;
+use driftless_core::timing::TaskPeriods;
 
-use crate::lane::coalesce::Coalescer;
-use crate::lane::route::Work;
-use crate::lane::take::Cut;
+use crate::lane::coalesce::ChangeCoalescer;
+use crate::lane::route::LaneWork;
+use crate::lane::take::CommitCutReason;
 
 /// LIMIT: the longest time that a lane delays a commit to coalesce changes to *hot rows*, which change very often. The
 /// lane waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait
@@ -45,7 +46,7 @@ const HOT_ROW_DELAY: Duration = Duration::from_millis(500);
 
 /// The stream counts as lagging if the newest collected change is older than this, in microseconds. The age depends on
 /// the source's clock and this machine's. At worst, clock skew delays changes to hot rows by [`HOT_ROW_DELAY`].
-const LAGGING_AGE: Micros = 1_000_000;
+const LAGGING_AGE: UnixMicros = 1_000_000;
 
 /// LIMIT: how long a lane waits for the next change before it commits. A short wait is enough, because the tail passes
 /// on changes without delay.
@@ -57,26 +58,26 @@ const PATCH_BYTES: usize = 64 << 10;
 
 /// What the lane's [`runner`] has to do next.
 #[derive(Debug)]
-pub enum Action {
+pub enum LaneAction {
     /// Stage this piece of a large source transaction.
-    Stage(Arc<Changes>),
-    /// Send this commit; it is in flight until [`Lane::landed`].
-    Commit(Arc<Commit>),
+    Stage(Arc<ChangeSelection>),
+    /// Send this commit; it is in flight until [`LaneStateMachine::landed`].
+    Commit(Arc<LaneCommit>),
     /// Wait until this time, unless work arrives.
     Wait(Duration),
 }
 
 /// The state of one lane.
-pub struct Lane {
-    pub(crate) limits: Limits,
-    pub(crate) converter: Arc<dyn Converter>,
+pub struct LaneStateMachine {
+    pub(crate) limits: CommitLimits,
+    pub(crate) converter: Arc<dyn RowConverter>,
     /// The checkpoint after all commits that were built, durable or not.
     pub(crate) reached: Checkpoint,
     number: u64,
-    pub(crate) queue: VecDeque<Work>,
+    pub(crate) queue: VecDeque<LaneWork>,
     /// How many changes of the first share in `queue` are already taken.
     pub(crate) cursor: usize,
-    pub(crate) coalescer: Coalescer,
+    pub(crate) coalescer: ChangeCoalescer,
     /// Positions for the next commit.
     pub(crate) upto: Checkpoint,
     /// Since when the lane has held back the positions in `upto`, because it has no changes to commit.
@@ -87,14 +88,14 @@ pub struct Lane {
     /// Whether the collected changes end within a source transaction.
     pub(crate) mid_transaction: bool,
     /// Why the next commit can take no more changes. `None` while it may still grow.
-    cut: Option<Cut>,
+    cut: Option<CommitCutReason>,
     /// When the lane took the first share of the next commit.
     first_share_at: Option<Duration>,
     last_share_at: Duration,
     /// Number of changes taken for the next commit.
     pub(crate) taken: usize,
     /// The latest time at which the source committed one of the taken changes.
-    pub(crate) newest: Micros,
+    pub(crate) newest: UnixMicros,
     /// For each partition with an open source transaction: the position at which its last share ended. The next share
     /// continues from there.
     pub(crate) open: BTreeMap<PartitionId, Position>,
@@ -104,24 +105,24 @@ pub struct Lane {
     scratch: Vec<u8>,
     /// For each item that the sink cannot hold: the reason, and a name that is safe to show. The runner reports these
     /// entries and empties the list.
-    left_out: Vec<(LeftOut, String)>,
-    periods: Periods,
+    left_out: Vec<(UnstorableReason, String)>,
+    periods: TaskPeriods,
     /// Whether it commits even without news, to show that its owner is alive. One such lane is enough for a pipeline.
     pub(crate) shows_life: bool,
 }
 
 struct InFlight {
-    commit: Arc<Commit>,
+    commit: Arc<LaneCommit>,
     seq: u64,
 }
 
-impl Lane {
+impl LaneStateMachine {
     /// Creates a lane that continues from its record in the sink.
     pub fn new(
-        limits: Limits,
-        converter: Arc<dyn Converter>,
+        limits: CommitLimits,
+        converter: Arc<dyn RowConverter>,
         record: &LaneRecord,
-        periods: Periods,
+        periods: TaskPeriods,
         now: Duration,
     ) -> Self {
         Self {
@@ -133,7 +134,7 @@ impl Lane {
             number: record.number,
             queue: VecDeque::new(),
             cursor: 0,
-            coalescer: Coalescer::default(),
+            coalescer: ChangeCoalescer::default(),
             upto: Checkpoint::default(),
             held_since: None,
             flush: false,
@@ -154,7 +155,7 @@ impl Lane {
     }
 
     /// Adds work to the queue. Work is done in the order of these calls.
-    pub fn push(&mut self, work: Work) {
+    pub fn push(&mut self, work: LaneWork) {
         self.queue.push_back(work);
     }
 
@@ -182,18 +183,21 @@ impl Lane {
 
     /// Returns whether the next commit, or the next piece to stage, can take no more changes.
     pub fn is_ready(&self) -> bool {
-        matches!(self.cut, Some(Cut::Commit | Cut::Stage))
+        matches!(
+            self.cut,
+            Some(CommitCutReason::Commit | CommitCutReason::Stage)
+        )
     }
 
-    /// Returns the next action for the runner. Must not be called while [`Limits::in_flight`] commits are in flight.
-    pub fn next(&mut self, now: Duration, wall: Micros) -> Result<Action> {
+    /// Returns the next action for the runner. Must not be called while [`CommitLimits::in_flight`] commits are in flight.
+    pub fn next(&mut self, now: Duration, wall: UnixMicros) -> Result<LaneAction> {
         assert!(
             self.in_flight.len() < self.limits.in_flight,
             "a lane must have room for another commit"
         );
         while self
             .queue
-            .pop_front_if(|work| matches!(work, Work::Flush))
+            .pop_front_if(|work| matches!(work, LaneWork::Flush))
             .is_some()
         {
             self.flush = true;
@@ -203,11 +207,11 @@ impl Lane {
         }
         self.collect(now)?;
         match self.cut {
-            Some(Cut::Stage) => self.stage(wall),
-            Some(Cut::Commit | Cut::BeforeOpen) => self.commit(now, wall),
+            Some(CommitCutReason::Stage) => self.stage(wall),
+            Some(CommitCutReason::Commit | CommitCutReason::BeforeOpen) => self.commit(now, wall),
             None if self.coalescer.len() > 0 => {
                 match self.wait_deadline(wall).filter(|until| now < *until) {
-                    Some(until) => Ok(Action::Wait(until)),
+                    Some(until) => Ok(LaneAction::Wait(until)),
                     None if self.mid_transaction && self.limits.stage => self.stage(wall),
                     None => self.commit(now, wall),
                 }
@@ -218,7 +222,7 @@ impl Lane {
 
     /// Returns the time until which the lane may wait for more changes before it commits, or `None` if it must not
     /// wait.
-    fn wait_deadline(&self, wall: Micros) -> Option<Duration> {
+    fn wait_deadline(&self, wall: UnixMicros) -> Option<Duration> {
         if self.mid_transaction {
             // The rest of the transaction will arrive soon and may complete the commit.
             return Some(self.last_share_at + NEXT_CHANGE_WAIT);
@@ -230,20 +234,20 @@ impl Lane {
         waits.then(|| latest.min(self.last_share_at + NEXT_CHANGE_WAIT))
     }
 
-    fn stage(&mut self, wall: Micros) -> Result<Action> {
+    fn stage(&mut self, wall: UnixMicros) -> Result<LaneAction> {
         let changes = Arc::new(self.changes(wall)?);
         self.staged = true;
-        Ok(Action::Stage(changes))
+        Ok(LaneAction::Stage(changes))
     }
 
     /// Returns all commits in flight, in order. After a transient failure they are sent again, unchanged.
-    pub fn in_flight(&self) -> impl ExactSizeIterator<Item = &Arc<Commit>> {
+    pub fn in_flight(&self) -> impl ExactSizeIterator<Item = &Arc<LaneCommit>> {
         self.in_flight.iter().map(|flight| &flight.commit)
     }
 
     /// Replaces the newest commit by `commit`, in which the runner has completed the patches with rows from the stores.
     /// Call it before you send the commit: a commit that was sent must never change.
-    pub fn resolved(&mut self, commit: Arc<Commit>) {
+    pub fn resolved(&mut self, commit: Arc<LaneCommit>) {
         let newest = self
             .in_flight
             .back_mut()
@@ -276,11 +280,11 @@ impl Lane {
 
     /// If the lane has collected nothing and a mark is next in the queue, sends the mark as a commit of its own. If the
     /// mark shared a commit with collected positions, those could add back the partitions that the mark removes.
-    fn take_entry(&mut self, now: Duration) -> Option<Action> {
-        if self.is_collecting() || !matches!(self.queue.front(), Some(Work::Entries { .. })) {
+    fn take_entry(&mut self, now: Duration) -> Option<LaneAction> {
+        if self.is_collecting() || !matches!(self.queue.front(), Some(LaneWork::Entries { .. })) {
             return None;
         }
-        let Some(Work::Entries { seq, forget, upto }) = self.queue.pop_front() else {
+        let Some(LaneWork::Entries { seq, forget, upto }) = self.queue.pop_front() else {
             return None;
         };
         self.taken_seq = seq;
@@ -293,14 +297,14 @@ impl Lane {
             .into_iter()
             .filter(|(partition, position)| further(partition, position))
             .collect();
-        Some(self.send(Changes::default(), forget, upto, now))
+        Some(self.send(ChangeSelection::default(), forget, upto, now))
     }
 
-    fn idle(&mut self, now: Duration, wall: Micros) -> Result<Action> {
+    fn idle(&mut self, now: Duration, wall: UnixMicros) -> Result<LaneAction> {
         let flush = std::mem::take(&mut self.flush);
         if self.staged {
             // The rest of an open transaction is still to come.
-            return Ok(Action::Wait(now + self.periods.position_delay()));
+            return Ok(LaneAction::Wait(now + self.periods.position_delay()));
         }
         let sign_of_life = if self.shows_life {
             self.last_commit
@@ -312,7 +316,7 @@ impl Lane {
             return if sign_of_life <= now && self.in_flight.is_empty() {
                 self.commit(now, wall)
             } else {
-                Ok(Action::Wait(sign_of_life))
+                Ok(LaneAction::Wait(sign_of_life))
             };
         }
         // If the periodic commit is due earlier, it includes the held positions.
@@ -321,11 +325,11 @@ impl Lane {
         if flush || due <= now {
             self.commit(now, wall)
         } else {
-            Ok(Action::Wait(due))
+            Ok(LaneAction::Wait(due))
         }
     }
 
-    fn commit(&mut self, now: Duration, wall: Micros) -> Result<Action> {
+    fn commit(&mut self, now: Duration, wall: UnixMicros) -> Result<LaneAction> {
         assert!(
             !(self.mid_transaction && self.limits.stage),
             "a commit never ends within a source transaction if the destination can stage it"
@@ -337,18 +341,18 @@ impl Lane {
 
     fn send(
         &mut self,
-        changes: Changes,
+        changes: ChangeSelection,
         forget: Vec<PartitionId>,
         upto: Checkpoint,
         now: Duration,
-    ) -> Action {
+    ) -> LaneAction {
         self.number += 1;
         self.staged = false;
         self.flush = false;
         self.held_since = None;
         self.last_commit = now;
         self.reached.merge(&upto);
-        let commit = Arc::new(Commit {
+        let commit = Arc::new(LaneCommit {
             number: self.number,
             changes,
             forget,
@@ -358,30 +362,30 @@ impl Lane {
             commit: Arc::clone(&commit),
             seq: self.taken_seq,
         });
-        Action::Commit(commit)
+        LaneAction::Commit(commit)
     }
 
     /// Returns the collected changes, in the sink's encoding.
-    fn changes(&mut self, wall: Micros) -> Result<Changes> {
+    fn changes(&mut self, wall: UnixMicros) -> Result<ChangeSelection> {
         let mut changes = self.coalescer.finish();
         (self.cut, self.first_share_at, self.mid_transaction) = (None, None, false);
         (self.taken, self.newest) = (0, 0);
         for index in 0..changes.len() {
             let row = changes.row(index);
-            if row.op != Op::Put {
+            if row.op != ChangeOp::Put {
                 continue;
             }
             self.scratch.clear();
             let name = || shown(&row.table.name, row.key);
             let verdict = self.converter.translate(row, wall, &mut self.scratch);
             match verdict.map_err(|error| error.during(format!("copy {}", name())))? {
-                Verdict::LeaveOut(why) => {
+                ConversionResult::LeaveOut(why) => {
                     self.left_out.push((why, name()));
-                    changes.rewrite(index, Op::Delete, &[]);
+                    changes.rewrite(index, ChangeOp::Delete, &[]);
                 }
-                Verdict::AsIs => {}
-                Verdict::Body => changes.rewrite(index, Op::Put, &self.scratch),
-                Verdict::Delete => changes.rewrite(index, Op::Delete, &[]),
+                ConversionResult::AsIs => {}
+                ConversionResult::Body => changes.rewrite(index, ChangeOp::Put, &self.scratch),
+                ConversionResult::Delete => changes.rewrite(index, ChangeOp::Delete, &[]),
             }
         }
         Ok(changes)

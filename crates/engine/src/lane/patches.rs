@@ -24,23 +24,23 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Changes, Op, Row, Table};
+use driftless_core::model::{ChangeOp, ChangeSelection, RowChange, SourceTable};
 use driftless_core::source::Source;
-use driftless_core::store::Store;
+use driftless_core::store::RowStore;
 use foldhash::fast::FixedState;
 
 use crate::diff::compare;
-use crate::diff::lookup::Lookup;
-use crate::lane::read_ahead::ReadAhead;
+use crate::diff::lookup::KeyLookup;
+use crate::lane::read_ahead::ReadAheadTracker;
 
 /// The keys that the staged changes have touched. *Staged* changes were sent to the sink, but are not committed yet.
 /// Only hashes of the keys are stored. A hash collision can make the sink refuse a patch, but never write a wrong row.
 // LIMIT: nine bytes for each key of one transaction, and only until the sink is consistent.
 #[derive(Debug, Default)]
-pub(crate) struct Staged(HashMap<String, Touched>);
+pub(crate) struct StagedKeys(HashMap<String, TouchedKeys>);
 
 #[derive(Debug, Default)]
-struct Touched {
+struct TouchedKeys {
     cleared: bool,
     /// Whether the key has a row.
     keys: HashMap<u64, bool, FixedState>,
@@ -48,23 +48,24 @@ struct Touched {
 
 const HASHER: FixedState = FixedState::with_seed(0x0073_7461_6765);
 
-impl Staged {
+impl StagedKeys {
     /// Records staged changes.
-    pub(crate) fn note(&mut self, changes: &Changes) {
+    pub(crate) fn note(&mut self, changes: &ChangeSelection) {
         for row in changes.iter() {
             if !self.0.contains_key(&row.table.name) {
-                self.0.insert(row.table.name.clone(), Touched::default());
+                self.0
+                    .insert(row.table.name.clone(), TouchedKeys::default());
             }
             let Some(touched) = self.0.get_mut(&row.table.name) else {
                 continue;
             };
-            if row.op == Op::Clear {
+            if row.op == ChangeOp::Clear {
                 touched.cleared = true;
                 touched.keys.clear();
             } else {
                 touched
                     .keys
-                    .insert(HASHER.hash_one(row.key), row.op != Op::Delete);
+                    .insert(HASHER.hash_one(row.key), row.op != ChangeOp::Delete);
             }
         }
     }
@@ -86,16 +87,16 @@ impl Staged {
 }
 
 /// Reads the rows that patches need, from both stores.
-pub(crate) struct Patches {
+pub(crate) struct PatchResolver {
     pub(crate) source: Arc<dyn Source>,
-    pub(crate) source_store: Arc<dyn Store>,
-    pub(crate) sink_store: Arc<dyn Store>,
+    pub(crate) source_store: Arc<dyn RowStore>,
+    pub(crate) sink_store: Arc<dyn RowStore>,
 }
 
-impl Patches {
+impl PatchResolver {
     /// Returns whether any change is a patch.
-    pub(crate) fn any(changes: &Changes) -> bool {
-        changes.iter().any(|row| row.op == Op::Patch)
+    pub(crate) fn any(changes: &ChangeSelection) -> bool {
+        changes.iter().any(|row| row.op == ChangeOp::Patch)
     }
 
     /// Replaces each patch that the sink cannot complete with the source's whole row. These are the patches that change
@@ -104,10 +105,10 @@ impl Patches {
     // LIMIT: the rows that are read stay in memory until the commit is durable; see `lane::PATCH_BYTES`.
     pub(crate) async fn resolve(
         &self,
-        changes: &Changes,
-        staged: &Staged,
-        ahead: &ReadAhead,
-    ) -> Result<Changes> {
+        changes: &ChangeSelection,
+        staged: &StagedKeys,
+        ahead: &ReadAheadTracker,
+    ) -> Result<ChangeSelection> {
         let mut resolved = changes.clone();
         let mut to_read = Vec::new();
         for (table, patches) in by_table(changes)
@@ -135,15 +136,17 @@ impl Patches {
         self.source_store.visible().await?;
         for (table, read) in to_read {
             let keys = read.iter().map(|&index| changes.row(index).key).collect();
-            let mut images = Lookup::new(self.source_store.as_ref(), table, keys);
+            let mut images = KeyLookup::new(self.source_store.as_ref(), table, keys);
             while let Some((asked, images)) = images.next().await? {
                 let there = compare::by_key(&images);
                 for index in asked.into_iter().map(|at| read[at]) {
                     match there.get(changes.row(index).key) {
-                        Some(&image) => resolved.rewrite(index, Op::Put, images.row(image).body),
+                        Some(&image) => {
+                            resolved.rewrite(index, ChangeOp::Put, images.row(image).body)
+                        }
                         // The source has no such row. Remove the key, because the patch may have replaced an earlier
                         // removal.
-                        None => resolved.rewrite(index, Op::Delete, &[]),
+                        None => resolved.rewrite(index, ChangeOp::Delete, &[]),
                     }
                 }
             }
@@ -154,10 +157,10 @@ impl Patches {
     /// Returns those of a table's `patches` whose row is neither in the sink nor staged.
     async fn missing(
         &self,
-        changes: &Changes,
-        table: &Arc<Table>,
+        changes: &ChangeSelection,
+        table: &Arc<SourceTable>,
         patches: Vec<usize>,
-        staged: &Staged,
+        staged: &StagedKeys,
     ) -> Result<Vec<usize>> {
         let (mut missing, mut unknown) = (Vec::new(), Vec::new());
         for index in patches {
@@ -171,7 +174,7 @@ impl Patches {
             .iter()
             .map(|&index| changes.row(index).key)
             .collect();
-        let mut rows = Lookup::new(self.sink_store.as_ref(), table, keys);
+        let mut rows = KeyLookup::new(self.sink_store.as_ref(), table, keys);
         while let Some((asked, rows)) = rows.next().await? {
             let there = compare::by_key(&rows);
             missing.extend(
@@ -185,14 +188,14 @@ impl Patches {
     }
 }
 
-fn has_moved(row: Row<'_>) -> bool {
+fn has_moved(row: RowChange<'_>) -> bool {
     row.from.is_some_and(|from| from != row.key)
 }
 
 /// Returns the patches of each table, as indices into `changes`.
-fn by_table(changes: &Changes) -> Vec<(&Arc<Table>, Vec<usize>)> {
-    let mut tables: Vec<(&Arc<Table>, Vec<usize>)> = Vec::new();
-    for index in (0..changes.len()).filter(|&index| changes.row(index).op == Op::Patch) {
+fn by_table(changes: &ChangeSelection) -> Vec<(&Arc<SourceTable>, Vec<usize>)> {
+    let mut tables: Vec<(&Arc<SourceTable>, Vec<usize>)> = Vec::new();
+    for index in (0..changes.len()).filter(|&index| changes.row(index).op == ChangeOp::Patch) {
         let table = changes.row(index).table;
         match tables
             .iter_mut()

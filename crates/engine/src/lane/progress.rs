@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The sequence number of the last share or mark that a lane has made durable. Only that lane writes the number.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<AtomicU64>);
+pub struct LaneProgress(Arc<AtomicU64>);
 
-impl Progress {
+impl LaneProgress {
     /// Reports that the dispatch `seq` and all earlier ones are durable in this lane.
     pub fn publish(&self, seq: u64) {
         // ORDERING: Release pairs with the Acquire in `get`: a reader of the number also sees all earlier writes of the

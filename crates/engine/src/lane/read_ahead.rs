@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// The state that the lanes share with `follow`. All clones share one state.
 #[derive(Clone, Debug, Default)]
-pub struct ReadAhead(Arc<Mutex<ReadAheadState>>);
+pub struct ReadAheadTracker(Arc<Mutex<ReadAheadState>>);
 
 #[derive(Debug, Default)]
 struct ReadAheadState {
@@ -29,20 +29,20 @@ struct ReadAheadState {
 
 /// One read of source rows by a lane. The read is in progress until this value is dropped.
 #[derive(Debug)]
-pub struct Reading(ReadAhead);
+pub struct ReadAheadGuard(ReadAheadTracker);
 
-impl ReadAhead {
+impl ReadAheadTracker {
     fn state(&self) -> MutexGuard<'_, ReadAheadState> {
         self.0.lock()
     }
 
     /// Registers that a lane begins to read source rows. Returns `None` if the sink is consistent. The lane must not
     /// read then, because a patch for a missing row means corruption.
-    pub fn read(&self) -> Option<Reading> {
+    pub fn read(&self) -> Option<ReadAheadGuard> {
         let mut state = self.state();
         (!state.consistent).then(|| {
             state.reading += 1;
-            Reading(self.clone())
+            ReadAheadGuard(self.clone())
         })
     }
 
@@ -86,7 +86,7 @@ impl ReadAhead {
     }
 }
 
-impl Drop for Reading {
+impl Drop for ReadAheadGuard {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.reading -= 1;
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn row_ahead_of_the_tail_keeps_the_sink_inconsistent() {
-        let ahead = ReadAhead::default();
+        let ahead = ReadAheadTracker::default();
         ahead.clear();
         let reading = ahead.read().expect("the sink is not consistent yet");
         assert!(!ahead.settle(), "a lane is still reading ahead");

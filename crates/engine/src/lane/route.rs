@@ -2,30 +2,30 @@
 
 use std::sync::Arc;
 
-use driftless_core::model::{Batch, Op, PartitionId, Position};
+use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position};
 
 use crate::key_hash::key_hash;
 
 /// The part of a batch for one lane. A share without changes still advances the lane's position.
 #[derive(Clone, Debug)]
-pub struct Share {
+pub struct LaneBatchShare {
     /// Sequence number of the dispatch, the same in every lane.
     pub seq: u64,
     /// The whole batch.
-    pub batch: Arc<Batch>,
+    pub batch: Arc<ChangeBatch>,
     /// The indices of the lane's changes in the batch, in order; `None` means all.
     pub picks: Option<Arc<[u32]>>,
 }
 
 /// Work for a lane.
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum LaneWork {
     /// Changes to commit.
-    Share(Share),
+    Share(LaneBatchShare),
     /// An update of the lane's checkpoint, without data: removes the partitions in `forget`, then advances the
     /// partitions in `upto`. The lane commits the update at once.
     Entries {
-        /// Sequence number, as in [`Share::seq`].
+        /// Sequence number, as in [`LaneBatchShare::seq`].
         seq: u64,
         /// Partitions to remove.
         forget: Vec<PartitionId>,
@@ -38,11 +38,11 @@ pub enum Work {
 
 /// Splits batches into shares. The hash has a fixed seed, so a key goes to the same lane after a restart, unless the
 /// number of lanes has changed.
-pub struct Router {
+pub struct LaneRouter {
     lanes: usize,
 }
 
-impl Router {
+impl LaneRouter {
     /// Creates a router for `lanes` lanes.
     pub fn new(lanes: u16) -> Self {
         Self {
@@ -58,9 +58,14 @@ impl Router {
 
     /// Splits a batch into shares, one for each lane, in the order of the lanes. `keep` has the indices of the changes
     /// to use; `None` means all.
-    pub fn shares(&self, seq: u64, batch: &Arc<Batch>, keep: Option<Vec<u32>>) -> Vec<Share> {
+    pub fn shares(
+        &self,
+        seq: u64,
+        batch: &Arc<ChangeBatch>,
+        keep: Option<Vec<u32>>,
+    ) -> Vec<LaneBatchShare> {
         if self.lanes == 1 {
-            return vec![Share {
+            return vec![LaneBatchShare {
                 seq,
                 batch: Arc::clone(batch),
                 picks: keep.map(Arc::from),
@@ -71,14 +76,14 @@ impl Router {
         for index in all {
             let row = batch.row(index as usize);
             assert!(
-                matches!(row.op, Op::Put | Op::Delete),
+                matches!(row.op, ChangeOp::Put | ChangeOp::Delete),
                 "only a pipeline with one lane gets patches or clears"
             );
             picks[self.lane(&row.table.name, row.key)].push(index);
         }
         picks
             .into_iter()
-            .map(|picks| Share {
+            .map(|picks| LaneBatchShare {
                 seq,
                 batch: Arc::clone(batch),
                 picks: Some(picks.into()),
@@ -96,7 +101,7 @@ mod tests {
     #[test]
     fn keys_stay_in_their_lanes_after_an_upgrade() {
         let lanes = [0, 3, 7, 12, 40, 300]
-            .map(|length| Router::new(u16::MAX).lane("kv", &vec![b'k'; length]));
+            .map(|length| LaneRouter::new(u16::MAX).lane("kv", &vec![b'k'; length]));
         assert_eq!(lanes, [56_169, 48_658, 41_302, 33_193, 34_337, 24_939]);
     }
 }

@@ -2,7 +2,7 @@
 //! all changes of that key.
 //!
 //! Each lane has a thread of its own (`run_on_thread`). So a busy lane or a blocking sink never delays the runtime
-//! that reads the source. The simulation drives the same [`Runner`] step by step instead.
+//! that reads the source. The simulation drives the same [`LaneRunner`] step by step instead.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,34 +12,34 @@ use std::time::Duration;
 use crossbeam_channel::TryRecvError;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
-use driftless_core::model::{Changes, Commit, PartitionId};
-use driftless_core::sink::Writer;
-use driftless_core::source::Fut;
+use driftless_core::model::{ChangeSelection, LaneCommit, PartitionId};
+use driftless_core::sink::SinkWriter;
+use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
-use driftless_core::timing::Timing;
+use driftless_core::timing::TimingSettings;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::lane::append_only::AppendOnlyFilter;
-use crate::lane::inbox::Inbox;
-use crate::lane::keepalive::Keepalive;
-use crate::lane::patches::{Patches, Staged};
-use crate::lane::progress::Progress;
-use crate::lane::read_ahead::ReadAhead;
-use crate::lane::route::Work;
-use crate::lane::{Action, Lane};
+use crate::lane::inbox::LaneQueueReceiver;
+use crate::lane::keepalive::LaneKeepalive;
+use crate::lane::patches::{PatchResolver, StagedKeys};
+use crate::lane::progress::LaneProgress;
+use crate::lane::read_ahead::ReadAheadTracker;
+use crate::lane::route::LaneWork;
+use crate::lane::{LaneAction, LaneStateMachine};
 use crate::report::LaneReport;
-use crate::retry::{self, Reaction};
-use crate::status::Access;
+use crate::retry::{self, ErrorReaction};
+use crate::status::RequestKind;
 
 /// The signals between the lanes of a session and the loop that feeds them.
 #[derive(Clone, Debug)]
-pub struct Signals {
+pub struct LaneSignals {
     /// Notified when a lane has made progress.
     pub progress: Arc<Notify>,
     /// Whether the sink is consistent, and whether lanes have read source rows that are newer than the tail.
-    pub read_ahead: ReadAhead,
+    pub read_ahead: ReadAheadTracker,
     /// Number of changes committed in this session.
     pub changes: Arc<AtomicU64>,
     /// Set when the session is over: a lane that is about to retry gives up.
@@ -50,13 +50,13 @@ pub struct Signals {
     fills_empty_sink: Arc<AtomicBool>,
 }
 
-impl Signals {
+impl LaneSignals {
     /// Creates the signals of a new session.
     pub fn new(stop: CancellationToken) -> Self {
         let (progress, changes, over) = (Arc::default(), Arc::default(), Arc::default());
         Self {
             progress,
-            read_ahead: ReadAhead::default(),
+            read_ahead: ReadAheadTracker::default(),
             changes,
             over,
             stop,
@@ -105,9 +105,9 @@ pub(crate) async fn unless_stopped<T>(
     }
 }
 
-/// The result of one call of [`Runner::turn`].
+/// The result of one call of [`LaneRunner::turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum RunnerStepResult {
     /// The lane has done something; the next turn may find more.
     Worked,
     /// The lane has nothing to do before this time, unless work arrives.
@@ -115,34 +115,34 @@ pub enum Turn {
 }
 
 /// A lane with its writer and its queue.
-pub struct Runner {
+pub struct LaneRunner {
     pub(crate) report: LaneReport,
-    pub(crate) lane: Lane,
-    pub(crate) writer: Box<dyn Writer>,
-    pub(crate) inbox: Inbox,
+    pub(crate) lane: LaneStateMachine,
+    pub(crate) writer: Box<dyn SinkWriter>,
+    pub(crate) inbox: LaneQueueReceiver,
     /// The answers to the commits in flight, in order.
-    pub(crate) answers: VecDeque<Fut<'static, ()>>,
-    pub(crate) patches: Patches,
-    pub(crate) staged: Staged,
+    pub(crate) answers: VecDeque<BoxedFuture<'static, ()>>,
+    pub(crate) patches: PatchResolver,
+    pub(crate) staged: StagedKeys,
     pub(crate) append_only: Option<Arc<AppendOnlyFilter>>,
-    pub(crate) done: Progress,
-    pub(crate) signals: Signals,
-    pub(crate) keepalive: Keepalive,
+    pub(crate) done: LaneProgress,
+    pub(crate) signals: LaneSignals,
+    pub(crate) keepalive: LaneKeepalive,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) published: u64,
     /// The last source transaction that was committed in pieces, identified by the position before it.
     pub(crate) split: Option<(PartitionId, Vec<u8>)>,
-    pub(crate) timing: Timing,
+    pub(crate) timing: TimingSettings,
 }
 
-impl Runner {
+impl LaneRunner {
     /// Moves work from the inbox into the lane. Returns false if the inbox is closed.
     pub fn receive(&mut self) -> bool {
         receive(&mut self.lane, &self.inbox)
     }
 
     /// Does the lane's next action, such as sending a commit.
-    pub async fn turn(&mut self) -> Result<Turn> {
+    pub async fn turn(&mut self) -> Result<RunnerStepResult> {
         self.lane
             .expect_rows(!self.signals.read_ahead.is_consistent());
         if !self.lane.shows_life && self.answers.is_empty() {
@@ -155,14 +155,14 @@ impl Runner {
             let has_room = self.answers.len() < self.lane.limits.in_flight;
             if !self.lane.is_ready() || !has_room {
                 self.wait_for_answer(0, has_room).await?;
-                return Ok(Turn::Worked);
+                return Ok(RunnerStepResult::Worked);
             }
         }
         let action = self.lane.next(self.clock.now(), self.clock.wall())?;
         self.report
             .left_out(&std::mem::take(&mut self.lane.left_out));
         match action {
-            Action::Commit(commit) => {
+            LaneAction::Commit(commit) => {
                 let commit = match self.spare_events(&commit.changes, 1).await? {
                     Some(changes) => self.replace_changes(&commit, changes),
                     None => commit,
@@ -175,7 +175,7 @@ impl Runner {
                 self.answers
                     .push_back(self.writer.commit(rekeyed(&self.lane, commit)));
             }
-            Action::Stage(changes) => {
+            LaneAction::Stage(changes) => {
                 while !self.answers.is_empty() {
                     self.wait_for_answer(0, false).await?;
                 }
@@ -203,24 +203,26 @@ impl Runner {
                 );
                 self.keepalive.during(staged).await?.transpose()?;
             }
-            Action::Wait(_) if !self.answers.is_empty() => self.wait_for_answer(0, false).await?,
-            Action::Wait(until) if self.lane.staged => {
-                self.keepalive.send_if_due().await;
-                return Ok(Turn::Idle(until.min(self.keepalive.due())));
+            LaneAction::Wait(_) if !self.answers.is_empty() => {
+                self.wait_for_answer(0, false).await?
             }
-            Action::Wait(until) => {
+            LaneAction::Wait(until) if self.lane.staged => {
+                self.keepalive.send_if_due().await;
+                return Ok(RunnerStepResult::Idle(until.min(self.keepalive.due())));
+            }
+            LaneAction::Wait(until) => {
                 if let Some(seq) = self.lane.idle_seq() {
                     self.publish(seq);
                 }
-                return Ok(Turn::Idle(until));
+                return Ok(RunnerStepResult::Idle(until));
             }
         }
-        Ok(Turn::Worked)
+        Ok(RunnerStepResult::Worked)
     }
 
-    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`Patches`].
-    async fn resolve(&mut self, commit: Arc<Commit>) -> Result<Arc<Commit>> {
-        if self.signals.read_ahead.is_consistent() || !Patches::any(&commit.changes) {
+    /// While the sink is not consistent, completes the commit's patches from the source where needed; see [`PatchResolver`].
+    async fn resolve(&mut self, commit: Arc<LaneCommit>) -> Result<Arc<LaneCommit>> {
+        if self.signals.read_ahead.is_consistent() || !PatchResolver::any(&commit.changes) {
             self.staged.clear();
             return Ok(commit);
         }
@@ -239,8 +241,12 @@ impl Runner {
     }
 
     /// Gives the newest `commit`, which is not sent yet, other changes.
-    fn replace_changes(&mut self, commit: &Commit, changes: Changes) -> Arc<Commit> {
-        let replaced = Arc::new(Commit {
+    fn replace_changes(
+        &mut self,
+        commit: &LaneCommit,
+        changes: ChangeSelection,
+    ) -> Arc<LaneCommit> {
+        let replaced = Arc::new(LaneCommit {
             number: commit.number,
             changes,
             forget: commit.forget.clone(),
@@ -251,8 +257,12 @@ impl Runner {
     }
 
     /// Returns what an append-only log allows of `changes`; `None` if there is nothing to judge. `unsent` is as in
-    /// [`Runner::wait_for_answer`].
-    async fn spare_events(&mut self, changes: &Changes, unsent: usize) -> Result<Option<Changes>> {
+    /// [`LaneRunner::wait_for_answer`].
+    async fn spare_events(
+        &mut self,
+        changes: &ChangeSelection,
+        unsent: usize,
+    ) -> Result<Option<ChangeSelection>> {
         let Some(filter) = self.append_only.clone().filter(|_| !changes.is_empty()) else {
             return Ok(None);
         };
@@ -265,18 +275,21 @@ impl Runner {
         let allowed = self
             .report
             .status
-            .confirmed(Access::Read, self.clock.now(), allowed);
+            .confirmed(RequestKind::Read, self.clock.now(), allowed);
         let allowed = waiting("the destination to say which events it has", allowed);
         self.keepalive.during(allowed).await.map(Some)
     }
 
     /// While the sink is not consistent, completes the patches in a piece of a large source transaction; see
-    /// [`Patches`]. All earlier changes are already committed or staged.
-    async fn resolve_staged(&mut self, mut changes: Arc<Changes>) -> Result<Arc<Changes>> {
+    /// [`PatchResolver`]. All earlier changes are already committed or staged.
+    async fn resolve_staged(
+        &mut self,
+        mut changes: Arc<ChangeSelection>,
+    ) -> Result<Arc<ChangeSelection>> {
         if self.signals.read_ahead.is_consistent() {
             return Ok(changes);
         }
-        if Patches::any(&changes) {
+        if PatchResolver::any(&changes) {
             let resolved = self
                 .patches
                 .resolve(&changes, &self.staged, &self.signals.read_ahead);
@@ -297,7 +310,7 @@ impl Runner {
         let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
         while let Some(answer) = self.answers.front_mut() {
             let status = self.report.status.clone();
-            let answer = Box::pin(status.confirmed(Access::Write, self.clock.now(), answer));
+            let answer = Box::pin(status.confirmed(RequestKind::Write, self.clock.now(), answer));
             let answer = collect_while(
                 &mut self.lane,
                 &self.inbox,
@@ -319,7 +332,7 @@ impl Runner {
                 self.landed();
                 return Ok(());
             };
-            let Reaction::Retry(pause) =
+            let ErrorReaction::Retry(pause) =
                 retry::of_commit(error.fault(), attempt, self.timing.periods.retry)
             else {
                 return Err(error);
@@ -402,8 +415,8 @@ impl Runner {
 
     /// Commits all work that the lane has received, except the beginning of an open source transaction.
     pub async fn drain(&mut self) -> Result<()> {
-        self.lane.push(Work::Flush);
-        while self.turn().await? == Turn::Worked {
+        self.lane.push(LaneWork::Flush);
+        while self.turn().await? == RunnerStepResult::Worked {
             if self.is_over() {
                 return Err(Error::stopped());
             }
@@ -418,7 +431,7 @@ impl Runner {
 }
 
 /// Moves work from the inbox into the lane. Returns false if the inbox is closed.
-fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
+fn receive(lane: &mut LaneStateMachine, inbox: &LaneQueueReceiver) -> bool {
     loop {
         match inbox.receiver.try_recv() {
             Ok(work) => lane.push(work),
@@ -431,10 +444,10 @@ fn receive(lane: &mut Lane, inbox: &Inbox) -> bool {
 /// Collects arriving work for the next commit until the sink answers. With `or_ready`, returns `None` as soon as that
 /// commit is full.
 async fn collect_while(
-    lane: &mut Lane,
-    inbox: &Inbox,
+    lane: &mut LaneStateMachine,
+    inbox: &LaneQueueReceiver,
     clock: &dyn Clock,
-    mut call: Fut<'_, ()>,
+    mut call: BoxedFuture<'_, ()>,
     or_ready: bool,
 ) -> Result<Option<Result<()>>> {
     loop {
@@ -453,7 +466,7 @@ async fn collect_while(
 /// commit, if ever. Returns `None` if the process must stop and `grace` has passed since that refusal.
 async fn unless_stop_times_out<T>(
     work: impl Future<Output = T>,
-    signals: &Signals,
+    signals: &LaneSignals,
     clock: &dyn Clock,
     refused: Option<Duration>,
     grace: Duration,
@@ -476,7 +489,7 @@ async fn unless_stop_times_out<T>(
 
 /// Runs a lane on the calling thread, until its inbox is closed, the lane fails, or the session is over.
 pub(crate) fn run_on_thread(
-    mut runner: Runner,
+    mut runner: LaneRunner,
     runtime: &tokio::runtime::Handle,
     abandoned: &CancellationToken,
 ) -> Result<()> {
@@ -492,7 +505,7 @@ pub(crate) fn run_on_thread(
                 unless_stopped(abandoned, runner.drain()),
             ));
         }
-        let Turn::Idle(until) = runtime.block_on(of_pipeline(
+        let RunnerStepResult::Idle(until) = runtime.block_on(of_pipeline(
             Arc::clone(&pipeline),
             unless_stopped(abandoned, runner.turn()),
         ))?
@@ -509,11 +522,11 @@ pub(crate) fn run_on_thread(
 }
 
 /// Returns `commit` with the sink's keys.
-fn rekeyed(lane: &Lane, commit: Arc<Commit>) -> Arc<Commit> {
+fn rekeyed(lane: &LaneStateMachine, commit: Arc<LaneCommit>) -> Arc<LaneCommit> {
     let Some(changes) = lane.converter.rekey(&commit.changes) else {
         return commit;
     };
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number: commit.number,
         changes,
         forget: commit.forget.clone(),

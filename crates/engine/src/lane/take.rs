@@ -10,14 +10,14 @@
 //! larger group in pieces. The position after a piece has an ordinal: the number of changes since the last mark.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, PartitionId, Position, Row, Steps};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, RowChange};
 
-use crate::lane::Lane;
-use crate::lane::route::{Share, Work};
+use crate::lane::LaneStateMachine;
+use crate::lane::route::{LaneBatchShare, LaneWork};
 
 /// Why the lane stopped taking changes before its queue was empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cut {
+pub(super) enum CommitCutReason {
     /// The commit must end here.
     Commit,
     /// The sink must stage this piece of an open source transaction.
@@ -26,21 +26,21 @@ pub(super) enum Cut {
     BeforeOpen,
 }
 
-impl Lane {
+impl LaneStateMachine {
     /// Takes the longest prefix of the queue that fits into one commit. Returns `None` if the commit may still grow.
-    pub(super) fn take(&mut self) -> Result<Option<Cut>> {
+    pub(super) fn take(&mut self) -> Result<Option<CommitCutReason>> {
         loop {
             match self.queue.front() {
                 None => return Ok(None),
-                Some(Work::Flush) => {
+                Some(LaneWork::Flush) => {
                     self.queue.pop_front();
                     self.flush = true;
                 }
-                Some(Work::Entries { .. }) => {
+                Some(LaneWork::Entries { .. }) => {
                     self.flush = true;
-                    return Ok(self.is_collecting().then_some(Cut::Commit));
+                    return Ok(self.is_collecting().then_some(CommitCutReason::Commit));
                 }
-                Some(Work::Share(share)) => {
+                Some(LaneWork::Share(share)) => {
                     let share = share.clone();
                     if let Some(cut) = self.take_share(&share)? {
                         return Ok(Some(cut));
@@ -50,15 +50,15 @@ impl Lane {
                     if self.mid_transaction {
                         if full {
                             return Ok(Some(if self.limits.stage {
-                                Cut::Stage
+                                CommitCutReason::Stage
                             } else {
-                                Cut::Commit
+                                CommitCutReason::Commit
                             }));
                         }
                     } else if full
                         || (self.staged && !self.open.contains_key(&share.batch.partition))
                     {
-                        return Ok(Some(Cut::Commit));
+                        return Ok(Some(CommitCutReason::Commit));
                     }
                 }
             }
@@ -66,7 +66,7 @@ impl Lane {
     }
 
     /// Takes a share, one source transaction at a time. Returns `None` if all of it is taken and the commit may grow.
-    fn take_share(&mut self, share: &Share) -> Result<Option<Cut>> {
+    fn take_share(&mut self, share: &LaneBatchShare) -> Result<Option<CommitCutReason>> {
         let batch = &share.batch;
         if self.cursor == 0 {
             self.check_contiguous(share)?;
@@ -88,7 +88,7 @@ impl Lane {
             self.note(&batch.partition, &point.upto);
             // A large transaction that was staged is a commit of its own.
             if (self.staged || self.is_full()) && self.cursor < share.len() {
-                return Ok(Some(Cut::Commit));
+                return Ok(Some(CommitCutReason::Commit));
             }
         }
         if self.cursor < share.len() {
@@ -100,14 +100,19 @@ impl Lane {
 
     /// Takes the changes of `share` before the index `end`. These changes belong to one source transaction, which ends
     /// at the position `upto`.
-    fn take_group(&mut self, share: &Share, end: usize, upto: &Position) -> Result<Option<Cut>> {
+    fn take_group(
+        &mut self,
+        share: &LaneBatchShare,
+        end: usize,
+        upto: &Position,
+    ) -> Result<Option<CommitCutReason>> {
         if !self.limits.stage && self.coalescer.len() > 0 {
             let changes = end - self.cursor;
             let bytes: usize = (self.cursor..end).map(|pick| share.bytes(pick)).sum();
             let fits = self.coalescer.len() + changes <= self.limits.changes
                 && self.coalescer.bytes() + bytes <= self.limits.bytes;
             if !fits && self.cursor == share.group_start(end) {
-                return Ok(Some(Cut::Commit));
+                return Ok(Some(CommitCutReason::Commit));
             }
         }
         self.take_changes(share, end, Some(upto))
@@ -116,7 +121,7 @@ impl Lane {
     /// Takes the changes of `share` after the batch's last mark. They belong to a source transaction that is still
     /// open. Unless its end has arrived and fits, the lane starts a new commit for it, to leave it as much room as
     /// possible.
-    fn take_open(&mut self, share: &Share) -> Result<Option<Cut>> {
+    fn take_open(&mut self, share: &LaneBatchShare) -> Result<Option<CommitCutReason>> {
         // A sink that can stage changes commits the transaction as a whole. So commit everything before it first, even
         // positions without changes.
         let mixes = self.coalescer.len() > 0 || (self.limits.stage && !self.upto.is_empty());
@@ -141,15 +146,15 @@ impl Lane {
 
     /// Returns `None` if the open transaction of `share` ends in the queue, and the commit has room for all of it. In a
     /// backlog nearly every batch ends within a transaction, and a commit for each would cost a round trip for each.
-    fn cut_before_open(&self, share: &Share) -> Option<Cut> {
+    fn cut_before_open(&self, share: &LaneBatchShare) -> Option<CommitCutReason> {
         let begun = self.cursor..share.len();
         let mut changes = self.coalescer.len() + begun.len();
         let mut bytes = self.coalescer.bytes() + begun.map(|pick| share.bytes(pick)).sum::<usize>();
         let mut reached = share.batch.position(share.batch.len() - 1);
 
         for work in self.queue.iter().skip(1) {
-            let Work::Share(next) = work else {
-                return Some(Cut::Commit);
+            let LaneWork::Share(next) = work else {
+                return Some(CommitCutReason::Commit);
             };
             let batch = &next.batch;
             let end = batch.resume_points().first();
@@ -161,7 +166,7 @@ impl Lane {
                 || changes >= self.limits.changes
                 || bytes >= self.limits.bytes
             {
-                return Some(Cut::Commit);
+                return Some(CommitCutReason::Commit);
             }
 
             match end {
@@ -169,14 +174,14 @@ impl Lane {
                 None if batch.is_open() && *batch.base() == reached => {
                     reached = batch.position(batch.len() - 1)
                 }
-                _ => return Some(Cut::Commit),
+                _ => return Some(CommitCutReason::Commit),
             }
         }
-        Some(Cut::BeforeOpen)
+        Some(CommitCutReason::BeforeOpen)
     }
 
     /// Removes the first share from the queue, after all its changes were taken.
-    fn pass(&mut self, share: &Share) {
+    fn pass(&mut self, share: &LaneBatchShare) {
         let batch = &share.batch;
         self.queue.pop_front();
         self.cursor = 0;
@@ -201,10 +206,10 @@ impl Lane {
     /// Takes the changes of `share` before the index `end`. `upto` is the end of their source transaction, if known.
     fn take_changes(
         &mut self,
-        share: &Share,
+        share: &LaneBatchShare,
         end: usize,
         upto: Option<&Position>,
-    ) -> Result<Option<Cut>> {
+    ) -> Result<Option<CommitCutReason>> {
         let batch = &share.batch;
         let reached = self.reached.get(&batch.partition);
         let again =
@@ -219,7 +224,7 @@ impl Lane {
             if !passed && !row.is_left_out() {
                 if !self.limits.stage && !self.fits(row.key.len() + row.body.len()) {
                     self.note_piece(share);
-                    return Ok(Some(Cut::Commit));
+                    return Ok(Some(CommitCutReason::Commit));
                 }
                 let held = *held.get_or_insert_with(|| self.coalescer.hold(batch));
                 if !self
@@ -238,7 +243,7 @@ impl Lane {
 
     /// Ends the commit or the staged piece before the current change. Call it if the sink must apply the collected
     /// changes before it can apply the current change.
-    fn split_before(&mut self, share: &Share) -> Result<Option<Cut>> {
+    fn split_before(&mut self, share: &LaneBatchShare) -> Result<Option<CommitCutReason>> {
         if self.coalescer.len() == 0 {
             return Err(Error::corrupt(format!(
                 "cannot collect changes of {}: a partial update follows the removal of its own row",
@@ -247,14 +252,14 @@ impl Lane {
         }
         if self.limits.stage {
             self.mid_transaction = true;
-            return Ok(Some(Cut::Stage));
+            return Ok(Some(CommitCutReason::Stage));
         }
         self.note_piece(share);
-        Ok(Some(Cut::Commit))
+        Ok(Some(CommitCutReason::Commit))
     }
 
     /// Records the position of the last taken change, for a commit that ends within a source transaction.
-    fn note_piece(&mut self, share: &Share) {
+    fn note_piece(&mut self, share: &LaneBatchShare) {
         if let Some(taken) = self.cursor.checked_sub(1).map(|pick| share.change(pick)) {
             self.note(&share.batch.partition, &share.batch.position(taken));
         }
@@ -291,7 +296,7 @@ impl Lane {
     }
 
     /// Checks that a share begins at or before the lane's position: a gap between the two would lose changes.
-    fn check_contiguous(&self, share: &Share) -> Result<()> {
+    fn check_contiguous(&self, share: &LaneBatchShare) -> Result<()> {
         let batch = &share.batch;
         let reached = self
             .upto
@@ -314,9 +319,9 @@ impl Lane {
 /// Returns the changes of `batch` that a lane at position `reached` lacks. A tail may repeat others: after a restart,
 /// a journal sends its last large transaction again.
 pub(crate) fn new_rows<'b>(
-    batch: &'b Batch,
+    batch: &'b ChangeBatch,
     reached: &'b Position,
-) -> impl Iterator<Item = Row<'b>> {
+) -> impl Iterator<Item = RowChange<'b>> {
     let may_repeat = reached > batch.base();
     let is_repeated = move |index: usize| {
         let points = batch.resume_points();
@@ -334,13 +339,14 @@ pub(crate) fn new_rows<'b>(
 /// `upto` is the end of the change's transaction. Normally the lane has the change if the change's position is at or
 /// before `reached`. The exception: an empty batch may have moved `reached` past the change, but not as far as `upto`.
 /// Then the lane has received no change of that transaction.
-fn has_passed(reached: &Position, batch: &Batch, at: usize, upto: Option<&Position>) -> bool {
+fn has_passed(reached: &Position, batch: &ChangeBatch, at: usize, upto: Option<&Position>) -> bool {
     let position = batch.position(at);
-    let between = || batch.steps == Steps::Ordinal && position.boundary() != reached.boundary();
+    let between =
+        || batch.steps == PositionStepping::Ordinal && position.boundary() != reached.boundary();
     position <= *reached && !upto.is_some_and(|upto| upto > reached && between())
 }
 
-impl Share {
+impl LaneBatchShare {
     /// Returns the number of changes in this share.
     fn len(&self) -> usize {
         self.picks

@@ -1,48 +1,48 @@
 //! Tests of a lane: when it sends a commit, what the commit contains, and what is staged.
 
-use driftless_core::model::{Batch, Row, Steps};
+use driftless_core::model::{ChangeBatch, PositionStepping, RowChange};
 use driftless_testkit::memory;
 
 use super::*;
-use crate::lane::route::Share;
+use crate::lane::route::LaneBatchShare;
 
-fn lane() -> Lane {
-    let limits = Limits {
+fn lane() -> LaneStateMachine {
+    let limits = CommitLimits {
         changes: 10,
         bytes: 1 << 20,
         stage: true,
         in_flight: 4,
     };
-    Lane::new(
+    LaneStateMachine::new(
         limits,
         Arc::from(memory::converter()),
         &LaneRecord::default(),
-        Periods::default(),
+        TaskPeriods::default(),
         Duration::ZERO,
     )
 }
 
-fn share(seq: u64, from: u8, to: u8) -> Work {
-    let mut batch = Batch::unpooled();
+fn share(seq: u64, from: u8, to: u8) -> LaneWork {
+    let mut batch = ChangeBatch::unpooled();
     let base = if from == 0 {
         Position::Start
     } else {
         Position::at([from])
     };
-    batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
+    batch.begin(&PartitionId::new("p"), base, PositionStepping::Ordinal);
     batch.resume_at(Position::at([to]));
-    Work::Share(Share {
+    LaneWork::Share(LaneBatchShare {
         seq,
         batch: Arc::new(batch),
         picks: None,
     })
 }
 
-fn sent(lane: &mut Lane, now: Duration) -> Option<Arc<Commit>> {
+fn sent(lane: &mut LaneStateMachine, now: Duration) -> Option<Arc<LaneCommit>> {
     match lane.next(now, 0).unwrap() {
-        Action::Commit(commit) => Some(commit),
-        Action::Wait(_) => None,
-        Action::Stage(_) => panic!("no transaction is large enough to be staged"),
+        LaneAction::Commit(commit) => Some(commit),
+        LaneAction::Wait(_) => None,
+        LaneAction::Stage(_) => panic!("no transaction is large enough to be staged"),
     }
 }
 
@@ -61,8 +61,8 @@ fn positions_without_changes_are_committed_together_after_a_second() {
 #[test]
 fn mark_after_a_flush_is_committed_at_once() {
     let mut lane = lane();
-    lane.push(Work::Flush);
-    lane.push(Work::Entries {
+    lane.push(LaneWork::Flush);
+    lane.push(LaneWork::Entries {
         seq: 1,
         forget: vec![],
         upto: vec![(PartitionId::new("!loaded"), Position::End)],
@@ -77,15 +77,15 @@ fn missing_changes_between_shares_stop_the_lane() {
     let error = lane
         .next(Duration::ZERO, 0)
         .expect_err("the changes up to position 3 are missing");
-    assert_eq!(error.fault(), driftless_core::error::Fault::Bug);
+    assert_eq!(error.fault(), driftless_core::error::ErrorKind::Bug);
 }
 
 /// Returns a lane that continues from the position `place` of partition `p`.
-fn lane_at(place: u8) -> Lane {
+fn lane_at(place: u8) -> LaneStateMachine {
     let checkpoint = [(PartitionId::new("p"), Position::at([place]))]
         .into_iter()
         .collect();
-    let limits = Limits {
+    let limits = CommitLimits {
         changes: 10,
         bytes: 1 << 20,
         stage: true,
@@ -95,11 +95,11 @@ fn lane_at(place: u8) -> Lane {
         checkpoint,
         ..LaneRecord::default()
     };
-    Lane::new(
+    LaneStateMachine::new(
         limits,
         Arc::from(memory::converter()),
         &record,
-        Periods::default(),
+        TaskPeriods::default(),
         Duration::ZERO,
     )
 }
@@ -108,16 +108,20 @@ fn lane_at(place: u8) -> Lane {
 fn lane_at_an_idle_position_takes_the_next_replayed_transaction() {
     let mut lane = lane_at(3);
     // Another lane was at 1, so the stream was opened there. The transaction ends at 5, and position 3 is not repeated.
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::at([1]), Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::at([1]),
+        PositionStepping::Ordinal,
+    );
     let table = batch.table(&Arc::default());
-    batch.push(Op::Put, false, table, b"old", b"v", NOW);
+    batch.push(ChangeOp::Put, false, table, b"old", b"v", NOW);
     batch.resume_at(Position::at([2]));
     for key in [b"a", b"b"] {
-        batch.push(Op::Put, false, table, key, b"v", NOW);
+        batch.push(ChangeOp::Put, false, table, key, b"v", NOW);
     }
     batch.resume_at(Position::at([5]));
-    lane.push(Work::Share(Share {
+    lane.push(LaneWork::Share(LaneBatchShare {
         seq: 1,
         batch: Arc::new(batch),
         picks: None,
@@ -130,13 +134,17 @@ fn lane_at_an_idle_position_takes_the_next_replayed_transaction() {
 fn lane_drops_a_replayed_transaction_that_it_has_committed() {
     let mut lane = lane_at(3);
     // Another lane was at 1. The partition has closed since the transaction was first read.
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::at([1]), Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::at([1]),
+        PositionStepping::Ordinal,
+    );
     let table = batch.table(&Arc::default());
-    batch.push(Op::Put, false, table, b"a", b"older", NOW);
+    batch.push(ChangeOp::Put, false, table, b"a", b"older", NOW);
     batch.resume_at(Position::at([3]));
     batch.resume_at(Position::End);
-    lane.push(Work::Share(Share {
+    lane.push(LaneWork::Share(LaneBatchShare {
         seq: 1,
         batch: Arc::new(batch),
         picks: None,
@@ -153,29 +161,36 @@ fn lane_drops_a_replayed_transaction_that_it_has_committed() {
 
 /// Returns a share that puts `keys`, which were committed at the source at `at`. If `closed` is true, their transaction
 /// ends with the share.
-fn puts(seq: u64, from: u8, keys: &[&str], at: Micros, closed: bool) -> Work {
-    let mut batch = Batch::unpooled();
+fn puts(seq: u64, from: u8, keys: &[&str], at: UnixMicros, closed: bool) -> LaneWork {
+    let mut batch = ChangeBatch::unpooled();
     let base = if from == 0 {
         Position::Start
     } else {
         Position::at([from])
     };
-    batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
+    batch.begin(&PartitionId::new("p"), base, PositionStepping::Ordinal);
     let table = batch.table(&Arc::default());
     for key in keys {
-        batch.push(Op::Put, false, table, key.as_bytes(), &[b'v'; 100], at);
+        batch.push(
+            ChangeOp::Put,
+            false,
+            table,
+            key.as_bytes(),
+            &[b'v'; 100],
+            at,
+        );
     }
     if closed {
         batch.resume_at(Position::at([from + 1]));
     }
-    Work::Share(Share {
+    LaneWork::Share(LaneBatchShare {
         seq,
         batch: Arc::new(batch),
         picks: None,
     })
 }
 
-fn keys(changes: &Changes) -> Vec<String> {
+fn keys(changes: &ChangeSelection) -> Vec<String> {
     changes
         .iter()
         .map(|row| String::from_utf8_lossy(row.key).into_owned())
@@ -183,7 +198,7 @@ fn keys(changes: &Changes) -> Vec<String> {
 }
 
 const MS: Duration = Duration::from_millis(1);
-const NOW: Micros = 1_000_000_000;
+const NOW: UnixMicros = 1_000_000_000;
 
 #[test]
 fn changes_that_arrive_during_a_commit_form_the_next_one() {
@@ -224,9 +239,9 @@ fn lagging_stream_collects_hot_rows_for_half_a_second() {
     };
     for n in 1..=50 {
         let action = at(n, MS * 10 * n as u32);
-        assert!(matches!(action, Action::Wait(_)), "{n}: {action:?}");
+        assert!(matches!(action, LaneAction::Wait(_)), "{n}: {action:?}");
     }
-    let Action::Commit(commit) = at(51, MS * 510) else {
+    let LaneAction::Commit(commit) = at(51, MS * 510) else {
         panic!("half a second has passed")
     };
     assert_eq!(keys(&commit.changes), ["a"]);
@@ -240,7 +255,9 @@ fn commit_is_not_delayed_without_lag_or_hot_rows() {
         lane.push(puts(1, 0, keys, at, true));
         let first = lane.next(MS, wall).unwrap();
         match first {
-            Action::Wait(_) => matches!(lane.next(MS + pause, wall).unwrap(), Action::Commit(_)),
+            LaneAction::Wait(_) => {
+                matches!(lane.next(MS + pause, wall).unwrap(), LaneAction::Commit(_))
+            }
             _ => true,
         }
     };
@@ -268,35 +285,38 @@ fn commit_is_not_delayed_without_lag_or_hot_rows() {
 fn transaction_is_staged_only_if_its_end_is_late() {
     let mut lane = lane();
     lane.push(puts(1, 0, &["a"], NOW, false));
-    let Action::Wait(until) = lane.next(MS, NOW).unwrap() else {
+    let LaneAction::Wait(until) = lane.next(MS, NOW).unwrap() else {
         panic!("the lane waits for the end of the transaction")
     };
-    lane.push(Work::Flush);
+    lane.push(LaneWork::Flush);
     assert!(
-        matches!(lane.next(MS * 2, NOW).unwrap(), Action::Wait(_)),
+        matches!(lane.next(MS * 2, NOW).unwrap(), LaneAction::Wait(_)),
         "a flush does not commit half a transaction"
     );
     // The rest of the transaction, which continues the count of the first piece.
-    let mut batch = Batch::unpooled();
+    let mut batch = ChangeBatch::unpooled();
     batch.begin(
         &PartitionId::new("p"),
         Position::Start.plus(1),
-        Steps::Ordinal,
+        PositionStepping::Ordinal,
     );
     let table = batch.table(&Arc::default());
-    batch.push(Op::Put, false, table, b"b", b"", NOW);
+    batch.push(ChangeOp::Put, false, table, b"b", b"", NOW);
     batch.resume_at(Position::at([1]));
-    lane.push(Work::Share(Share {
+    lane.push(LaneWork::Share(LaneBatchShare {
         seq: 2,
         batch: Arc::new(batch),
         picks: None,
     }));
     assert_eq!(keys(&sent(&mut lane, MS * 3).unwrap().changes), ["a", "b"]);
     lane.push(puts(3, 1, &["c"], NOW, false));
-    assert!(matches!(lane.next(until, NOW).unwrap(), Action::Wait(_)));
+    assert!(matches!(
+        lane.next(until, NOW).unwrap(),
+        LaneAction::Wait(_)
+    ));
     let late = until + NEXT_CHANGE_WAIT;
     assert!(
-        matches!(lane.next(late, NOW).unwrap(), Action::Stage(_)),
+        matches!(lane.next(late, NOW).unwrap(), LaneAction::Stage(_)),
         "the rest of the transaction is late"
     );
 }
@@ -324,22 +344,22 @@ fn replaced_changes_do_not_count_toward_the_commit_size() {
 
 #[test]
 fn without_staging_only_a_large_transaction_is_split() {
-    let limits = Limits {
+    let limits = CommitLimits {
         changes: 4,
         bytes: 1 << 20,
         stage: false,
         in_flight: 1,
     };
     let lane = || {
-        Lane::new(
+        LaneStateMachine::new(
             limits,
             Arc::from(memory::converter()),
             &LaneRecord::default(),
-            Periods::default(),
+            TaskPeriods::default(),
             Duration::ZERO,
         )
     };
-    let upto = |commit: &Commit| commit.upto.get(&PartitionId::new("p")).clone();
+    let upto = |commit: &LaneCommit| commit.upto.get(&PartitionId::new("p")).clone();
 
     // The transaction arrives in two batches. The commit before it does not include any of it.
     let mut whole = lane();
@@ -355,16 +375,16 @@ fn without_staging_only_a_large_transaction_is_split() {
         sent(&mut whole, MS * 2).is_none(),
         "the rest of the transaction is on its way"
     );
-    let mut rest = Batch::unpooled();
+    let mut rest = ChangeBatch::unpooled();
     rest.begin(
         &PartitionId::new("p"),
         Position::at([1]).plus(2),
-        Steps::Ordinal,
+        PositionStepping::Ordinal,
     );
     let table = rest.table(&Arc::default());
-    rest.push(Op::Put, false, table, b"c", b"v", NOW);
+    rest.push(ChangeOp::Put, false, table, b"c", b"v", NOW);
     rest.resume_at(Position::at([2]));
-    whole.push(Work::Share(Share {
+    whole.push(LaneWork::Share(LaneBatchShare {
         seq: 3,
         batch: Arc::new(rest),
         picks: None,
@@ -394,7 +414,7 @@ fn without_staging_only_a_large_transaction_is_split() {
 
 #[test]
 fn repeated_old_position_does_not_end_an_open_transaction() {
-    let limits = Limits {
+    let limits = CommitLimits {
         changes: 100,
         bytes: 1 << 20,
         stage: true,
@@ -402,20 +422,24 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
     };
     let name = PartitionId::new("p");
     let told = |from: u8, upto: u8| {
-        let mut batch = Batch::unpooled();
-        batch.begin(&PartitionId::new("p"), Position::at([from]), Steps::Ordinal);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(
+            &PartitionId::new("p"),
+            Position::at([from]),
+            PositionStepping::Ordinal,
+        );
         batch.resume_at(Position::at([upto]));
-        Work::Share(Share {
+        LaneWork::Share(LaneBatchShare {
             seq: 9,
             batch: Arc::new(batch),
             picks: None,
         })
     };
-    let mut lane = Lane::new(
+    let mut lane = LaneStateMachine::new(
         limits,
         Arc::from(memory::converter()),
         &LaneRecord::default(),
-        Periods::default(),
+        TaskPeriods::default(),
         Duration::ZERO,
     );
     lane.push(puts(1, 0, &["before"], NOW, true));
@@ -444,27 +468,32 @@ fn repeated_old_position_does_not_end_an_open_transaction() {
 /// A converter for which every item has expired by the time it is written.
 struct Expired;
 
-impl Converter for Expired {
-    fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        Ok(Verdict::Delete)
+impl RowConverter for Expired {
+    fn translate(
+        &self,
+        _: RowChange<'_>,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
+        Ok(ConversionResult::Delete)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Ok(false)
     }
 
-    fn same(&self, _: Row<'_>, _: Row<'_>) -> Result<bool> {
+    fn same(&self, _: RowChange<'_>, _: RowChange<'_>) -> Result<bool> {
         Ok(false)
     }
 
-    fn expired(&self, _: Row<'_>, _: bool, _: Micros) -> Result<bool> {
+    fn expired(&self, _: RowChange<'_>, _: bool, _: UnixMicros) -> Result<bool> {
         Ok(true)
     }
 }
 
 #[test]
 fn expired_put_deletes_the_row_in_the_sink() {
-    let mut lane = Lane {
+    let mut lane = LaneStateMachine {
         converter: Arc::new(Expired),
         ..lane()
     };
@@ -477,19 +506,19 @@ fn expired_put_deletes_the_row_in_the_sink() {
         .expect("the delete is needed: the sink may have an older row");
     assert_eq!(
         (row.op, row.key, row.body),
-        (Op::Delete, &b"a"[..], &b""[..])
+        (ChangeOp::Delete, &b"a"[..], &b""[..])
     );
 }
 
 /// Returns a share that ends the open transaction with `closing` changes, and begins the next with one.
-fn straddling(seq: u8, base: Position, closing: u8) -> Share {
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), base, Steps::Ordinal);
+fn straddling(seq: u8, base: Position, closing: u8) -> LaneBatchShare {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&PartitionId::new("p"), base, PositionStepping::Ordinal);
     let table = batch.table(&Arc::default());
-    (0..closing).for_each(|n| batch.push(Op::Put, false, table, &[seq, n], b"v", NOW));
+    (0..closing).for_each(|n| batch.push(ChangeOp::Put, false, table, &[seq, n], b"v", NOW));
     batch.resume_at(Position::at([seq]));
-    batch.push(Op::Put, false, table, &[seq], b"v", NOW);
-    Share {
+    batch.push(ChangeOp::Put, false, table, &[seq], b"v", NOW);
+    LaneBatchShare {
         seq: seq.into(),
         batch: Arc::new(batch),
         picks: None,
@@ -503,7 +532,7 @@ fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits
         for (seq, &closing) in (1..).zip(closing) {
             let share = straddling(seq, base, closing);
             base = share.batch.position(closing.into());
-            lane.push(Work::Share(share));
+            lane.push(LaneWork::Share(share));
             lane.collect(Duration::ZERO).unwrap();
         }
         let commit = sent(&mut lane, Duration::ZERO).unwrap();
@@ -521,16 +550,16 @@ fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits
 fn commit_goes_on_across_a_batch_that_lies_within_a_transaction() {
     for (middle_rows, changes) in [(1, 6), (8, 2)] {
         let first = straddling(1, Position::Start, 2);
-        let mut middle = Batch::unpooled();
+        let mut middle = ChangeBatch::unpooled();
         middle.begin(
             &PartitionId::new("p"),
             first.batch.position(2),
-            Steps::Ordinal,
+            PositionStepping::Ordinal,
         );
         let table = middle.table(&Arc::default());
-        (0..middle_rows).for_each(|n| middle.push(Op::Put, false, table, &[2, n], b"v", NOW));
+        (0..middle_rows).for_each(|n| middle.push(ChangeOp::Put, false, table, &[2, n], b"v", NOW));
         let last = straddling(3, middle.position(middle.len() - 1), 2);
-        let middle = Share {
+        let middle = LaneBatchShare {
             seq: 2,
             batch: Arc::new(middle),
             picks: None,
@@ -538,7 +567,7 @@ fn commit_goes_on_across_a_batch_that_lies_within_a_transaction() {
 
         let mut lane = lane();
         for share in [first, middle, last] {
-            lane.push(Work::Share(share));
+            lane.push(LaneWork::Share(share));
             lane.collect(Duration::ZERO).unwrap();
         }
         assert_eq!(
@@ -550,14 +579,18 @@ fn commit_goes_on_across_a_batch_that_lies_within_a_transaction() {
 
 #[test]
 fn rows_that_a_tail_repeats_are_not_new() {
-    use driftless_core::model::{Batch, Steps};
+    use driftless_core::model::{ChangeBatch, PositionStepping};
 
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::at("10"), Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::at("10"),
+        PositionStepping::Ordinal,
+    );
     let table = batch.table(&Arc::default());
-    batch.push(Op::Put, false, table, b"closed", b"", 0);
+    batch.push(ChangeOp::Put, false, table, b"closed", b"", 0);
     batch.resume_at(Position::at("20"));
-    batch.push(Op::Put, false, table, b"open", b"", 0);
+    batch.push(ChangeOp::Put, false, table, b"open", b"", 0);
 
     // An empty batch may have moved the lane to 15, before the first transaction was committed.
     for (reached, new) in [("10", 2), ("15", 2), ("20", 1), ("30", 0)] {

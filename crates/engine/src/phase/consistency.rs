@@ -2,15 +2,15 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::{Checkpoint, CheckpointEntry, Position, commit_time};
-use driftless_core::source::Evidence;
+use driftless_core::source::CompletenessEvidence;
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::phase::stale_tables::Refitted;
-use crate::status::Phase;
+use crate::phase::stale_tables::RefittedTables;
+use crate::status::PipelinePhase;
 use crate::{plan, report};
 
 /// How close the sink is to being consistent.
-pub(super) enum Consistency {
+pub(super) enum ConsistencyTracker {
     /// The walks of a resync are running.
     Walking { generation: u64 },
     /// The same for single tables.
@@ -29,10 +29,10 @@ pub(super) enum Consistency {
 /// Records that the sink is consistent, if the frontier covers the awaited head.
 pub(super) fn record_consistent(
     claimed: &mut ClaimedLanes<'_>,
-    consistency: &mut Consistency,
-    refitted: Option<&Refitted>,
+    consistency: &mut ConsistencyTracker,
+    refitted: Option<&RefittedTables>,
 ) -> Result<()> {
-    let Consistency::Until { head, is_flushed } = consistency else {
+    let ConsistencyTracker::Until { head, is_flushed } = consistency else {
         return Ok(());
     };
     if !*is_flushed && claimed.dispatcher.routed().covers(head) {
@@ -45,7 +45,7 @@ pub(super) fn record_consistent(
         return Ok(());
     }
     if !claimed.signals.read_ahead.settle() {
-        *consistency = Consistency::NeedsHead;
+        *consistency = ConsistencyTracker::NeedsHead;
         return Ok(());
     }
     // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
@@ -83,7 +83,7 @@ pub(super) fn record_consistent(
     } else {
         Some(claimed.dispatcher.edit_checkpoint(&replaced, &entries)?)
     };
-    *consistency = Consistency::Recording(
+    *consistency = ConsistencyTracker::Recording(
         refitted
             .map(|tables| tables.record(claimed))
             .transpose()?
@@ -93,8 +93,8 @@ pub(super) fn record_consistent(
 }
 
 /// Whether the sink's record says that it is consistent, and the status does not yet.
-pub(super) fn is_recorded(claimed: &ClaimedLanes<'_>, consistency: &Consistency) -> bool {
-    let Consistency::Recording(seq) = *consistency else {
+pub(super) fn is_recorded(claimed: &ClaimedLanes<'_>, consistency: &ConsistencyTracker) -> bool {
+    let ConsistencyTracker::Recording(seq) = *consistency else {
         return false;
     };
     seq.is_none_or(|seq| claimed.dispatcher.frontier().has_passed(seq))
@@ -103,14 +103,16 @@ pub(super) fn is_recorded(claimed: &ClaimedLanes<'_>, consistency: &Consistency)
 /// Declares the sink consistent. Call it once that [`is_recorded`].
 pub(super) fn declare_consistent(
     claimed: &mut ClaimedLanes<'_>,
-    consistency: &mut Consistency,
-    refitted: Option<&Refitted>,
+    consistency: &mut ConsistencyTracker,
+    refitted: Option<&RefittedTables>,
 ) {
-    *consistency = Consistency::Done;
+    *consistency = ConsistencyTracker::Done;
     refitted.inspect(|tables| tables.publish(claimed.pipeline));
     match claimed.pipeline.source.feed().map(|feed| feed.evidence) {
         _ if !claimed.pipeline.status.get().stale_tables.is_empty() => {}
-        Some(Evidence::Unconfirmed) => report::unconfirmed(claimed.pipeline.settings.id.as_str()),
+        Some(CompletenessEvidence::Unconfirmed) => {
+            report::unconfirmed(claimed.pipeline.settings.id.as_str())
+        }
         _ => report::consistency(claimed.pipeline.settings.id.as_str(), true),
     }
     claimed.pipeline.status.update(|status| {
@@ -120,16 +122,16 @@ pub(super) fn declare_consistent(
     claimed.publish(claimed.pipeline.clock.now());
 }
 
-pub(super) fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistency) {
+pub(super) fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &ConsistencyTracker) {
     claimed.pipeline.status.update(|status| {
         status.reason = None;
-        if let Consistency::Walking { generation } = consistency {
-            let (phase, reason) = Phase::of_resync(*generation);
+        if let ConsistencyTracker::Walking { generation } = consistency {
+            let (phase, reason) = PipelinePhase::of_resync(*generation);
             (status.phase, status.reason) = (phase, Some(reason));
         } else {
             // A consistent copy stays consistent while the source does not answer, even if a new session begins.
             let is_away = status.consistent && !status.silence.is_zero();
-            status.set_following(matches!(consistency, Consistency::Done) || is_away);
+            status.set_following(matches!(consistency, ConsistencyTracker::Done) || is_away);
         }
     });
 }

@@ -7,23 +7,25 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::Converter;
+use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Checkpoint, CheckpointEntry, Micros, Position, WalkId};
-use driftless_core::pages::Pages;
-use driftless_core::store::Store;
+use driftless_core::model::{
+    ChangeBatch, Checkpoint, CheckpointEntry, Position, UnixMicros, WalkId,
+};
+use driftless_core::pages::PageReader;
+use driftless_core::store::RowStore;
 use driftless_core::telemetry::waits::waiting;
 
-use crate::admit::Fact;
-use crate::claimed_lanes::{ClaimedLanes, Event, PREPARE, SETTLE, TABLES};
+use crate::admit::WriteRefusal;
+use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, SessionWakeup, TABLES};
 use crate::diff::key_digest::KeyDigest;
-use crate::diff::tally::Tally;
-use crate::flow::resync_handoff::Handoff;
-use crate::phase::resync::{Comparer, OnPage, all_ranges, swept_ranges};
+use crate::diff::tally::ComparisonCounts;
+use crate::flow::resync_handoff::ResyncHandoff;
+use crate::phase::resync::{OnPage, ResyncComparer, all_ranges, swept_ranges};
 use crate::phase::snapshot;
-use crate::pipeline::Pipeline;
-use crate::reason::Reason;
-use crate::status::Phase;
+use crate::pipeline::EnginePipeline;
+use crate::reason::StatusReason;
+use crate::status::PipelinePhase;
 use crate::{plan, preflight, report};
 
 /// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
@@ -31,7 +33,7 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// The result of copying a source once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Copied {
+pub struct CopyOutcome {
     /// Items of the source that are now in the destination.
     pub items: u64,
     /// Bytes of the keys and bodies of `items`.
@@ -53,9 +55,12 @@ pub struct Copied {
 }
 
 /// Copies everything once.
-pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) -> Result<Copied> {
+pub(crate) async fn run(
+    claimed: &mut ClaimedLanes<'_>,
+    lanes: &[Checkpoint],
+) -> Result<CopyOutcome> {
     let pipeline = claimed.pipeline;
-    claimed.set_phase(Phase::Snapshot, Reason::Copying);
+    claimed.set_phase(PipelinePhase::Snapshot, StatusReason::Copying);
     snapshot::align_lanes(claimed, lanes).await?;
     let newest = plan::newest_clone(lanes);
     let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
@@ -99,7 +104,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     };
     // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
     let compares_all = resumes || is_seeded;
-    let mut copied = Copied::default();
+    let mut copied = CopyOutcome::default();
     let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
     claimed.signals.set_fills_empty_sink(first);
     snapshot::copy(claimed, walk, &store, &mut |page| {
@@ -120,9 +125,9 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     // cannot differ.
     if !(one_moment && first) || lanes.iter().any(plan::has_data) {
         if compares_all {
-            copied = Copied::default();
+            copied = CopyOutcome::default();
         }
-        let mut on_page = |page: &Batch| count(converter, now, page, &mut copied);
+        let mut on_page = |page: &ChangeBatch| count(converter, now, page, &mut copied);
         let keep_extra = claimed.foreign && !pipeline.settings.permissions.prune;
         let (tally, keys) =
             compare(claimed, &store, compares_all, keep_extra, &mut on_page).await?;
@@ -144,7 +149,12 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, lanes: &[Checkpoint]) ->
     Ok(copied)
 }
 
-fn count(converter: &dyn Converter, now: Micros, page: &Batch, copied: &mut Copied) -> Result<()> {
+fn count(
+    converter: &dyn RowConverter,
+    now: UnixMicros,
+    page: &ChangeBatch,
+    copied: &mut CopyOutcome,
+) -> Result<()> {
     copied.skipped_excluded += page.forgotten();
     copied.keys.add(page, converter, false)?;
     for row in page.rows().filter(|row| !row.table.is_pseudo()) {
@@ -192,15 +202,15 @@ async fn begin(
 /// overwrite a newer change. Returns the counts, and the digest of the keys that both sides have.
 async fn compare(
     claimed: &mut ClaimedLanes<'_>,
-    store: &Arc<dyn Store>,
+    store: &Arc<dyn RowStore>,
     compares_all: bool,
     keep_extra: bool,
     on_page: &mut OnPage<'_>,
-) -> Result<(Tally, KeyDigest)> {
+) -> Result<(ComparisonCounts, KeyDigest)> {
     let pipeline = claimed.pipeline;
-    let handoff = Handoff::default();
-    let comparer = Comparer::new(claimed, &handoff);
-    let mut comparer = Comparer {
+    let handoff = ResyncHandoff::default();
+    let comparer = ResyncComparer::new(claimed, &handoff);
+    let mut comparer = ResyncComparer {
         source: Arc::clone(store),
         live: false,
         keep_extra,
@@ -229,7 +239,7 @@ async fn compare(
                 () = handoff.placed() => Ok(None),
             }
         };
-        if let Event::Ready(Some(tally)) = claimed.event(came).await? {
+        if let SessionWakeup::Ready(Some(tally)) = claimed.event(came).await? {
             break tally;
         }
     };
@@ -267,7 +277,7 @@ pub(crate) async fn refuse_added_items(
     if tally.extra > 0 {
         pipeline.admit(
             preflight::UPDATE,
-            Fact::AddedItems {
+            WriteRefusal::AddedItems {
                 count: tally.extra,
                 may_keep,
             },
@@ -278,14 +288,14 @@ pub(crate) async fn refuse_added_items(
 }
 
 /// Returns the digest of the sink's keys, for the tables that the source has.
-async fn keys(pipeline: &Pipeline) -> Result<KeyDigest> {
+async fn keys(pipeline: &EnginePipeline) -> Result<KeyDigest> {
     let tables = pipeline.source_store.tables().await?;
     let (store, mut keys) = (pipeline.sink_store.as_ref(), KeyDigest::default());
     for (range, _) in swept_ranges(pipeline).await? {
         if !tables.iter().any(|table| table.name == range.table.name) {
             continue;
         }
-        let mut pages = Pages::new(store, &range, PAGE_BYTES);
+        let mut pages = PageReader::new(store, &range, PAGE_BYTES);
         while let Some(page) = pages.next().await? {
             keys.add(&page, pipeline.converter.as_ref(), true)?;
         }

@@ -11,19 +11,19 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, Table};
-use driftless_core::store::{Stamp, Store};
+use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, SourceTable};
+use driftless_core::store::{RowStore, TableFingerprint};
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::mode::Mode;
+use crate::mode::ReplicationMode;
 use crate::phase::stale_tables;
-use crate::pipeline::Pipeline;
+use crate::pipeline::EnginePipeline;
 
 /// The name and the stamp of each table in the stream.
-type StreamedTables = Vec<(String, Stamp)>;
+type StreamedTables = Vec<(String, TableFingerprint)>;
 
-/// Returns the tables that have a [`Stamp`], and so need an entry. Some sources have no stamps.
-fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
+/// Returns the tables that have a [`TableFingerprint`], and so need an entry. Some sources have no stamps.
+fn streamed(store: &dyn RowStore, tables: &[Arc<SourceTable>]) -> StreamedTables {
     tables
         .iter()
         .filter_map(|table| Some((table.name.clone(), store.stamp(table)?)))
@@ -31,7 +31,10 @@ fn streamed(store: &dyn Store, tables: &[Arc<Table>]) -> StreamedTables {
 }
 
 /// Returns the checkpoint entries that record which tables the copy covers. The lanes commit them with the pin.
-pub(crate) fn entries(store: &dyn Store, tables: &[Arc<Table>]) -> Vec<(PartitionId, Position)> {
+pub(crate) fn entries(
+    store: &dyn RowStore,
+    tables: &[Arc<SourceTable>],
+) -> Vec<(PartitionId, Position)> {
     all_entries(&streamed(store, tables))
 }
 
@@ -43,7 +46,7 @@ fn all_entries(streamed: &StreamedTables) -> Vec<(PartitionId, Position)> {
         .collect()
 }
 
-fn entry(stamp: &Stamp) -> (PartitionId, Position) {
+fn entry(stamp: &TableFingerprint) -> (PartitionId, Position) {
     let fingerprint = if stamp.fingerprint.is_empty() {
         Position::End
     } else {
@@ -54,7 +57,7 @@ fn entry(stamp: &Stamp) -> (PartitionId, Position) {
 
 /// Returns whether the stream has delivered every change of a table since the table was copied. `entry` holds the
 /// table's fingerprint from the checkpoint, and `stamp` describes the table now.
-fn has_all_changes(entry: &Position, stamp: &Stamp) -> bool {
+fn has_all_changes(entry: &Position, stamp: &TableFingerprint) -> bool {
     match entry.boundary() {
         // The store knew no fingerprint.
         None => true,
@@ -71,7 +74,7 @@ fn has_all_changes(entry: &Position, stamp: &Stamp) -> bool {
 pub(crate) async fn prove(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
-    tables: &[Arc<Table>],
+    tables: &[Arc<SourceTable>],
 ) -> Result<()> {
     let mut upto = missing_entries(
         lanes,
@@ -82,7 +85,7 @@ pub(crate) async fn prove(
         .sink
         .lost(claimed.pipeline.converter.sink_tables(tables))
         .await?;
-    if !lost.is_empty() && claimed.pipeline.settings.mode == Mode::Overlay {
+    if !lost.is_empty() && claimed.pipeline.settings.mode == ReplicationMode::Overlay {
         return Err(Error::config(format!(
             "cannot continue an unfinished restore or replay: the destination has lost the tables {}; recover these \
              tables with their rows, or start again in another destination",
@@ -108,12 +111,12 @@ pub(crate) async fn prove(
     .in_tables(lost))
 }
 
-/// Waits for `Periods::tables`, then reads the source's tables. If the checkpoint has no table entries (`has_entries`
+/// Waits for `TaskPeriods::tables`, then reads the source's tables. If the checkpoint has no table entries (`has_entries`
 /// is false), there is nothing to check, and this function never returns.
 pub(crate) async fn read_after_pause(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     has_entries: bool,
-) -> Result<Vec<Arc<Table>>> {
+) -> Result<Vec<Arc<SourceTable>>> {
     if !has_entries {
         std::future::pending::<()>().await;
     }
@@ -132,7 +135,7 @@ pub(crate) async fn read_after_pause(
 /// PositionLost, if the copy lacks changes that the stream will not deliver.
 pub(crate) fn recheck(
     claimed: &mut ClaimedLanes<'_>,
-    tables: Result<Vec<Arc<Table>>>,
+    tables: Result<Vec<Arc<SourceTable>>>,
     failed_before: &mut bool,
 ) -> Result<()> {
     // Ignore the error: the stream itself detects a source that does not answer.
@@ -183,7 +186,7 @@ fn missing_entries(
     {
         return Ok(all_entries(streamed));
     }
-    let lacks_changes = |stamp: &Stamp| {
+    let lacks_changes = |stamp: &TableFingerprint| {
         lanes
             .iter()
             .any(|lane| !has_all_changes(lane.get(&CheckpointEntry::Table(&stamp.id).id()), stamp))
@@ -214,13 +217,13 @@ fn missing_entries(
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
     use driftless_core::model::WalkId;
 
     use super::*;
 
-    fn stamp(id: &str, fingerprint: &str) -> Stamp {
-        Stamp {
+    fn stamp(id: &str, fingerprint: &str) -> TableFingerprint {
+        TableFingerprint {
             id: id.into(),
             fingerprint: fingerprint.into(),
             is_continuous: |before, now| now.starts_with(before),
@@ -249,7 +252,7 @@ mod tests {
         );
         let error = missing_entries(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
         assert!(
-            error.fault() == Fault::PositionLost && error.to_string().contains("public.t3"),
+            error.fault() == ErrorKind::PositionLost && error.to_string().contains("public.t3"),
             "{error}"
         );
         let anew = vec![(String::new(), stamp("9", ""))];
@@ -257,7 +260,7 @@ mod tests {
             missing_entries(&[began(&["1"])], &anew)
                 .unwrap_err()
                 .fault(),
-            Fault::PositionLost
+            ErrorKind::PositionLost
         );
     }
 
@@ -299,7 +302,7 @@ mod tests {
         );
         assert_eq!(
             missing_entries(&lanes, &of("b")).unwrap_err().fault(),
-            Fault::PositionLost
+            ErrorKind::PositionLost
         );
     }
 }

@@ -5,42 +5,42 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Batch, Checkpoint, CheckpointEntry, Hold, Op, Position, Table, WalkId,
+    BrakeHold, ChangeBatch, ChangeOp, Checkpoint, CheckpointEntry, Position, SourceTable, WalkId,
 };
-use driftless_core::source::{Fut, Tail, Way};
+use driftless_core::source::{BoxedFuture, CaptureMethod, ChangeStream};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::brake::Brake;
-use crate::claimed_lanes::{ClaimedLanes, Event};
+use crate::brake::DamageBrake;
+use crate::claimed_lanes::{ClaimedLanes, SessionWakeup};
 use crate::diff::recent_changes::RecentChanges;
-use crate::diff::tally::Tally;
-use crate::flow::resync_handoff::Handoff;
+use crate::diff::tally::ComparisonCounts;
+use crate::flow::resync_handoff::ResyncHandoff;
 use crate::lane::take::new_rows;
 use crate::phase::consistency::{
-    Consistency, declare_consistent, is_recorded, publish_state, record_consistent,
+    ConsistencyTracker, declare_consistent, is_recorded, publish_state, record_consistent,
 };
 use crate::phase::lineage_watch::LineageWatch;
-use crate::phase::resync::Comparer;
-use crate::phase::stale_tables::{self, Refitted};
+use crate::phase::resync::ResyncComparer;
+use crate::phase::stale_tables::{self, RefittedTables};
 use crate::phase::{covered_tables, hold, snapshot};
-use crate::pipeline::{Pipeline, RepairRequest};
-use crate::plan::{self, Plan};
-use crate::status::Phase;
+use crate::pipeline::{EnginePipeline, RepairRequest};
+use crate::plan::{self, SessionPlan};
+use crate::status::PipelinePhase;
 use crate::{preflight, report};
 
 /// Why [`run`] has ended.
-pub(crate) enum Ended {
-    Held(Hold),
+pub(crate) enum FollowEndReason {
+    Held(BrakeHold),
     /// The lanes have committed everything. The next tail must include these tables.
-    Refitted(Refitted),
+    Refitted(RefittedTables),
 }
 
 /// The event that ended a wait.
-enum Wakeup {
-    Batch(Batch),
-    Compared(Result<Tally>),
+enum FollowWakeup {
+    Batch(ChangeBatch),
+    Compared(Result<ComparisonCounts>),
     /// A side task has left something for the loop: a request of the comparer in `SideTasks::handoff`, the source's
     /// head in `SideTasks::answer`, or its new lineage.
     Noted,
@@ -48,36 +48,36 @@ enum Wakeup {
     Built(Result<()>),
     Repair(Option<RepairRequest>),
     /// The brake's verdict on the repair of a known difference.
-    Judged(Result<Option<Hold>>),
-    Refitted(Result<Refitted>),
+    Judged(Result<Option<BrakeHold>>),
+    Refitted(Result<RefittedTables>),
     /// The source's current tables.
-    Tables(Result<Vec<Arc<Table>>>),
+    Tables(Result<Vec<Arc<SourceTable>>>),
 }
 
 /// The tasks that run beside the tail.
 struct SideTasks<'p> {
-    handoff: &'p Handoff,
+    handoff: &'p ResyncHandoff,
     /// The running walk of a resync or repair.
-    comparer: Option<Fut<'p, Tally>>,
+    comparer: Option<BoxedFuture<'p, ComparisonCounts>>,
     /// The channel to the operator who requested a repair; `None` if nobody has.
     requester: Option<RepairRequest>,
     /// The brake's running check before the repair of a known difference, and when the next one may begin.
-    judging: Option<Fut<'p, Option<Hold>>>,
+    judging: Option<BoxedFuture<'p, Option<BrakeHold>>>,
     next_repair: Duration,
-    /// The pending request for the head that [`Consistency::NeedsHead`] waits for.
-    target: Option<Fut<'p, Checkpoint>>,
+    /// The pending request for the head that [`ConsistencyTracker::NeedsHead`] waits for.
+    target: Option<BoxedFuture<'p, Checkpoint>>,
     /// The source's answer to the request in `target`.
     answer: Option<Result<Checkpoint>>,
     /// The running build of the sink's deferred keys and indexes, which need a consistent copy.
-    building: Option<Fut<'p, ()>>,
+    building: Option<BoxedFuture<'p, ()>>,
     /// The next check of the source's tables.
-    tables: Fut<'p, Vec<Arc<Table>>>,
+    tables: BoxedFuture<'p, Vec<Arc<SourceTable>>>,
     /// Whether the last check found a table whose changes the stream may have missed.
     tables_check_failed: bool,
     /// The wait for stale tables that can be resynced, and then its result.
-    refitting: Option<Fut<'p, Refitted>>,
-    refitted: Option<Refitted>,
-    consistency: Consistency,
+    refitting: Option<BoxedFuture<'p, RefittedTables>>,
+    refitted: Option<RefittedTables>,
+    consistency: ConsistencyTracker,
     lineage: LineageWatch<'p>,
 }
 
@@ -85,18 +85,18 @@ struct SideTasks<'p> {
 /// consistent.
 pub(crate) async fn run(
     claimed: &mut ClaimedLanes<'_>,
-    tail: &mut dyn Tail,
-    plan: Plan,
-    tables: &[Arc<Table>],
-    refitted: Option<&Refitted>,
+    tail: &mut dyn ChangeStream,
+    plan: SessionPlan,
+    tables: &[Arc<SourceTable>],
+    refitted: Option<&RefittedTables>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
     made_progress: &mut bool,
-) -> Result<Ended> {
+) -> Result<FollowEndReason> {
     claimed.opened();
     // Take a waiting repair request from the queue now, so that the next session does not repeat a repair that fails.
     // Ignore the request if the operator has left.
     let mut has_stale = !claimed.pipeline.status.get().stale_tables.is_empty();
-    let requester = if plan == Plan::Follow && !has_stale {
+    let requester = if plan == SessionPlan::Follow && !has_stale {
         repairs.try_recv().ok()
     } else {
         None
@@ -112,7 +112,7 @@ pub(crate) async fn run(
     status.update(|status| status.quiet_since = Some(claimed.pipeline.clock.wall()));
     status.recent_changes().resume(claimed.dispatcher.routed());
 
-    let handoff = Handoff::default();
+    let handoff = ResyncHandoff::default();
     let mut tasks = SideTasks::new(claimed, &handoff, &plan, refitted, requester);
     loop {
         advance_and_release(claimed, tail, &handoff).await?;
@@ -122,18 +122,21 @@ pub(crate) async fn run(
         );
         // Do not forget closed partitions while the loop waits for the frontier to reach a head, because that head may
         // still list them.
-        if tasks.comparer.is_none() && matches!(tasks.consistency, Consistency::Done) {
+        if tasks.comparer.is_none() && matches!(tasks.consistency, ConsistencyTracker::Done) {
             forget_ended(claimed)?;
             tasks.judge_difference(claimed);
             if has_stale && let Some(next) = tasks.next_refitted(claimed) {
                 drop(tasks);
-                return claimed.flush().await.map(|()| Ended::Refitted(next));
+                return claimed
+                    .flush()
+                    .await
+                    .map(|()| FollowEndReason::Refitted(next));
             }
         }
         tasks.lineage.record(claimed)?;
         tasks.request_needed_head(claimed);
         record_consistent(claimed, &mut tasks.consistency, refitted)?;
-        if matches!(tasks.consistency, Consistency::Recording(_)) {
+        if matches!(tasks.consistency, ConsistencyTracker::Recording(_)) {
             hold::arm(claimed);
         }
         if is_recorded(claimed, &tasks.consistency) {
@@ -155,17 +158,17 @@ pub(crate) async fn run(
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
             Err(error)
                 if error.fault().is_recoverable()
-                    || error.fault() == Fault::Config
+                    || error.fault() == ErrorKind::Config
                     || !error.tables().is_empty() =>
             {
                 return drain_and_fail(claimed, tasks, error).await;
             }
             event => event?,
         };
-        if let Event::Ready(wakeup) = event
+        if let SessionWakeup::Ready(wakeup) = event
             && let Some(hold) = tasks.handle(claimed, wakeup)?
         {
-            return Ok(Ended::Held(hold));
+            return Ok(FollowEndReason::Held(hold));
         }
     }
 }
@@ -175,7 +178,7 @@ async fn drain_and_fail(
     claimed: &mut ClaimedLanes<'_>,
     tasks: SideTasks<'_>,
     error: Error,
-) -> Result<Ended> {
+) -> Result<FollowEndReason> {
     drop(tasks);
     if !claimed.is_as_claimed() {
         claimed.drain().await?;
@@ -187,9 +190,9 @@ impl<'p> SideTasks<'p> {
     /// Prepares the tasks that run beside the tail, and starts the resync if `plan` has one.
     fn new(
         claimed: &ClaimedLanes<'p>,
-        handoff: &'p Handoff,
-        plan: &Plan,
-        refitted: Option<&'p Refitted>,
+        handoff: &'p ResyncHandoff,
+        plan: &SessionPlan,
+        refitted: Option<&'p RefittedTables>,
         requester: Option<RepairRequest>,
     ) -> Self {
         let frontier = claimed.dispatcher.frontier().checkpoint();
@@ -198,20 +201,21 @@ impl<'p> SideTasks<'p> {
             claimed.pipeline,
             has_entries,
         ));
-        let (comparer, consistency) = if let Plan::Resync { generation } = *plan {
-            let (state, reason) = Phase::of_resync(generation);
+        let (comparer, consistency) = if let SessionPlan::Resync { generation } = *plan {
+            let (state, reason) = PipelinePhase::of_resync(generation);
             claimed.set_phase(state, reason);
-            let resync: Fut<'p, Tally> =
-                Box::pin(Comparer::new(claimed, handoff).resync(generation, frontier.clone()));
-            (Some(resync), Consistency::Walking { generation })
+            let resync: BoxedFuture<'p, ComparisonCounts> = Box::pin(
+                ResyncComparer::new(claimed, handoff).resync(generation, frontier.clone()),
+            );
+            (Some(resync), ConsistencyTracker::Walking { generation })
         } else if let Some(refitted) = refitted {
             claimed.signals.read_ahead.unsettle(refitted.names.clone());
-            let resync: Fut<'p, Tally> =
-                Box::pin(refitted.compare(Comparer::new(claimed, handoff)));
-            (Some(resync), Consistency::WalkingTables)
+            let resync: BoxedFuture<'p, ComparisonCounts> =
+                Box::pin(refitted.compare(ResyncComparer::new(claimed, handoff)));
+            (Some(resync), ConsistencyTracker::WalkingTables)
         } else {
-            publish_state(claimed, &Consistency::NeedsHead);
-            (None, Consistency::NeedsHead)
+            publish_state(claimed, &ConsistencyTracker::NeedsHead);
+            (None, ConsistencyTracker::NeedsHead)
         };
         Self {
             handoff,
@@ -234,29 +238,29 @@ impl<'p> SideTasks<'p> {
     /// Waits for a batch of the tail, a result of a side task, or a repair request. Cancel-safe.
     async fn next(
         &mut self,
-        tail: &mut dyn Tail,
+        tail: &mut dyn ChangeStream,
         repairs: &mut mpsc::Receiver<RepairRequest>,
         may_ask: bool,
-    ) -> Result<Wakeup> {
+    ) -> Result<FollowWakeup> {
         let may_ask = may_ask
             && self.requester.is_none()
             && self.comparer.is_none()
             && self.judging.is_none();
         tokio::select! {
             biased;
-            tally = wait(&mut self.comparer) => Ok(Wakeup::Compared(tally)),
-            () = self.handoff.placed() => Ok(Wakeup::Noted),
+            tally = wait(&mut self.comparer) => Ok(FollowWakeup::Compared(tally)),
+            () = self.handoff.placed() => Ok(FollowWakeup::Noted),
             head = wait(&mut self.target) => {
                 (self.target, self.answer) = (None, Some(head));
-                Ok(Wakeup::Noted)
+                Ok(FollowWakeup::Noted)
             }
-            hold = wait(&mut self.judging) => Ok(Wakeup::Judged(hold)),
-            built = wait(&mut self.building) => Ok(Wakeup::Built(built)),
-            refitted = wait(&mut self.refitting) => Ok(Wakeup::Refitted(refitted)),
-            tables = &mut self.tables => Ok(Wakeup::Tables(tables)),
-            () = self.lineage.found() => Ok(Wakeup::Noted),
-            batch = tail.next() => Ok(Wakeup::Batch(batch?)),
-            request = repairs.recv(), if may_ask => Ok(Wakeup::Repair(request)),
+            hold = wait(&mut self.judging) => Ok(FollowWakeup::Judged(hold)),
+            built = wait(&mut self.building) => Ok(FollowWakeup::Built(built)),
+            refitted = wait(&mut self.refitting) => Ok(FollowWakeup::Refitted(refitted)),
+            tables = &mut self.tables => Ok(FollowWakeup::Tables(tables)),
+            () = self.lineage.found() => Ok(FollowWakeup::Noted),
+            batch = tail.next() => Ok(FollowWakeup::Batch(batch?)),
+            request = repairs.recv(), if may_ask => Ok(FollowWakeup::Repair(request)),
         }
     }
 
@@ -274,9 +278,9 @@ impl<'p> SideTasks<'p> {
     }
 
     /// Has the stale tables refitted. Returns some, once the lanes have received the tail up to their head.
-    fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<Refitted> {
+    fn next_refitted(&mut self, claimed: &ClaimedLanes<'p>) -> Option<RefittedTables> {
         if self.refitting.is_none() && self.refitted.is_none() && self.building.is_none() {
-            let brake = hold::brake_for_resync(claimed).map(Brake::without_census);
+            let brake = hold::brake_for_resync(claimed).map(DamageBrake::without_census);
             self.refitting = Some(Box::pin(stale_tables::refit(claimed.pipeline, brake)));
         }
         self.refitted.take_if(|next| {
@@ -284,9 +288,9 @@ impl<'p> SideTasks<'p> {
         })
     }
 
-    /// Requests the source's head, if [`Consistency::NeedsHead`] waits for it and no request is pending.
+    /// Requests the source's head, if [`ConsistencyTracker::NeedsHead`] waits for it and no request is pending.
     fn request_needed_head(&mut self, claimed: &ClaimedLanes<'p>) {
-        if matches!(self.consistency, Consistency::NeedsHead) && self.target.is_none() {
+        if matches!(self.consistency, ConsistencyTracker::NeedsHead) && self.target.is_none() {
             claimed.signals.read_ahead.clear();
             self.target = Some(Box::pin(request_head(claimed.pipeline)));
         }
@@ -296,22 +300,22 @@ impl<'p> SideTasks<'p> {
     async fn event(
         &mut self,
         claimed: &mut ClaimedLanes<'_>,
-        tail: &mut dyn Tail,
+        tail: &mut dyn ChangeStream,
         repairs: &mut mpsc::Receiver<RepairRequest>,
-    ) -> Result<Event<Wakeup>> {
+    ) -> Result<SessionWakeup<FollowWakeup>> {
         // A repair leaves out stale tables, so it waits for their resync.
         let may_ask = claimed
             .pipeline
             .status
             .update(|status| !status.is_any_table_due());
         let event = claimed.event(self.next(tail, repairs, may_ask)).await?;
-        if !matches!(event, Event::Ready(Wakeup::Batch(_))) {
+        if !matches!(event, SessionWakeup::Ready(FollowWakeup::Batch(_))) {
             stale_tables::refuse_unfollowed(claimed)?;
         }
         if let Some(head) = self.answer.take()
             && let Some(head) = claimed.unless_busy(head)?
         {
-            self.consistency = Consistency::Until {
+            self.consistency = ConsistencyTracker::Until {
                 head: head.tail(),
                 is_flushed: false,
             };
@@ -322,14 +326,14 @@ impl<'p> SideTasks<'p> {
     fn handle<'a: 'p>(
         &mut self,
         claimed: &mut ClaimedLanes<'a>,
-        wakeup: Wakeup,
-    ) -> Result<Option<Hold>> {
+        wakeup: FollowWakeup,
+    ) -> Result<Option<BrakeHold>> {
         match wakeup {
-            Wakeup::Batch(batch) => {
+            FollowWakeup::Batch(batch) => {
                 let now = claimed.pipeline.clock.wall();
                 let routed = claimed.dispatcher.routed().get(&batch.partition);
                 let writes = new_rows(&batch, routed)
-                    .any(|row| row.op != Op::Delete && !row.table.is_pseudo());
+                    .any(|row| row.op != ChangeOp::Delete && !row.table.is_pseudo());
                 claimed.pipeline.status.update(|status| {
                     status.last_write = writes.then_some(now).or(status.last_write);
                     if !batch.is_empty() {
@@ -340,13 +344,15 @@ impl<'p> SideTasks<'p> {
                 note_recent(claimed, &batch);
                 return claimed.dispatcher.changes(claimed.pool.compact(batch), now);
             }
-            Wakeup::Noted => {}
-            Wakeup::Refitted(refitted) => (self.refitting, self.refitted) = (None, Some(refitted?)),
-            Wakeup::Tables(tables) => {
+            FollowWakeup::Noted => {}
+            FollowWakeup::Refitted(refitted) => {
+                (self.refitting, self.refitted) = (None, Some(refitted?))
+            }
+            FollowWakeup::Tables(tables) => {
                 covered_tables::recheck(claimed, tables, &mut self.tables_check_failed)?;
                 self.tables = Box::pin(covered_tables::read_after_pause(claimed.pipeline, true));
             }
-            Wakeup::Built(built) => {
+            FollowWakeup::Built(built) => {
                 self.building = None;
                 // If the sink cannot build its keys and indexes now, the next start tries again.
                 built.or_else(|error| {
@@ -357,19 +363,19 @@ impl<'p> SideTasks<'p> {
                     }
                 })?;
             }
-            Wakeup::Compared(tally) => {
+            FollowWakeup::Compared(tally) => {
                 self.comparer = None;
                 // The last window is still open if its step found no difference, or failed.
                 claimed.dispatcher.window = None;
                 let requester = self.requester.take();
-                if let Consistency::Walking { generation } = self.consistency {
+                if let ConsistencyTracker::Walking { generation } = self.consistency {
                     finish_resync(claimed, generation, tally, requester)?;
-                    self.consistency = Consistency::NeedsHead;
-                } else if let Consistency::WalkingTables = self.consistency {
+                    self.consistency = ConsistencyTracker::NeedsHead;
+                } else if let ConsistencyTracker::WalkingTables = self.consistency {
                     let (pipeline, tally) = (claimed.pipeline.settings.id.as_str(), tally?);
                     report::compared(pipeline, &tally);
                     report::kept(pipeline, tally.kept);
-                    self.consistency = Consistency::NeedsHead;
+                    self.consistency = ConsistencyTracker::NeedsHead;
                 } else {
                     match &tally {
                         Ok(tally) => report_comparison(claimed, tally),
@@ -381,12 +387,13 @@ impl<'p> SideTasks<'p> {
                     drop(requester.map(|requester| requester.send(tally)));
                 }
             }
-            Wakeup::Judged(hold) => {
+            FollowWakeup::Judged(hold) => {
                 self.judging = None;
                 match hold {
                     Ok(None) => {
-                        self.comparer =
-                            Some(Box::pin(Comparer::new(claimed, self.handoff).repair()))
+                        self.comparer = Some(Box::pin(
+                            ResyncComparer::new(claimed, self.handoff).repair(),
+                        ))
                     }
                     Ok(hold) => return Ok(hold),
                     Err(error) => {
@@ -394,19 +401,21 @@ impl<'p> SideTasks<'p> {
                     }
                 }
             }
-            Wakeup::Repair(Some(request)) => {
+            FollowWakeup::Repair(Some(request)) => {
                 self.requester = Some(request);
-                self.comparer = Some(Box::pin(Comparer::new(claimed, self.handoff).repair()));
+                self.comparer = Some(Box::pin(
+                    ResyncComparer::new(claimed, self.handoff).repair(),
+                ));
             }
             // The channel is closed, so each read would return at once. Store a dummy request, because the loop does
             // not read the channel while `requester` holds one.
-            Wakeup::Repair(None) => self.requester = Some(oneshot::channel().0),
+            FollowWakeup::Repair(None) => self.requester = Some(oneshot::channel().0),
         }
         Ok(None)
     }
 }
 
-fn note_recent(claimed: &ClaimedLanes<'_>, batch: &Batch) {
+fn note_recent(claimed: &ClaimedLanes<'_>, batch: &ChangeBatch) {
     let pipeline = claimed.pipeline;
     if pipeline.damage_policy.rollback_policy().is_none() {
         return;
@@ -416,7 +425,7 @@ fn note_recent(claimed: &ClaimedLanes<'_>, batch: &Batch) {
     let is_polled = pipeline
         .source
         .feed()
-        .is_some_and(|feed| feed.way == Way::Compare);
+        .is_some_and(|feed| feed.way == CaptureMethod::Compare);
     let mut recent = pipeline.status.recent_changes();
     if is_polled {
         *recent = RecentChanges::default();
@@ -426,7 +435,7 @@ fn note_recent(claimed: &ClaimedLanes<'_>, batch: &Batch) {
 }
 
 /// Requests the source's head. If the source does not answer, pauses before returning the error.
-async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
+async fn request_head(pipeline: &EnginePipeline) -> Result<Checkpoint> {
     let head = pipeline.source.head().await;
     if head
         .as_ref()
@@ -443,8 +452,8 @@ async fn request_head(pipeline: &Pipeline) -> Result<Checkpoint> {
 /// Does the work between two waits: advances the frontier, and lets the source forget older changes.
 async fn advance_and_release(
     claimed: &mut ClaimedLanes<'_>,
-    tail: &mut dyn Tail,
-    handoff: &Handoff,
+    tail: &mut dyn ChangeStream,
+    handoff: &ResyncHandoff,
 ) -> Result<()> {
     let moved = claimed.dispatcher.advance();
     handoff.serve(&mut claimed.dispatcher)?;
@@ -462,14 +471,14 @@ async fn advance_and_release(
 ///
 /// The checkpoint records the resync as a new generation, without a new pin. So after a crash, the next session
 /// finishes the resync before it counts the sink as consistent.
-async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
+async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<SessionPlan> {
     let pipeline = claimed.pipeline;
     preflight::refuse_untrusted_source(pipeline).await?;
     let last = plan::generation(std::slice::from_ref(
         claimed.dispatcher.frontier().checkpoint(),
     ));
     let generation = last + 1;
-    let (state, reason) = Phase::of_resync(generation);
+    let (state, reason) = PipelinePhase::of_resync(generation);
     claimed.set_phase(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
     report::consistency(pipeline.settings.id.as_str(), false);
@@ -488,7 +497,7 @@ async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<Plan> {
         CheckpointEntry::Settled(last).id(),
     ];
     claimed.edit_checkpoint(&forget, &upto).await?;
-    Ok(Plan::Resync { generation })
+    Ok(SessionPlan::Resync { generation })
 }
 
 /// Takes the next step, if any, to remove ended partitions from the lanes' checkpoints.
@@ -514,7 +523,7 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
 }
 
 /// Reports a finished comparison and its repairs.
-fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
+fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &ComparisonCounts) {
     report::compared(claimed.pipeline.settings.id.as_str(), tally);
     claimed.pipeline.status.update(|status| {
         status.repaired += tally.repaired();
@@ -527,7 +536,7 @@ fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &Tally) {
 fn finish_resync(
     claimed: &ClaimedLanes<'_>,
     generation: u64,
-    tally: Result<Tally>,
+    tally: Result<ComparisonCounts>,
     requester: Option<RepairRequest>,
 ) -> Result<()> {
     if let Some(requester) = requester {
@@ -550,7 +559,7 @@ fn finish_resync(
 }
 
 /// Waits for an optional future. Never returns if there is none.
-async fn wait<T>(future: &mut Option<Fut<'_, T>>) -> Result<T> {
+async fn wait<T>(future: &mut Option<BoxedFuture<'_, T>>) -> Result<T> {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,

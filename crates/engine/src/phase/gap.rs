@@ -3,14 +3,14 @@
 use driftless_core::model::Checkpoint;
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::reason::Reason;
-use crate::status::Phase;
+use crate::reason::StatusReason;
+use crate::status::PipelinePhase;
 use crate::{plan, report};
 
 /// A suspected gap: the source has refused to continue from a position. The next session treats it as a gap only if the
 /// sink's checkpoint is still at that position. If the checkpoint has moved, another process has continued the stream.
 #[derive(Debug)]
-pub(crate) struct Gap {
+pub(crate) struct SuspectedGap {
     /// The position of the stream.
     pub(crate) at: Checkpoint,
     /// The cause of the gap: the source's error message, or a description of the data that the sink has lost.
@@ -19,7 +19,7 @@ pub(crate) struct Gap {
     pub(crate) reported: bool,
 }
 
-impl Gap {
+impl SuspectedGap {
     /// Returns a gap if the sink has reported that the copy's data is lost, although its checkpoints remain.
     pub(crate) fn of_lost_data(lanes: &[Checkpoint]) -> Option<Self> {
         let why = "the destination does not hold all data that this pipeline wrote: tables were dropped, or another \
@@ -34,15 +34,15 @@ impl Gap {
 
 impl ClaimedLanes<'_> {
     /// Reports a gap once, and shows it in the status.
-    pub(crate) fn report_gap(&self, gap: &Gap) {
+    pub(crate) fn report_gap(&self, gap: &SuspectedGap) {
         if !gap.reported {
             report::gap_opened(self.pipeline.settings.id.as_str(), &gap.why);
         }
         self.pipeline.status.update(|status| {
             status.gaps += u64::from(!gap.reported);
-            status.phase = Phase::Gap;
+            status.phase = PipelinePhase::Gap;
             status.consistent = false;
-            status.reason = Some(Reason::Gap(gap.why.clone()));
+            status.reason = Some(StatusReason::Gap(gap.why.clone()));
         });
     }
 }

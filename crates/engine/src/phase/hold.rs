@@ -9,20 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::control::ControlRecord;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Acceptance, Backlog, Checkpoint, Consent, Damage, Hold, commit_time};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{
+    BrakeHold, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, commit_time,
+};
 use driftless_core::pages::each_row_within;
-use driftless_core::pool::Pool;
-use driftless_core::source::Fut;
+use driftless_core::pool::BatchPool;
+use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
-use crate::admit::Fact;
-use crate::brake::{Brake, BrakeRules, Threshold};
+use crate::admit::WriteRefusal;
+use crate::brake::{BrakeRules, BrakeThreshold, DamageBrake};
 use crate::claimed_lanes::ClaimedLanes;
-use crate::pipeline::{Pipeline, RepairRequest};
-use crate::reason::Reason;
-use crate::status::Phase;
+use crate::pipeline::{EnginePipeline, RepairRequest};
+use crate::reason::StatusReason;
+use crate::status::PipelinePhase;
 use crate::{plan, preflight, report};
 
 const HOLD: &str = "the destination to say whether it is held";
@@ -32,7 +34,7 @@ const HOLD: &str = "the destination to say whether it is held";
 pub(crate) async fn wait(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
-    tripped: &mut Option<Hold>,
+    tripped: &mut Option<BrakeHold>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
 ) -> Result<bool> {
     let (pipeline, pool) = (claimed.pipeline, claimed.pool.clone());
@@ -45,14 +47,14 @@ pub(crate) async fn wait(
     }
     record(pipeline, &epochs, tripped).await?;
 
-    let decided = |hold: Hold| {
+    let decided = |hold: BrakeHold| {
         if !pipeline.is_told_to_replace() {
             return hold;
         }
-        let named = hold.acceptance(&Backlog::default(), Consent::Named);
+        let named = hold.acceptance(&HeldBacklog::default(), ConsentScope::Named);
         hold.clone().accept(
             &hold,
-            &Acceptance {
+            &DamageAcceptance {
                 replaces: true,
                 ..named
             },
@@ -73,8 +75,8 @@ pub(crate) async fn wait(
         report::resumed(pipeline.settings.id.as_str());
     }
     Ok(pipeline.status.update(|status| {
-        if status.phase == Phase::Held {
-            (status.phase, status.reason) = (Phase::Starting, None);
+        if status.phase == PipelinePhase::Held {
+            (status.phase, status.reason) = (PipelinePhase::Starting, None);
         }
         status
             .hold
@@ -85,9 +87,9 @@ pub(crate) async fn wait(
 
 /// Moves the hold that has `tripped`, if any, into the destination's record.
 pub(crate) async fn record(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     epochs: &[u64],
-    tripped: &mut Option<Hold>,
+    tripped: &mut Option<BrakeHold>,
 ) -> Result<()> {
     if let Some(hold) = &*tripped {
         edit(pipeline, epochs, |known| {
@@ -100,7 +102,7 @@ pub(crate) async fn record(
 }
 
 /// Reads the pipeline's hold into the status. Returns it if it waits for a decision.
-pub(crate) async fn pending(pipeline: &Pipeline) -> Result<Option<Hold>> {
+pub(crate) async fn pending(pipeline: &EnginePipeline) -> Result<Option<BrakeHold>> {
     let Some(control) = &pipeline.control else {
         return Ok(None);
     };
@@ -113,7 +115,7 @@ pub(crate) async fn pending(pipeline: &Pipeline) -> Result<Option<Hold>> {
 }
 
 /// Fails unless this process still owns the lanes that it has claimed under `epochs`.
-async fn check_claim(pipeline: &Pipeline, epochs: &[u64]) -> Result<()> {
+async fn check_claim(pipeline: &EnginePipeline, epochs: &[u64]) -> Result<()> {
     let id = &pipeline.settings.id;
     // Epochs begin anew after `forget`, so the owner counts too.
     let is_ours = pipeline.sink.inspect(id).await?.is_some_and(|record| {
@@ -130,10 +132,10 @@ async fn check_claim(pipeline: &Pipeline, epochs: &[u64]) -> Result<()> {
 
 /// Changes the pipeline's hold under the claim with these `epochs`, and shows the result in the status.
 async fn edit(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     epochs: &[u64],
-    edit: impl Fn(Option<Hold>) -> Option<Hold> + Sync,
-) -> Result<Option<Hold>> {
+    edit: impl Fn(Option<BrakeHold>) -> Option<BrakeHold> + Sync,
+) -> Result<Option<BrakeHold>> {
     let Some(control) = &pipeline.control else {
         return Ok(None);
     };
@@ -148,17 +150,17 @@ async fn edit(
 }
 
 async fn until_accepted(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     repairs: &mut mpsc::Receiver<RepairRequest>,
 ) -> Result<()> {
-    let gauges = report::Gauges::new(pipeline.settings.id.as_str());
+    let gauges = report::PipelineGauges::new(pipeline.settings.id.as_str());
     while let Some(hold) = pending(pipeline).await? {
         let age = pipeline
             .clock
             .wall()
             .saturating_sub(hold.since.as_microsecond());
         pipeline.status.update(|status| {
-            (status.phase, status.consistent) = (Phase::Held, false);
+            (status.phase, status.consistent) = (PipelinePhase::Held, false);
             status.lag = Some(Duration::from_micros(age.max(0).unsigned_abs()));
             status.problem = pipeline.source.problem();
             report::status(&gauges, status);
@@ -179,11 +181,11 @@ async fn until_accepted(
 /// Reads and counts the held changes, and releases none. That keeps the journal current, and the source's limits on
 /// retained history in force. Fails only if a gap cannot be recorded.
 async fn keep_capturing(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     epochs: &[u64],
-    hold: &Hold,
+    hold: &BrakeHold,
     lanes: &[Checkpoint],
-    pool: &Pool,
+    pool: &BatchPool,
 ) -> Result<Infallible> {
     let (from, mut gap_in) = (Checkpoint::meet(lanes).tail(), hold.gap_in);
     pipeline
@@ -193,12 +195,12 @@ async fn keep_capturing(
         let Err(error) = count_changes(pipeline, &from, pool).await;
         pipeline
             .status
-            .update(|status| status.reason = Some(Reason::Failed(error.to_string())));
-        if error.fault() == Fault::PositionLost {
+            .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
+        if error.fault() == ErrorKind::PositionLost {
             // Remember it: a source that went back in time soon accepts the position again.
             gap_in = Some(plan::generation(lanes));
             edit(pipeline, epochs, |known| {
-                known.map(|known| Hold { gap_in, ..known })
+                known.map(|known| BrakeHold { gap_in, ..known })
             })
             .await?;
         }
@@ -211,7 +213,11 @@ async fn keep_capturing(
     std::future::pending().await
 }
 
-async fn count_changes(pipeline: &Pipeline, from: &Checkpoint, pool: &Pool) -> Result<Infallible> {
+async fn count_changes(
+    pipeline: &EnginePipeline,
+    from: &Checkpoint,
+    pool: &BatchPool,
+) -> Result<Infallible> {
     let (mut tail, mut changes) = (pipeline.source.tail(from, pool).await?, 0);
     loop {
         let batch = tail.next().await?;
@@ -256,8 +262,8 @@ pub(crate) async fn take_census(
 ///
 /// # Errors
 /// When the destination does not answer.
-pub async fn census(pipeline: &Pipeline, threshold: Threshold) -> Result<Brake> {
-    let mut brake = Brake::new(BrakeRules {
+pub async fn census(pipeline: &EnginePipeline, threshold: BrakeThreshold) -> Result<DamageBrake> {
+    let mut brake = DamageBrake::new(BrakeRules {
         policy: Arc::clone(&pipeline.damage_policy),
         threshold,
     });
@@ -272,7 +278,10 @@ pub async fn census(pipeline: &Pipeline, threshold: Threshold) -> Result<Brake> 
 ///
 /// # Errors
 /// When the source does not answer.
-pub async fn removals(pipeline: &Pipeline, brake: &Brake) -> Result<Vec<Damage>> {
+pub async fn removals(
+    pipeline: &EnginePipeline,
+    brake: &DamageBrake,
+) -> Result<Vec<DetectedDamage>> {
     let mut removed = brake.clone();
     let listed = each_row_within(&*pipeline.source_store, pipeline.settings.memory, |row| {
         removed.strike(row)
@@ -293,7 +302,7 @@ pub(crate) fn arm(claimed: &mut ClaimedLanes<'_>) {
 pub(crate) async fn end_accepted(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     let hold = claimed.pipeline.status.update(|status| status.hold.clone());
     if let Some(applied) = hold.filter(|hold| hold.accepted.is_some()) {
-        let end = |known: Option<Hold>| known.filter(|hold| !hold.is_same_trip(&applied));
+        let end = |known: Option<BrakeHold>| known.filter(|hold| !hold.is_same_trip(&applied));
         edit(claimed.pipeline, &claimed.epochs, end).await?;
     }
     Ok(())
@@ -303,20 +312,20 @@ pub(crate) async fn end_accepted(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
 pub(crate) fn on_harm(
     claimed: &ClaimedLanes<'_>,
     lanes: &[Checkpoint],
-    fact: Option<Fact>,
+    fact: Option<WriteRefusal>,
     may_hold: bool,
-) -> Result<Option<Hold>> {
+) -> Result<Option<BrakeHold>> {
     let pipeline = claimed.pipeline;
     let Some(fact) = fact.filter(|fact| !pipeline.permissions().overrides(fact)) else {
         return Ok(None);
     };
     // At the start of a process, another source is most likely a mistake in `src`, and must leave no record.
-    let is_mistake =
-        matches!(fact, Fact::OtherCluster | Fact::OtherSource) && !pipeline.status.get().is_settled;
+    let is_mistake = matches!(fact, WriteRefusal::OtherCluster | WriteRefusal::OtherSource)
+        && !pipeline.status.get().is_settled;
     if may_hold && !is_mistake && claimed.dispatcher.brake.is_some() && has_followed(lanes) {
         let damage = match fact {
-            Fact::RolledBack(sign) => Damage::RolledBack(sign),
-            fact => Damage::Source(fact.harm()),
+            WriteRefusal::RolledBack(sign) => DetectedDamage::RolledBack(sign),
+            fact => DetectedDamage::Source(fact.harm()),
         };
         return Ok(hold_now(pipeline, vec![damage]));
     }
@@ -325,7 +334,7 @@ pub(crate) fn on_harm(
 
 /// Reads the source, and returns a hold if a resync would destroy the replica. That is known before the first write, so
 /// the held replica is still a state that the source had.
-pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hold>> {
+pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> BoxedFuture<'p, Option<BrakeHold>> {
     let (pipeline, brake) = (claimed.pipeline, brake_for_resync(claimed).cloned());
     let gap_in = Some(plan::generation(std::slice::from_ref(
         claimed.dispatcher.routed(),
@@ -333,7 +342,7 @@ pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> Fut<'p, Option<Hol
     Box::pin(async move {
         let Some(brake) = brake else { return Ok(None) };
         let damages = removals(pipeline, &brake).await?;
-        Ok(hold_now(pipeline, damages).map(|hold| Hold { gap_in, ..hold }))
+        Ok(hold_now(pipeline, damages).map(|hold| BrakeHold { gap_in, ..hold }))
     })
 }
 
@@ -345,7 +354,7 @@ pub(crate) async fn judge_again(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
     has_more_tables: bool,
-) -> Result<Option<Hold>> {
+) -> Result<Option<BrakeHold>> {
     if has_more_tables {
         claimed.dispatcher.brake = None;
         take_census(claimed, lanes).await?;
@@ -354,7 +363,7 @@ pub(crate) async fn judge_again(
 }
 
 /// Returns the brake, if it must judge a resync.
-pub(crate) fn brake_for_resync<'c>(claimed: &'c ClaimedLanes<'_>) -> Option<&'c Brake> {
+pub(crate) fn brake_for_resync<'c>(claimed: &'c ClaimedLanes<'_>) -> Option<&'c DamageBrake> {
     let removes = !claimed.foreign || claimed.pipeline.settings.permissions.prune;
     claimed
         .dispatcher
@@ -363,8 +372,8 @@ pub(crate) fn brake_for_resync<'c>(claimed: &'c ClaimedLanes<'_>) -> Option<&'c 
         .filter(|brake| brake.is_armed && removes)
 }
 
-fn hold_now(pipeline: &Pipeline, damages: Vec<Damage>) -> Option<Hold> {
-    Hold::naming(
+fn hold_now(pipeline: &EnginePipeline, damages: Vec<DetectedDamage>) -> Option<BrakeHold> {
+    BrakeHold::naming(
         damages,
         commit_time(pipeline.clock.wall()).unwrap_or_default(),
     )

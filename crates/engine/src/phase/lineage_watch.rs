@@ -8,7 +8,7 @@ use driftless_core::model::{Checkpoint, CheckpointEntry, Position};
 use futures_util::future::BoxFuture;
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::pipeline::Pipeline;
+use crate::pipeline::EnginePipeline;
 
 /// Waits for the next lineage, and then for the moment at which it can be recorded.
 pub(super) enum LineageWatch<'p> {
@@ -53,7 +53,7 @@ impl<'p> LineageWatch<'p> {
 }
 
 /// Asks the source until it names another lineage than `known`.
-async fn next_lineage(pipeline: &Pipeline, known: Option<String>) -> (String, Checkpoint) {
+async fn next_lineage(pipeline: &EnginePipeline, known: Option<String>) -> (String, Checkpoint) {
     let (Some(source), Some(known)) = (&pipeline.source_identity, known) else {
         return std::future::pending().await;
     };

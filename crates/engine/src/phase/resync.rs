@@ -14,21 +14,23 @@ use std::sync::Arc;
 
 use driftless_core::error::Result;
 use driftless_core::failpoint;
-use driftless_core::model::{Batch, Checkpoint, Op, PartitionId, Position, Steps, Table, WalkId};
-use driftless_core::pool::Pool;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable, WalkId,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::store::{RowStore, ScanRange};
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::diff::compare::{self, Difference};
+use crate::diff::compare::{self, RowDifference};
 use crate::diff::key_digest::KeyDigest;
-use crate::diff::lookup::Lookup;
-use crate::diff::tally::Tally;
-use crate::flow::resync_handoff::Handoff;
-use crate::flow::window::Window;
+use crate::diff::lookup::KeyLookup;
+use crate::diff::tally::ComparisonCounts;
+use crate::flow::resync_handoff::ResyncHandoff;
+use crate::flow::window::ChangedKeyWindow;
 use crate::lane::append_only::AppendOnlyFilter;
-use crate::pipeline::Pipeline;
+use crate::pipeline::EnginePipeline;
 use crate::preflight;
-use crate::status::Walk;
+use crate::status::ScanProgress;
 
 /// LIMIT: pages to read in one window. A larger value keeps the window open longer, so more rows change meanwhile, and
 /// a crash repeats more work. A smaller value needs more requests for the source's head, up to one per window.
@@ -36,37 +38,37 @@ use crate::status::Walk;
 const PAGES: usize = 64;
 
 /// A function that is called for each page of the source.
-pub(crate) type OnPage<'a> = dyn FnMut(&Batch) -> Result<()> + Send + 'a;
+pub(crate) type OnPage<'a> = dyn FnMut(&ChangeBatch) -> Result<()> + Send + 'a;
 
 /// The store that a walk scans.
-enum Scanned<'l, 'f> {
+enum ScannedStore<'l, 'f> {
     /// The source, with a function to call for each page.
     Source(&'l mut OnPage<'f>),
     Sink,
 }
 
 /// Compares both stores and writes the differences.
-pub(crate) struct Comparer<'a> {
-    pub(crate) pipeline: &'a Pipeline,
-    pub(crate) handoff: &'a Handoff,
-    pub(crate) pool: Pool,
+pub(crate) struct ResyncComparer<'a> {
+    pub(crate) pipeline: &'a EnginePipeline,
+    pub(crate) handoff: &'a ResyncHandoff,
+    pub(crate) pool: BatchPool,
     /// The store to read the source's rows from, or a frozen view of it.
-    pub(crate) source: Arc<dyn Store>,
+    pub(crate) source: Arc<dyn RowStore>,
     /// Whether the tail runs at the same time, so that each row must go through a window.
     pub(crate) live: bool,
     /// Whether to keep rows that only the sink has, because another program may own them.
     pub(crate) keep_extra: bool,
-    pub(crate) tally: Tally,
+    pub(crate) tally: ComparisonCounts,
     /// Digest of the keys that both the sink and the source have.
     pub(crate) common: KeyDigest,
 }
 
 /// Ranges of a store, each with the position from which to read it.
-type Ranges = Vec<(Range, Position)>;
+type PendingRanges = Vec<(ScanRange, Position)>;
 
-impl<'a> Comparer<'a> {
+impl<'a> ResyncComparer<'a> {
     /// Creates a comparer for a session that follows the source.
-    pub(crate) fn new(claimed: &ClaimedLanes<'a>, handoff: &'a Handoff) -> Self {
+    pub(crate) fn new(claimed: &ClaimedLanes<'a>, handoff: &'a ResyncHandoff) -> Self {
         Self {
             pipeline: claimed.pipeline,
             handoff,
@@ -74,13 +76,17 @@ impl<'a> Comparer<'a> {
             source: Arc::clone(&claimed.pipeline.source_store),
             live: true,
             keep_extra: claimed.foreign && !claimed.pipeline.settings.permissions.prune,
-            tally: Tally::default(),
+            tally: ComparisonCounts::default(),
             common: KeyDigest::default(),
         }
     }
 
     /// Runs the walks of a resync, from their positions in the checkpoint.
-    pub(crate) async fn resync(mut self, generation: u64, checkpoint: Checkpoint) -> Result<Tally> {
+    pub(crate) async fn resync(
+        mut self,
+        generation: u64,
+        checkpoint: Checkpoint,
+    ) -> Result<ComparisonCounts> {
         let snapshot = WalkId::Snapshot(generation);
         if *checkpoint.get(&snapshot.id()) != Position::End {
             let ranges = resumed(self.source.as_ref(), &checkpoint, snapshot).await?;
@@ -111,7 +117,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// Compares everything but the stale tables once, and writes the differences. Returns when they are durable.
-    pub(crate) async fn repair(self) -> Result<Tally> {
+    pub(crate) async fn repair(self) -> Result<ComparisonCounts> {
         let stale = self.pipeline.status.get().stale_tables;
         self.repair_tables(|table| !stale.contains_key(&table.name))
             .await
@@ -120,8 +126,8 @@ impl<'a> Comparer<'a> {
     /// The same for the tables that `is_chosen` accepts.
     pub(crate) async fn repair_tables(
         mut self,
-        is_chosen: impl Fn(&Table) -> bool,
-    ) -> Result<Tally> {
+        is_chosen: impl Fn(&SourceTable) -> bool,
+    ) -> Result<ComparisonCounts> {
         preflight::refuse_untrusted_source(self.pipeline).await?;
         // Remove extra rows first: they may have unique values that rows of the source need.
         let mut ranges = swept_ranges(self.pipeline).await?;
@@ -149,7 +155,7 @@ impl<'a> Comparer<'a> {
     pub(crate) async fn walk_source(
         &mut self,
         id: Option<WalkId>,
-        ranges: Ranges,
+        ranges: PendingRanges,
         on_page: &mut OnPage<'_>,
     ) -> Result<()> {
         self.reset_progress(ranges.len());
@@ -160,7 +166,7 @@ impl<'a> Comparer<'a> {
                     &range,
                     &range.table,
                     after,
-                    &mut Scanned::Source(&mut *on_page),
+                    &mut ScannedStore::Source(&mut *on_page),
                 )
                 .await;
             walked.map_err(|error| error.in_tables([&range.table.name]))?;
@@ -170,7 +176,11 @@ impl<'a> Comparer<'a> {
 
     /// Walks over the sink and removes the rows that the source lacks. If `id` is given, the checkpoint records the
     /// walk under this name.
-    pub(crate) async fn walk_sink(&mut self, id: Option<WalkId>, ranges: Ranges) -> Result<()> {
+    pub(crate) async fn walk_sink(
+        &mut self,
+        id: Option<WalkId>,
+        ranges: PendingRanges,
+    ) -> Result<()> {
         let tables: HashMap<_, _> = self
             .source
             .tables()
@@ -185,7 +195,7 @@ impl<'a> Comparer<'a> {
                 continue;
             };
             let walked = self
-                .walk_range(id, &range, table, after, &mut Scanned::Sink)
+                .walk_range(id, &range, table, after, &mut ScannedStore::Sink)
                 .await;
             walked.map_err(|error| error.in_tables([&table.name]))?;
         }
@@ -197,21 +207,21 @@ impl<'a> Comparer<'a> {
     async fn walk_range(
         &mut self,
         walk: Option<WalkId>,
-        range: &Range,
-        table: &Arc<Table>,
+        range: &ScanRange,
+        table: &Arc<SourceTable>,
         mut after: Position,
-        scanned: &mut Scanned<'_, '_>,
+        scanned: &mut ScannedStore<'_, '_>,
     ) -> Result<()> {
         while after != Position::End {
-            self.open(Window::default()).await?;
+            self.open(ChangedKeyWindow::default()).await?;
             let mut rows = self.repair_batch().await;
             for _ in 0..PAGES {
                 after = match scanned {
-                    Scanned::Source(on_page) => {
+                    ScannedStore::Source(on_page) => {
                         self.source_page(range, &after, &mut rows, &mut **on_page)
                             .await?
                     }
-                    Scanned::Sink => self.sink_page(range, table, &after, &mut rows).await?,
+                    ScannedStore::Sink => self.sink_page(range, table, &after, &mut rows).await?,
                 };
                 // Another page may not fit into a batch that is more than half full.
                 if after == Position::End || rows.bytes() > self.pool.batch_bytes() / 2 {
@@ -234,9 +244,9 @@ impl<'a> Comparer<'a> {
     /// Resets the progress in the status, for a new walk with this number of ranges.
     fn reset_progress(&self, ranges: usize) {
         self.pipeline.status.update(|status| {
-            status.walk = Walk {
+            status.walk = ScanProgress {
                 ranges,
-                ..Walk::default()
+                ..ScanProgress::default()
             }
         });
     }
@@ -245,9 +255,9 @@ impl<'a> Comparer<'a> {
     /// Returns the end of the page.
     async fn source_page(
         &mut self,
-        range: &Range,
+        range: &ScanRange,
         after: &Position,
-        rows: &mut Batch,
+        rows: &mut ChangeBatch,
         on_page: &mut OnPage<'_>,
     ) -> Result<Position> {
         let page = self.scan(self.source.as_ref(), range, after).await?;
@@ -255,7 +265,8 @@ impl<'a> Comparer<'a> {
             self.pipeline.sink_store.as_ref(),
             self.pipeline.converter.as_ref(),
         );
-        let mut others = Lookup::new(sink, &range.table, page.rows().map(|row| row.key).collect());
+        let mut others =
+            KeyLookup::new(sink, &range.table, page.rows().map(|row| row.key).collect());
         let mut found = Vec::new();
         let mut protected = HashSet::new();
         while let Some((asked, held)) = others.next().await? {
@@ -291,9 +302,9 @@ impl<'a> Comparer<'a> {
         for (index, difference) in found {
             let row = page.row(index);
             let (count, op, body) = match difference {
-                Difference::Missing => (&mut self.tally.missing, Op::Put, row.body),
-                Difference::Different => (&mut self.tally.different, Op::Put, row.body),
-                Difference::Extra => (&mut self.tally.extra, Op::Delete, &[][..]),
+                RowDifference::Missing => (&mut self.tally.missing, ChangeOp::Put, row.body),
+                RowDifference::Different => (&mut self.tally.different, ChangeOp::Put, row.body),
+                RowDifference::Extra => (&mut self.tally.extra, ChangeOp::Delete, &[][..]),
             };
             // A protected event is not repaired: its lane refuses the change, and raises the alarm.
             *count += u64::from(!protected.contains(&index));
@@ -306,16 +317,16 @@ impl<'a> Comparer<'a> {
     /// the end of the page.
     async fn sink_page(
         &mut self,
-        range: &Range,
-        table: &Arc<Table>,
+        range: &ScanRange,
+        table: &Arc<SourceTable>,
         after: &Position,
-        rows: &mut Batch,
+        rows: &mut ChangeBatch,
     ) -> Result<Position> {
         let page = self
             .scan(self.pipeline.sink_store.as_ref(), range, after)
             .await?;
         let converter = self.pipeline.converter.as_ref();
-        let mut others = Lookup::new(
+        let mut others = KeyLookup::new(
             self.source.as_ref(),
             table,
             page.rows().map(|row| row.key).collect(),
@@ -348,7 +359,7 @@ impl<'a> Comparer<'a> {
             }
             let number = rows.table(table);
             for (index, _) in found {
-                rows.push(Op::Delete, false, number, page.row(index).key, &[], 0);
+                rows.push(ChangeOp::Delete, false, number, page.row(index).key, &[], 0);
             }
         }
         Ok(page.upto().clone())
@@ -356,7 +367,7 @@ impl<'a> Comparer<'a> {
 
     /// Closes the window and writes `rows`. Skips each row that the tail has overwritten or deleted since the window
     /// opened. If the tail has only patched a row, rereads that row in a new window and tries again.
-    async fn write(&self, mut rows: Batch, table: &Arc<Table>) -> Result<()> {
+    async fn write(&self, mut rows: ChangeBatch, table: &Arc<SourceTable>) -> Result<()> {
         while !rows.is_empty() {
             let keys: Vec<Vec<u8>> = rows.rows().map(|row| row.key.to_vec()).collect();
             let until = if self.live {
@@ -373,17 +384,23 @@ impl<'a> Comparer<'a> {
                 .iter()
                 .map(|&index| keys[index as usize].as_slice())
                 .collect();
-            self.open(Window::watching(&table.name, keys.iter().copied()))
+            self.open(ChangedKeyWindow::watching(
+                &table.name,
+                keys.iter().copied(),
+            ))
+            .await?;
+            let images = self
+                .source
+                .get(table, &keys, ChangeBatch::unpooled())
                 .await?;
-            let images = self.source.get(table, &keys, Batch::unpooled()).await?;
             let images_by_key = compare::by_key(&images);
             let number = rows.table(table);
             for key in keys {
                 match images_by_key.get(key) {
                     Some(&image) => {
-                        rows.push(Op::Put, false, number, key, images.row(image).body, 0)
+                        rows.push(ChangeOp::Put, false, number, key, images.row(image).body, 0)
                     }
-                    None => rows.push(Op::Delete, false, number, key, &[], 0),
+                    None => rows.push(ChangeOp::Delete, false, number, key, &[], 0),
                 }
             }
         }
@@ -391,7 +408,7 @@ impl<'a> Comparer<'a> {
     }
 
     /// Opens a window. Then waits until reads from the source include every change that the lanes already have.
-    async fn open(&self, window: Window) -> Result<()> {
+    async fn open(&self, window: ChangedKeyWindow) -> Result<()> {
         if self.live {
             self.handoff.open(window).await?;
             self.source.visible().await?;
@@ -399,9 +416,18 @@ impl<'a> Comparer<'a> {
         Ok(())
     }
 
-    async fn scan(&self, store: &dyn Store, range: &Range, after: &Position) -> Result<Batch> {
-        let mut page = Batch::unpooled();
-        page.begin(&PartitionId::new("!repair"), after.clone(), Steps::Key);
+    async fn scan(
+        &self,
+        store: &dyn RowStore,
+        range: &ScanRange,
+        after: &Position,
+    ) -> Result<ChangeBatch> {
+        let mut page = ChangeBatch::unpooled();
+        page.begin(
+            &PartitionId::new("!repair"),
+            after.clone(),
+            PositionStepping::Key,
+        );
         let page = store
             .scan(range, after, page, self.pool.batch_bytes() / 2)
             .await?;
@@ -413,12 +439,12 @@ impl<'a> Comparer<'a> {
         Ok(page)
     }
 
-    async fn repair_batch(&self) -> Batch {
+    async fn repair_batch(&self) -> ChangeBatch {
         let mut rows = self.pool.take().await;
         rows.begin(
             &PartitionId::new("!repair"),
             Position::Start,
-            Steps::Ordinal,
+            PositionStepping::Ordinal,
         );
         rows
     }
@@ -435,7 +461,7 @@ impl<'a> Comparer<'a> {
 }
 
 /// Returns all ranges of a store, from their beginning.
-pub(crate) async fn all_ranges(store: &dyn Store) -> Result<Ranges> {
+pub(crate) async fn all_ranges(store: &dyn RowStore) -> Result<PendingRanges> {
     Ok(store
         .ranges(1)
         .await?
@@ -446,10 +472,10 @@ pub(crate) async fn all_ranges(store: &dyn Store) -> Result<Ranges> {
 
 /// Returns the unfinished ranges of a walk, with their positions in the checkpoint.
 pub(crate) async fn resumed(
-    store: &dyn Store,
+    store: &dyn RowStore,
     checkpoint: &Checkpoint,
     walk: WalkId,
-) -> Result<Ranges> {
+) -> Result<PendingRanges> {
     let mut ranges = Vec::new();
     for (name, position) in walk.ranges(checkpoint) {
         if *position != Position::End {
@@ -460,7 +486,7 @@ pub(crate) async fn resumed(
 }
 
 /// Returns the ranges of the sink in which to look for extra rows, each from its start.
-pub(crate) async fn swept_ranges(pipeline: &Pipeline) -> Result<Ranges> {
+pub(crate) async fn swept_ranges(pipeline: &EnginePipeline) -> Result<PendingRanges> {
     let ranges = pipeline
         .settings
         .mode

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
-    Batch, Checkpoint, CheckpointEntry, PartitionId, Position, Steps, WalkId,
+    ChangeBatch, Checkpoint, CheckpointEntry, PartitionId, Position, PositionStepping, WalkId,
 };
-use driftless_core::pool::Pool;
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::telemetry::waits::waiting;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::claimed_lanes::{ClaimedLanes, Event};
+use crate::claimed_lanes::{ClaimedLanes, SessionWakeup};
 use crate::phase::resync::{OnPage, resumed};
-use crate::pipeline::Pipeline;
+use crate::pipeline::EnginePipeline;
 use crate::report;
 
 /// LIMIT: ranges to read in parallel. More would not be faster, because the sink's connection is already busy. Each
@@ -75,7 +75,7 @@ pub(crate) async fn align_lanes(
 /// Returns the store to copy from, and whether it is a *frozen view*, which shows the source at one moment. A frozen
 /// view needs one query per range, not one per page. Call this after the pin, so that the tail delivers every change
 /// that the view lacks.
-pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> {
+pub(crate) async fn view(pipeline: &EnginePipeline) -> Result<(Arc<dyn RowStore>, bool)> {
     let store = &pipeline.source_store;
     Ok(match store.frozen().await? {
         Some(frozen) => (Arc::from(frozen), true),
@@ -86,7 +86,7 @@ pub(crate) async fn view(pipeline: &Pipeline) -> Result<(Arc<dyn Store>, bool)> 
 /// Returns a checkpoint entry for each of `ranges`, with the position `Start`.
 pub(crate) fn range_entries(
     walk: WalkId,
-    ranges: &[Range],
+    ranges: &[ScanRange],
 ) -> impl Iterator<Item = (PartitionId, Position)> {
     ranges
         .iter()
@@ -117,7 +117,7 @@ pub(crate) async fn finish(
 pub(crate) async fn copy(
     claimed: &mut ClaimedLanes<'_>,
     walk: WalkId,
-    store: &Arc<dyn Store>,
+    store: &Arc<dyn RowStore>,
     on_page: &mut OnPage<'_>,
 ) -> Result<()> {
     let frontier = claimed.dispatcher.frontier().checkpoint().clone();
@@ -154,8 +154,8 @@ pub(crate) async fn copy(
         claimed.tick();
         let next = async { pages.next().await.transpose() };
         let (range, batch) = match claimed.event(next).await? {
-            Event::Ready(Some(page)) => page,
-            Event::Ready(None) | Event::Poll => continue,
+            SessionWakeup::Ready(Some(page)) => page,
+            SessionWakeup::Ready(None) | SessionWakeup::Poll => continue,
         };
         let upto = batch.upto().clone();
         claimed.pipeline.status.update(|status| {
@@ -180,15 +180,19 @@ pub(crate) async fn copy(
 }
 
 fn page(
-    store: Arc<dyn Store>,
-    pool: Pool,
+    store: Arc<dyn RowStore>,
+    pool: BatchPool,
     walk: WalkId,
-    range: Range,
+    range: ScanRange,
     after: Position,
-) -> Fut<'static, (Range, Batch)> {
+) -> BoxedFuture<'static, (ScanRange, ChangeBatch)> {
     Box::pin(async move {
         let mut batch = pool.take().await;
-        batch.begin(&walk.range(&range.name), after.clone(), Steps::Key);
+        batch.begin(
+            &walk.range(&range.name),
+            after.clone(),
+            PositionStepping::Key,
+        );
         let scan = store.scan(&range, &after, batch, pool.batch_bytes());
         let batch = waiting("the source to return a page of rows", scan).await?;
         Ok((range, batch))

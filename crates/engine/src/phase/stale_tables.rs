@@ -6,7 +6,7 @@
 //! 1. [`refit`]: the source streams the table, and the sink takes its rows. If not, it is *stopped* until a retry.
 //! 2. The tail passes a head that is newer than the table's definition, and is opened again with the table. So it brings
 //!    no row in an older definition.
-//! 3. [`Refitted::compare`] writes the differences through windows.
+//! 3. [`RefittedTables::compare`] writes the differences through windows.
 //! 4. The tail passes another head, and the table is consistent with the others.
 //!
 //! Invariant: the checkpoint lists a stale table before it moves past any change of that table, and until step 4. After
@@ -17,20 +17,21 @@ use std::fmt::Display;
 use std::slice;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
-    Batch, Checkpoint, CheckpointEntry, Damage, Edit, PartitionId, Position, Table,
+    ChangeBatch, ChangeEdit, Checkpoint, CheckpointEntry, DetectedDamage, PartitionId, Position,
+    SourceTable,
 };
 use driftless_core::pages::each_row_of;
-use driftless_core::transform::Transform;
+use driftless_core::transform::RowTransform;
 
-use crate::brake::Brake;
+use crate::brake::DamageBrake;
 use crate::claimed_lanes::ClaimedLanes;
-use crate::diff::tally::Tally;
+use crate::diff::tally::ComparisonCounts;
 use crate::phase::covered_tables;
-use crate::phase::resync::Comparer;
-use crate::pipeline::Pipeline;
-use crate::plan::{self, Plan};
+use crate::phase::resync::ResyncComparer;
+use crate::pipeline::EnginePipeline;
+use crate::plan::{self, SessionPlan};
 use crate::status::StaleTable;
 use crate::{preflight, report};
 
@@ -41,15 +42,15 @@ pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
         slice::from_ref(claimed.dispatcher.routed()),
     );
     settings.isolates_tables
-        && plan::plan(routed, &settings.scope.extent, false, claimed.foreign) == Plan::Follow
+        && plan::plan(routed, &settings.scope.extent, false, claimed.foreign) == SessionPlan::Follow
 }
 
 /// Takes over the stale tables of the checkpoint, unless `plan` resyncs all tables anyway.
 ///
 /// # Errors
 /// PositionLost, if there are some and they cannot be resynced alone.
-pub(crate) fn resume(claimed: &ClaimedLanes<'_>, plan: &Plan) -> Result<()> {
-    if matches!(plan, Plan::Begin { .. }) {
+pub(crate) fn resume(claimed: &ClaimedLanes<'_>, plan: &SessionPlan) -> Result<()> {
+    if matches!(plan, SessionPlan::Begin { .. }) {
         claimed
             .pipeline
             .status
@@ -74,7 +75,7 @@ pub(crate) fn resume(claimed: &ClaimedLanes<'_>, plan: &Plan) -> Result<()> {
 
 /// Makes tables stale. Returns those that already were.
 fn add<'n>(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     names: impl IntoIterator<Item = &'n str>,
     why: &str,
 ) -> Vec<&'n str> {
@@ -100,7 +101,7 @@ fn add<'n>(
     old
 }
 
-fn stop(pipeline: &Pipeline, name: &str, error: &Error) {
+fn stop(pipeline: &EnginePipeline, name: &str, error: &Error) {
     let before = pipeline.status.update(|status| {
         let table = status.stale_tables.get_mut(name)?;
         table.is_due = false;
@@ -118,7 +119,7 @@ pub(crate) fn isolate(claimed: &ClaimedLanes<'_>, error: Error) -> Error {
         return error;
     }
     // Other errors have advice for an operator, who may not be needed.
-    let is_lost = error.fault() == Fault::PositionLost;
+    let is_lost = error.fault() == ErrorKind::PositionLost;
     let why = if is_lost {
         error.to_string()
     } else {
@@ -135,7 +136,7 @@ pub(crate) fn isolate(claimed: &ClaimedLanes<'_>, error: Error) -> Error {
             .for_each(|name| stop(claimed.pipeline, name, &error));
     }
     Error::new(
-        Fault::StageLost,
+        ErrorKind::StageLost,
         "some tables leave the stream until they are resynced",
     )
 }
@@ -162,7 +163,7 @@ fn unfollowed() -> Error {
 }
 
 /// Fails if the source cannot be trusted. All tables of a wiped source look new, and the replica's are not stale for that.
-pub(crate) async fn refuse_wiped(pipeline: &Pipeline) -> Result<()> {
+pub(crate) async fn refuse_wiped(pipeline: &EnginePipeline) -> Result<()> {
     if pipeline
         .source_store
         .tables()
@@ -176,7 +177,7 @@ pub(crate) async fn refuse_wiped(pipeline: &Pipeline) -> Result<()> {
     refuse_untrusted(pipeline).await
 }
 
-async fn refuse_untrusted(pipeline: &Pipeline) -> Result<()> {
+async fn refuse_untrusted(pipeline: &EnginePipeline) -> Result<()> {
     match preflight::untrusted_source(pipeline).await? {
         Some(fact)
             if pipeline.settings.brake.is_some() && !pipeline.permissions().overrides(&fact) =>
@@ -195,20 +196,23 @@ fn for_the_brake(damage: &dyn Display) -> Error {
 /// Leaves out the changes of the tables with these names.
 pub(crate) struct WithoutTables(pub(crate) BTreeSet<String>);
 
-impl Transform for WithoutTables {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for WithoutTables {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         batch.edit(|row, _| {
             Ok(if self.0.contains(&row.table.name) {
-                Edit::LeaveOut
+                ChangeEdit::LeaveOut
             } else {
-                Edit::Keep
+                ChangeEdit::Keep
             })
         })
     }
 }
 
 /// Removes the stale tables from `tables`.
-pub(crate) fn without(pipeline: &Pipeline, mut tables: Vec<Arc<Table>>) -> Vec<Arc<Table>> {
+pub(crate) fn without(
+    pipeline: &EnginePipeline,
+    mut tables: Vec<Arc<SourceTable>>,
+) -> Vec<Arc<SourceTable>> {
     pipeline
         .status
         .update(|status| tables.retain(|table| !status.stale_tables.contains_key(&table.name)));
@@ -217,8 +221,8 @@ pub(crate) fn without(pipeline: &Pipeline, mut tables: Vec<Arc<Table>>) -> Vec<A
 
 /// Returns the entries of the tables that a tail must leave out.
 pub(crate) fn left_out(
-    pipeline: &Pipeline,
-    refitted: Option<&Refitted>,
+    pipeline: &EnginePipeline,
+    refitted: Option<&RefittedTables>,
 ) -> Vec<(PartitionId, Position)> {
     let names = pipeline.status.get().stale_tables.into_keys();
     let names = names.filter(|name| refitted.is_none_or(|refitted| !refitted.names.contains(name)));
@@ -228,12 +232,12 @@ pub(crate) fn left_out(
 }
 
 /// Stale tables that are ready for their resync.
-pub(crate) struct Refitted {
+pub(crate) struct RefittedTables {
     /// Their names, and those of stale tables that the source no longer streams.
     pub(crate) names: BTreeSet<String>,
     /// After this head, their changes have the definitions in `tables`.
     pub(crate) head: Checkpoint,
-    tables: Vec<Arc<Table>>,
+    tables: Vec<Arc<SourceTable>>,
     /// Their entries of [`covered_tables`], and those of all other tables.
     entries: Checkpoint,
     others: Checkpoint,
@@ -243,7 +247,10 @@ pub(crate) struct Refitted {
 ///
 /// # Errors
 /// If the source cannot be trusted, or if a resync would trip the `brake`.
-pub(crate) async fn refit(pipeline: &Pipeline, brake: Option<Brake>) -> Result<Refitted> {
+pub(crate) async fn refit(
+    pipeline: &EnginePipeline,
+    brake: Option<DamageBrake>,
+) -> Result<RefittedTables> {
     let periods = pipeline.settings.timing.periods;
     loop {
         // A table that fails ends the resync of those beside it, so stopped tables come last.
@@ -282,7 +289,7 @@ pub(crate) async fn refit(pipeline: &Pipeline, brake: Option<Brake>) -> Result<R
     }
 }
 
-fn is_overdue(pipeline: &Pipeline, names: &BTreeSet<String>) -> bool {
+fn is_overdue(pipeline: &EnginePipeline, names: &BTreeSet<String>) -> bool {
     let (stale, limit) = (
         pipeline.status.get().stale_tables,
         pipeline.settings.timing.limits.progress,
@@ -296,10 +303,10 @@ fn is_overdue(pipeline: &Pipeline, names: &BTreeSet<String>) -> bool {
 /// Returns the damage that a resync of `tables` would do. Reads the sink again: if the source did not stream a table when
 /// the session began, the census lacks it.
 async fn judge(
-    pipeline: &Pipeline,
-    tables: &[Arc<Table>],
-    brake: &Brake,
-) -> Result<Option<Damage>> {
+    pipeline: &EnginePipeline,
+    tables: &[Arc<SourceTable>],
+    brake: &DamageBrake,
+) -> Result<Option<DetectedDamage>> {
     let mut brake = brake.without_census();
     each_row_of(&*pipeline.sink_store, tables, |row| brake.note(row, true)).await?;
     let mut removed = brake.clone();
@@ -308,10 +315,10 @@ async fn judge(
 }
 
 async fn try_refit(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     mut names: BTreeSet<String>,
-    brake: Option<&Brake>,
-) -> Result<Result<Refitted, Damage>> {
+    brake: Option<&DamageBrake>,
+) -> Result<Result<RefittedTables, DetectedDamage>> {
     pipeline.source.resync_position().await?;
     let store = &*pipeline.source_store;
     let (tables, others): (Vec<_>, Vec<_>) = store
@@ -355,7 +362,7 @@ async fn try_refit(
             }
         }
     }
-    Ok(Ok(Refitted {
+    Ok(Ok(RefittedTables {
         names,
         head: pipeline.source.head().await?.tail(),
         tables: fitting,
@@ -364,12 +371,12 @@ async fn try_refit(
     }))
 }
 
-impl Refitted {
+impl RefittedTables {
     /// Writes the differences of the tables.
     ///
     /// # Errors
     /// PositionLost for those that were altered meanwhile: the tail and the store may have encoded a key differently.
-    pub(crate) async fn compare(&self, comparer: Comparer<'_>) -> Result<Tally> {
+    pub(crate) async fn compare(&self, comparer: ResyncComparer<'_>) -> Result<ComparisonCounts> {
         let store = Arc::clone(&comparer.source);
         let tally = comparer
             .repair_tables(|table| self.tables.iter().any(|one| one.name == table.name))
@@ -412,7 +419,7 @@ impl Refitted {
     }
 
     /// Shows that the tables are consistent. [`Self::record`] must be durable.
-    pub(crate) fn publish(&self, pipeline: &Pipeline) {
+    pub(crate) fn publish(&self, pipeline: &EnginePipeline) {
         self.tables
             .iter()
             .for_each(|table| report::table_resynced(pipeline.settings.id.as_str(), &table.name));

@@ -7,16 +7,16 @@ mod trust;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::PipelineRecord;
-use driftless_core::pages::Pages;
-use driftless_core::store::{Range, Store};
+use driftless_core::pages::PageReader;
+use driftless_core::store::{RowStore, ScanRange};
 
 pub use self::trust::{distrust, holds_records, rollback};
 pub(crate) use self::trust::{
     lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries, untrusted_source,
 };
-use crate::admit::Fact;
-use crate::pipeline::Pipeline;
-use crate::plan::Plan;
+use crate::admit::WriteRefusal;
+use crate::pipeline::EnginePipeline;
+use crate::plan::SessionPlan;
 use crate::preflight::seed::SampleComparison;
 use crate::report;
 
@@ -31,7 +31,7 @@ const PAGE_BYTES: usize = 256 << 10;
 ///
 /// # Errors
 /// Config, for such data. When a side does not answer.
-pub async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
+pub async fn holds_data(pipeline: &EnginePipeline) -> Result<bool> {
     let settings = &pipeline.settings;
     if settings.permissions.starts_with_diff && !settings.permissions.force {
         compare_seed(pipeline).await?;
@@ -40,7 +40,7 @@ pub async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
     let Some(range) = first_range_with_rows(pipeline.sink_store.as_ref(), |_| true).await? else {
         return Ok(false);
     };
-    let admitted = pipeline.admit(OPEN, Fact::ForeignData(range.table.name.clone()));
+    let admitted = pipeline.admit(OPEN, WriteRefusal::ForeignData(range.table.name.clone()));
     if admitted.is_err() && pipeline.sink.inspect(&settings.id).await?.is_some() {
         return Err(Error::transient(
             "cannot open the destination: another process began to fill it in the meantime",
@@ -57,7 +57,7 @@ pub async fn holds_data(pipeline: &Pipeline) -> Result<bool> {
 
 /// Checks both sides before the first claim of a pipeline, so that a refused pipeline leaves no record. Returns the
 /// result of [`holds_data`].
-pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
+pub(crate) async fn before_first_claim(pipeline: &EnginePipeline) -> Result<bool> {
     let foreign = holds_data(pipeline).await?;
     pipeline.source_store.begin().await?;
     if !foreign && is_seeded(pipeline).await? {
@@ -68,7 +68,10 @@ pub(crate) async fn before_first_claim(pipeline: &Pipeline) -> Result<bool> {
 
 /// Returns the number of lanes to claim. A new number needs a resync (invariant 3 in `ARCHITECTURE.md`). If the source
 /// is not fit for one, the pipeline keeps the number in its `record`, and so its positions.
-pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Result<u16> {
+pub(crate) async fn lanes(
+    pipeline: &EnginePipeline,
+    record: Option<&PipelineRecord>,
+) -> Result<u16> {
     let wanted = pipeline.settings.scope.lanes;
     let Some(recorded) = record
         .map(|record| record.scope.lanes)
@@ -96,7 +99,7 @@ pub(crate) async fn lanes(pipeline: &Pipeline, record: Option<&PipelineRecord>) 
 }
 
 /// Returns whether the first copy starts from data that the destination already holds.
-pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
+pub(crate) async fn is_seeded(pipeline: &EnginePipeline) -> Result<bool> {
     Ok(pipeline.settings.permissions.starts_with_diff
         && holds_any(pipeline.sink_store.as_ref()).await?)
 }
@@ -104,7 +107,7 @@ pub(crate) async fn is_seeded(pipeline: &Pipeline) -> Result<bool> {
 /// Compares a sample of both sides, if the first copy starts from existing data. Fails if the destination does not hold
 /// an older state of the source. Call this before the claim. After the claim, the data would count as the pipeline's
 /// own.
-pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleComparison>> {
+pub(crate) async fn compare_seed(pipeline: &EnginePipeline) -> Result<Option<SampleComparison>> {
     if !is_seeded(pipeline).await? {
         return Ok(None);
     }
@@ -118,35 +121,37 @@ pub(crate) async fn compare_seed(pipeline: &Pipeline) -> Result<Option<SampleCom
     // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
     // revisions.
     match trust::kinship(pipeline, None).await? {
-        trust::Kinship::SameCluster(..) => return Ok(Some(sample)),
-        trust::Kinship::Other(fact) => pipeline.admit(UPDATE, fact)?,
-        trust::Kinship::Unknown => {}
+        trust::SourceIdentityCheck::SameCluster(..) => return Ok(Some(sample)),
+        trust::SourceIdentityCheck::Other(fact) => pipeline.admit(UPDATE, fact)?,
+        trust::SourceIdentityCheck::Unknown => {}
     }
     refused.map(|()| Some(sample))
 }
 
 /// Returns whether the session must call [`refuse_untrusted_source`]. Every resync needs the check, except a first
 /// copy (generation 1) that `force` allows to overwrite another program's data (`foreign`).
-pub(crate) fn needs_source_check(plan: &Plan, foreign: bool) -> bool {
+pub(crate) fn needs_source_check(plan: &SessionPlan, foreign: bool) -> bool {
     match plan {
-        Plan::Begin {
+        SessionPlan::Begin {
             generation,
             resync: true,
         }
-        | Plan::Resync { generation } => !foreign || *generation > 1,
-        Plan::Begin { resync: false, .. } | Plan::Load { .. } | Plan::Follow => false,
+        | SessionPlan::Resync { generation } => !foreign || *generation > 1,
+        SessionPlan::Begin { resync: false, .. }
+        | SessionPlan::Load { .. }
+        | SessionPlan::Follow => false,
     }
 }
 
 /// Returns whether a store has a row within the pipeline's scope.
-async fn holds_any(store: &dyn Store) -> Result<bool> {
+async fn holds_any(store: &dyn RowStore) -> Result<bool> {
     Ok(first_range_with_rows(store, |_| true).await?.is_some())
 }
 
 async fn first_range_with_rows(
-    store: &dyn Store,
-    counts: fn(&Range) -> bool,
-) -> Result<Option<Range>> {
+    store: &dyn RowStore,
+    counts: fn(&ScanRange) -> bool,
+) -> Result<Option<ScanRange>> {
     for range in store.ranges(1).await? {
         if counts(&range) && has_rows(store, &range).await? {
             return Ok(Some(range));
@@ -156,9 +161,9 @@ async fn first_range_with_rows(
 }
 
 /// Returns whether a range of a store has a row within the pipeline's scope.
-pub async fn has_rows(store: &dyn Store, range: &Range) -> Result<bool> {
+pub async fn has_rows(store: &dyn RowStore, range: &ScanRange) -> Result<bool> {
     // Start with one row, which is nearly always enough.
-    let mut pages = Pages::new(store, range, 1);
+    let mut pages = PageReader::new(store, range, 1);
     while let Some(page) = pages.next().await? {
         if !page.is_empty() {
             return Ok(true);

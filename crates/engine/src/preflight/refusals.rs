@@ -3,27 +3,30 @@
 //! Invariant: this file has no rules of its own. Each refusal comes from the same function that a session calls.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Checkpoint, Claim, Finding, PipelineRecord};
+use driftless_core::model::{CheckFinding, Checkpoint, LaneClaim, PipelineRecord};
 
-use crate::admit::Fact;
-use crate::pipeline::Pipeline;
-use crate::plan::{self, Plan};
+use crate::admit::WriteRefusal;
+use crate::pipeline::EnginePipeline;
+use crate::plan::{self, SessionPlan};
 use crate::preflight;
 use crate::preflight::seed::SampleComparison;
 
 /// The reasons for which a session would refuse to run, grouped by side.
 #[derive(Debug, Default)]
-pub struct Refusals {
+pub struct PreflightRefusals {
     /// Findings about the source.
-    pub source: Vec<Finding>,
+    pub source: Vec<CheckFinding>,
     /// Findings about the sink.
-    pub sink: Vec<Finding>,
+    pub sink: Vec<CheckFinding>,
 }
 
 /// Runs every check that a session runs before it writes, and returns all refusals. `record` is the sink's record of
 /// the pipeline.
-pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> Refusals {
-    let mut found = Refusals::default();
+pub async fn refusals(
+    pipeline: &EnginePipeline,
+    record: Option<&PipelineRecord>,
+) -> PreflightRefusals {
+    let mut found = PreflightRefusals::default();
     let foreign = match record {
         Some(record) => record.foreign,
         None => {
@@ -33,7 +36,7 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
     let settings = &pipeline.settings;
     let lanes = record.map_or_else(|| vec![Checkpoint::default()], PipelineRecord::checkpoints);
     let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
-    if let Plan::Begin {
+    if let SessionPlan::Begin {
         resync: resync @ false,
         ..
     } = &mut plan
@@ -44,10 +47,10 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
             (*resync, record, preflight::compare_seed(pipeline).await)
             && sample != SampleComparison::default()
         {
-            found.sink.push(Finding::note(sample.to_string()));
+            found.sink.push(CheckFinding::note(sample.to_string()));
         }
     }
-    if matches!(plan, Plan::Begin { generation: 1, .. }) {
+    if matches!(plan, SessionPlan::Begin { generation: 1, .. }) {
         ok_or_record(&mut found.source, pipeline.source_store.begin().await);
     }
     if preflight::needs_source_check(&plan, foreign) {
@@ -64,14 +67,14 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         )
         .flatten();
         // The stream may empty a table.
-        if let Some(fact) = fact.filter(|fact| *fact != Fact::EmptySource) {
+        if let Some(fact) = fact.filter(|fact| *fact != WriteRefusal::EmptySource) {
             ok_or_record(&mut found.source, pipeline.admit(preflight::UPDATE, fact));
         }
     }
     let Some(tables) = ok_or_record(&mut found.source, pipeline.source_store.tables().await) else {
         return found;
     };
-    let claim = Claim {
+    let claim = LaneClaim {
         pipeline: settings.id.clone(),
         lane: 0,
         owner: settings.owner.clone(),
@@ -82,7 +85,10 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
         seen_commit: None,
         foreign,
     };
-    let first = matches!(plan, Plan::Begin { resync: false, .. } | Plan::Load { .. });
+    let first = matches!(
+        plan,
+        SessionPlan::Begin { resync: false, .. } | SessionPlan::Load { .. }
+    );
     if let Some(refused) = ok_or_record(
         &mut found.sink,
         pipeline
@@ -96,8 +102,8 @@ pub async fn refusals(pipeline: &Pipeline, record: Option<&PipelineRecord>) -> R
 }
 
 /// Returns the value of `result`. If it is an error, adds it to `findings` instead.
-fn ok_or_record<T>(findings: &mut Vec<Finding>, result: Result<T>) -> Option<T> {
+fn ok_or_record<T>(findings: &mut Vec<CheckFinding>, result: Result<T>) -> Option<T> {
     result
-        .map_err(|error| findings.push(Finding::of_error(&error)))
+        .map_err(|error| findings.push(CheckFinding::of_error(&error)))
         .ok()
 }

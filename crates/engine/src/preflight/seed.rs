@@ -6,12 +6,12 @@
 use std::collections::HashMap;
 
 use driftless_core::error::Result;
-use driftless_core::pages::Pages;
+use driftless_core::pages::PageReader;
 
-use crate::admit::Fact;
+use crate::admit::WriteRefusal;
 use crate::diff::compare;
-use crate::diff::lookup::Lookup;
-use crate::pipeline::Pipeline;
+use crate::diff::lookup::KeyLookup;
+use crate::pipeline::EnginePipeline;
 
 /// LIMIT: number of ranges to sample in a large table, and bytes of rows to read from each range.
 const RANGES: usize = 8;
@@ -34,7 +34,7 @@ pub(crate) struct SampleComparison {
 
 impl SampleComparison {
     /// Compares a sample of the destination's rows with the source.
-    pub(crate) async fn of(pipeline: &Pipeline) -> Result<Self> {
+    pub(crate) async fn of(pipeline: &EnginePipeline) -> Result<Self> {
         let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
         let tables: HashMap<_, _> = source
             .tables()
@@ -47,10 +47,11 @@ impl SampleComparison {
             let Some(table) = tables.get(&range.table.name).filter(|_| found.rows < ROWS) else {
                 continue;
             };
-            let Some(page) = Pages::new(sink, &range, PAGE_BYTES).next().await? else {
+            let Some(page) = PageReader::new(sink, &range, PAGE_BYTES).next().await? else {
                 continue;
             };
-            let mut others = Lookup::new(source, table, page.rows().map(|row| row.key).collect());
+            let mut others =
+                KeyLookup::new(source, table, page.rows().map(|row| row.key).collect());
             let mut there = 0;
             while let Some((asked, rows)) = others.next().await? {
                 let all: Vec<usize> = (0..rows.len()).collect();
@@ -68,8 +69,8 @@ impl SampleComparison {
     }
 
     /// Returns a fact if fewer than one row in a hundred is the same.
-    pub(crate) fn fact(self) -> Option<Fact> {
-        (self.same * 100 < self.rows).then(|| Fact::UnrelatedData(self.to_string()))
+    pub(crate) fn fact(self) -> Option<WriteRefusal> {
+        (self.same * 100 < self.rows).then(|| WriteRefusal::UnrelatedData(self.to_string()))
     }
 }
 

@@ -6,21 +6,23 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, CheckpointEntry, PartitionId, PipelineRecord, Position, Table};
-use driftless_core::pages::Pages;
-use driftless_core::store::Store;
+use driftless_core::model::{
+    ChangeBatch, CheckpointEntry, PartitionId, PipelineRecord, Position, SourceTable,
+};
+use driftless_core::pages::PageReader;
+use driftless_core::store::RowStore;
 
 use super::UPDATE;
-use crate::admit::Fact;
-use crate::mode::Mode;
-use crate::pipeline::Pipeline;
+use crate::admit::WriteRefusal;
+use crate::mode::ReplicationMode;
+use crate::pipeline::EnginePipeline;
 use crate::plan;
 
 /// How the source is related to the replica.
-pub(super) enum Kinship {
+pub(super) enum SourceIdentityCheck {
     /// Both hold the same cluster. With its table, and the keys of its vital items.
-    SameCluster(Arc<Table>, Vec<String>),
-    Other(Fact),
+    SameCluster(Arc<SourceTable>, Vec<String>),
+    Other(WriteRefusal),
     /// Nothing says that the replica has another source.
     Unknown,
 }
@@ -31,13 +33,13 @@ pub(super) enum Kinship {
 /// # Errors
 /// When a side does not answer.
 pub async fn distrust(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     record: Option<&PipelineRecord>,
-) -> Result<Option<Fact>> {
+) -> Result<Option<WriteRefusal>> {
     if let Some(source) = &pipeline.source_identity
         && let Some(damage) = source.damage().await?
     {
-        return Ok(Some(Fact::DamagedSource(damage)));
+        return Ok(Some(WriteRefusal::DamagedSource(damage)));
     }
 
     let sign = async {
@@ -51,33 +53,33 @@ pub async fn distrust(
         return Ok(Some(fact));
     }
     match sign? {
-        Some(sign) if !is_same_log(pipeline).await? => Ok(Some(Fact::RolledBack(sign))),
+        Some(sign) if !is_same_log(pipeline).await? => Ok(Some(WriteRefusal::RolledBack(sign))),
         _ => Ok(None),
     }
 }
 
 /// Returns the sign that the source is another one, or has lost what the replica must keep.
 async fn other_contents(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     record: Option<&PipelineRecord>,
-) -> Result<Option<Fact>> {
+) -> Result<Option<WriteRefusal>> {
     Ok(match kinship(pipeline, record).await? {
-        Kinship::Other(fact) => Some(fact),
+        SourceIdentityCheck::Other(fact) => Some(fact),
         // The operator has chosen this past state from a journal.
         _ if pipeline.source_identity.is_none() => None,
-        Kinship::SameCluster(table, vital) => missing(pipeline, &table, &vital).await?,
-        Kinship::Unknown => {
-            let is_emptied = pipeline.settings.mode != Mode::Overlay
+        SourceIdentityCheck::SameCluster(table, vital) => missing(pipeline, &table, &vital).await?,
+        SourceIdentityCheck::Unknown => {
+            let is_emptied = pipeline.settings.mode != ReplicationMode::Overlay
                 && !holds_records(&*pipeline.source_store).await?
                 && holds_records(&*pipeline.sink_store).await?;
-            is_emptied.then_some(Fact::EmptySource)
+            is_emptied.then_some(WriteRefusal::EmptySource)
         }
     })
 }
 
 /// Whether the replica is an append-only log that has some of the source's first events. Their ids are unique, so the
 /// source is a copy of the one that it has followed. A resync from there removes nothing.
-async fn is_same_log(pipeline: &Pipeline) -> Result<bool> {
+async fn is_same_log(pipeline: &EnginePipeline) -> Result<bool> {
     /// LIMIT: bytes of events that are looked up.
     const SAMPLE: usize = 64 << 10;
 
@@ -91,13 +93,13 @@ async fn is_same_log(pipeline: &Pipeline) -> Result<bool> {
         return Ok(false);
     };
 
-    let mut pages = Pages::new(source, &range, SAMPLE);
+    let mut pages = PageReader::new(source, &range, SAMPLE);
     while let Some(page) = pages.next().await? {
         let keys: Vec<_> = page.rows().map(|row| row.key).collect();
         if !keys.is_empty() {
             let known = pipeline
                 .sink_store
-                .get(page.row(0).table, &keys, Batch::unpooled())
+                .get(page.row(0).table, &keys, ChangeBatch::unpooled())
                 .await?;
             return Ok(!known.is_empty());
         }
@@ -109,7 +111,10 @@ async fn is_same_log(pipeline: &Pipeline) -> Result<bool> {
 ///
 /// # Errors
 /// When the source does not answer, or may still catch up.
-pub async fn rollback(pipeline: &Pipeline, record: &PipelineRecord) -> Result<Option<String>> {
+pub async fn rollback(
+    pipeline: &EnginePipeline,
+    record: &PipelineRecord,
+) -> Result<Option<String>> {
     let Some(source) = &pipeline.source_identity else {
         return Ok(None);
     };
@@ -118,14 +123,14 @@ pub async fn rollback(pipeline: &Pipeline, record: &PipelineRecord) -> Result<Op
 }
 
 /// Fails if the source cannot be trusted, unless the operator lets it replace the replica.
-pub(crate) async fn refuse_untrusted_source(pipeline: &Pipeline) -> Result<()> {
+pub(crate) async fn refuse_untrusted_source(pipeline: &EnginePipeline) -> Result<()> {
     untrusted_source(pipeline)
         .await?
         .map_or(Ok(()), |fact| pipeline.admit(UPDATE, fact))
 }
 
 /// Calls [`distrust`], unless the operator lets the source replace the replica.
-pub(crate) async fn untrusted_source(pipeline: &Pipeline) -> Result<Option<Fact>> {
+pub(crate) async fn untrusted_source(pipeline: &EnginePipeline) -> Result<Option<WriteRefusal>> {
     let record = if pipeline.source_identity.is_some() {
         pipeline.sink.inspect(&pipeline.settings.id).await?
     } else {
@@ -139,11 +144,11 @@ pub(crate) async fn untrusted_source(pipeline: &Pipeline) -> Result<Option<Fact>
 
 /// Fails if the source is not the one that was copied, unless the operator lets it replace the replica.
 pub(crate) async fn refuse_other_source(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     record: Option<&PipelineRecord>,
 ) -> Result<()> {
     if !pipeline.permissions().replace_copy
-        && let Kinship::Other(fact) = kinship(pipeline, record).await?
+        && let SourceIdentityCheck::Other(fact) = kinship(pipeline, record).await?
     {
         pipeline.admit(UPDATE, fact)?;
     }
@@ -153,9 +158,9 @@ pub(crate) async fn refuse_other_source(
 /// Finds out whether the source has lost the replica's cluster while no session ran. Its stream would now bring the
 /// deletes, and some would pass the brake. Finds nothing if the source does not answer.
 pub(crate) async fn lost_cluster(
-    pipeline: &Pipeline,
-    tables: &[Arc<Table>],
-) -> Result<Option<Fact>> {
+    pipeline: &EnginePipeline,
+    tables: &[Arc<SourceTable>],
+) -> Result<Option<WriteRefusal>> {
     let (Some(_), Some(key), Some(table)) = (
         &pipeline.source_identity,
         pipeline.damage_policy.identity_key(),
@@ -165,9 +170,11 @@ pub(crate) async fn lost_cluster(
     };
     let found = async {
         match compare_clusters(pipeline, table, key).await? {
-            Kinship::SameCluster(table, vital) => missing(pipeline, &table, &vital).await,
-            Kinship::Other(fact) => Ok(Some(fact)),
-            Kinship::Unknown => Ok(None),
+            SourceIdentityCheck::SameCluster(table, vital) => {
+                missing(pipeline, &table, &vital).await
+            }
+            SourceIdentityCheck::Other(fact) => Ok(Some(fact)),
+            SourceIdentityCheck::Unknown => Ok(None),
         }
     };
     match found.await {
@@ -177,39 +184,43 @@ pub(crate) async fn lost_cluster(
 }
 
 pub(super) async fn kinship(
-    pipeline: &Pipeline,
+    pipeline: &EnginePipeline,
     record: Option<&PipelineRecord>,
-) -> Result<Kinship> {
+) -> Result<SourceIdentityCheck> {
     let Some(key) = pipeline.damage_policy.identity_key() else {
         let known = record.zip(identity(pipeline).await?);
         let is_other = known.is_some_and(|(record, identity)| {
             !plan::may_come_from(&record.checkpoints(), &identity)
         });
         return Ok(if is_other && !is_same_log(pipeline).await? {
-            Kinship::Other(Fact::OtherSource)
+            SourceIdentityCheck::Other(WriteRefusal::OtherSource)
         } else {
-            Kinship::Unknown
+            SourceIdentityCheck::Unknown
         });
     };
     match pipeline.source_store.tables().await?.last() {
         Some(table) => compare_clusters(pipeline, table, key).await,
-        None => Ok(Kinship::Unknown),
+        None => Ok(SourceIdentityCheck::Unknown),
     }
 }
 
 /// Compares the items under `key`, which identifies a cluster.
-async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -> Result<Kinship> {
+async fn compare_clusters(
+    pipeline: &EnginePipeline,
+    table: &Arc<SourceTable>,
+    key: &[u8],
+) -> Result<SourceIdentityCheck> {
     let [source, sink] = get_both(pipeline, table, &[key]).await?;
-    let id = |rows: &Batch, from_sink| {
+    let id = |rows: &ChangeBatch, from_sink| {
         rows.rows().next().map_or(Ok(None), |row| {
             pipeline.damage_policy.identity(row, from_sink)
         })
     };
     Ok(match (id(&source, false)?, id(&sink, true)?) {
-        (_, None) => Kinship::Unknown,
-        (None, Some(_)) => Kinship::Other(Fact::ClusterGone),
-        (source, sink) if source != sink => Kinship::Other(Fact::OtherCluster),
-        _ => Kinship::SameCluster(
+        (_, None) => SourceIdentityCheck::Unknown,
+        (None, Some(_)) => SourceIdentityCheck::Other(WriteRefusal::ClusterGone),
+        (source, sink) if source != sink => SourceIdentityCheck::Other(WriteRefusal::OtherCluster),
+        _ => SourceIdentityCheck::SameCluster(
             Arc::clone(table),
             pipeline.damage_policy.vital_keys(sink.row(0))?,
         ),
@@ -220,7 +231,7 @@ async fn compare_clusters(pipeline: &Pipeline, table: &Arc<Table>, key: &[u8]) -
 ///
 /// # Errors
 /// When the store does not answer.
-pub async fn holds_records(store: &dyn Store) -> Result<bool> {
+pub async fn holds_records(store: &dyn RowStore) -> Result<bool> {
     Ok(
         super::first_range_with_rows(store, |range| !range.table.is_pseudo())
             .await?
@@ -230,17 +241,17 @@ pub async fn holds_records(store: &dyn Store) -> Result<bool> {
 
 /// Names the `vital` items that are intact in the replica, and not at the source.
 async fn missing(
-    pipeline: &Pipeline,
-    table: &Arc<Table>,
+    pipeline: &EnginePipeline,
+    table: &Arc<SourceTable>,
     vital: &[String],
-) -> Result<Option<Fact>> {
+) -> Result<Option<WriteRefusal>> {
     if vital.is_empty() {
         return Ok(None);
     }
     let keys: Vec<_> = vital.iter().map(String::as_bytes).collect();
     let ([source, sink], mut lost) = (get_both(pipeline, table, &keys).await?, Vec::new());
     for key in vital {
-        let is_intact = |rows: &Batch, from_sink| {
+        let is_intact = |rows: &ChangeBatch, from_sink| {
             rows.rows()
                 .find(|row| row.key == key.as_bytes())
                 .map_or(Ok(false), |row| {
@@ -251,21 +262,32 @@ async fn missing(
             lost.push(key.as_str());
         }
     }
-    Ok((!lost.is_empty()).then(|| Fact::DamagedSource(format!("it has lost {}", lost.join(", ")))))
+    Ok((!lost.is_empty())
+        .then(|| WriteRefusal::DamagedSource(format!("it has lost {}", lost.join(", ")))))
 }
 
 /// Reads `keys` from the source and from the sink of a key-value layout.
-async fn get_both(pipeline: &Pipeline, table: &Arc<Table>, keys: &[&[u8]]) -> Result<[Batch; 2]> {
+async fn get_both(
+    pipeline: &EnginePipeline,
+    table: &Arc<SourceTable>,
+    keys: &[&[u8]],
+) -> Result<[ChangeBatch; 2]> {
     let (source, sink) = futures_util::future::try_join(
-        pipeline.source_store.get(table, keys, Batch::unpooled()),
-        pipeline.sink_store.get(table, keys, Batch::unpooled()),
+        pipeline
+            .source_store
+            .get(table, keys, ChangeBatch::unpooled()),
+        pipeline
+            .sink_store
+            .get(table, keys, ChangeBatch::unpooled()),
     )
     .await?;
     Ok([source, sink])
 }
 
 /// Returns the checkpoint entries that record the source's identity and lineage.
-pub(crate) async fn source_entries(pipeline: &Pipeline) -> Result<Vec<(PartitionId, Position)>> {
+pub(crate) async fn source_entries(
+    pipeline: &EnginePipeline,
+) -> Result<Vec<(PartitionId, Position)>> {
     let Some(source) = &pipeline.source_identity else {
         return Ok(Vec::new());
     };
@@ -284,7 +306,7 @@ pub(crate) async fn source_entries(pipeline: &Pipeline) -> Result<Vec<(Partition
 }
 
 /// Returns the identity of the source's store, or `None` if the data identifies itself, as a cluster does.
-async fn identity(pipeline: &Pipeline) -> Result<Option<String>> {
+async fn identity(pipeline: &EnginePipeline) -> Result<Option<String>> {
     match &pipeline.source_identity {
         Some(source) if pipeline.damage_policy.identity_key().is_none() => source.identity().await,
         _ => Ok(None),

@@ -4,28 +4,28 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use driftless_testkit::memory::{Outcome, Plan, Site};
+use driftless_testkit::memory::{CallOutcome, FaultPlan, FaultPoint};
 
 use crate::rng::Rng;
 
-const SITES: [Site; 12] = [
-    Site::Head,
-    Site::SnapshotPosition,
-    Site::Tail,
-    Site::Next,
-    Site::Release,
-    Site::Scan,
-    Site::Get,
-    Site::Inspect,
-    Site::Claim,
-    Site::Keepalive,
-    Site::Stage,
-    Site::Commit,
+const SITES: [FaultPoint; 12] = [
+    FaultPoint::Head,
+    FaultPoint::SnapshotPosition,
+    FaultPoint::Tail,
+    FaultPoint::Next,
+    FaultPoint::Release,
+    FaultPoint::Scan,
+    FaultPoint::Get,
+    FaultPoint::Inspect,
+    FaultPoint::Claim,
+    FaultPoint::Keepalive,
+    FaultPoint::Stage,
+    FaultPoint::Commit,
 ];
 
 /// How often each fault happens at one call site, per thousand calls.
 #[derive(Clone, Copy, Debug, Default)]
-struct Weights {
+struct FaultWeights {
     slow: usize,
     hold: usize,
     reject: usize,
@@ -35,13 +35,13 @@ struct Weights {
 
 /// Random faults, until they are switched off.
 #[derive(Clone)]
-pub struct Swarm {
+pub struct SwarmFaults {
     rng: Rng,
-    weights: BTreeMap<Site, Weights>,
+    weights: BTreeMap<FaultPoint, FaultWeights>,
     on: Arc<AtomicBool>,
 }
 
-impl Swarm {
+impl SwarmFaults {
     pub fn new(rng: &mut Rng, on: &Arc<AtomicBool>) -> Self {
         let calm = rng.chance(150);
         let mut weight = |wild: &[usize]| {
@@ -54,8 +54,8 @@ impl Swarm {
         let weights = SITES
             .into_iter()
             .map(|site| {
-                let commit = site == Site::Commit;
-                let weights = Weights {
+                let commit = site == FaultPoint::Commit;
+                let weights = FaultWeights {
                     slow: weight(&[20, 200, 600]),
                     hold: weight(&[2, 10, 30]),
                     reject: weight(if commit { &[10, 60, 250] } else { &[5, 20, 80] }),
@@ -73,20 +73,20 @@ impl Swarm {
     }
 }
 
-impl Plan for Swarm {
-    fn draw(&mut self, site: Site) -> Outcome {
+impl FaultPlan for SwarmFaults {
+    fn draw(&mut self, site: FaultPoint) -> CallOutcome {
         if !self.on.load(Ordering::Relaxed) {
-            return Outcome::Go;
+            return CallOutcome::Go;
         }
         let weights = self.weights[&site];
         let mut draw = self.rng.below(1000);
         let polls = 1 + self.rng.below(6) as u32;
         let outcomes = [
-            (weights.slow, Outcome::Slow(polls)),
-            (weights.hold, Outcome::Hold),
-            (weights.reject, Outcome::Reject),
-            (weights.answer_lost, Outcome::AnswerLost),
-            (weights.late, Outcome::Late),
+            (weights.slow, CallOutcome::Slow(polls)),
+            (weights.hold, CallOutcome::Hold),
+            (weights.reject, CallOutcome::Reject),
+            (weights.answer_lost, CallOutcome::AnswerLost),
+            (weights.late, CallOutcome::Late),
         ];
         for (weight, outcome) in outcomes {
             if draw < weight {
@@ -94,6 +94,6 @@ impl Plan for Swarm {
             }
             draw -= weight;
         }
-        Outcome::Go
+        CallOutcome::Go
     }
 }

@@ -1,15 +1,15 @@
 //! Stories about closed partitions: how lanes forget them, and what happens if the process is killed in between.
 
 use driftless_core::model::{PartitionId, PipelineId, Position};
-use driftless_testkit::memory::Write;
+use driftless_testkit::memory::TransactionWrite;
 
 use crate::machine::Pid;
-use crate::run::Run;
+use crate::run::SimRun;
 
 /// Writes enough keys that every shard has records.
-fn put_all(run: &Run, value: &str) {
+fn put_all(run: &SimRun, value: &str) {
     for n in 0..40 {
-        run.world.transact(&[Write::Put(
+        run.world.transact(&[TransactionWrite::Put(
             0,
             format!("/k/{n}").into(),
             [value.into(), vec![]],
@@ -18,7 +18,7 @@ fn put_all(run: &Run, value: &str) {
 }
 
 /// Counts the lanes that know a partition, and those with a mark that they are forgetting it.
-fn named(run: &Run, partition: &PartitionId) -> (usize, usize) {
+fn named(run: &SimRun, partition: &PartitionId) -> (usize, usize) {
     let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
     let entry = PartitionId::new(format!("!over/{partition}"));
     let count = |name: &PartitionId| {
@@ -32,7 +32,7 @@ fn named(run: &Run, partition: &PartitionId) -> (usize, usize) {
 }
 
 /// Splits the first shard. Returns once the lanes know its children and the source no longer lists it.
-fn ended(run: &mut Run) -> (PartitionId, Pid) {
+fn ended(run: &mut SimRun) -> (PartitionId, Pid) {
     put_all(run, "in the parent");
     let pid = run.start("first", false);
     run.until_equal();
@@ -48,7 +48,7 @@ fn ended(run: &mut Run) -> (PartitionId, Pid) {
     (parent, pid)
 }
 
-fn goes_on(run: &mut Run, parent: &PartitionId) {
+fn goes_on(run: &mut SimRun, parent: &PartitionId) {
     run.start("first", false);
     run.until("all lanes have forgotten it", |run| {
         named(run, parent) == (0, 0)
@@ -66,7 +66,7 @@ fn goes_on(run: &mut Run, parent: &PartitionId) {
 #[test]
 fn crash_after_one_lane_began_to_forget_loses_nothing() {
     for lanes in [2, 3, 4] {
-        let mut run = Run::story(lanes, 1);
+        let mut run = SimRun::story(lanes, 1);
         let (parent, pid) = ended(&mut run);
         let all = usize::from(lanes);
         run.until("a lane has begun to forget the shard", |run| {
@@ -86,7 +86,7 @@ fn crash_after_one_lane_began_to_forget_loses_nothing() {
 #[test]
 fn crash_after_one_lane_has_forgotten_is_repaired() {
     for lanes in [2, 3, 4] {
-        let mut run = Run::story(lanes, 1);
+        let mut run = SimRun::story(lanes, 1);
         let (parent, pid) = ended(&mut run);
         let all = usize::from(lanes);
         run.until("all lanes have begun to forget the shard", |run| {
@@ -110,7 +110,7 @@ fn crash_after_one_lane_has_forgotten_is_repaired() {
 /// One lane has the end of a shard, and the other lane has never heard of that shard. It does not count as forgotten.
 #[test]
 fn partition_unknown_to_one_lane_is_not_forgotten() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     let (gone, pid) = ended(&mut run);
     run.until("all lanes have forgotten the shard", |run| {
         named(run, &gone) == (0, 0)
@@ -118,7 +118,7 @@ fn partition_unknown_to_one_lane_is_not_forgotten() {
     let child = run.world.newest().iter().next().unwrap().0.clone();
     assert!(run.world.split(0));
     put_all(&run, "in a grandchild");
-    let lane_of = |run: &Run, at: &Position| {
+    let lane_of = |run: &SimRun, at: &Position| {
         let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
         record
             .lanes
@@ -138,13 +138,13 @@ fn partition_unknown_to_one_lane_is_not_forgotten() {
 /// The shard's children have no records yet, so no lane knows them. Only the remembered end tells what they follow.
 #[test]
 fn end_is_kept_until_the_child_shards_are_known() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     put_all(&run, "in the parent");
     let pid = run.start("first", false);
     run.until_equal();
     let parent = run.world.newest().iter().next().unwrap().0.clone();
     assert!(run.world.split(0));
-    let has_ended = |run: &Run| {
+    let has_ended = |run: &SimRun| {
         run.world
             .released()
             .is_some_and(|at| *at.get(&parent) == Position::End)
@@ -164,7 +164,7 @@ fn end_is_kept_until_the_child_shards_are_known() {
 /// Shards split and merge again and again. The checkpoints of the lanes stay small.
 #[test]
 fn lane_checkpoints_do_not_grow_with_closed_shards() {
-    let mut run = Run::story(3, 1);
+    let mut run = SimRun::story(3, 1);
     put_all(&run, "v");
     let mut pid = run.start("first", false);
     run.until_equal();

@@ -1,14 +1,14 @@
 //! Scripted races around a hold, which random seeds rarely meet.
 
-use driftless_core::model::Consent;
-use driftless_testkit::memory::{Outcome, Script, Site, Write};
+use driftless_core::model::ConsentScope;
+use driftless_testkit::memory::{CallOutcome, FaultPoint, ScriptedFaults, TransactionWrite};
 
 use crate::machine::Pid;
-use crate::run::Run;
-use crate::safeguards::{ROWS, STALL, Safeguards};
+use crate::run::SimRun;
+use crate::safeguards::{ROWS, STALL, SimSafeguards};
 
-fn following() -> (Run, Safeguards, Pid) {
-    let mut run = Run::guarded_story();
+fn following() -> (SimRun, SimSafeguards, Pid) {
+    let mut run = SimRun::guarded_story();
     let safeguards = run.safeguards.clone().unwrap();
     let pid = run.start("first", false);
     run.until("the replica is consistent", |run| {
@@ -17,11 +17,11 @@ fn following() -> (Run, Safeguards, Pid) {
     (run, safeguards, pid)
 }
 
-fn hangs_once(site: Site) -> Script {
-    Script([(site, Outcome::Hold)].into())
+fn hangs_once(site: FaultPoint) -> ScriptedFaults {
+    ScriptedFaults([(site, CallOutcome::Hold)].into())
 }
 
-fn users(run: &Run) -> usize {
+fn users(run: &SimRun) -> usize {
     run.sink
         .rows()
         .keys()
@@ -32,7 +32,7 @@ fn users(run: &Run) -> usize {
 #[test]
 fn a_process_that_lost_its_claim_sets_no_hold() {
     let (mut run, safeguards, first) = following();
-    safeguards.plan(hangs_once(Site::Inspect));
+    safeguards.plan(hangs_once(FaultPoint::Inspect));
     safeguards.disaster("users", 3);
     run.until("the first process is about to record its hold", |_| {
         safeguards.stalled() == 1
@@ -40,7 +40,7 @@ fn a_process_that_lost_its_claim_sets_no_hold() {
 
     run.start("second", true);
     run.until("the second holds", |_| safeguards.is_held());
-    safeguards.resume(Consent::Shown);
+    safeguards.resume(ConsentScope::Shown);
     run.until("the hold is over", |_| safeguards.hold().is_none());
     run.until("the first process has ended", |run| {
         run.status(first).is_none()
@@ -55,8 +55,8 @@ fn a_swap_from_before_a_takeover_clears_no_hold() {
     run.until("the first process waits", |run| {
         run.status(first).unwrap().epoch == 2
     });
-    safeguards.plan(hangs_once(Site::Claim));
-    safeguards.resume(Consent::Shown);
+    safeguards.plan(hangs_once(FaultPoint::Claim));
+    safeguards.resume(ConsentScope::Shown);
     run.until("it is about to clear the hold", |_| {
         safeguards.stalled() == 1
     });
@@ -76,10 +76,10 @@ fn a_swap_from_before_a_takeover_clears_no_hold() {
 fn one_transaction_that_trips_the_brake_twice_passes_after_two_answers() {
     let (mut run, safeguards, _) = following();
     run.world
-        .transact(&[1, 2].map(|table| Write::Delete(table, "/00".into())));
+        .transact(&[1, 2].map(|table| TransactionWrite::Delete(table, "/00".into())));
     for _ in 0..2 {
         run.until("the brake holds", |_| safeguards.is_held());
-        safeguards.resume(Consent::Named);
+        safeguards.resume(ConsentScope::Named);
     }
     run.until_equal();
 }
@@ -90,8 +90,8 @@ fn a_deletion_that_was_undone_and_accepted_is_held_when_it_comes_again() {
     safeguards.disaster("users", 1);
     run.until("the brake holds", |_| safeguards.is_held());
     run.world
-        .transact(&[Write::Put(2, "/00".into(), [vec![], vec![]])]);
-    safeguards.resume(Consent::Shown);
+        .transact(&[TransactionWrite::Put(2, "/00".into(), [vec![], vec![]])]);
+    safeguards.resume(ConsentScope::Shown);
     safeguards.agree_to("users", "/00");
     safeguards.disaster("users", 1);
     run.until("the brake holds again", |_| safeguards.is_held());
@@ -101,9 +101,9 @@ fn a_deletion_that_was_undone_and_accepted_is_held_when_it_comes_again() {
 #[test]
 fn a_deletion_just_before_the_snapshot_position_of_a_resync_is_held() {
     let (mut run, safeguards, _) = following();
-    run.world.plan(hangs_once(Site::SnapshotPosition));
+    run.world.plan(hangs_once(FaultPoint::SnapshotPosition));
     run.world
-        .transact(&[Write::Put(0, "/lost".into(), [vec![], vec![]])]);
+        .transact(&[TransactionWrite::Put(0, "/lost".into(), [vec![], vec![]])]);
     run.trim();
     let later = run.now() + STALL;
     run.until("the resync waits for its position", |run| run.now() > later);
@@ -131,7 +131,7 @@ fn a_resync_removes_no_more_than_was_accepted() {
     safeguards.disaster("users", 3);
     run.trim();
     run.until("the brake holds", |_| safeguards.is_held());
-    safeguards.resume(Consent::Shown);
+    safeguards.resume(ConsentScope::Shown);
     safeguards.disaster("users", 3);
     run.until("the brake holds again", |_| safeguards.is_held());
     assert_eq!(users(&run), ROWS);

@@ -16,18 +16,18 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
-use driftless_core::source::Fut;
+use driftless_core::model::UnixMicros;
+use driftless_core::source::BoxedFuture;
 use driftless_engine::clock::Clock;
-use driftless_engine::lane::host::Host;
-use driftless_engine::lane::runner::{Runner, Turn};
+use driftless_engine::lane::host::LaneExecutor;
+use driftless_engine::lane::runner::{LaneRunner, RunnerStepResult};
 
 use crate::rng::Rng;
 
 /// The id of a process.
 pub type Pid = u32;
 
-type Task = Pin<Box<dyn Future<Output = ()>>>;
+type SimTask = Pin<Box<dyn Future<Output = ()>>>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex
@@ -36,7 +36,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[derive(Default)]
-struct Alarms {
+struct TimerQueue {
     now: Duration,
     set: BTreeMap<(Duration, u64), Waker>,
     next: u64,
@@ -44,7 +44,7 @@ struct Alarms {
 
 /// Virtual time.
 #[derive(Clone, Default)]
-pub struct VirtualClock(Arc<Mutex<Alarms>>);
+pub struct VirtualClock(Arc<Mutex<TimerQueue>>);
 
 impl VirtualClock {
     /// Moves time forward, and wakes the tasks whose alarm is due.
@@ -74,13 +74,13 @@ impl Clock for VirtualClock {
         lock(&self.0).now
     }
 
-    fn wall(&self) -> Micros {
-        self.now().as_micros() as Micros
+    fn wall(&self) -> UnixMicros {
+        self.now().as_micros() as UnixMicros
     }
 
     fn sleep(&self, pause: Duration) -> Pin<Box<dyn Future<Output = ()> + Send + 'static>> {
         let until = self.now() + pause;
-        Box::pin(Sleep {
+        Box::pin(SimSleep {
             clock: self.clone(),
             until,
             alarm: None,
@@ -88,13 +88,13 @@ impl Clock for VirtualClock {
     }
 }
 
-struct Sleep {
+struct SimSleep {
     clock: VirtualClock,
     until: Duration,
     alarm: Option<(Duration, u64)>,
 }
 
-impl Future for Sleep {
+impl Future for SimSleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -114,7 +114,7 @@ impl Future for Sleep {
     }
 }
 
-impl Drop for Sleep {
+impl Drop for SimSleep {
     fn drop(&mut self) {
         if let Some(alarm) = self.alarm.take() {
             lock(&self.clock.0).set.remove(&alarm);
@@ -122,52 +122,52 @@ impl Drop for Sleep {
     }
 }
 
-struct Woken(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-struct Slot {
+struct TaskSlot {
     pid: Pid,
     is_lane: bool,
-    task: Task,
-    woken: Arc<Woken>,
+    task: SimTask,
+    woken: Arc<WakeFlag>,
 }
 
-impl Slot {
-    fn new(pid: Pid, is_lane: bool, task: Task) -> Self {
+impl TaskSlot {
+    fn new(pid: Pid, is_lane: bool, task: SimTask) -> Self {
         Self {
             pid,
             is_lane,
             task,
-            woken: Arc::new(Woken(AtomicBool::new(true))),
+            woken: Arc::new(WakeFlag(AtomicBool::new(true))),
         }
     }
 }
 
 /// Lanes that were started and are not yet among the tasks.
-type Spawned = Arc<Mutex<Vec<(Pid, Pin<Box<dyn Future<Output = ()> + Send>>)>>>;
+type SpawnedLanes = Arc<Mutex<Vec<(Pid, Pin<Box<dyn Future<Output = ()> + Send>>)>>>;
 
 /// Polls the tasks of all processes.
-pub struct Machine {
+pub struct SimExecutor {
     pub clock: VirtualClock,
-    slots: Vec<Slot>,
-    spawned: Spawned,
+    slots: Vec<TaskSlot>,
+    spawned: SpawnedLanes,
     frozen: Vec<Pid>,
     /// Polls so far.
     pub polls: u64,
 }
 
-impl Machine {
+impl SimExecutor {
     pub fn new() -> Self {
         let clock = VirtualClock::default();
         Self {
             clock,
             slots: vec![],
-            spawned: Spawned::default(),
+            spawned: SpawnedLanes::default(),
             frozen: vec![],
             polls: 0,
         }
@@ -175,11 +175,11 @@ impl Machine {
 
     /// Starts a task of a process.
     pub fn spawn(&mut self, pid: Pid, task: impl Future<Output = ()> + 'static) {
-        self.slots.push(Slot::new(pid, false, Box::pin(task)));
+        self.slots.push(TaskSlot::new(pid, false, Box::pin(task)));
     }
 
     /// The host on which a process runs its lanes.
-    pub fn host(&self, pid: Pid) -> Arc<dyn Host> {
+    pub fn host(&self, pid: Pid) -> Arc<dyn LaneExecutor> {
         Arc::new(LaneHost {
             pid,
             spawned: Arc::clone(&self.spawned),
@@ -196,7 +196,7 @@ impl Machine {
             .partition(|slot| slot.pid == pid);
         self.slots = alive;
         self.frozen.retain(|frozen| *frozen != pid);
-        drop::<Vec<Slot>>(dead);
+        drop::<Vec<TaskSlot>>(dead);
         lock(&self.spawned).retain(|(spawned, ..)| *spawned != pid);
     }
 
@@ -218,7 +218,7 @@ impl Machine {
     fn adopt(&mut self) {
         let spawned = lock(&self.spawned)
             .drain(..)
-            .map(|(pid, lane)| Slot::new(pid, true, lane))
+            .map(|(pid, lane)| TaskSlot::new(pid, true, lane))
             .collect::<Vec<_>>();
         self.slots.extend(spawned);
     }
@@ -226,8 +226,9 @@ impl Machine {
     /// Polls one task; false if none was woken.
     pub fn step(&mut self, rng: &mut Rng) -> bool {
         self.adopt();
-        let runs =
-            |slot: &Slot| slot.woken.0.load(Ordering::Relaxed) && !self.frozen.contains(&slot.pid);
+        let runs = |slot: &TaskSlot| {
+            slot.woken.0.load(Ordering::Relaxed) && !self.frozen.contains(&slot.pid)
+        };
         let count = self.slots.iter().filter(|slot| runs(slot)).count();
         if count == 0 {
             return false;
@@ -283,12 +284,12 @@ const TOLD_AFTER: Duration = Duration::from_millis(5);
 
 struct LaneHost {
     pid: Pid,
-    spawned: Spawned,
+    spawned: SpawnedLanes,
     clock: VirtualClock,
 }
 
-impl Host for LaneHost {
-    fn start(&self, _: String, runner: Runner) -> Fut<'static, ()> {
+impl LaneExecutor for LaneHost {
+    fn start(&self, _: String, runner: LaneRunner) -> BoxedFuture<'static, ()> {
         let (sender, ended) = tokio::sync::oneshot::channel();
         let clock = self.clock.clone();
         let lane = async move {
@@ -303,7 +304,7 @@ impl Host for LaneHost {
 }
 
 /// Does what a lane's thread does, but polls where the thread would block.
-async fn run_lane(mut runner: Runner, clock: VirtualClock) -> Result<()> {
+async fn run_lane(mut runner: LaneRunner, clock: VirtualClock) -> Result<()> {
     loop {
         let fed = runner.receive();
         if runner.is_over() {
@@ -313,8 +314,8 @@ async fn run_lane(mut runner: Runner, clock: VirtualClock) -> Result<()> {
             return runner.drain().await;
         }
         let mut alarm = match runner.turn().await? {
-            Turn::Worked => clock.sleep(Duration::ZERO),
-            Turn::Idle(until) => clock.sleep(
+            RunnerStepResult::Worked => clock.sleep(Duration::ZERO),
+            RunnerStepResult::Idle(until) => clock.sleep(
                 until
                     .saturating_sub(clock.now())
                     .max(Duration::from_millis(1)),

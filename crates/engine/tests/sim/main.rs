@@ -26,7 +26,7 @@ mod writer;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use run::{Report, Run};
+use run::{RunReport, SimRun};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -60,7 +60,7 @@ fn seeds_of_the_commit() -> impl Iterator<Item = u64> {
     (0..OF_THE_COMMIT).map(move |n| base.wrapping_add(n))
 }
 
-fn one(prepare: fn(u64, bool) -> Run, seed: u64, trace: bool) -> Result<Report, String> {
+fn one(prepare: fn(u64, bool) -> SimRun, seed: u64, trace: bool) -> Result<RunReport, String> {
     std::panic::catch_unwind(|| prepare(seed, trace).all()).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
@@ -78,34 +78,34 @@ fn chosen_seeds(count: u64) -> Vec<u64> {
 
 #[test]
 fn every_seed_keeps_the_promises() {
-    simulate(Run::new, &chosen_seeds(GATE));
+    simulate(SimRun::new, &chosen_seeds(GATE));
 }
 
 #[test]
 fn every_seed_keeps_the_promises_of_the_safeguards() {
-    simulate(Run::guarded, &chosen_seeds(GUARDED));
+    simulate(SimRun::guarded, &chosen_seeds(GUARDED));
 }
 
 /// In these, the source goes away during a repair, and the session runs its phases again.
 #[test]
 fn seeds_that_once_failed_keep_the_promises() {
-    simulate(Run::new, &[5594, 9722, 10701]);
+    simulate(SimRun::new, &[5594, 9722, 10701]);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn more_seeds_and_those_of_the_commit_keep_the_promises() {
     simulate(
-        Run::guarded,
+        SimRun::guarded,
         &Vec::from_iter((GUARDED + 1..=LONG).chain(seeds_of_the_commit())),
     );
     simulate(
-        Run::new,
+        SimRun::new,
         &Vec::from_iter((GATE + 1..=LONG).chain(seeds_of_the_commit())),
     );
 }
 
-fn simulate(prepare: fn(u64, bool) -> Run, seeds: &[u64]) {
+fn simulate(prepare: fn(u64, bool) -> SimRun, seeds: &[u64]) {
     let trace = std::env::var_os("DRIFTLESS_TRACE").is_some();
     if trace {
         let subscriber = tracing_subscriber::fmt()
@@ -116,7 +116,7 @@ fn simulate(prepare: fn(u64, bool) -> Run, seeds: &[u64]) {
     }
     let next = AtomicUsize::new(0);
     let failed = Mutex::new(Vec::new());
-    let total = Mutex::new(Report::default());
+    let total = Mutex::new(RunReport::default());
     let begun = std::time::Instant::now();
     let workers = if trace {
         1

@@ -12,21 +12,23 @@ use driftless_core::model::{
     Checkpoint, CheckpointEntry, PartitionId, PipelineId, Position, WalkId,
 };
 use driftless_core::sink::Sink;
-use driftless_engine::lane::route::Router;
-use driftless_engine::plan::{self, Plan};
-use driftless_testkit::memory::{Body, Landed, MemorySink, Version, World};
+use driftless_engine::lane::route::LaneRouter;
+use driftless_engine::plan::{self, SessionPlan};
+use driftless_testkit::memory::{
+    AppliedCommit, MemoryDatabase, MemoryRowBody, MemorySink, RowVersion,
+};
 
-use crate::safeguards::Safeguards;
+use crate::safeguards::SimSafeguards;
 
 /// The index of a table in the source, and a key.
-pub type Row = (u16, Vec<u8>);
+pub type RowId = (u16, Vec<u8>);
 
 /// Rows that another writer has changed at the sink.
-pub type Meddled = BTreeSet<Row>;
+pub type ForeignWrites = BTreeSet<RowId>;
 
 /// The oracle's view of one lane.
 #[derive(Clone, Default)]
-struct Lane {
+struct LaneModel {
     epoch: u64,
     number: u64,
     /// The lane's checkpoint in the sink.
@@ -43,20 +45,20 @@ struct Lane {
 }
 
 /// Follows both stores and checks them.
-pub struct Oracle {
-    world: World,
+pub struct ReplicationOracle {
+    world: MemoryDatabase,
     sink: MemorySink,
     pipeline: PipelineId,
-    router: Router,
+    router: LaneRouter,
     extent: String,
     tables: Vec<String>,
-    lanes: Vec<Lane>,
-    mirror: BTreeMap<Row, Vec<u8>>,
+    lanes: Vec<LaneModel>,
+    mirror: BTreeMap<RowId, Vec<u8>>,
     /// The newest version of each key that the sink has shown: an index into the key's history, or -1 for the time
     /// before its first version. Only for keys of lanes that were consistent once.
-    seen: BTreeMap<Row, isize>,
+    seen: BTreeMap<RowId, isize>,
     /// Rows that another writer has changed at the sink, and that are not repaired yet.
-    pub meddled: Meddled,
+    pub meddled: ForeignWrites,
     /// The furthest checkpoint that all lanes have passed.
     durable: Checkpoint,
     /// The generation at which the source was restored under its old name. No lane counts as consistent until a later
@@ -64,7 +66,7 @@ pub struct Oracle {
     stale: Option<u64>,
     /// Whether the lanes' checkpoints show a complete replica. `None` after one of them has changed.
     is_whole: Option<bool>,
-    pub safeguards: Option<Safeguards>,
+    pub safeguards: Option<SimSafeguards>,
     pub trace: bool,
     /// Whether rows change their keys. Then a lane may read a row ahead of the tail, and only the engine knows which
     /// head proves that the tail has caught up. So the oracle trusts the engine's mark.
@@ -75,9 +77,9 @@ pub struct Oracle {
     pub consistent_looks: u64,
 }
 
-impl Oracle {
+impl ReplicationOracle {
     pub fn new(
-        world: &World,
+        world: &MemoryDatabase,
         sink: &MemorySink,
         pipeline: &PipelineId,
         lanes: u16,
@@ -88,10 +90,10 @@ impl Oracle {
             world: world.clone(),
             sink: sink.clone(),
             pipeline: pipeline.clone(),
-            router: Router::new(lanes),
+            router: LaneRouter::new(lanes),
             extent: extent.to_owned(),
             tables: tables.iter().map(|name| (*name).to_owned()).collect(),
-            lanes: vec![Lane::default(); usize::from(lanes)],
+            lanes: vec![LaneModel::default(); usize::from(lanes)],
             mirror: BTreeMap::new(),
             seen: BTreeMap::new(),
             meddled: BTreeSet::new(),
@@ -141,14 +143,14 @@ impl Oracle {
             let mut passed = pins.get(&generation).cloned().unwrap_or_default();
             passed.merge(&stands.checkpoint);
             let (epoch, number, checkpoint) = (stands.epoch, stands.number, stands.checkpoint);
-            *lane = Lane {
+            *lane = LaneModel {
                 epoch,
                 number,
                 checkpoint,
                 passed,
                 generation,
                 pins,
-                ..Lane::default()
+                ..LaneModel::default()
             };
         }
     }
@@ -185,7 +187,7 @@ impl Oracle {
         self.meddled.insert(row);
     }
 
-    fn row(&self, table: &str, key: &[u8]) -> Row {
+    fn row(&self, table: &str, key: &[u8]) -> RowId {
         let index = self
             .tables
             .iter()
@@ -223,14 +225,14 @@ impl Oracle {
         }
         self.safeguards
             .iter()
-            .try_for_each(Safeguards::check_holds)?;
+            .try_for_each(SimSafeguards::check_holds)?;
         if !self.is_consistent() {
             self.settle();
         }
         self.released()
     }
 
-    fn landed(&mut self, landed: &Landed) -> Result<(), String> {
+    fn landed(&mut self, landed: &AppliedCommit) -> Result<(), String> {
         let number = usize::from(landed.lane);
         self.looks += 1;
         if self.trace {
@@ -268,7 +270,7 @@ impl Oracle {
     }
 
     /// P2, first half: a checkpoint never moves back, except with a new generation.
-    fn checkpoint(&mut self, number: usize, landed: &Landed) -> Result<(), String> {
+    fn checkpoint(&mut self, number: usize, landed: &AppliedCommit) -> Result<(), String> {
         let lane = &mut self.lanes[number];
         let generation = plan::generation(std::slice::from_ref(&landed.checkpoint));
         if generation < lane.generation {
@@ -323,7 +325,10 @@ impl Oracle {
                 false,
             )
         };
-        if !*self.is_whole.get_or_insert_with(|| plan() == Plan::Follow) {
+        if !*self
+            .is_whole
+            .get_or_insert_with(|| plan() == SessionPlan::Follow)
+        {
             return self
                 .lanes
                 .iter_mut()
@@ -468,7 +473,7 @@ impl Oracle {
     /// does not know every listed partition, because no lane may forget before that.
     pub fn is_tidy(&self) -> bool {
         let listed = self.world.newest();
-        let knows_all = |lane: &Lane| {
+        let knows_all = |lane: &LaneModel| {
             listed
                 .iter()
                 .all(|(partition, _)| lane.checkpoint.names(partition))
@@ -518,7 +523,7 @@ impl Oracle {
 
 /// The partitions that the source no longer lists and that a lane does not know. They closed before the lane's
 /// generation was pinned.
-fn before_the_pin(world: &World, checkpoint: &Checkpoint) -> Checkpoint {
+fn before_the_pin(world: &MemoryDatabase, checkpoint: &Checkpoint) -> Checkpoint {
     let listed = world.newest();
     world.history(|history| {
         let all = history.values().flatten().map(|version| &version.partition);
@@ -538,8 +543,8 @@ fn is_open_to(checkpoint: &Checkpoint, head: &Checkpoint) -> bool {
 }
 
 /// The index of the newest version at or before a checkpoint; -1 if there is none.
-fn due(versions: &[Version], passed: &Checkpoint) -> isize {
-    let covered = |version: &Version| *passed.get(&version.partition) >= version.position;
+fn due(versions: &[RowVersion], passed: &Checkpoint) -> isize {
+    let covered = |version: &RowVersion| *passed.get(&version.partition) >= version.position;
     versions
         .iter()
         .rposition(covered)
@@ -548,20 +553,20 @@ fn due(versions: &[Version], passed: &Checkpoint) -> isize {
 
 /// The version of a body.
 fn moment(body: Option<&[u8]>) -> Option<u64> {
-    body.map(|body| Body::read(body).map_or(u64::MAX, |body| body.version))
+    body.map(|body| MemoryRowBody::read(body).map_or(u64::MAX, |body| body.version))
 }
 
 fn describe(body: Option<&[u8]>) -> String {
     body.map_or_else(
         || "absent".to_owned(),
-        |body| match Body::read(body) {
+        |body| match MemoryRowBody::read(body) {
             Ok(body) => format!("v{}", body.version),
             Err(_) => "strange".to_owned(),
         },
     )
 }
 
-fn tell(landed: &Landed) {
+fn tell(landed: &AppliedCommit) {
     let rows = landed.rows.iter().map(|((table, key), body)| {
         format!(
             "{table}{} {}",

@@ -8,34 +8,36 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use driftless_core::damage::RawPolicy;
-use driftless_core::error::{Fault, Result as Outcome};
-use driftless_core::model::{Checkpoint, Consent, Owner, PipelineId, Scope};
-use driftless_core::sink::Limits;
-use driftless_core::timing::Timing;
-use driftless_engine::admit::Permissions;
-use driftless_engine::diff::tally::Tally;
-use driftless_engine::mode::Mode;
-use driftless_engine::pipeline::{Pipeline, RepairRequest, Settings};
+use driftless_core::error::{ErrorKind, Result as Outcome};
+use driftless_core::model::{Checkpoint, ConsentScope, OwnerId, PipelineId, PipelineScope};
+use driftless_core::sink::CommitLimits;
+use driftless_core::timing::TimingSettings;
+use driftless_engine::admit::Overrides;
+use driftless_engine::diff::tally::ComparisonCounts;
+use driftless_engine::mode::ReplicationMode;
+use driftless_engine::pipeline::{EnginePipeline, EngineSettings, RepairRequest};
 use driftless_engine::plan;
-use driftless_engine::status::{Phase, Status, StatusHandle};
-use driftless_testkit::memory::{Backup, Body, MemorySink, SinkBackup, World, converter};
+use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_testkit::memory::{
+    MemoryDatabase, MemoryDatabaseDump, MemoryRowBody, MemorySink, SinkBackup, converter,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::faults::Swarm;
-use crate::machine::{Machine, Pid};
-use crate::oracle::{Meddled, Oracle};
+use crate::faults::SwarmFaults;
+use crate::machine::{Pid, SimExecutor};
+use crate::oracle::{ForeignWrites, ReplicationOracle};
 use crate::rng::Rng;
-use crate::safeguards::{PROTECTED, Safeguards};
-use crate::writer::Writer;
+use crate::safeguards::{PROTECTED, SimSafeguards};
+use crate::writer::SourceWorkload;
 
 /// The parameters of a run, drawn from its seed.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct RunParameters {
     pub tables: Vec<&'static str>,
     pub shards: u8,
     pub lanes: u16,
-    pub limits: Limits,
+    pub limits: CommitLimits,
     pub batch_bytes: usize,
     pub lagging: bool,
     pub frozen_views: bool,
@@ -43,12 +45,12 @@ pub struct Shape {
     pub preload: usize,
     pub steps: usize,
     /// How often each event happens.
-    pub rates: Rates,
+    pub rates: EventRates,
 }
 
 /// How often each event happens, per ten thousand steps. In most seeds, some events never do.
 #[derive(Clone, Debug, Default)]
-pub struct Rates {
+pub struct EventRates {
     pub write: usize,
     pub drift: usize,
     pub late: usize,
@@ -68,11 +70,11 @@ pub struct Rates {
     pub safeguards: usize,
 }
 
-impl Shape {
+impl RunParameters {
     pub fn draw(rng: &mut Rng) -> Self {
         let shards = rng.pick(&[1, 1, 2, 4]);
         let mut rate = |wild: &[usize]| if rng.coin() { 0 } else { rng.pick(wild) };
-        let rates = Rates {
+        let rates = EventRates {
             split: rate(&[10, 40]),
             disconnect: rate(&[5, 30]),
             crash: rate(&[5, 20, 60]),
@@ -95,7 +97,7 @@ impl Shape {
             tables: if rng.coin() { vec![""] } else { vec!["a", "b"] },
             shards,
             lanes: rng.pick(&[1, 1, 2, 4]),
-            limits: Limits {
+            limits: CommitLimits {
                 changes: if small { rng.between(1, 6) } else { 1000 },
                 bytes: if small {
                     rng.pick(&[64, 300, 1 << 20])
@@ -117,7 +119,7 @@ impl Shape {
 }
 
 /// A process, and the handles that control it.
-struct Process {
+struct SimProcess {
     pid: Pid,
     owner: &'static str,
     status: StatusHandle,
@@ -130,7 +132,7 @@ struct Process {
     gaps: u64,
 }
 
-impl Process {
+impl SimProcess {
     fn stop(&self) {
         self.stop.cancel();
     }
@@ -138,7 +140,7 @@ impl Process {
 
 /// What happened in a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Report {
+pub struct RunReport {
     pub polls: u64,
     pub looks: u64,
     pub consistent_looks: u64,
@@ -150,7 +152,7 @@ pub struct Report {
     pub guard_refusals: u64,
 }
 
-impl Report {
+impl RunReport {
     pub fn add(&mut self, other: &Self) {
         self.polls += other.polls;
         self.looks += other.looks;
@@ -165,34 +167,34 @@ impl Report {
 }
 
 /// The run of one seed.
-pub struct Run {
-    pub world: World,
+pub struct SimRun {
+    pub world: MemoryDatabase,
     pub sink: MemorySink,
-    pub machine: Machine,
-    pub oracle: Oracle,
+    pub machine: SimExecutor,
+    pub oracle: ReplicationOracle,
     /// Set if the source has the protected tables.
-    pub safeguards: Option<Safeguards>,
-    pub shape: Shape,
+    pub safeguards: Option<SimSafeguards>,
+    pub shape: RunParameters,
     pub rng: Rng,
     id: PipelineId,
     faults_on: Arc<AtomicBool>,
-    writer: Writer,
-    processes: Vec<Process>,
+    writer: SourceWorkload,
+    processes: Vec<SimProcess>,
     next_pid: Pid,
     restart_in: usize,
-    world_backup: Option<Backup>,
+    world_backup: Option<MemoryDatabaseDump>,
     /// A backup of the sink, with what the oracle knew at that moment.
-    sink_backup: Option<(SinkBackup, Meddled, Vec<Checkpoint>)>,
+    sink_backup: Option<(SinkBackup, ForeignWrites, Vec<Checkpoint>)>,
     /// Whether an event may have caused a gap.
     gap_is_due: bool,
-    repair: Option<oneshot::Receiver<Outcome<Tally>>>,
+    repair: Option<oneshot::Receiver<Outcome<ComparisonCounts>>>,
     trace: bool,
-    pub report: Report,
+    pub report: RunReport,
 }
 
 const EXTENT: &str = "everything";
 
-impl Run {
+impl SimRun {
     /// Prepares a run without a brake, a guard or a control record.
     pub fn new(seed: u64, trace: bool) -> Self {
         let (shape, writer, rng) = Self::parameters(seed);
@@ -208,7 +210,7 @@ impl Run {
         shape.steps = 1500;
         shape.preload = shape.preload.min(5);
         // The oracle follows each protected row, which a restore would bring back. A requested repair is not judged.
-        shape.rates = Rates {
+        shape.rates = EventRates {
             safeguards: rng.pick(&[200, 600]),
             write: shape.rates.write.min(300),
             sink_back: 0,
@@ -233,10 +235,10 @@ impl Run {
         run
     }
 
-    fn parameters(seed: u64) -> (Shape, Writer, Rng) {
+    fn parameters(seed: u64) -> (RunParameters, SourceWorkload, Rng) {
         let mut rng = Rng::new(seed);
-        let mut shape = Shape::draw(&mut rng);
-        let writer = Writer::new(&mut rng, shape.tables.len(), shape.shards == 1);
+        let mut shape = RunParameters::draw(&mut rng);
+        let writer = SourceWorkload::new(&mut rng, shape.tables.len(), shape.shards == 1);
         if writer.is_partial() {
             // Patches and clears need one order of all changes, so use one lane and split no shard.
             (shape.lanes, shape.rates.split) = (1, 0);
@@ -246,13 +248,13 @@ impl Run {
 
     /// Prepares a run for a story, in which only scripted events happen.
     pub fn story(lanes: u16, shards: u8) -> Self {
-        let limits = Limits {
+        let limits = CommitLimits {
             changes: 8,
             bytes: 1 << 20,
             stage: true,
             in_flight: 2,
         };
-        let shape = Shape {
+        let shape = RunParameters {
             tables: vec![""],
             shards,
             lanes,
@@ -263,10 +265,10 @@ impl Run {
             parallel: 2,
             preload: 0,
             steps: 0,
-            rates: Rates::default(),
+            rates: EventRates::default(),
         };
         let mut rng = Rng::new(7);
-        let writer = Writer::new(&mut rng, 1, false);
+        let writer = SourceWorkload::new(&mut rng, 1, false);
         let traced = std::env::var_os("DRIFTLESS_TRACE").is_some()
             && std::env::var_os("DRIFTLESS_SEED").is_none();
         let run = Self::with(shape, writer, rng, traced);
@@ -274,8 +276,8 @@ impl Run {
         run
     }
 
-    pub fn with(shape: Shape, writer: Writer, mut rng: Rng, trace: bool) -> Self {
-        let world = World::new(&shape.tables, shape.shards)
+    pub fn with(shape: RunParameters, writer: SourceWorkload, mut rng: Rng, trace: bool) -> Self {
+        let world = MemoryDatabase::new(&shape.tables, shape.shards)
             .with_lagging_readers(shape.lagging)
             .with_frozen_views(shape.frozen_views)
             .with_batch_bytes(shape.batch_bytes);
@@ -283,24 +285,24 @@ impl Run {
             .with_page_bytes(shape.batch_bytes)
             .recording();
         let faults_on = Arc::new(AtomicBool::new(true));
-        world.plan(Swarm::new(&mut rng, &faults_on));
-        sink.plan(Swarm::new(&mut rng, &faults_on));
+        world.plan(SwarmFaults::new(&mut rng, &faults_on));
+        sink.plan(SwarmFaults::new(&mut rng, &faults_on));
         let id = PipelineId::new("simulated");
-        let oracle = Oracle::new(&world, &sink, &id, shape.lanes, EXTENT, &shape.tables);
+        let oracle = ReplicationOracle::new(&world, &sink, &id, shape.lanes, EXTENT, &shape.tables);
         let safeguards = shape.tables.strip_suffix(&PROTECTED).map(|others| {
-            Safeguards::new(
+            SimSafeguards::new(
                 &world,
                 &sink,
                 &id,
                 others.len(),
-                Swarm::new(&mut rng, &faults_on),
+                SwarmFaults::new(&mut rng, &faults_on),
             )
         });
         let mut run = Self {
             safeguards,
             world,
             sink,
-            machine: Machine::new(),
+            machine: SimExecutor::new(),
             oracle,
             shape,
             rng,
@@ -315,7 +317,7 @@ impl Run {
             gap_is_due: false,
             repair: None,
             trace,
-            report: Report::default(),
+            report: RunReport::default(),
         };
         run.oracle.safeguards = run.safeguards.clone();
         run.oracle.trace = trace;
@@ -344,7 +346,7 @@ impl Run {
     }
 
     /// Runs the chaos phase, then the quiet phase.
-    pub fn all(mut self) -> Result<Report, String> {
+    pub fn all(mut self) -> Result<RunReport, String> {
         self.chaos()?;
         self.quiet()?;
         self.report.polls = self.machine.polls;
@@ -392,7 +394,7 @@ impl Run {
                 .status
                 .update(|status| (status.consistent, status.phase, status.gaps, status.epoch));
             let (consistent, state, gaps, its_epoch) = told;
-            if consistent && state == Phase::Gap {
+            if consistent && state == PipelinePhase::Gap {
                 return Err(format!(
                     "P6: process {} reports a consistent replica during a gap",
                     process.pid
@@ -452,8 +454,8 @@ impl Run {
             match result {
                 Ok(()) if told => {}
                 Ok(()) => return Err(format!("process {pid} has ended, but was not told to stop")),
-                Err(error) if error.fault() == Fault::Fenced && self.next_pid > 2 => {}
-                Err(error) if error.fault() == Fault::Live && self.safeguards.is_some() => {}
+                Err(error) if error.fault() == ErrorKind::Fenced && self.next_pid > 2 => {}
+                Err(error) if error.fault() == ErrorKind::Live && self.safeguards.is_some() => {}
                 Err(error) => return Err(format!("process {pid} gave up: {error:?}")),
             }
         }
@@ -483,7 +485,7 @@ impl Run {
         let pid = self.next_pid;
         self.next_pid += 1;
         self.say(|_| format!("process {pid} starts as {owner:?}, takeover {takeover}"));
-        let scope = Scope {
+        let scope = PipelineScope {
             layout: "memory".into(),
             extent: EXTENT.into(),
             lanes: self.shape.lanes,
@@ -492,23 +494,23 @@ impl Run {
         let stop = CancellationToken::new();
         let (repairs, mut requests) = mpsc::channel(1);
         let status = StatusHandle::new(self.id.as_str());
-        let mut pipeline = Pipeline {
-            settings: Settings {
+        let mut pipeline = EnginePipeline {
+            settings: EngineSettings {
                 id: self.id.clone(),
-                owner: Owner(owner.into()),
+                owner: OwnerId(owner.into()),
                 scope,
                 memory: 128 << 10,
                 parallel: self.shape.parallel,
-                mode: Mode::Mirror,
+                mode: ReplicationMode::Mirror,
                 brake: None,
                 complete: None,
                 isolates_tables: false,
                 seldom_stored: None,
-                permissions: Permissions {
+                permissions: Overrides {
                     takeover,
-                    ..Permissions::default()
+                    ..Overrides::default()
                 },
-                timing: Timing::default(),
+                timing: TimingSettings::default(),
             },
             source: Arc::new(self.world.clone()),
             source_store: Arc::from(self.world.store()),
@@ -536,7 +538,7 @@ impl Run {
             let result = pipeline.run(&mut requests).await;
             *told.lock().unwrap() = Some(result);
         });
-        self.processes.push(Process {
+        self.processes.push(SimProcess {
             pid,
             owner,
             status,
@@ -580,7 +582,7 @@ impl Run {
     }
 
     /// The status that a process reports; `None` once it has ended.
-    pub fn status(&self, pid: Pid) -> Option<Status> {
+    pub fn status(&self, pid: Pid) -> Option<EngineStatus> {
         self.processes
             .iter()
             .find(|process| process.pid == pid)
@@ -593,7 +595,7 @@ impl Run {
         self.processes
             .iter()
             .filter(|process| process.pid == pid)
-            .for_each(Process::stop);
+            .for_each(SimProcess::stop);
     }
 
     /// Changes or removes a row at the sink, as another writer would.
@@ -623,7 +625,7 @@ impl Run {
     }
 
     /// Restores the source from a backup.
-    pub fn restore_source(&mut self, backup: &Backup, new_lineage: bool) {
+    pub fn restore_source(&mut self, backup: &MemoryDatabaseDump, new_lineage: bool) {
         self.say(|_| "the source is restored from a backup".into());
         self.world.restore(backup, new_lineage);
         self.gap_is_due = true;
@@ -648,7 +650,7 @@ impl Run {
 
 /// The events of the chaos phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Event {
+enum ChaosEvent {
     Write,
     Drift,
     Late,
@@ -667,26 +669,26 @@ enum Event {
     Safeguards,
 }
 
-impl Run {
-    fn draw(&mut self) -> Option<Event> {
+impl SimRun {
+    fn draw(&mut self) -> Option<ChaosEvent> {
         let rates = &self.shape.rates;
         let all = [
-            (rates.write, Event::Write),
-            (rates.drift, Event::Drift),
-            (rates.late, Event::Late),
-            (rates.lift, Event::Lift),
-            (rates.settle, Event::Settle),
-            (rates.split, Event::Split),
-            (rates.disconnect, Event::Disconnect),
-            (rates.crash, Event::Crash),
-            (rates.freeze, Event::Freeze),
-            (rates.second, Event::Second),
-            (rates.gap, Event::Gap),
-            (rates.sink_back, Event::SinkBack),
-            (rates.source_back, Event::SourceBack),
-            (rates.write_directly, Event::Meddle),
-            (rates.stop, Event::Stop),
-            (rates.safeguards, Event::Safeguards),
+            (rates.write, ChaosEvent::Write),
+            (rates.drift, ChaosEvent::Drift),
+            (rates.late, ChaosEvent::Late),
+            (rates.lift, ChaosEvent::Lift),
+            (rates.settle, ChaosEvent::Settle),
+            (rates.split, ChaosEvent::Split),
+            (rates.disconnect, ChaosEvent::Disconnect),
+            (rates.crash, ChaosEvent::Crash),
+            (rates.freeze, ChaosEvent::Freeze),
+            (rates.second, ChaosEvent::Second),
+            (rates.gap, ChaosEvent::Gap),
+            (rates.sink_back, ChaosEvent::SinkBack),
+            (rates.source_back, ChaosEvent::SourceBack),
+            (rates.write_directly, ChaosEvent::Meddle),
+            (rates.stop, ChaosEvent::Stop),
+            (rates.safeguards, ChaosEvent::Safeguards),
         ];
         let mut draw = self.rng.below(10_000);
         for (rate, event) in all {
@@ -698,38 +700,38 @@ impl Run {
         None
     }
 
-    fn happen(&mut self, event: Event) {
+    fn happen(&mut self, event: ChaosEvent) {
         match event {
-            Event::Write => self.writer.write(&self.world),
-            Event::Drift => {
+            ChaosEvent::Write => self.writer.write(&self.world),
+            ChaosEvent::Drift => {
                 let millis = self.rng.pick(&[1, 20, 300, 2000]);
                 self.machine.clock.advance(Duration::from_millis(millis));
             }
-            Event::Late => {
+            ChaosEvent::Late => {
                 let pick = self.rng.next() as usize;
                 self.sink.land_late(pick);
             }
-            Event::Lift => {
+            ChaosEvent::Lift => {
                 self.world.release_held();
                 self.sink.release_held();
             }
-            Event::Settle => self.world.settle(),
-            Event::Split => self.reshape(),
-            Event::Disconnect if self.rng.coin() => self.world.disconnect(),
-            Event::Disconnect => self.sink.disconnect(),
-            Event::Crash => {
+            ChaosEvent::Settle => self.world.settle(),
+            ChaosEvent::Split => self.reshape(),
+            ChaosEvent::Disconnect if self.rng.coin() => self.world.disconnect(),
+            ChaosEvent::Disconnect => self.sink.disconnect(),
+            ChaosEvent::Crash => {
                 if let Some(pid) = self.any_process() {
                     self.kill(pid);
                 }
             }
-            Event::Safeguards => self.try_safeguards(),
-            Event::Freeze => self.freeze(),
-            Event::Second => self.second(),
-            Event::Gap => self.trim(),
-            Event::SinkBack => self.sink_back(),
-            Event::SourceBack => self.source_back(),
-            Event::Meddle => self.write_directly(),
-            Event::Stop => {
+            ChaosEvent::Safeguards => self.try_safeguards(),
+            ChaosEvent::Freeze => self.freeze(),
+            ChaosEvent::Second => self.second(),
+            ChaosEvent::Gap => self.trim(),
+            ChaosEvent::SinkBack => self.sink_back(),
+            ChaosEvent::SourceBack => self.source_back(),
+            ChaosEvent::Meddle => self.write_directly(),
+            ChaosEvent::Stop => {
                 if let Some(pid) = self.any_process() {
                     self.stop(pid);
                 }
@@ -743,7 +745,7 @@ impl Run {
         };
         match self.rng.below(4) {
             0 => safeguards.disaster(self.rng.pick(&PROTECTED), self.rng.between(1, 3)),
-            1 => safeguards.show(self.rng.pick(&[Consent::Named, Consent::Shown])),
+            1 => safeguards.show(self.rng.pick(&[ConsentScope::Named, ConsentScope::Shown])),
             2 => safeguards.accept(),
             _ => safeguards.set_live(self.rng.chance(100)),
         }
@@ -828,7 +830,7 @@ impl Run {
             return;
         };
         let row = rows[pick].clone();
-        let body = Body {
+        let body = MemoryRowBody {
             version: 0,
             fields: [Some(b"meddled"), Some(b"")],
         }
@@ -856,7 +858,7 @@ impl Run {
     }
 }
 
-impl Run {
+impl SimRun {
     /// Runs the quiet phase: faults are off, and one process is left. The sink must become equal to the source.
     pub fn quiet(&mut self) -> Result<(), String> {
         self.say(|_| "the quiet phase begins".into());
@@ -881,7 +883,7 @@ impl Run {
             // Even the narrowest answer, if it is repeated, must lead to an equal sink.
             self.safeguards
                 .iter()
-                .for_each(|safeguards| safeguards.resume(Consent::Named));
+                .for_each(|safeguards| safeguards.resume(ConsentScope::Named));
             if self.rng.chance(20) {
                 let pick = self.rng.next() as usize;
                 self.sink.land_late(pick);
@@ -900,7 +902,7 @@ impl Run {
             .equal()
             .err()
             .unwrap_or_else(|| "both are equal".into());
-        let status = |process: &Process| {
+        let status = |process: &SimProcess| {
             let status = process.status.get();
             format!(
                 "{:?}, consistent {}, at {}, {:?}",
@@ -929,8 +931,10 @@ impl Run {
             .sink
             .record(&self.id)
             .and_then(|record| record.lanes.iter().map(|lane| lane.epoch).max());
-        let follows = |status: &mut Status| {
-            status.consistent && status.phase == Phase::Following && Some(status.epoch) == epoch
+        let follows = |status: &mut EngineStatus| {
+            status.consistent
+                && status.phase == PipelinePhase::Following
+                && Some(status.epoch) == epoch
         };
         if !process.status.update(follows) {
             return false;
@@ -957,7 +961,7 @@ impl Run {
     fn farewell(&mut self) -> Result<(), String> {
         self.oracle.equal()?;
         self.say(|_| "equal; told to stop".into());
-        self.processes.iter().for_each(Process::stop);
+        self.processes.iter().for_each(SimProcess::stop);
         let pid = self.processes[0].pid;
         for _ in 0..5_000 {
             if !self.machine.step(&mut self.rng) && !self.machine.jump() {

@@ -9,45 +9,47 @@ use std::time::Duration;
 
 use driftless_core::control::{ControlRecord, ControlStore};
 use driftless_core::damage::DamagePolicy;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::guard::{CheckpointEdit, Guard};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{
-    Acceptance, Backlog, Batch, Checkpoint, Consent, Damage, Hold, PipelineId, PipelineRecord, Row,
-    document,
+    BrakeHold, ChangeBatch, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
+    HeldBacklog, PipelineId, PipelineRecord, RowChange, document,
 };
 use driftless_core::sink::Sink;
-use driftless_core::source::Fut;
-use driftless_engine::brake::Threshold;
+use driftless_core::source::BoxedFuture;
+use driftless_engine::brake::BrakeThreshold;
 use driftless_engine::clock::Clock;
-use driftless_engine::pipeline::Pipeline;
+use driftless_engine::pipeline::EnginePipeline;
 use driftless_engine::status::StatusHandle;
-use driftless_testkit::memory::{Landed, MemorySink, Outcome, Plan, Site, World, Write};
+use driftless_testkit::memory::{
+    AppliedCommit, CallOutcome, FaultPlan, FaultPoint, MemoryDatabase, MemorySink, TransactionWrite,
+};
 use futures_util::FutureExt as _;
 
 /// The tables that the brake watches. They are the last ones of the source, whose tables the oracle needs sorted.
 pub const PROTECTED: [&str; 2] = ["roles", "users"];
 /// The rows with which each of them begins.
 pub const ROWS: usize = 12;
-/// How long a request to the control record hangs with [`Outcome::Hold`]: longer than a takeover takes.
+/// How long a request to the control record hangs with [`CallOutcome::Hold`]: longer than a takeover takes.
 pub const STALL: Duration = Duration::from_secs(30);
 
 type TableAndKey = (String, Vec<u8>);
 
 /// What the operator has on the screen.
-struct Shown {
-    hold: Hold,
-    acceptance: Acceptance,
+struct OperatorScreen {
+    hold: BrakeHold,
+    acceptance: DamageAcceptance,
     agreed: Vec<TableAndKey>,
 }
 
-struct State {
+struct SafeguardState {
     /// The text of the control record, and the hold in it.
     text: Option<String>,
-    hold: Option<Hold>,
-    /// Decides about loads at [`Site::Inspect`], and about swaps at [`Site::Claim`].
-    faults: Box<dyn Plan>,
+    hold: Option<BrakeHold>,
+    /// Decides about loads at [`FaultPoint::Inspect`], and about swaps at [`FaultPoint::Claim`].
+    faults: Box<dyn FaultPlan>,
     stalled: usize,
-    shown: Option<Shown>,
+    shown: Option<OperatorScreen>,
     agreed: BTreeSet<TableAndKey>,
     /// Set while an application uses the sink: the epoch of each lane when it began to.
     live_since: Option<Vec<u64>>,
@@ -61,28 +63,30 @@ struct State {
 
 /// Clones share their state.
 #[derive(Clone)]
-pub struct Safeguards {
-    state: Arc<Mutex<State>>,
-    world: World,
+pub struct SimSafeguards {
+    state: Arc<Mutex<SafeguardState>>,
+    world: MemoryDatabase,
     sink: MemorySink,
     id: PipelineId,
     first_table: usize,
 }
 
-impl Safeguards {
+impl SimSafeguards {
     /// Fills the protected tables, which begin at the index `first_table`.
     pub fn new(
-        world: &World,
+        world: &MemoryDatabase,
         sink: &MemorySink,
         id: &PipelineId,
         first_table: usize,
-        faults: impl Plan + 'static,
+        faults: impl FaultPlan + 'static,
     ) -> Self {
         for table in first_table..first_table + PROTECTED.len() {
-            let put = |n| Write::Put(table as u16, format!("/{n:02}").into(), [vec![], vec![]]);
+            let put = |n| {
+                TransactionWrite::Put(table as u16, format!("/{n:02}").into(), [vec![], vec![]])
+            };
             world.transact(&Vec::from_iter((0..ROWS).map(put)));
         }
-        let state = State {
+        let state = SafeguardState {
             text: None,
             hold: None,
             faults: Box::new(faults),
@@ -104,18 +108,18 @@ impl Safeguards {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SafeguardState> {
         self.state.lock().unwrap()
     }
 
     /// Gives a process its brake, its guard and its way to the control record.
-    pub fn equip(&self, pipeline: &mut Pipeline) {
+    pub fn equip(&self, pipeline: &mut EnginePipeline) {
         let client = Arc::new(ProcessClient {
             shared: self.clone(),
             status: pipeline.status.clone(),
             clock: Arc::clone(&pipeline.clock),
         });
-        pipeline.settings.brake = Some(Threshold {
+        pipeline.settings.brake = Some(BrakeThreshold {
             percent: 0,
             min_items: 1,
         });
@@ -124,11 +128,11 @@ impl Safeguards {
         pipeline.control = Some(client);
     }
 
-    pub fn plan(&self, faults: impl Plan + 'static) {
+    pub fn plan(&self, faults: impl FaultPlan + 'static) {
         self.state().faults = Box::new(faults);
     }
 
-    pub fn hold(&self) -> Option<Hold> {
+    pub fn hold(&self) -> Option<BrakeHold> {
         self.state().hold.clone()
     }
 
@@ -169,7 +173,7 @@ impl Safeguards {
             .filter(|(name, _)| name == table);
         let deletes = rows
             .take(count)
-            .map(|(_, key)| Write::Delete(index as u16, key));
+            .map(|(_, key)| TransactionWrite::Delete(index as u16, key));
         self.world.transact(&Vec::from_iter(deletes));
     }
 
@@ -184,7 +188,7 @@ impl Safeguards {
     }
 
     /// The operator looks at the hold, and makes up their mind.
-    pub fn show(&self, consent: Consent) {
+    pub fn show(&self, consent: ConsentScope) {
         let Some(hold) = self.hold().filter(|hold| hold.accepted.is_none()) else {
             return;
         };
@@ -201,24 +205,24 @@ impl Safeguards {
             let of = rows.len() as u64;
             rows.retain(|row| !source.contains_key(row));
             if !rows.is_empty() {
-                damages.push(Damage::Deletions {
+                damages.push(DetectedDamage::Deletions {
                     class: class.into(),
                     deleted: rows.len() as u64,
                     of,
                 });
             }
-            let names_it = |damage: &Damage| matches!(damage, Damage::Deletions { class: named, .. } if named == class);
-            if consent == Consent::Shown || hold.named().any(names_it) {
+            let names_it = |damage: &DetectedDamage| matches!(damage, DetectedDamage::Deletions { class: named, .. } if named == class);
+            if consent == ConsentScope::Shown || hold.named().any(names_it) {
                 agreed.extend(rows);
             }
         }
-        let backlog = Backlog {
+        let backlog = HeldBacklog {
             removals: Some(damages.clone()),
             damages,
             through: self.world.newest(),
         };
         let acceptance = hold.acceptance(&backlog, consent);
-        self.state().shown = Some(Shown {
+        self.state().shown = Some(OperatorScreen {
             hold,
             acceptance,
             agreed,
@@ -230,8 +234,9 @@ impl Safeguards {
         let Some(shown) = self.state().shown.take() else {
             return;
         };
-        let accept =
-            |known: Option<Hold>| known.map(|hold| hold.accept(&shown.hold, &shown.acceptance));
+        let accept = |known: Option<BrakeHold>| {
+            known.map(|hold| hold.accept(&shown.hold, &shown.acceptance))
+        };
         ControlRecord::edit_hold(self, self.id.as_str(), accept)
             .now_or_never()
             .unwrap()
@@ -244,7 +249,7 @@ impl Safeguards {
         self.state().agreed.insert((table.into(), key.into()));
     }
 
-    pub fn resume(&self, consent: Consent) {
+    pub fn resume(&self, consent: ConsentScope) {
         self.show(consent);
         self.accept();
     }
@@ -255,7 +260,7 @@ impl Safeguards {
     }
 
     /// Checks a commit that the sink has just applied.
-    pub fn check_commit(&self, landed: &Landed) -> std::result::Result<(), String> {
+    pub fn check_commit(&self, landed: &AppliedCommit) -> std::result::Result<(), String> {
         if landed.rows.is_empty() && landed.cleared.is_empty() {
             return Ok(());
         }
@@ -290,12 +295,12 @@ impl Safeguards {
     }
 
     /// Checks that the process with `epoch` may have replaced the hold `before` by the present one.
-    fn check_edit(&self, before: Option<Hold>, epoch: u64) {
+    fn check_edit(&self, before: Option<BrakeHold>, epoch: u64) {
         let mut state = self.state();
         if state.hold == before {
             return;
         }
-        let waiting = |hold: &Option<Hold>| {
+        let waiting = |hold: &Option<BrakeHold>| {
             let hold = hold.as_ref().filter(|hold| hold.accepted.is_none())?;
             Some((hold.since, hold.damage.clone()))
         };
@@ -315,12 +320,12 @@ impl Safeguards {
 }
 
 /// The record itself, as the operator reaches it: without faults.
-impl ControlStore for Safeguards {
-    fn load(&self) -> Fut<'_, Option<String>> {
+impl ControlStore for SimSafeguards {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(self.state().text.clone()) })
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         Box::pin(async move {
             let mut state = self.state();
             if state.text.as_deref() != seen {
@@ -336,7 +341,7 @@ impl ControlStore for Safeguards {
 
 /// The control record and the guard, as one process has them.
 struct ProcessClient {
-    shared: Safeguards,
+    shared: SimSafeguards,
     status: StatusHandle,
     clock: Arc<dyn Clock>,
 }
@@ -347,30 +352,34 @@ impl ProcessClient {
     }
 
     /// Runs `request` under the next fault of `site`.
-    async fn send<T>(&self, site: Site, request: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn send<T>(
+        &self,
+        site: FaultPoint,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let lost = || Error::transient("cannot reach the control record: the connection was lost");
         let outcome = self.shared.state().faults.draw(site);
         match outcome {
-            Outcome::Go => {}
-            Outcome::Slow(steps) => self.clock.sleep(Duration::from_millis(10) * steps).await,
-            Outcome::Hold => {
+            CallOutcome::Go => {}
+            CallOutcome::Slow(steps) => self.clock.sleep(Duration::from_millis(10) * steps).await,
+            CallOutcome::Hold => {
                 self.shared.state().stalled += 1;
                 self.clock.sleep(STALL).await;
             }
-            Outcome::Reject | Outcome::Late => return Err(lost()),
-            Outcome::AnswerLost => return request.await.and_then(|_| Err(lost())),
+            CallOutcome::Reject | CallOutcome::Late => return Err(lost()),
+            CallOutcome::AnswerLost => return request.await.and_then(|_| Err(lost())),
         }
         request.await
     }
 }
 
 impl ControlStore for ProcessClient {
-    fn load(&self) -> Fut<'_, Option<String>> {
-        Box::pin(self.send(Site::Inspect, self.shared.load()))
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
+        Box::pin(self.send(FaultPoint::Inspect, self.shared.load()))
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
-        Box::pin(self.send(Site::Claim, async move {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
+        Box::pin(self.send(FaultPoint::Claim, async move {
             let before = self.shared.hold();
             let swapped = self.shared.swap(seen, new).await;
             self.shared.check_edit(before, self.epoch());
@@ -379,16 +388,16 @@ impl ControlStore for ProcessClient {
     }
 }
 
-impl Guard for ProcessClient {
-    fn before_claim<'a>(&'a self, _: Option<&'a PipelineRecord>) -> Fut<'a, ()> {
+impl LiveClusterGuard for ProcessClient {
+    fn before_claim<'a>(&'a self, _: Option<&'a PipelineRecord>) -> BoxedFuture<'a, ()> {
         self.check()
     }
 
-    fn after_claim(&self) -> Fut<'_, ()> {
+    fn after_claim(&self) -> BoxedFuture<'_, ()> {
         self.check()
     }
 
-    fn check(&self) -> Fut<'_, ()> {
+    fn check(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let mut state = self.shared.state();
             if state.live_since.is_none() {
@@ -396,13 +405,13 @@ impl Guard for ProcessClient {
             }
             state.refused.entry(self.epoch()).or_default();
             Err(Error::new(
-                Fault::Live,
+                ErrorKind::Live,
                 "cannot write: an application uses the sink",
             ))
         })
     }
 
-    fn note(&self, _: &Batch) {}
+    fn note(&self, _: &ChangeBatch) {}
 
     fn unwritten(&self, _: &Checkpoint) -> Option<CheckpointEdit> {
         None
@@ -413,7 +422,7 @@ impl Guard for ProcessClient {
 struct ProtectedClasses;
 
 impl DamagePolicy for ProtectedClasses {
-    fn class<'a>(&'a self, row: Row<'a>) -> Option<&'a str> {
+    fn class<'a>(&'a self, row: RowChange<'a>) -> Option<&'a str> {
         Some(row.table.name.as_str()).filter(|name| PROTECTED.contains(name))
     }
 }

@@ -9,70 +9,73 @@ use std::time::Duration;
 use driftless_core::model::{PartitionId, PipelineId, Position};
 use driftless_engine::clock::Clock as _;
 use driftless_engine::plan;
-use driftless_engine::status::Phase;
-use driftless_testkit::memory::{Body, Outcome, Plan, Script, Site, Write};
+use driftless_engine::status::PipelinePhase;
+use driftless_testkit::memory::{
+    CallOutcome, FaultPlan, FaultPoint, MemoryRowBody, ScriptedFaults, TransactionWrite,
+};
 
-use crate::run::Run;
+use crate::run::SimRun;
 
-fn put(run: &Run, key: &str, value: &str) {
+fn put(run: &SimRun, key: &str, value: &str) {
     run.world
-        .transact(&[Write::Put(0, key.into(), [value.into(), vec![]])]);
+        .transact(&[TransactionWrite::Put(0, key.into(), [value.into(), vec![]])]);
 }
 
-fn remove(run: &Run, key: &str) {
-    run.world.transact(&[Write::Delete(0, key.into())]);
+fn remove(run: &SimRun, key: &str) {
+    run.world
+        .transact(&[TransactionWrite::Delete(0, key.into())]);
 }
 
-fn has(run: &Run, key: &str) -> bool {
+fn has(run: &SimRun, key: &str) -> bool {
     run.sink
         .rows()
         .contains_key(&(String::new(), key.as_bytes().to_vec()))
 }
 
-fn script(all: &[(Site, Outcome)]) -> Script {
-    Script(all.iter().copied().collect())
+fn script(all: &[(FaultPoint, CallOutcome)]) -> ScriptedFaults {
+    ScriptedFaults(all.iter().copied().collect())
 }
 
 /// Holds all calls at the second site after a call at the first one.
-struct HoldAfter(Site, Site, Arc<AtomicBool>);
+struct HoldAfter(FaultPoint, FaultPoint, Arc<AtomicBool>);
 
-impl Plan for HoldAfter {
-    fn draw(&mut self, site: Site) -> Outcome {
+impl FaultPlan for HoldAfter {
+    fn draw(&mut self, site: FaultPoint) -> CallOutcome {
         if site == self.0 {
             self.2.store(true, Ordering::Relaxed);
         }
         if site == self.1 && self.2.load(Ordering::Relaxed) {
-            Outcome::Hold
+            CallOutcome::Hold
         } else {
-            Outcome::Go
+            CallOutcome::Go
         }
     }
 }
 
 /// The outcome of every call at some sites.
-struct Always(&'static [Site], Outcome);
+struct FixedOutcome(&'static [FaultPoint], CallOutcome);
 
-impl Plan for Always {
-    fn draw(&mut self, site: Site) -> Outcome {
+impl FaultPlan for FixedOutcome {
+    fn draw(&mut self, site: FaultPoint) -> CallOutcome {
         if self.0.contains(&site) {
             self.1
         } else {
-            Outcome::Go
+            CallOutcome::Go
         }
     }
 }
 
 /// Patches a row of the source all the time, while reads of the source are slow, until a repair is done.
-fn repair_while_updated(run: &mut Run, key: &str) {
-    run.world.plan(Always(
-        &[Site::Scan, Site::Get, Site::Head],
-        Outcome::Slow(3),
+fn repair_while_updated(run: &mut SimRun, key: &str) {
+    run.world.plan(FixedOutcome(
+        &[FaultPoint::Scan, FaultPoint::Get, FaultPoint::Head],
+        CallOutcome::Slow(3),
     ));
     run.ask_for_repair();
     run.until("the repair is done", |run| {
         if run.machine.polls.is_multiple_of(4) {
             run.world
-                .transact(&[Write::Touch(0, key.into(), "again".into())]);
+                .transact(&[TransactionWrite::Touch(0, key.into(), "again".into())]);
         }
         run.machine.clock.advance(Duration::from_millis(1));
         run.report.repairs == 1
@@ -84,8 +87,8 @@ fn repair_while_updated(run: &mut Run, key: &str) {
 /// read of the row is newer than its last patch.
 #[test]
 fn constantly_patched_row_is_repaired() {
-    let mut run = Run::story(1, 1);
-    run.world.transact(&[Write::Put(
+    let mut run = SimRun::story(1, 1);
+    run.world.transact(&[TransactionWrite::Put(
         0,
         "/hot".into(),
         ["first".into(), "large".into()],
@@ -95,7 +98,7 @@ fn constantly_patched_row_is_repaired() {
     run.damage(
         "/hot",
         Some(
-            Body {
+            MemoryRowBody {
                 version: 0,
                 fields: [Some(b"first"), Some(b"damaged")],
             }
@@ -109,15 +112,18 @@ fn constantly_patched_row_is_repaired() {
 /// patch would stop it, even in the process that should bring the row back.
 #[test]
 fn row_missing_for_a_patch_is_restored_by_a_repair() {
-    let mut run = Run::story(1, 1);
-    run.world
-        .transact(&[Write::Put(0, "/k".into(), ["first".into(), "large".into()])]);
+    let mut run = SimRun::story(1, 1);
+    run.world.transact(&[TransactionWrite::Put(
+        0,
+        "/k".into(),
+        ["first".into(), "large".into()],
+    )]);
     let pid = run.start("first", false);
     run.until_equal();
     run.kill(pid);
     run.damage("/k", None);
     run.world
-        .transact(&[Write::Touch(0, "/k".into(), "second".into())]);
+        .transact(&[TransactionWrite::Touch(0, "/k".into(), "second".into())]);
     run.start("first", false);
     repair_while_updated(&mut run, "/k");
 }
@@ -126,10 +132,11 @@ fn row_missing_for_a_patch_is_restored_by_a_repair() {
 /// copy arrives.
 #[test]
 fn late_duplicate_of_a_commit_changes_nothing() {
-    let mut run = Run::story(1, 1);
+    let mut run = SimRun::story(1, 1);
     run.start("first", false);
     run.until_equal();
-    run.sink.plan(script(&[(Site::Commit, Outcome::Late)]));
+    run.sink
+        .plan(script(&[(FaultPoint::Commit, CallOutcome::Late)]));
     put(&run, "/k", "older");
     run.until(
         "the initial snapshot of the commit is still under way",
@@ -153,22 +160,25 @@ fn late_duplicate_of_a_commit_changes_nothing() {
 /// is suspended, and the passive process takes over ten seconds later.
 #[test]
 fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
-    let mut run = Run::story(1, 1);
+    let mut run = SimRun::story(1, 1);
     put(&run, "/k", "older");
     let owner = run.start("first", false);
     run.until_equal();
     let waiting = run.start("second", false);
     run.until("the second process is standing by", |run| {
         run.status(waiting)
-            .is_some_and(|status| status.phase == Phase::Passive)
+            .is_some_and(|status| status.phase == PipelinePhase::Passive)
     });
-    run.sink.plan(script(&[(Site::Stage, Outcome::Hold)]));
+    run.sink
+        .plan(script(&[(FaultPoint::Stage, CallOutcome::Hold)]));
     run.world.transact(
         &(0..200)
-            .map(|n| Write::Put(0, format!("/much/{n}").into(), [vec![b'v'; 40], vec![]]))
+            .map(|n| {
+                TransactionWrite::Put(0, format!("/much/{n}").into(), [vec![b'v'; 40], vec![]])
+            })
             .collect::<Vec<_>>(),
     );
-    let epoch = |run: &Run| {
+    let epoch = |run: &SimRun| {
         run.sink
             .record(&PipelineId::new("simulated"))
             .map(|record| record.lanes[0].epoch)
@@ -209,11 +219,11 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
 /// next process starts. So a pin counts only if every lane has it.
 #[test]
 fn a_crash_between_the_pins_of_two_lanes_pins_again() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     (0..20).for_each(|n| put(&run, &format!("/old/{n}"), "v"));
     run.sink.plan(script(&[
-        (Site::Commit, Outcome::Go),
-        (Site::Commit, Outcome::Hold),
+        (FaultPoint::Commit, CallOutcome::Go),
+        (FaultPoint::Commit, CallOutcome::Hold),
     ]));
     let pid = run.start("first", false);
     let snapshot_position = PartitionId::new("!snapshot/1");
@@ -240,11 +250,11 @@ fn a_crash_between_the_pins_of_two_lanes_pins_again() {
 /// Shards split and merge during the first copy.
 #[test]
 fn shard_split_during_the_copy_keeps_key_order() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     (0..30).for_each(|n| put(&run, &format!("/k/{n}"), "before"));
     // The first ten calls succeed: one divides the table into ranges, eight find a range again, and one reads a page.
-    let mut scans = [(Site::Scan, Outcome::Go); 11];
-    scans[10].1 = Outcome::Hold;
+    let mut scans = [(FaultPoint::Scan, CallOutcome::Go); 11];
+    scans[10].1 = CallOutcome::Hold;
     run.world.plan(script(&scans));
     run.start("first", false);
     run.until("the replica has some of the rows", |run| {
@@ -264,7 +274,7 @@ fn shard_split_during_the_copy_keeps_key_order() {
 /// the delete.
 #[test]
 fn sweep_keeps_a_key_that_was_created_again() {
-    let mut run = Run::story(1, 1);
+    let mut run = SimRun::story(1, 1);
     put(&run, "/k", "first life");
     put(&run, "/other", "v");
     let pid = run.start("first", false);
@@ -273,8 +283,11 @@ fn sweep_keeps_a_key_that_was_created_again() {
     remove(&run, "/k");
     run.trim();
     let looked = Arc::new(AtomicBool::new(false));
-    run.world
-        .plan(HoldAfter(Site::Get, Site::Head, Arc::clone(&looked)));
+    run.world.plan(HoldAfter(
+        FaultPoint::Get,
+        FaultPoint::Head,
+        Arc::clone(&looked),
+    ));
     run.start("first", false);
     run.until("the sweep has looked for the key at the source", |_| {
         looked.load(Ordering::Relaxed)
@@ -295,7 +308,7 @@ fn sweep_keeps_a_key_that_was_created_again() {
 /// gap, and its resync also brings the deletes.
 #[test]
 fn restored_sink_causes_a_gap_and_a_resync() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     (0..10).for_each(|n| put(&run, &format!("/k/{n}"), "v"));
     run.start("first", false);
     run.until_equal();
@@ -318,7 +331,7 @@ fn restored_sink_causes_a_gap_and_a_resync() {
 /// would hide the gap.
 #[test]
 fn restored_source_causes_a_gap_and_a_resync() {
-    let mut run = Run::story(1, 1);
+    let mut run = SimRun::story(1, 1);
     (0..10).for_each(|n| put(&run, &format!("/k/{n}"), "v"));
     let pid = run.start("first", false);
     run.until_equal();
@@ -341,7 +354,7 @@ fn restored_source_causes_a_gap_and_a_resync() {
 /// starts, the source accepts the old position. Only the stream's record still shows the gap.
 #[test]
 fn gap_is_resynced_even_if_the_old_position_works_again() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     (0..10).for_each(|n| put(&run, &format!("/k/{n}"), "v"));
     let pid = run.start("first", false);
     run.until_equal();
@@ -349,7 +362,7 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     let backup = run.world.backup();
     run.trim();
     run.world
-        .plan(script(&[(Site::SnapshotPosition, Outcome::Hold)]));
+        .plan(script(&[(FaultPoint::SnapshotPosition, CallOutcome::Hold)]));
     let pid = run.start("first", false);
     let scope = plan::scope("everything");
     run.until("the stream's record shows the gap", |run| {
@@ -372,19 +385,20 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
 /// first process resumes.
 #[test]
 fn suspended_owner_is_fenced_when_it_resumes() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     let first = run.start("first", false);
     run.until_equal();
-    run.sink.plan(script(&[(Site::Commit, Outcome::Hold)]));
+    run.sink
+        .plan(script(&[(FaultPoint::Commit, CallOutcome::Hold)]));
     put(&run, "/k", "older");
     for _ in 0..30 {
         run.machine.step(&mut run.rng);
     }
     run.freeze_one(first, true);
     let second = run.start("second", false);
-    let is_passive = |run: &mut Run| {
+    let is_passive = |run: &mut SimRun| {
         run.status(second)
-            .is_some_and(|status| status.phase == Phase::Passive)
+            .is_some_and(|status| status.phase == PipelinePhase::Passive)
     };
     run.until("the second process is standing by", is_passive);
     run.until("the second process has taken over", |run| {
@@ -404,7 +418,7 @@ fn suspended_owner_is_fenced_when_it_resumes() {
 /// Two pods run by mistake. One works and the other waits; they do not keep fencing each other.
 #[test]
 fn second_process_is_passive_until_the_first_dies() {
-    let mut run = Run::story(1, 1);
+    let mut run = SimRun::story(1, 1);
     let first = run.start("first", false);
     run.until_equal();
     let second = run.start("second", false);
@@ -413,7 +427,7 @@ fn second_process_is_passive_until_the_first_dies() {
         run.now() > begun + Duration::from_secs(60)
     });
     let passive = run.status(second).unwrap();
-    assert_eq!(passive.phase, Phase::Passive);
+    assert_eq!(passive.phase, PipelinePhase::Passive);
     assert!(
         !passive.frontier.tail().is_empty(),
         "the status of a passive process must show what the replica holds"
@@ -433,24 +447,29 @@ fn second_process_is_passive_until_the_first_dies() {
 /// never owned the stream, so it has no reason to end, and waits again.
 #[test]
 fn one_passive_takes_over_and_the_other_keeps_waiting() {
-    let mut run = Run::story(2, 1);
+    let mut run = SimRun::story(2, 1);
     let first = run.start("first", false);
     run.until_equal();
     let others = [run.start("second", false), run.start("third", false)];
-    let is = |run: &Run, pid, state| run.status(pid).is_some_and(|status| status.phase == state);
+    let is = |run: &SimRun, pid, state| run.status(pid).is_some_and(|status| status.phase == state);
     run.until("both processes are standing by", |run| {
-        others.iter().all(|pid| is(run, *pid, Phase::Passive))
+        others
+            .iter()
+            .all(|pid| is(run, *pid, PipelinePhase::Passive))
     });
-    run.sink.plan(Always(&[Site::Claim], Outcome::Slow(200)));
+    run.sink
+        .plan(FixedOutcome(&[FaultPoint::Claim], CallOutcome::Slow(200)));
     run.kill(first);
     run.until("one process has taken over", |run| {
-        others.iter().any(|pid| is(run, *pid, Phase::Following))
+        others
+            .iter()
+            .any(|pid| is(run, *pid, PipelinePhase::Following))
     });
     let begun = run.now();
     run.until("a minute has passed", |run| {
         run.now() > begun + Duration::from_secs(60)
     });
-    for state in [Phase::Following, Phase::Passive] {
+    for state in [PipelinePhase::Following, PipelinePhase::Passive] {
         assert_eq!(
             others.iter().filter(|pid| is(&run, **pid, state)).count(),
             1,
@@ -466,10 +485,11 @@ fn one_passive_takes_over_and_the_other_keeps_waiting() {
 #[test]
 fn process_stops_although_its_sink_refuses_commits() {
     for lanes in [1, 2] {
-        let mut run = Run::story(lanes, 1);
+        let mut run = SimRun::story(lanes, 1);
         let pid = run.start("first", false);
         run.until_equal();
-        run.sink.plan(Always(&[Site::Commit], Outcome::Reject));
+        run.sink
+            .plan(FixedOutcome(&[FaultPoint::Commit], CallOutcome::Reject));
         (0..20).for_each(|n| put(&run, &format!("/k/{n}"), "v"));
         run.until("the sink has refused a commit", |run| {
             run.status(pid)
@@ -492,7 +512,7 @@ fn process_stops_although_its_sink_refuses_commits() {
 /// The replicated tables do not change, so only keepalives arrive. The source must still be released.
 #[test]
 fn idle_source_is_released_by_keepalives() {
-    let mut run = Run::story(1, 1);
+    let mut run = SimRun::story(1, 1);
     run.start("first", false);
     run.until_equal();
     for _ in 0..5 {

@@ -1,12 +1,12 @@
 //! Writes random transactions to the source: hot keys, deletes, keys that are created again, moves, clears.
 
-use driftless_testkit::memory::{World, Write};
+use driftless_testkit::memory::{MemoryDatabase, TransactionWrite};
 
 use crate::rng::Rng;
 
 /// The writer of a source, and how often it does what.
 #[derive(Clone, Debug)]
-pub struct Writer {
+pub struct SourceWorkload {
     rng: Rng,
     keys: usize,
     tables: usize,
@@ -19,7 +19,7 @@ pub struct Writer {
     largest: usize,
 }
 
-impl Writer {
+impl SourceWorkload {
     pub fn new(rng: &mut Rng, tables: usize, one_order: bool) -> Self {
         Self {
             keys: rng.pick(&[3, 8, 20, 40]),
@@ -34,7 +34,7 @@ impl Writer {
     }
 
     /// Commits one transaction.
-    pub fn write(&mut self, world: &World) {
+    pub fn write(&mut self, world: &MemoryDatabase) {
         let size = if self.rng.chance(60) {
             0
         } else {
@@ -58,21 +58,21 @@ impl Writer {
         format!("/key/{:02}", self.rng.below(few)).into_bytes()
     }
 
-    fn one(&mut self) -> Write {
+    fn one(&mut self) -> TransactionWrite {
         let table = self.rng.below(self.tables) as u16;
         let key = self.key();
         if self.rng.chance(self.deletes) {
-            return Write::Delete(table, key);
+            return TransactionWrite::Delete(table, key);
         }
         let value = vec![b'v'; self.rng.pick(&[0, 1, 8, 40])];
         if !self.partial {
-            return Write::Put(table, key, [value, vec![]]);
+            return TransactionWrite::Put(table, key, [value, vec![]]);
         }
         match self.rng.below(1000) {
-            n if n < self.clears => Write::Clear(table),
-            n if n < 400 => Write::Touch(table, key, value),
-            n if n < 500 => Write::Move(table, key, self.key(), value),
-            _ => Write::Put(table, key, [value, vec![b'w'; self.rng.below(20)]]),
+            n if n < self.clears => TransactionWrite::Clear(table),
+            n if n < 400 => TransactionWrite::Touch(table, key, value),
+            n if n < 500 => TransactionWrite::Move(table, key, self.key(), value),
+            _ => TransactionWrite::Put(table, key, [value, vec![b'w'; self.rng.below(20)]]),
         }
     }
 }

@@ -12,9 +12,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use driftless_core::backoff::Backoff;
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::Micros;
+use driftless_core::backoff::RetryBackoff;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::UnixMicros;
 use driftless_core::timing::wall_clock;
 use etcd_client::LeaseTimeToLiveOptions;
 use futures_util::stream::{
@@ -23,9 +23,9 @@ use futures_util::stream::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::connect::Cluster;
+use crate::connect::EtcdCluster;
 
-/// How long [`Leases::ends_within`] waits before it retries a failed request.
+/// How long [`LeaseExpiryReader::ends_within`] waits before it retries a failed request.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// LIMIT: concurrent requests; with a round trip of 10 ms that allows 1 600 a second.
@@ -35,16 +35,16 @@ const GOOD_FOR: Duration = Duration::from_secs(30);
 /// LIMIT: cached leases, some 60 bytes each. When the cache is full, stale answers are dropped; if that is not enough,
 /// all are.
 const MAX_CACHED: usize = 100_000;
-pub(crate) const SECOND: Micros = 1_000_000;
+pub(crate) const SECOND: UnixMicros = 1_000_000;
 
 /// Reads when the leases of one cluster end.
 #[derive(Clone)]
-pub(crate) struct Leases(Cluster);
+pub(crate) struct LeaseExpiryReader(EtcdCluster);
 
 /// The cached answers about one cluster's leases, shared by all users of the connection.
 pub(crate) struct LeaseCache {
     limiter: Mutex<RateLimiter>,
-    known: Mutex<HashMap<i64, Cached>>,
+    known: Mutex<HashMap<i64, CachedLeaseExpiry>>,
     /// The highest Raft term seen in an etcd response. Each election begins a new term.
     term: AtomicU64,
 }
@@ -65,7 +65,7 @@ impl LeaseCache {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Cached {
+struct CachedLeaseExpiry {
     ends: LeaseEnd,
     /// The time at which the cached answer becomes invalid.
     stale: Instant,
@@ -75,7 +75,7 @@ struct Cached {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseEnd {
     /// The time at which the lease ends unless it is renewed, and the lease's full TTL in seconds.
-    At(Micros, u32),
+    At(UnixMicros, u32),
     /// The lease does not exist, or it has ended and etcd is about to delete its keys.
     Gone,
 }
@@ -89,9 +89,9 @@ pub(crate) struct LeaseInfo {
     pub keys: Vec<Vec<u8>>,
 }
 
-impl Leases {
+impl LeaseExpiryReader {
     /// Creates a lease reader for this cluster. Makes no request yet.
-    pub(crate) fn new(cluster: &Cluster) -> Self {
+    pub(crate) fn new(cluster: &EtcdCluster) -> Self {
         Self(cluster.clone())
     }
 
@@ -121,9 +121,9 @@ impl Leases {
     ) -> Result<HashMap<i64, LeaseEnd>> {
         let should_retry = |ends: &Result<_>| {
             ends.as_ref()
-                .is_err_and(|error| error.fault() == Fault::Transient)
+                .is_err_and(|error| error.fault() == ErrorKind::Transient)
         };
-        Backoff::new(RETRY_PAUSE, RETRY_PAUSE)
+        RetryBackoff::new(RETRY_PAUSE, RETRY_PAUSE)
             .within(limit)
             .retry(|| self.ends(leases), should_retry)
             .await
@@ -186,7 +186,7 @@ impl Leases {
         }
         known.insert(
             lease,
-            Cached {
+            CachedLeaseExpiry {
                 ends,
                 stale: Instant::now() + good_for(left),
             },
@@ -209,7 +209,7 @@ pub(crate) fn left(ttl: i64, granted: i64) -> i64 {
 
 /// Returns an upper bound for the end of a lease: `now` + `left` + 2 seconds, rounded up to a whole second. One extra
 /// second makes up for etcd, which rounds `left` down. The other lets [`stable_end`] keep an end one second earlier.
-fn end(now: Micros, left: i64) -> Micros {
+fn end(now: UnixMicros, left: i64) -> UnixMicros {
     let at = now.saturating_add(left.saturating_add(2).saturating_mul(SECOND));
     at.saturating_add(SECOND - 1)
         .div_euclid(SECOND)
@@ -217,7 +217,7 @@ fn end(now: Micros, left: i64) -> Micros {
 }
 
 /// Returns the expiry time for a key whose lease has ended, but which etcd has not deleted yet: a few seconds from now.
-pub(crate) fn imminent_end() -> Micros {
+pub(crate) fn imminent_end() -> UnixMicros {
     end(wall_clock(), 0)
 }
 
@@ -269,7 +269,7 @@ impl RateLimiter {
 mod tests {
     use super::*;
 
-    const T: Micros = 1_775_044_800_000_000;
+    const T: UnixMicros = 1_775_044_800_000_000;
 
     #[test]
     fn lease_end_is_late_by_up_to_three_seconds() {

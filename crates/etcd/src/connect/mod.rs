@@ -4,7 +4,7 @@
 //! driftless uses a member only if the member knows a leader, is not a learner, and belongs to the cluster that
 //! answered first. Such a member never returns stale data. After a failure, the peers are tried in round-robin order.
 //!
-//! [`Cluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`Cluster::once`] sends any
+//! [`EtcdCluster::ask`] is for requests that are safe to repeat, and may try each peer once. [`EtcdCluster::once`] sends any
 //! other request only once, and its caller decides what a lost answer means.
 
 pub(crate) mod lease;
@@ -23,11 +23,11 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use crate::connect::lease::LeaseCache;
-use crate::fault::{Cause, NO_TLS, cause, fault, is_cut_off, timed_out};
-use crate::layout::Keys;
-use crate::options::Options;
+use crate::fault::{EtcdErrorCause, NO_TLS, cause, fault, is_cut_off, timed_out};
+use crate::layout::EtcdKeyCodec;
+use crate::options::EtcdOptions;
 use crate::tls;
-use crate::version::{OLDEST, STATUS_ROOT_ONLY, Version};
+use crate::version::{EtcdVersion, OLDEST, STATUS_ROOT_ONLY};
 
 /// LIMIT: the largest response that driftless accepts. etcd advises values of up to 1.5 MiB, and pages are far smaller.
 pub(crate) const MAX_ANSWER: usize = 32 << 20;
@@ -38,14 +38,14 @@ const REPLACED_AFTER: Duration = Duration::from_secs(60);
 const RECENT: Duration = Duration::from_secs(30);
 
 /// The result of a call of the client library.
-pub(crate) type Reply<T> = Result<T, ClientError>;
+pub(crate) type EtcdResult<T> = Result<T, ClientError>;
 
 /// A cluster and its configured peers. Cheap to clone; all clones share one connection.
 #[derive(Clone)]
-pub struct Cluster(Arc<Inner>);
+pub struct EtcdCluster(Arc<EtcdClusterInner>);
 
-struct Inner {
-    options: Options,
+struct EtcdClusterInner {
+    options: EtcdOptions,
     state: Mutex<ConnectionState>,
     leases: LeaseCache,
     recent: RecentConnection,
@@ -54,14 +54,14 @@ struct Inner {
 /// The newest connection of one configured side. A command opens a side many times, and each login takes five round
 /// trips. Clones share it.
 #[derive(Clone, Default)]
-pub struct RecentConnection(Arc<Mutex<Option<Made>>>);
+pub struct RecentConnection(Arc<Mutex<Option<CachedConnection>>>);
 
-struct Made {
+struct CachedConnection {
     at: Instant,
-    options: Options,
+    options: EtcdOptions,
     /// The index of the peer.
     index: usize,
-    live: Connection,
+    live: MemberConnection,
 }
 
 impl RecentConnection {
@@ -78,7 +78,7 @@ impl std::fmt::Debug for RecentConnection {
 
 #[derive(Default)]
 struct ConnectionState {
-    live: Option<Connection>,
+    live: Option<MemberConnection>,
     /// The index of the peer to try first.
     next: usize,
     /// The id of the cluster that answered first. Every later peer must belong to that cluster.
@@ -91,7 +91,7 @@ struct ConnectionState {
 
 /// A connection to one member.
 #[derive(Clone)]
-pub struct Connection {
+pub struct MemberConnection {
     /// The client for all requests except those on keys.
     pub client: Client,
     /// The client for requests on keys. It accepts answers of up to [`MAX_ANSWER`].
@@ -101,7 +101,7 @@ pub struct Connection {
     /// The cluster's identity.
     pub cluster: u64,
     /// The member's version. If only `root` may read it, driftless assumes the version [`STATUS_ROOT_ONLY`] (3.5.28).
-    pub version: Version,
+    pub version: EtcdVersion,
     /// Whether driftless logged in. A cluster without users needs no login.
     pub logged_in: bool,
     /// The member's status; `None` if only the role `root` may read it.
@@ -121,22 +121,22 @@ pub struct MemberStatus {
 }
 
 /// What a member has reported right after driftless connected to it.
-struct Member {
+struct MemberGreeting {
     cluster: Option<u64>,
-    version: Version,
+    version: EtcdVersion,
     /// Whether the member knows a leader and is not a learner.
     ready: bool,
     health: Option<MemberStatus>,
 }
 
-impl Connection {
+impl MemberConnection {
     /// Returns `attempt` with the address of this member, for an error message.
     pub fn at(&self, attempt: &str) -> String {
         format!("{attempt} (etcd at {})", self.peer)
     }
 
     /// Sends a transaction to this member.
-    pub(crate) fn txn(self, txn: Txn) -> impl Future<Output = Reply<TxnResponse>> {
+    pub(crate) fn txn(self, txn: Txn) -> impl Future<Output = EtcdResult<TxnResponse>> {
         let mut kv = self.kv;
         async move { kv.txn(txn).await }
     }
@@ -146,27 +146,27 @@ impl Connection {
         self,
         key: Vec<u8>,
         options: GetOptions,
-    ) -> impl Future<Output = Reply<GetResponse>> {
+    ) -> impl Future<Output = EtcdResult<GetResponse>> {
         let mut kv = self.kv;
         async move { kv.get(key, Some(options)).await }
     }
 }
 
-impl Cluster {
+impl EtcdCluster {
     /// Creates a cluster from its options. Reads the files that they name, but connects to nothing.
-    pub fn new(options: &Options) -> Result<Self> {
+    pub fn new(options: &EtcdOptions) -> Result<Self> {
         Self::sharing(options, RecentConnection::default())
     }
 
     /// The same, but begins with the `recent` connection to the same peers, if there is one.
-    pub(crate) fn sharing(options: &Options, recent: RecentConnection) -> Result<Self> {
+    pub(crate) fn sharing(options: &EtcdOptions, recent: RecentConnection) -> Result<Self> {
         if options.peers.is_empty() {
             return Err(Error::config("cannot connect to etcd: `peers` is empty"));
         }
         tls::endpoints(options)?;
         user(options)?;
         let leases = LeaseCache::new(options.lease_budget);
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(EtcdClusterInner {
             options: options.clone(),
             state: Mutex::default(),
             leases,
@@ -180,17 +180,17 @@ impl Cluster {
     }
 
     /// Returns the options of this cluster.
-    pub fn options(&self) -> &Options {
+    pub fn options(&self) -> &EtcdOptions {
         &self.0.options
     }
 
     /// Returns the open connection. If there is none, connects to the next peer that answers.
-    pub async fn live(&self) -> Result<Connection> {
+    pub async fn live(&self) -> Result<MemberConnection> {
         // Never hold this lock across an await: if the runtime stops polling one caller there, all others would wait.
         let (next, cluster) = {
             let mut state = self.state();
             if state.made == 0
-                && let Some(Made {
+                && let Some(CachedConnection {
                     at,
                     options,
                     index,
@@ -239,7 +239,7 @@ impl Cluster {
                     state.other_cluster_since = None;
                     live.number = state.made;
                     (state.next, state.cluster) = (index, Some(live.cluster));
-                    *self.0.recent.0.lock() = Some(Made {
+                    *self.0.recent.0.lock() = Some(CachedConnection {
                         at: Instant::now(),
                         options: self.options().clone(),
                         index,
@@ -286,7 +286,7 @@ impl Cluster {
     }
 
     /// Drops a connection, so that the next request goes to another peer.
-    pub fn forget(&self, live: &Connection) {
+    pub fn forget(&self, live: &MemberConnection) {
         let mut state = self.state();
         if state
             .live
@@ -299,9 +299,13 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat. If a peer does not answer, tries the next one, each peer once.
-    pub async fn ask<T, F>(&self, attempt: &str, request: impl Fn(Connection) -> F) -> Result<T>
+    pub async fn ask<T, F>(
+        &self,
+        attempt: &str,
+        request: impl Fn(MemberConnection) -> F,
+    ) -> Result<T>
     where
-        F: Future<Output = Reply<T>>,
+        F: Future<Output = EtcdResult<T>>,
     {
         self.try_ask(attempt, request)
             .await?
@@ -326,7 +330,7 @@ impl Cluster {
     /// Translates an error. If the cluster refuses a password after an earlier connection succeeded, the password was
     /// changed. The error is then transient, because each new connection reads the password file again.
     fn translate(&self, attempt: &str, error: &ClientError) -> Error {
-        if cause(error) == Cause::BadPassword && self.state().cluster.is_some() {
+        if cause(error) == EtcdErrorCause::BadPassword && self.state().cluster.is_some() {
             return Error::transient(format!(
                 "cannot {attempt}: the cluster no longer accepts the username or password; driftless reads \
                  `password_file` again at the next attempt"
@@ -336,15 +340,15 @@ impl Cluster {
     }
 
     /// Sends a request that is safe to repeat, and tries the next peer if one does not answer. Returns connection
-    /// errors in the outer result. Unlike [`Cluster::ask`], returns etcd's own errors untranslated, in the inner
+    /// errors in the outer result. Unlike [`EtcdCluster::ask`], returns etcd's own errors untranslated, in the inner
     /// result.
     pub(crate) async fn try_ask<T, F>(
         &self,
         attempt: &str,
-        request: impl Fn(Connection) -> F,
-    ) -> Result<Reply<T>>
+        request: impl Fn(MemberConnection) -> F,
+    ) -> Result<EtcdResult<T>>
     where
-        F: Future<Output = Reply<T>>,
+        F: Future<Output = EtcdResult<T>>,
     {
         // One attempt for each peer, and one for the present connection, which may already be lost.
         let mut left = self.options().peers.len() + 1;
@@ -364,10 +368,10 @@ impl Cluster {
     pub async fn once<T, F>(
         &self,
         attempt: &str,
-        request: impl FnOnce(Connection) -> F,
-    ) -> Result<Reply<T>>
+        request: impl FnOnce(MemberConnection) -> F,
+    ) -> Result<EtcdResult<T>>
     where
-        F: Future<Output = Reply<T>>,
+        F: Future<Output = EtcdResult<T>>,
     {
         let live = self.live().await?;
         let answer = timeout(self.options().timing.limits.request, request(live.clone())).await;
@@ -379,19 +383,19 @@ impl Cluster {
     fn triage<T>(
         &self,
         attempt: &str,
-        live: &Connection,
-        answer: Result<Reply<T>, Elapsed>,
-    ) -> Result<Reply<T>> {
+        live: &MemberConnection,
+        answer: Result<EtcdResult<T>, Elapsed>,
+    ) -> Result<EtcdResult<T>> {
         let failed = match answer {
             Ok(Ok(answer)) => return Ok(Ok(answer)),
             Ok(Err(error)) => match cause(&error) {
                 // A channel reconnects by itself, but with the certificates that it was made with.
-                Cause::Unavailable
-                | Cause::TokenExpired
-                | Cause::BadPassword
-                | Cause::Certificate => self.translate(&live.at(attempt), &error),
+                EtcdErrorCause::Unavailable
+                | EtcdErrorCause::TokenExpired
+                | EtcdErrorCause::BadPassword
+                | EtcdErrorCause::Certificate => self.translate(&live.at(attempt), &error),
                 // Users were enabled on the cluster after we connected.
-                Cause::NoUser if self.options().user.is_some() && !live.logged_in => {
+                EtcdErrorCause::NoUser if self.options().user.is_some() && !live.logged_in => {
                     Error::transient(format!(
                         "cannot {attempt}: the cluster now requires a login; reconnecting"
                     ))
@@ -409,7 +413,7 @@ impl Cluster {
         &self,
         endpoint: &Endpoint,
         user: Option<&(String, String)>,
-    ) -> Result<Connection> {
+    ) -> Result<MemberConnection> {
         let peer = endpoint
             .uri()
             .authority()
@@ -435,7 +439,7 @@ impl Cluster {
             let enter =
                 |user| Client::from_channel(Channel::Tonic(channel.clone()), Some(settings(user)));
             let mut client = match enter(user).await {
-                Err(error) if cause(&error) == Cause::AuthOff => {
+                Err(error) if cause(&error) == EtcdErrorCause::AuthOff => {
                     logged_in = false;
                     enter(None).await?
                 }
@@ -454,7 +458,7 @@ impl Cluster {
             Ok(Err(error)) => {
                 let failure = self.translate(&attempt, &error);
                 let hint = endpoint.uri().scheme_str() == Some("https")
-                    && cause(&error) == Cause::Unavailable;
+                    && cause(&error) == EtcdErrorCause::Unavailable;
                 // Perhaps the cluster rejected our certificate, and the connection ended before that answer arrived.
                 let advice =
                     "if it requires a client certificate, check `tls_cert_file` and `tls_key_file`";
@@ -478,7 +482,7 @@ impl Cluster {
             || Error::corrupt(format!("cannot {attempt}: the response has no cluster id"));
         let cluster = member.cluster.ok_or_else(unnamed)?;
         let kv = client.kv_client().max_decoding_message_size(MAX_ANSWER);
-        Ok(Connection {
+        Ok(MemberConnection {
             client,
             kv,
             peer,
@@ -492,16 +496,17 @@ impl Cluster {
 
     /// Asks a member for its status. If only the role `root` may read the status, reads a key instead. That read fails
     /// if the member is a learner or has no leader.
-    async fn member(&self, client: &mut Client) -> Result<Member, ClientError> {
+    async fn member(&self, client: &mut Client) -> Result<MemberGreeting, ClientError> {
         let status = match client.status().await {
-            Err(error) if cause(&error) == Cause::Denied => {
+            Err(error) if cause(&error) == EtcdErrorCause::Denied => {
                 let key =
-                    Keys::new(self.options().layout, self.options().prefix.as_bytes()).first(b"");
+                    EtcdKeyCodec::new(self.options().layout, self.options().prefix.as_bytes())
+                        .first(b"");
                 let read = client
                     .get(key, Some(GetOptions::new().with_keys_only()))
                     .await?;
                 let cluster = read.header().map(ResponseHeader::cluster_id);
-                return Ok(Member {
+                return Ok(MemberGreeting {
                     cluster,
                     version: STATUS_ROOT_ONLY,
                     ready: true,
@@ -510,9 +515,9 @@ impl Cluster {
             }
             status => status?,
         };
-        Ok(Member {
+        Ok(MemberGreeting {
             cluster: status.header().map(ResponseHeader::cluster_id),
-            version: Version::parse(status.version()).unwrap_or_default(),
+            version: EtcdVersion::parse(status.version()).unwrap_or_default(),
             ready: status.leader() != 0 && !status.is_learner(),
             health: Some(MemberStatus {
                 size: status.db_size(),
@@ -536,7 +541,11 @@ fn choose_error(one: Error, other: Error, answered: bool) -> Error {
 
 /// Fails if the connection `live` does not lead to the known `cluster`. If only one peer is configured, accepts any
 /// cluster, because a new cluster may have taken over that peer's address.
-fn same_cluster(cluster: Option<u64>, live: Connection, peers: usize) -> Result<Connection> {
+fn same_cluster(
+    cluster: Option<u64>,
+    live: MemberConnection,
+    peers: usize,
+) -> Result<MemberConnection> {
     match cluster {
         Some(known) if known != live.cluster && peers > 1 => Err(Error::refused(format!(
             "cannot connect to etcd: `peers` names members of two clusters ({known:016x} and {:016x}); list only one \
@@ -560,7 +569,7 @@ fn settings(user: Option<&(String, String)>) -> ConnectOptions {
 
 /// Returns the name and the password of the configured user, if there is one. Reads the password file each time,
 /// because passwords change.
-fn user(options: &Options) -> Result<Option<(String, String)>> {
+fn user(options: &EtcdOptions) -> Result<Option<(String, String)>> {
     let Some((name, path)) = &options.user else {
         return Ok(None);
     };

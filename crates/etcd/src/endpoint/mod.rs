@@ -5,22 +5,23 @@ pub(crate) mod settings;
 use std::sync::{Arc, OnceLock};
 
 use driftless_core::endpoint::{
-    Capacity, FreshLogin, Inspect, PipelineOptions, Side, SinkEndpoint, SourceEndpoint, settings_of,
+    BackendInspector, FreshLogin, ItemCapacity, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, settings_of,
 };
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Finding};
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{CheckFinding, Checkpoint};
+use driftless_core::source::BoxedFuture;
 
 use crate::endpoint::settings::EtcdSettings;
-use crate::fault::{Cause, cause};
+use crate::fault::{EtcdErrorCause, cause};
 use crate::read::KeyReader;
-use crate::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role, check, position};
+use crate::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore, check, position};
 
 pub(crate) fn source(
     settings: &EtcdSettings,
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SourceEndpoint> {
-    let (place, prefix) = open(settings, pipeline, Side::Source)?;
+    let (place, prefix) = open(settings, pipeline, PipelineSide::Source)?;
     let (source, store) = (
         Arc::new(EtcdSource::new(&prefix.cluster)),
         Arc::new(EtcdStore::new(&prefix.cluster)),
@@ -35,7 +36,7 @@ pub(crate) fn sink(
     settings: &EtcdSettings,
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SinkEndpoint> {
-    let (place, prefix) = open(settings, pipeline, Side::Sink)?;
+    let (place, prefix) = open(settings, pipeline, PipelineSide::Sink)?;
     let (sink, store) = (
         Arc::new(EtcdSink::new(&prefix.cluster)),
         Arc::new(EtcdStore::new(&prefix.cluster)),
@@ -45,7 +46,7 @@ pub(crate) fn sink(
         control: Some(Arc::new(prefix.cluster.clone())),
         scratch: Some(Arc::new(prefix.cluster.clone())),
         part: prefix.cluster.options().prefix.clone(),
-        capacity: Some(Capacity {
+        capacity: Some(ItemCapacity {
             limit,
             largest: sink.records().largest(),
             write_units: None,
@@ -60,8 +61,8 @@ pub(crate) fn sink(
 fn open(
     settings: &EtcdSettings,
     pipeline: &PipelineOptions<'_>,
-    side: Side,
-) -> Result<(String, Prefix)> {
+    side: PipelineSide,
+) -> Result<(String, EtcdInspector)> {
     let [src, dst] =
         [Some(pipeline.source), pipeline.sink].map(|side| settings_of::<EtcdSettings>(side?));
     let prefix = settings
@@ -74,25 +75,25 @@ fn open(
         )
     };
     let prefix = prefix.ok_or_else(missing)?;
-    let options = Options {
+    let options = EtcdOptions {
         pipeline: pipeline.name.to_owned(),
-        role: if side == Side::Source {
-            Role::Source
+        role: if side == PipelineSide::Source {
+            EtcdRole::Source
         } else {
-            Role::Sink
+            EtcdRole::Sink
         },
         prefix: prefix.to_owned(),
         journaled: pipeline.journaled,
         ..settings.options.clone()
     };
-    let cluster = Cluster::sharing(&options, settings.recent.clone())
+    let cluster = EtcdCluster::sharing(&options, settings.recent.clone())
         .map_err(|error| error.during(format!("open `{side}`")))?;
 
     let place = format!("etcd {} {}", options.peers.join(","), options.prefix);
     let apart = src.zip(dst).is_some_and(|(src, dst)| src.is_apart(dst));
     Ok((
         place,
-        Prefix {
+        EtcdInspector {
             cluster,
             apart,
             first_id: OnceLock::new(),
@@ -101,17 +102,17 @@ fn open(
 }
 
 /// The etcd-specific operations of an endpoint, for one prefix.
-struct Prefix {
-    cluster: Cluster,
+struct EtcdInspector {
+    cluster: EtcdCluster,
     /// Whether the prefixes of source and destination do not overlap.
     apart: bool,
     /// The id of the cluster that the first fresh login has found.
     first_id: OnceLock<u64>,
 }
 
-impl Inspect for Prefix {
+impl BackendInspector for EtcdInspector {
     /// Two clusters may have one id. But only within one cluster does no read show a lower revision than an earlier read.
-    fn log_in(&self) -> Fut<'_, FreshLogin> {
+    fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
         Box::pin(async {
             let Some(&first_id) = self.first_id.get() else {
                 // The pipeline's own login is still fresh.
@@ -120,7 +121,7 @@ impl Inspect for Prefix {
                 return Ok(FreshLogin::default());
             };
 
-            let fresh = KeyReader::new(&Cluster::new(self.cluster.options())?);
+            let fresh = KeyReader::new(&EtcdCluster::new(self.cluster.options())?);
             let (id, before) = fresh.newest().await?;
             let mut has_moved = first_id != id;
 
@@ -141,12 +142,12 @@ impl Inspect for Prefix {
 
     /// Returns the id that the cluster reports. If the prefixes of source and destination do not overlap, appends this
     /// side's prefix. The two sides then have different identities, and may share a cluster.
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             let live = self.cluster.live().await?;
             let number = match self.cluster.current_id().await {
                 // The user may not read the prefix. A later request reports that with a clearer error.
-                Err(error) if error.fault() == Fault::Refused => live.cluster,
+                Err(error) if error.fault() == ErrorKind::Refused => live.cluster,
                 number => number?,
             };
             let prefix = if self.apart {
@@ -158,7 +159,7 @@ impl Inspect for Prefix {
         })
     }
 
-    fn lineage(&self) -> Fut<'_, Option<String>> {
+    fn lineage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async { Ok(Some(format!("{:016x}", self.cluster.current_id().await?))) })
     }
 
@@ -166,7 +167,7 @@ impl Inspect for Prefix {
         &'a self,
         lineage: Option<&'a str>,
         reached: &'a Checkpoint,
-    ) -> Fut<'a, Option<String>> {
+    ) -> BoxedFuture<'a, Option<String>> {
         Box::pin(async move {
             let (cluster, newest) = KeyReader::new(&self.cluster).newest().await?;
             if lineage.is_some_and(|known| known != format!("{cluster:016x}")) {
@@ -182,7 +183,7 @@ impl Inspect for Prefix {
 
     /// A watch from a future revision is silent until etcd gets there. One from a compacted revision fails, so that the
     /// client lists again.
-    fn client_obstacle<'a>(&'a self, reached: &'a Checkpoint) -> Fut<'a, Option<String>> {
+    fn client_obstacle<'a>(&'a self, reached: &'a Checkpoint) -> BoxedFuture<'a, Option<String>> {
         /// LIMIT: revisions by which a lost source may have been ahead of its replica: a day at 100 writes a second.
         const MARGIN: i64 = 10_000_000;
         /// What etcd's guide for disaster recovery adds. It lets an operator take this step long before it is needed.
@@ -197,8 +198,8 @@ impl Inspect for Prefix {
                 .await?
             {
                 _ if reached.names(&position::partition(cluster)) => return Ok(None),
-                Err(error) if cause(&error) == Cause::Compacted => return Ok(None),
-                Err(error) if cause(&error) != Cause::Future => {
+                Err(error) if cause(&error) == EtcdErrorCause::Compacted => return Ok(None),
+                Err(error) if cause(&error) != EtcdErrorCause::Future => {
                     return Err(self.cluster.fault(ATTEMPT, &error));
                 }
                 _ => {}
@@ -218,10 +219,10 @@ impl Inspect for Prefix {
         })
     }
 
-    fn damage(&self) -> Fut<'_, Option<String>> {
+    fn damage(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             // A member reports its alarms when a client connects.
-            let live = Cluster::new(self.cluster.options())?.live().await?;
+            let live = EtcdCluster::new(self.cluster.options())?.live().await?;
             let is_corrupt = live
                 .health
                 .iter()
@@ -231,7 +232,7 @@ impl Inspect for Prefix {
         })
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async { Ok(Box::pin(check::look(self.cluster.options())).await) })
     }
 }

@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::columns::{Columns, ItemColumns};
+use driftless_core::convert::columns::{ColumnReader, ItemColumns};
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
-    settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::model::{Dataset, Layout, is_loopback};
-use driftless_core::yaml::Section;
+use driftless_core::model::{DataLayout, DatasetKind, is_loopback};
+use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
 use crate::connect::RecentConnection;
 use crate::layout::{overlap, span};
-use crate::{Options, Role, body, endpoint};
+use crate::{EtcdOptions, EtcdRole, body, endpoint};
 
 /// The settings of one side.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ pub struct EtcdSettings {
     /// configured. `None`: this is a raw destination that uses the source's prefix.
     pub prefix: Option<String>,
     /// All other options, without stream and prefix.
-    pub options: Options,
+    pub options: EtcdOptions,
     /// The connection with which each opening of this side begins.
     pub recent: RecentConnection,
 }
@@ -36,7 +36,11 @@ pub struct EtcdSettings {
 /// The prefix of driftless' own records in a destination. It never holds data.
 const OURS: &str = "/driftless/";
 
-pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    side: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
     // These control Teleport's own cache and client pool.
     keys.accept(&["buffer_size", "client_pool_size"]);
     let (layout, insecure) = (dataset.layout(), keys.boolean("insecure")?.unwrap_or(false));
@@ -53,7 +57,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
         (false, true) => Err(keys.wrong(other, format!("needs `{one}` beside it"))),
         _ => Ok(()),
     };
-    let mut options = Options::new("", Role::Source, &peers(&keys, insecure)?, "");
+    let mut options = EtcdOptions::new("", EtcdRole::Source, &peers(&keys, insecure)?, "");
     options.timing = keys.context.timing;
     let prefix = prefix(&keys, layout, side)?;
     (options.layout, options.insecure) = (layout, insecure);
@@ -93,16 +97,16 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     }))
 }
 
-impl Settings for EtcdSettings {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for EtcdSettings {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.options.layout
     }
 
-    fn as_source(&self, source: &dyn Settings) -> Option<Arc<dyn Settings>> {
+    fn as_source(&self, source: &dyn EndpointSettings) -> Option<Arc<dyn EndpointSettings>> {
         let prefix = self
             .prefix
             .clone()
@@ -113,17 +117,17 @@ impl Settings for EtcdSettings {
         }))
     }
 
-    fn columns(&self) -> Option<Arc<dyn Columns>> {
+    fn columns(&self) -> Option<Arc<dyn ColumnReader>> {
         Some(Arc::new(ItemColumns(body::to_item)))
     }
 
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         settings_of::<Self>(other)
             .is_some_and(|other| self.prefix == other.prefix && self.options == other.options)
     }
 
     /// Source and destination may be the same cluster if their prefixes do not overlap.
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         let other = settings_of::<Self>(other)?;
         let is_one = self
             .options
@@ -149,7 +153,7 @@ impl Settings for EtcdSettings {
 
     /// Returns the destination's prefix as text. driftless records it, and refuses to continue if the prefix changes
     /// later. Otherwise it would write a second copy under the new prefix, and never delete the first.
-    fn written_part(&self, source: &dyn Settings) -> String {
+    fn written_part(&self, source: &dyn EndpointSettings) -> String {
         let source =
             settings_of::<Self>(source).map(|source| source.prefix.as_deref().unwrap_or_default());
         self.prefix
@@ -159,7 +163,7 @@ impl Settings for EtcdSettings {
     }
 
     fn storage(&self) -> Vec<(&'static str, Value)> {
-        let Options {
+        let EtcdOptions {
             peers,
             identity,
             authorities,
@@ -216,7 +220,7 @@ impl EtcdSettings {
     }
 }
 
-fn peers(keys: &Section<'_>, insecure: bool) -> Result<Vec<String>> {
+fn peers(keys: &ConfigSection<'_>, insecure: bool) -> Result<Vec<String>> {
     const EXPECTED: &str = "must be a list of addresses such as [\"https://etcd-1:2379\"]";
     let named = keys.texts("peers")?.unwrap_or_default();
     if named.is_empty() {
@@ -276,10 +280,14 @@ fn address(text: &str) -> Option<(&str, u16)> {
     plain.then_some((host, port))
 }
 
-fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<String>> {
+fn prefix(
+    keys: &ConfigSection<'_>,
+    layout: DataLayout,
+    side: PipelineSide,
+) -> Result<Option<String>> {
     const MEANING: &str = "the beginning of every key, such as /teleport/";
     let prefix = match (layout, side) {
-        (Layout::Cluster, _) => {
+        (DataLayout::Cluster, _) => {
             let prefix = keys.required("prefix", MEANING)?;
             // Like Teleport, adds a missing first slash, and leaves the rest as it is, even two slashes.
             Some(if prefix.starts_with('/') {
@@ -288,8 +296,8 @@ fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<Strin
                 format!("/{prefix}")
             })
         }
-        (Layout::Raw, Side::Sink) => keys.text("prefix")?,
-        (Layout::Raw, _) => Some(keys.text("prefix")?.ok_or_else(|| {
+        (DataLayout::Raw, PipelineSide::Sink) => keys.text("prefix")?,
+        (DataLayout::Raw, _) => Some(keys.text("prefix")?.ok_or_else(|| {
             keys.missing(
                 "prefix",
                 "the beginning of every key to copy; \"\" copies every key of the cluster",
@@ -297,7 +305,11 @@ fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<Strin
         })?),
     };
     // In Teleport's layout, the rest of a key begins with a slash.
-    let after = if layout == Layout::Cluster { "/" } else { "" };
+    let after = if layout == DataLayout::Cluster {
+        "/"
+    } else {
+        ""
+    };
     if prefix
         .as_ref()
         .is_some_and(|prefix| format!("{prefix}{after}").starts_with(OURS))
@@ -310,7 +322,7 @@ fn prefix(keys: &Section<'_>, layout: Layout, side: Side) -> Result<Option<Strin
     Ok(prefix)
 }
 
-fn dial_timeout(keys: &Section<'_>) -> Result<Option<Duration>> {
+fn dial_timeout(keys: &ConfigSection<'_>) -> Result<Option<Duration>> {
     // Teleport takes a number of nanoseconds, and 0 for its default.
     if let Ok(Some(nanos)) = keys.number("dial_timeout", 0, i64::MAX)
         && (nanos == 0 || nanos >= 1_000_000)

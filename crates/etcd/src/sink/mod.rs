@@ -10,57 +10,59 @@ mod writer;
 use std::sync::Arc;
 
 use driftless_core::conditional::{
-    Claimed, ConditionalSink, Neighbours, Records, StoredPipeline, Target,
+    CheckpointStore, ClaimedLane, ConditionalSink, NeighbourPipelines, StoredPipeline, WriteTarget,
 };
 use driftless_core::control::{ControlRecord, ControlStore};
-use driftless_core::convert::Largest;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::ledger::Takeover;
-use driftless_core::model::{Claim, Layout, PipelineId, PipelineRecord, Table, document};
-use driftless_core::sink::Limits;
-use driftless_core::source::Fut;
+use driftless_core::convert::ItemSizeLimit;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::ledger::LaneTakeover;
+use driftless_core::model::{
+    DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, document,
+};
+use driftless_core::sink::CommitLimits;
+use driftless_core::source::BoxedFuture;
 use driftless_lifecycle::SiteRecord;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
-use crate::connect::Cluster;
-use crate::grant::Grants;
-use crate::layout::{Keys, overlap, span};
+use crate::connect::EtcdCluster;
+use crate::grant::LeaseGrantCache;
+use crate::layout::{EtcdKeyCodec, overlap, span};
 use crate::lease_repair::RepairedTerm;
 use crate::ledger::{
-    LaneNames, Names, Own, SLOTS, StoredLane, {self},
+    EtcdLaneRecord, EtcdLedgerFields, LaneNames, LedgerKeys, SLOTS, {self},
 };
 use crate::limits::{MeasuredLimits, limits};
 use crate::read::ranges;
 use crate::sink::writer::EtcdLane;
 
 /// The control side of a destination: one prefix of a cluster.
-pub type EtcdSink = ConditionalSink<Prefix>;
+pub type EtcdSink = ConditionalSink<DestinationPrefix>;
 
 /// One prefix of a cluster, and what the writers of all its lanes share.
-pub struct Prefix {
-    pub(crate) cluster: Cluster,
-    pub(crate) keys: Keys,
-    pub(crate) grants: Grants,
+pub struct DestinationPrefix {
+    pub(crate) cluster: EtcdCluster,
+    pub(crate) keys: EtcdKeyCodec,
+    pub(crate) grants: LeaseGrantCache,
     pub(crate) measured: MeasuredLimits,
     pub(crate) repaired: RepairedTerm,
 }
 
-impl From<&Cluster> for Prefix {
-    fn from(cluster: &Cluster) -> Self {
+impl From<&EtcdCluster> for DestinationPrefix {
+    fn from(cluster: &EtcdCluster) -> Self {
         let options = cluster.options();
         Self {
             cluster: cluster.clone(),
-            keys: Keys::new(options.layout, options.prefix.as_bytes()),
-            grants: Grants::new(cluster),
+            keys: EtcdKeyCodec::new(options.layout, options.prefix.as_bytes()),
+            grants: LeaseGrantCache::new(cluster),
             measured: MeasuredLimits::new(options),
             repaired: RepairedTerm::default(),
         }
     }
 }
 
-impl Prefix {
+impl DestinationPrefix {
     /// Returns the size of the largest item that the cluster accepts, as far as it is known.
-    pub fn largest(&self) -> Largest {
+    pub fn largest(&self) -> ItemSizeLimit {
         self.measured.largest.clone()
     }
 
@@ -84,7 +86,7 @@ impl Prefix {
                 let what = format!(
                     "it shares keys with prefix {other:?}, which was promoted; choose another `prefix`"
                 );
-                return Err(Error::new(Fault::Live, what)
+                return Err(Error::new(ErrorKind::Live, what)
                     .during(format!("write under prefix {:?}", options.prefix)));
             }
         }
@@ -92,15 +94,15 @@ impl Prefix {
     }
 }
 
-impl Records for Prefix {
-    type Own = Own;
+impl CheckpointStore for DestinationPrefix {
+    type Own = EtcdLedgerFields;
     type Proof = i64;
     type Lane = EtcdLane;
 
-    fn target(&self) -> Target<'_> {
+    fn target(&self) -> WriteTarget<'_> {
         let options = self.cluster.options();
         let (name, layout, pipeline) = (&options.prefix, options.layout, &options.pipeline);
-        Target {
+        WriteTarget {
             name,
             noun: "prefix",
             key: "prefix",
@@ -109,7 +111,7 @@ impl Records for Prefix {
         }
     }
 
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         let options = self.cluster.options();
         limits(
             self.measured.max_txn(),
@@ -128,9 +130,12 @@ impl Records for Prefix {
         }
     }
 
-    async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<Own>>> {
+    async fn read(
+        &self,
+        pipeline: &PipelineId,
+    ) -> Result<Option<StoredPipeline<EtcdLedgerFields>>> {
         let attempt = format!("read the record of pipeline {pipeline}");
-        let names = Names::new(pipeline);
+        let names = LedgerKeys::new(pipeline);
         let lanes = TxnOp::get(names.lanes(), Some(GetOptions::new().with_prefix()));
         let txn = Txn::new().and_then([TxnOp::get(names.pipeline(), None), lanes]);
         let answer = self
@@ -146,7 +151,7 @@ impl Records for Prefix {
             .map_err(|error| error.during(&attempt))
     }
 
-    async fn neighbours(&self, pipeline: &PipelineId) -> Result<Neighbours<i64>> {
+    async fn neighbours(&self, pipeline: &PipelineId) -> Result<NeighbourPipelines<i64>> {
         let attempt = "read the records of all pipelines";
         let asked = self.cluster.ask(attempt, |live| {
             live.get(ledger::pipelines(), GetOptions::new().with_prefix())
@@ -155,7 +160,7 @@ impl Records for Prefix {
         let proof = answer
             .header()
             .map_or(0, etcd_client::ResponseHeader::revision);
-        let (options, ours) = (self.cluster.options(), Names::new(pipeline).pipeline());
+        let (options, ours) = (self.cluster.options(), LedgerKeys::new(pipeline).pipeline());
         let here = span(options.layout, &options.prefix);
         let mut pipelines = Vec::new();
 
@@ -163,9 +168,9 @@ impl Records for Prefix {
             let other =
                 PipelineRecord::from_manifest(&row.value).map_err(|error| error.during(attempt))?;
             let layout = if other.scope.layout.starts_with("raw ") {
-                Layout::Raw
+                DataLayout::Raw
             } else {
-                Layout::Cluster
+                DataLayout::Cluster
             };
             if overlap(&here, &span(layout, &other.target)) {
                 let name = row
@@ -180,11 +185,11 @@ impl Records for Prefix {
                 ));
             }
         }
-        Ok(Neighbours { pipelines, proof })
+        Ok(NeighbourPipelines { pipelines, proof })
     }
 
     /// Always false: the checkpoint is in the same cluster as the data, so both are lost together.
-    fn is_replaced(&self, _: &Own) -> bool {
+    fn is_replaced(&self, _: &EtcdLedgerFields) -> bool {
         false
     }
 
@@ -192,20 +197,20 @@ impl Records for Prefix {
     /// other pipeline writes to the same keys. Returns `None` if any pipeline was created or claimed after that check.
     async fn claim(
         self: &Arc<Self>,
-        claim: &Claim,
-        takeover: Takeover,
-        known: Option<StoredPipeline<Own>>,
+        claim: &LaneClaim,
+        takeover: LaneTakeover,
+        known: Option<StoredPipeline<EtcdLedgerFields>>,
         alone: Option<i64>,
-    ) -> Result<Option<Claimed<EtcdLane>>> {
-        let lane = Names::new(&claim.pipeline).lane(takeover.record.floor, claim.lane);
+    ) -> Result<Option<ClaimedLane<EtcdLane>>> {
+        let lane = LedgerKeys::new(&claim.pipeline).lane(takeover.record.floor, claim.lane);
         let txn = claim_txn(claim, &takeover, known.as_ref(), alone, &lane)?;
         let Some(answer) = self.cluster.write(&claim.to_string(), txn).await? else {
             return Ok(None);
         };
         let rows = ranges(answer).pop().unwrap_or_default();
-        let found = StoredLane::read(&lane, &rows).map_err(|error| error.during(claim))?;
+        let found = EtcdLaneRecord::read(&lane, &rows).map_err(|error| error.during(claim))?;
         let (record, positions) = (found.record(), found.checkpoint.clone());
-        Ok(Some(Claimed {
+        Ok(Some(ClaimedLane {
             record,
             positions,
             lane: EtcdLane::new(self, claim, lane, &found),
@@ -216,12 +221,12 @@ impl Records for Prefix {
         &self,
         pipeline: &PipelineId,
         lane: u16,
-        known: &StoredPipeline<Own>,
+        known: &StoredPipeline<EtcdLedgerFields>,
     ) -> Result<()> {
         let Some(found) = known.record.lanes.get(usize::from(lane)) else {
             return Ok(());
         };
-        let names = Names::new(pipeline).lane(known.record.floor, lane);
+        let names = LedgerKeys::new(pipeline).lane(known.record.floor, lane);
         let txn = Txn::new()
             .when([Compare::value(
                 names.epoch(),
@@ -242,8 +247,12 @@ impl Records for Prefix {
             .map(drop)
     }
 
-    async fn forget(&self, pipeline: &PipelineId, known: &StoredPipeline<Own>) -> Result<bool> {
-        let names = Names::new(pipeline);
+    async fn forget(
+        &self,
+        pipeline: &PipelineId,
+        known: &StoredPipeline<EtcdLedgerFields>,
+    ) -> Result<bool> {
+        let names = LedgerKeys::new(pipeline);
         let lanes = TxnOp::delete(names.lanes(), Some(DeleteOptions::new().with_prefix()));
         let txn = Txn::new()
             .when([Compare::mod_revision(
@@ -259,25 +268,25 @@ impl Records for Prefix {
             .is_some())
     }
 
-    async fn create_tables(&self, _: &[Arc<Table>]) -> Result<()> {
+    async fn create_tables(&self, _: &[Arc<SourceTable>]) -> Result<()> {
         Ok(())
     }
 
-    async fn check_tables(&self, _: &[Arc<Table>]) -> Result<()> {
+    async fn check_tables(&self, _: &[Arc<SourceTable>]) -> Result<()> {
         Ok(())
     }
 }
 
 /// Builds the transaction of a claim. It writes the manifest, and its last operation reads the keys of `lane`.
 fn claim_txn(
-    claim: &Claim,
-    takeover: &Takeover,
-    known: Option<&StoredPipeline<Own>>,
+    claim: &LaneClaim,
+    takeover: &LaneTakeover,
+    known: Option<&StoredPipeline<EtcdLedgerFields>>,
     alone: Option<i64>,
 
     lane: &LaneNames,
 ) -> Result<Txn> {
-    let names = Names::new(&claim.pipeline);
+    let names = LedgerKeys::new(&claim.pipeline);
     let mut compares = vec![match known {
         None => Compare::version(names.pipeline(), CompareOp::Equal, 0),
         Some(known) => {
@@ -337,8 +346,8 @@ fn claim_txn(
     Ok(Txn::new().when(compares).and_then(ops))
 }
 
-impl ControlStore for Cluster {
-    fn load(&self) -> Fut<'_, Option<String>> {
+impl ControlStore for EtcdCluster {
+    fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
             let key = ledger::control(&self.options().prefix);
             let mut answer = self
@@ -355,7 +364,7 @@ impl ControlStore for Cluster {
         })
     }
 
-    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> Fut<'a, bool> {
+    fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
         let key = ledger::control(&self.options().prefix);
         let unchanged = match seen {
             Some(seen) => Compare::value(key.clone(), CompareOp::Equal, seen),

@@ -5,25 +5,25 @@
 
 use std::sync::Arc;
 
-use driftless_core::conditional::{Answer, LaneCommits};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Claim, Commit, Op, PipelineId, shown};
+use driftless_core::conditional::{CommitResponse, LaneCommits};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeOp, Checkpoint, LaneClaim, LaneCommit, PipelineId, shown};
 use driftless_core::timing::wall_clock;
 use etcd_client::{Compare, CompareOp, Error as ClientError, Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use crate::body::Body;
-use crate::fault::{Cause, cause};
-use crate::layout::Keys;
+use crate::body::EtcdRowBody;
+use crate::fault::{EtcdErrorCause, cause};
+use crate::layout::EtcdKeyCodec;
 use crate::lease_repair;
 use crate::ledger::{
     LaneNames, {self},
 };
 use crate::limits::{TxnSize, stored};
 use crate::read::ranges;
-use crate::sink::Prefix;
-use crate::txn::Folded;
+use crate::sink::DestinationPrefix;
+use crate::txn::CoalescedKeyChanges;
 
 /// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
 /// for at least a second, so a few retries are enough.
@@ -32,7 +32,7 @@ const ATTEMPT: &str = "send a transaction";
 
 /// Sends the commits of one lane, under the epoch of one claim.
 pub struct EtcdLane {
-    prefix: Arc<Prefix>,
+    prefix: Arc<DestinationPrefix>,
     pipeline: PipelineId,
     names: LaneNames,
     epoch: u64,
@@ -44,11 +44,11 @@ pub struct EtcdLane {
 impl LaneCommits for EtcdLane {
     type Positions = Checkpoint;
 
-    fn positions_after(&self, before: &Checkpoint, commit: &Commit) -> Checkpoint {
+    fn positions_after(&self, before: &Checkpoint, commit: &LaneCommit) -> Checkpoint {
         commit.checkpoint_after(before)
     }
 
-    async fn send(&self, commit: &Commit, positions: &Checkpoint) -> Result<Answer> {
+    async fn send(&self, commit: &LaneCommit, positions: &Checkpoint) -> Result<CommitResponse> {
         for _ in 0..=LEASE_TRIES {
             if let Some(answer) = self.send_once(commit, positions).await? {
                 return Ok(answer);
@@ -59,7 +59,7 @@ impl LaneCommits for EtcdLane {
         )))
     }
 
-    async fn read_state(&self) -> Result<Answer> {
+    async fn read_state(&self) -> Result<CommitResponse> {
         let txn = Txn::new().and_then(self.gets());
         let answer = self
             .prefix
@@ -72,10 +72,10 @@ impl LaneCommits for EtcdLane {
 impl EtcdLane {
     /// Creates the writer of a lane that was just claimed. `found` is its record after the claim.
     pub fn new(
-        prefix: &Arc<Prefix>,
-        claim: &Claim,
+        prefix: &Arc<DestinationPrefix>,
+        claim: &LaneClaim,
         names: LaneNames,
-        found: &ledger::StoredLane,
+        found: &ledger::EtcdLaneRecord,
     ) -> Self {
         let (prefix, pipeline) = (Arc::clone(prefix), claim.pipeline.clone());
         let (epoch, create_revision) = (found.epoch, found.create_revision);
@@ -90,9 +90,13 @@ impl EtcdLane {
     }
 
     /// Sends a commit once. Returns `None` if one of its leases no longer exists; the next attempt uses new leases.
-    async fn send_once(&self, commit: &Commit, positions: &Checkpoint) -> Result<Option<Answer>> {
+    async fn send_once(
+        &self,
+        commit: &LaneCommit,
+        positions: &Checkpoint,
+    ) -> Result<Option<CommitResponse>> {
         let prefix = &self.prefix;
-        let folded = Folded::of(&commit.changes, &prefix.keys, wall_clock())?;
+        let folded = CoalescedKeyChanges::of(&commit.changes, &prefix.keys, wall_clock())?;
         let leases = prefix.grants.leases(&folded.buckets).await?;
         let mut ops = vec![TxnOp::put(
             self.names.number(),
@@ -112,7 +116,7 @@ impl EtcdLane {
         if apart {
             // The clear does not fit into one transaction with the changes after it.
             match self.compare(commit.number, vec![folded.clear()]).await? {
-                Ok(Answer::Applied) => tracing::warn!(
+                Ok(CommitResponse::Applied) => tracing::warn!(
                     pipeline = self.pipeline.as_str(),
                     "deleted the destination's items in a separate transaction, because the delete and the new items \
                      did not fit into one"
@@ -128,7 +132,7 @@ impl EtcdLane {
             .await?
         {
             Ok(answer) => Ok(Some(answer)),
-            Err(error) if cause(&error) == Cause::NoLease => {
+            Err(error) if cause(&error) == EtcdErrorCause::NoLease => {
                 prefix.grants.forget(&leases);
                 Ok(None)
             }
@@ -145,7 +149,11 @@ impl EtcdLane {
 
     /// Sends the operations in one transaction. The cluster applies it only if this writer owns the lane and the last
     /// commit was `number - 1`.
-    async fn compare(&self, number: u64, ops: Vec<TxnOp>) -> Result<Result<Answer, ClientError>> {
+    async fn compare(
+        &self,
+        number: u64,
+        ops: Vec<TxnOp>,
+    ) -> Result<Result<CommitResponse, ClientError>> {
         let before = number
             .checked_sub(1)
             .ok_or_else(|| Error::bug("commit numbers must start at 1"))?;
@@ -165,7 +173,7 @@ impl EtcdLane {
             self.start_lease_repair(header.raft_term());
         }
         Ok(match answer {
-            Ok(answer) if answer.succeeded() => Ok(Answer::Applied),
+            Ok(answer) if answer.succeeded() => Ok(CommitResponse::Applied),
             Ok(answer) => Ok(self.read(answer)?),
             Err(error) => Err(error),
         })
@@ -180,17 +188,17 @@ impl EtcdLane {
     }
 
     /// Decodes the lane's record: whether this writer still owns the lane, and the number of the last commit.
-    fn read(&self, answer: etcd_client::TxnResponse) -> Result<Answer> {
+    fn read(&self, answer: etcd_client::TxnResponse) -> Result<CommitResponse> {
         let rows: Vec<_> = ranges(answer).into_iter().flatten().collect();
         if rows.is_empty() {
-            return Ok(Answer::Gone);
+            return Ok(CommitResponse::Gone);
         }
-        let lane = ledger::StoredLane::read(&self.names, &rows)?;
+        let lane = ledger::EtcdLaneRecord::read(&self.names, &rows)?;
         let is_ours = (lane.epoch, lane.create_revision) == (self.epoch, self.create_revision);
         Ok(if is_ours {
-            Answer::At(lane.number)
+            CommitResponse::At(lane.number)
         } else {
-            Answer::Superseded
+            CommitResponse::Superseded
         })
     }
 
@@ -229,28 +237,30 @@ impl EtcdLane {
     }
 
     /// Returns the error for a transaction that the cluster refused. If it was too large, also lowers the limits.
-    fn refused(&self, commit: &Commit, error: &ClientError, txn_size: TxnSize) -> Error {
+    fn refused(&self, commit: &LaneCommit, error: &ClientError, txn_size: TxnSize) -> Error {
         let translated = self.prefix.cluster.fault(ATTEMPT, error);
         match cause(error) {
-            cause @ (Cause::TooManyOps | Cause::RequestTooLarge) if commit.changes.len() > 1 => {
+            cause @ (EtcdErrorCause::TooManyOps | EtcdErrorCause::RequestTooLarge)
+                if commit.changes.len() > 1 =>
+            {
                 self.prefix
                     .measured
-                    .shrink(cause == Cause::TooManyOps, txn_size);
+                    .shrink(cause == EtcdErrorCause::TooManyOps, txn_size);
                 // This error makes the lane start again from its checkpoint, with smaller commits.
                 Error::new(
-                    Fault::StageLost,
+                    ErrorKind::StageLost,
                     "the destination now accepts only smaller commits",
                 )
                 .because(translated)
             }
-            Cause::RequestTooLarge if self.prefix.measured.refused(txn_size.bytes) => {
+            EtcdErrorCause::RequestTooLarge if self.prefix.measured.refused(txn_size.bytes) => {
                 let what = format!(
                     "the destination does not accept an item of {} bytes; driftless leaves it out from now on",
                     txn_size.bytes
                 );
-                Error::new(Fault::StageLost, what).because(translated)
+                Error::new(ErrorKind::StageLost, what).because(translated)
             }
-            Cause::RequestTooLarge => {
+            EtcdErrorCause::RequestTooLarge => {
                 let key = commit
                     .changes
                     .iter()
@@ -266,13 +276,13 @@ impl EtcdLane {
 }
 
 /// Returns the stored size of all items that a commit writes, in bytes.
-fn size(commit: &Commit, keys: &Keys) -> Result<usize> {
-    let puts = commit.changes.iter().filter(|row| row.op == Op::Put);
+fn size(commit: &LaneCommit, keys: &EtcdKeyCodec) -> Result<usize> {
+    let puts = commit.changes.iter().filter(|row| row.op == ChangeOp::Put);
     puts.map(|row| {
         Ok(stored(
             keys.layout(),
             row.key,
-            Body::decode(row.body)?.value,
+            EtcdRowBody::decode(row.body)?.value,
         ))
     })
     .sum()

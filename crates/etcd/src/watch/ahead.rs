@@ -17,11 +17,11 @@ use std::future::pending;
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
-use super::link::Link;
+use super::link::WatchConnection;
 use super::poll;
 use crate::options::AHEAD;
 use crate::read::KeyReader;
@@ -42,23 +42,23 @@ fn helps(start: i64, cursor: i64) -> bool {
     cursor + 1 - start < SERVER_BATCH / 2
 }
 
-/// What [`ReadAhead::ready`] waited for.
-pub(super) enum Ready {
+/// What [`ReadAheadWatches::ready`] waited for.
+pub(super) enum ReadAheadEvent {
     /// Another watch was opened, or opening it failed.
-    Made(Result<(i64, Box<Link>)>),
+    Made(Result<(i64, Box<WatchConnection>)>),
     /// The next watch has begun to deliver, or has ended.
     Delivering,
 }
 
 /// Extra watches that start at later revisions. They buffer events until the stream reaches their start.
-pub(super) struct ReadAhead {
+pub(super) struct ReadAheadWatches {
     /// The watches in order, each with its first revision.
-    links: VecDeque<(i64, Box<Link>)>,
-    making: Option<Fut<'static, (i64, Box<Link>)>>,
+    links: VecDeque<(i64, Box<WatchConnection>)>,
+    making: Option<BoxedFuture<'static, (i64, Box<WatchConnection>)>>,
     paused_until: Instant,
 }
 
-impl ReadAhead {
+impl ReadAheadWatches {
     /// Creates an empty set of watches. No watch is opened before the time `paused_until`.
     pub(super) fn new(paused_until: Instant) -> Self {
         Self {
@@ -69,7 +69,13 @@ impl ReadAhead {
     }
 
     /// Begins to open another watch if that helps. The stream reads `link`, and the server is at revision `newest`.
-    pub(super) fn consider(&mut self, now: Instant, reader: &KeyReader, link: &Link, newest: i64) {
+    pub(super) fn consider(
+        &mut self,
+        now: Instant,
+        reader: &KeyReader,
+        link: &WatchConnection,
+        newest: i64,
+    ) {
         if self.making.is_some() || self.links.len() >= AHEAD || now < self.paused_until {
             return;
         }
@@ -85,9 +91,9 @@ impl ReadAhead {
     }
 
     /// Waits until the caller has work to do. Cancel-safe. `cursor` is the stream's revision.
-    /// - `Made`: an attempt to open a watch has finished. Call [`ReadAhead::take`].
-    /// - `Delivering`: `cursor` has reached the next watch, and it has responded. Call [`ReadAhead::take_next_watch`].
-    pub(super) async fn ready(&mut self, cursor: i64) -> Ready {
+    /// - `Made`: an attempt to open a watch has finished. Call [`ReadAheadWatches::take`].
+    /// - `Delivering`: `cursor` has reached the next watch, and it has responded. Call [`ReadAheadWatches::take_next_watch`].
+    pub(super) async fn ready(&mut self, cursor: i64) -> ReadAheadEvent {
         let Self { links, making, .. } = self;
         let delivering = async {
             match links.front_mut().filter(|(start, _)| *start <= cursor + 1) {
@@ -97,13 +103,13 @@ impl ReadAhead {
             }
         };
         tokio::select! {
-            made = poll(making) => Ready::Made(made),
-            () = delivering => Ready::Delivering,
+            made = poll(making) => ReadAheadEvent::Made(made),
+            () = delivering => ReadAheadEvent::Delivering,
         }
     }
 
     /// Adds a newly opened watch. If opening it failed, drops all read-ahead watches and pauses.
-    pub(super) fn take(&mut self, made: Result<(i64, Box<Link>)>, now: Instant) {
+    pub(super) fn take(&mut self, made: Result<(i64, Box<WatchConnection>)>, now: Instant) {
         self.making = None;
         match made {
             Ok(made) => self.links.push_back(made),
@@ -115,7 +121,11 @@ impl ReadAhead {
     }
 
     /// Returns the watch to which a stream at `cursor` must switch now, if one has begun to deliver.
-    pub(super) fn take_next_watch(&mut self, now: Instant, cursor: i64) -> Option<Box<Link>> {
+    pub(super) fn take_next_watch(
+        &mut self,
+        now: Instant,
+        cursor: i64,
+    ) -> Option<Box<WatchConnection>> {
         while self
             .links
             .front()

@@ -22,7 +22,7 @@ const HELD_MAX: usize = 128 << 20;
 
 /// What a response of the watch means for the stream.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Update {
+pub(crate) enum WatchUpdate {
     /// The watch was created.
     Created,
     /// The response shows that the watch is alive, but does not advance the stream.
@@ -39,7 +39,7 @@ pub(crate) enum Update {
 
 /// Joins the responses of one watch into whole revisions.
 #[derive(Debug)]
-pub(crate) struct Assembler {
+pub(crate) struct RevisionAssembler {
     /// The last revision that was delivered whole.
     cursor: i64,
     /// Whether the server's progress notifications are reliable, so that the stream can resume from their revision.
@@ -50,7 +50,7 @@ pub(crate) struct Assembler {
     bytes: usize,
 }
 
-impl Assembler {
+impl RevisionAssembler {
     /// Creates an assembler for a watch that begins after the revision `cursor`. `in_order`: the server's progress
     /// notifications are reliable. `dense`: all keys are watched.
     pub(crate) fn new(cursor: i64, in_order: bool, dense: bool) -> Self {
@@ -78,23 +78,23 @@ impl Assembler {
     /// # Errors
     /// Transient when answers are out of order or one is missing: the caller must open another watch. Rejected for a
     /// revision that is too large.
-    pub(crate) fn take(&mut self, answer: PbWatchResponse) -> Result<Update> {
+    pub(crate) fn take(&mut self, answer: PbWatchResponse) -> Result<WatchUpdate> {
         if answer.compact_revision > 0 {
-            return Ok(Update::Compacted(answer.compact_revision));
+            return Ok(WatchUpdate::Compacted(answer.compact_revision));
         }
         if answer.canceled {
-            return Ok(Update::Refused(answer.cancel_reason));
+            return Ok(WatchUpdate::Refused(answer.cancel_reason));
         }
         if answer.created {
-            return Ok(Update::Created);
+            return Ok(WatchUpdate::Created);
         }
         if answer.events.is_empty() {
             let at = answer.header.map_or(0, |header| header.revision);
             if self.in_order && self.held.is_empty() && !answer.fragment && at > self.cursor {
                 self.cursor = at;
-                return Ok(Update::Quiet(at));
+                return Ok(WatchUpdate::Quiet(at));
             }
-            return Ok(Update::Alive);
+            return Ok(WatchUpdate::Alive);
         }
         for event in answer.events {
             self.hold(event)?;
@@ -112,9 +112,9 @@ impl Assembler {
         Ok(match events.last().map(revision) {
             Some(last) => {
                 self.cursor = last;
-                Update::Revisions(events, last)
+                WatchUpdate::Revisions(events, last)
             }
-            None => Update::Alive,
+            None => WatchUpdate::Alive,
         })
     }
 
@@ -201,9 +201,9 @@ mod tests {
         }
     }
 
-    fn given(update: &Update) -> Vec<i64> {
+    fn given(update: &WatchUpdate) -> Vec<i64> {
         match update {
-            Update::Revisions(events, last) => {
+            WatchUpdate::Revisions(events, last) => {
                 assert_eq!(events.last().map(revision), Some(*last));
                 events.iter().map(revision).collect()
             }
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn revision_is_held_until_it_is_complete() {
-        let mut assembler = Assembler::new(3, true, false);
+        let mut assembler = RevisionAssembler::new(3, true, false);
         assert_eq!(
             given(&assembler.take(answer(&[4, 4, 5], true)).unwrap()),
             [4, 4]
@@ -222,30 +222,30 @@ mod tests {
         assert!(given(&assembler.take(answer(&[5, 5], true)).unwrap()).is_empty());
         assert_eq!(
             assembler.take(quiet(9)).unwrap(),
-            Update::Alive,
+            WatchUpdate::Alive,
             "progress must not count while a revision is incomplete"
         );
         assert_eq!(
             given(&assembler.take(answer(&[5, 6], false)).unwrap()),
             [5, 5, 5, 5, 6]
         );
-        assert_eq!(assembler.take(quiet(9)).unwrap(), Update::Quiet(9));
+        assert_eq!(assembler.take(quiet(9)).unwrap(), WatchUpdate::Quiet(9));
         assert_eq!(assembler.cursor(), 9);
     }
 
     #[test]
     fn progress_moves_the_position_only_on_safe_servers() {
-        let mut unsafe_server = Assembler::new(3, false, false);
-        assert_eq!(unsafe_server.take(quiet(9)).unwrap(), Update::Alive);
+        let mut unsafe_server = RevisionAssembler::new(3, false, false);
+        assert_eq!(unsafe_server.take(quiet(9)).unwrap(), WatchUpdate::Alive);
         assert_eq!(
             given(&unsafe_server.take(answer(&[5], false)).unwrap()),
             [5]
         );
-        let mut safe = Assembler::new(3, true, false);
-        assert_eq!(safe.take(quiet(3)).unwrap(), Update::Alive);
+        let mut safe = RevisionAssembler::new(3, true, false);
+        assert_eq!(safe.take(quiet(3)).unwrap(), WatchUpdate::Alive);
         assert_eq!(
             safe.take(quiet(2)).unwrap(),
-            Update::Alive,
+            WatchUpdate::Alive,
             "an answer from a member that is behind must not count"
         );
         assert_eq!(
@@ -254,28 +254,28 @@ mod tests {
                 ..quiet(8)
             })
             .unwrap(),
-            Update::Created
+            WatchUpdate::Created
         );
         assert_eq!(safe.cursor(), 3);
     }
 
     #[test]
     fn repeated_revisions_are_dropped() {
-        let mut assembler = Assembler::new(5, true, false);
+        let mut assembler = RevisionAssembler::new(5, true, false);
         assert_eq!(
             assembler.take(answer(&[3, 4, 5], false)).unwrap(),
-            Update::Alive
+            WatchUpdate::Alive
         );
         assert_eq!(given(&assembler.take(answer(&[5, 6], false)).unwrap()), [6]);
         assert_eq!(
             assembler.take(answer(&[8, 7], false)).unwrap_err().fault(),
-            driftless_core::error::Fault::Transient
+            driftless_core::error::ErrorKind::Transient
         );
     }
 
     #[test]
     fn missing_revision_is_an_error_if_all_keys_are_watched() {
-        let mut assembler = Assembler::new(5, false, true);
+        let mut assembler = RevisionAssembler::new(5, false, true);
         assert_eq!(
             given(&assembler.take(answer(&[6, 6, 7], false)).unwrap()),
             [6, 6, 7]
@@ -287,7 +287,7 @@ mod tests {
         );
         assert_eq!(
             assembler.take(answer(&[11], false)).unwrap_err().fault(),
-            driftless_core::error::Fault::Transient
+            driftless_core::error::ErrorKind::Transient
         );
         assert_eq!(
             assembler.cursor(),
@@ -298,13 +298,16 @@ mod tests {
 
     #[test]
     fn canceled_watch_reports_its_reason() {
-        let mut assembler = Assembler::new(5, true, false);
+        let mut assembler = RevisionAssembler::new(5, true, false);
         let compacted = PbWatchResponse {
             canceled: true,
             compact_revision: 9,
             ..PbWatchResponse::default()
         };
-        assert_eq!(assembler.take(compacted).unwrap(), Update::Compacted(9));
+        assert_eq!(
+            assembler.take(compacted).unwrap(),
+            WatchUpdate::Compacted(9)
+        );
         let denied = PbWatchResponse {
             canceled: true,
             created: true,
@@ -313,7 +316,7 @@ mod tests {
         };
         assert_eq!(
             assembler.take(denied).unwrap(),
-            Update::Refused("no".into())
+            WatchUpdate::Refused("no".into())
         );
     }
 
@@ -324,7 +327,7 @@ mod tests {
             cuts in proptest::collection::vec((1usize..5, any::<bool>()), 1..60))
         {
             let all: Vec<i64> = (1..).zip(&sizes).flat_map(|(at, size)| vec![at; *size]).collect();
-            let (mut assembler, mut from, mut got) = (Assembler::new(0, true, false), 0, Vec::new());
+            let (mut assembler, mut from, mut got) = (RevisionAssembler::new(0, true, false), 0, Vec::new());
             let mut cuts = cuts.into_iter();
             while from < all.len() {
                 let (size, _) = cuts.next().unwrap_or((all.len(), true));

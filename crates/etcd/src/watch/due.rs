@@ -10,7 +10,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 use tokio::time::Instant;
 
 use crate::connect::lease::LeaseEnd;
@@ -26,14 +26,14 @@ const GONE: Duration = Duration::from_secs(10);
 /// The leases of a stream, in the order in which they are read again.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseSchedule {
-    leases: HashMap<i64, Lease>,
+    leases: HashMap<i64, TrackedLease>,
     order: BTreeSet<(Instant, i64)>,
     /// Leases that wait to be tracked, because the schedule already holds [`MAX_TRACKED`] leases.
     beyond: BTreeSet<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lease {
+struct TrackedLease {
     /// The end of the lease, as it was when the stream last delivered the lease's keys.
     delivered: LeaseEnd,
     due: Instant,
@@ -45,10 +45,12 @@ struct Lease {
 
 impl LeaseSchedule {
     /// Notes that the stream delivers one key of the lease, with the expiry `ends`.
-    pub(crate) fn delivered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: Micros) {
+    pub(crate) fn delivered(&mut self, lease: i64, ends: LeaseEnd, now: Instant, wall: UnixMicros) {
         match self.leases.get(&lease) {
             // The stream has not delivered the lease's other keys with this end yet.
-            Some(known) if known.delivered != ends => self.set(lease, Lease { due: now, ..*known }),
+            Some(known) if known.delivered != ends => {
+                self.set(lease, TrackedLease { due: now, ..*known })
+            }
             Some(_) => {}
             None if self.leases.len() >= MAX_TRACKED => {
                 if self.beyond.len() < MAX_TRACKED {
@@ -59,7 +61,7 @@ impl LeaseSchedule {
                 let (due, late) = plan(ends, now, wall);
                 self.set(
                     lease,
-                    Lease {
+                    TrackedLease {
                         delivered: ends,
                         due,
                         late,
@@ -95,7 +97,7 @@ impl LeaseSchedule {
         lease: i64,
         ends: LeaseEnd,
         now: Instant,
-        wall: Micros,
+        wall: UnixMicros,
     ) -> bool {
         let Some(known) = self.leases.get(&lease).copied() else {
             return false;
@@ -106,7 +108,7 @@ impl LeaseSchedule {
                 true => self.forget(lease, now),
                 false => self.set(
                     lease,
-                    Lease {
+                    TrackedLease {
                         due: now + GONE,
                         late,
                         gone: true,
@@ -119,7 +121,7 @@ impl LeaseSchedule {
         let (due, late) = plan(ends, now, wall);
         self.set(
             lease,
-            Lease {
+            TrackedLease {
                 delivered: ends,
                 due,
                 late,
@@ -134,7 +136,7 @@ impl LeaseSchedule {
         if let Some(known) = self.leases.get(&lease) {
             self.set(
                 lease,
-                Lease {
+                TrackedLease {
                     due: now + Duration::from_secs(1),
                     ..*known
                 },
@@ -149,7 +151,7 @@ impl LeaseSchedule {
             if let Some(known) = self.leases.get(&lease) {
                 self.set(
                     lease,
-                    Lease {
+                    TrackedLease {
                         due: known.due.min(now),
                         gone: false,
                         ..*known
@@ -185,7 +187,7 @@ impl LeaseSchedule {
             // `LeaseEnd::Gone` differs from every real end, so the stream will deliver all keys of this lease.
             self.set(
                 next,
-                Lease {
+                TrackedLease {
                     delivered: LeaseEnd::Gone,
                     due: now,
                     late: now + GONE,
@@ -195,7 +197,7 @@ impl LeaseSchedule {
         }
     }
 
-    fn set(&mut self, lease: i64, known: Lease) {
+    fn set(&mut self, lease: i64, known: TrackedLease) {
         if let Some(before) = self.leases.insert(lease, known) {
             self.order.remove(&(before.due, lease));
         }
@@ -203,7 +205,7 @@ impl LeaseSchedule {
     }
 }
 
-fn instant(ends: LeaseEnd) -> Option<Micros> {
+fn instant(ends: LeaseEnd) -> Option<UnixMicros> {
     match ends {
         LeaseEnd::At(at, _) => Some(at),
         LeaseEnd::Gone => None,
@@ -211,7 +213,7 @@ fn instant(ends: LeaseEnd) -> Option<Micros> {
 }
 
 /// Returns two times: when the lease is due to be read again, and when it becomes overdue.
-fn plan(ends: LeaseEnd, now: Instant, wall: Micros) -> (Instant, Instant) {
+fn plan(ends: LeaseEnd, now: Instant, wall: UnixMicros) -> (Instant, Instant) {
     let left = match ends {
         LeaseEnd::At(at, _) => {
             Duration::from_micros(u64::try_from(at.saturating_sub(wall)).unwrap_or(0))
@@ -230,7 +232,7 @@ fn plan(ends: LeaseEnd, now: Instant, wall: Micros) -> (Instant, Instant) {
 mod tests {
     use super::*;
 
-    const T: Micros = 1_775_044_800_000_000;
+    const T: UnixMicros = 1_775_044_800_000_000;
 
     fn at(seconds: i64) -> LeaseEnd {
         LeaseEnd::At(T + seconds * 1_000_000, 60)

@@ -12,25 +12,27 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::backoff::Backoff;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Micros, Op, PartitionId, Position, Steps, Table};
-use driftless_core::pool::Pool;
-use driftless_core::source::Fut;
+use driftless_core::backoff::RetryBackoff;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::BoxedFuture;
 use driftless_core::tail::TaskTail;
 use driftless_core::telemetry::names;
-use driftless_core::timing::{Timing, wall_clock};
+use driftless_core::timing::{TimingSettings, wall_clock};
 use etcd_client::proto::{PbEvent, PbKeyValue, PbWatchResponse};
 use futures_util::FutureExt as _;
 use metrics::gauge;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::ahead::{ReadAhead, Ready};
-use super::assemble::Update;
-use super::health::{Action, Health};
-use super::link::{Link, compacted, refused};
-use super::refresh::{Refresh, Rows};
+use super::ahead::{ReadAheadEvent, ReadAheadWatches};
+use super::assemble::WatchUpdate;
+use super::health::{WatchAction, WatchHealth};
+use super::link::{WatchConnection, compacted, refused};
+use super::refresh::{LeaseRefresher, RefreshedRows};
 use super::shared::WatchState;
 use super::tail::reopen;
 use super::{ATTEMPT, poll};
@@ -49,44 +51,44 @@ const PUT: i32 = 0;
 const DELETE: i32 = 1;
 
 /// Follows one cluster, starting at a given position.
-pub(super) struct Follower {
+pub(super) struct WatchFollower {
     reader: KeyReader,
     shared: Arc<WatchState>,
     tail: u64,
-    pool: Pool,
-    out: mpsc::Sender<Result<Batch>>,
+    pool: BatchPool,
+    out: mpsc::Sender<Result<ChangeBatch>>,
     cluster: u64,
     partition: PartitionId,
-    table: Arc<Table>,
-    link: Link,
-    ahead: ReadAhead,
-    health: Health,
+    table: Arc<SourceTable>,
+    link: WatchConnection,
+    ahead: ReadAheadWatches,
+    health: WatchHealth,
     /// The highest revision seen in a response of the watch.
     newest: i64,
     target: watch::Receiver<i64>,
-    newest_request: Option<Fut<'static, (u64, i64)>>,
-    refresh: Refresh,
+    newest_request: Option<BoxedFuture<'static, (u64, i64)>>,
+    refresh: LeaseRefresher,
     /// The newest Raft term that the task knows. When it grows, all leases become due.
     term: u64,
-    batch: Option<Batch>,
+    batch: Option<ChangeBatch>,
     /// The position at which the next batch begins.
     base: Position,
     /// The timestamp of the last lease renewal that the stream delivered. It is part of that renewal's position, see
     /// [`position::between`].
-    stamp: Micros,
+    stamp: UnixMicros,
     next_count: Instant,
     /// Whether the consumer paused for longer than [`STALLED`].
     stalled: bool,
 }
 
-impl Follower {
+impl WatchFollower {
     /// Starts the task that reads `link`, a watch that begins after the position `from`. `newest`: the cluster's newest
     /// revision. `partial`: the destination already has a part of the next transaction.
     pub(super) fn start(
         reader: &KeyReader,
         shared: &Arc<WatchState>,
-        pool: &Pool,
-        link: Link,
+        pool: &BatchPool,
+        link: WatchConnection,
         from: Position,
         newest: i64,
         partial: bool,
@@ -97,7 +99,7 @@ impl Follower {
             link.assembler.cursor(),
         );
         shared.set_watch_warning(link.watch_warning.clone());
-        let follower = |out: mpsc::Sender<Result<Batch>>| Self {
+        let follower = |out: mpsc::Sender<Result<ChangeBatch>>| Self {
             reader: reader.clone(),
             shared: Arc::clone(shared),
             tail,
@@ -106,8 +108,8 @@ impl Follower {
             cluster: link.live.cluster,
             partition: position::partition(link.live.cluster),
             table: Arc::default(),
-            ahead: ReadAhead::new(now),
-            health: Health::new(
+            ahead: ReadAheadWatches::new(now),
+            health: WatchHealth::new(
                 now,
                 cursor,
                 link.answering,
@@ -118,7 +120,7 @@ impl Follower {
             newest: 0,
             target: shared.target(),
             newest_request: None,
-            refresh: Refresh::new(reader, partial.then_some(cursor)),
+            refresh: LeaseRefresher::new(reader, partial.then_some(cursor)),
             term: reader.leases.term(),
             batch: None,
             // Positions must never go back, even if the clock was set back.
@@ -170,9 +172,9 @@ impl Follower {
             .next(now)
             .map_or(self.next_count, |due| due.min(self.next_count));
         match self.health.next_action(now) {
-            Action::Wait(due) => until = until.min(due),
-            Action::Ask => self.ask(now).await,
-            Action::GiveUp(why) => return self.reconnect(&Error::transient(why)).await,
+            WatchAction::Wait(due) => until = until.min(due),
+            WatchAction::Ask => self.ask(now).await,
+            WatchAction::GiveUp(why) => return self.reconnect(&Error::transient(why)).await,
         }
         let cursor = self.link.assembler.cursor();
         tokio::select! {
@@ -194,8 +196,8 @@ impl Follower {
                 }
             }
             ready = self.ahead.ready(cursor) => match ready {
-                Ready::Made(made) => self.ahead.take(made, Instant::now()),
-                Ready::Delivering => self.switch_watch(Instant::now()),
+                ReadAheadEvent::Made(made) => self.ahead.take(made, Instant::now()),
+                ReadAheadEvent::Delivering => self.switch_watch(Instant::now()),
             },
             changed = self.target.changed() => {
                 drop(changed);
@@ -228,7 +230,7 @@ impl Follower {
     }
 
     /// Passes a response to the assembler, and updates the watch's health and the read-ahead watches.
-    fn assemble(&mut self, answer: PbWatchResponse) -> Result<Update> {
+    fn assemble(&mut self, answer: PbWatchResponse) -> Result<WatchUpdate> {
         self.reader
             .leases
             .observe_term(answer.header.as_ref().map_or(0, |header| header.raft_term));
@@ -261,17 +263,17 @@ impl Follower {
             .set(overdue as f64);
     }
 
-    async fn take(&mut self, update: Update) -> Result<()> {
+    async fn take(&mut self, update: WatchUpdate) -> Result<()> {
         match update {
-            Update::Created | Update::Alive => Ok(()),
-            Update::Quiet(revision) => {
+            WatchUpdate::Created | WatchUpdate::Alive => Ok(()),
+            WatchUpdate::Quiet(revision) => {
                 self.current_batch()
                     .await
                     .resume_at(position::position(revision));
                 Ok(())
             }
-            Update::Revisions(events, _) => self.events(events).await,
-            Update::Compacted(revision) => {
+            WatchUpdate::Revisions(events, _) => self.events(events).await,
+            WatchUpdate::Compacted(revision) => {
                 let cursor = self.link.assembler.cursor();
                 match revision > cursor + 1 {
                     true => Err(compacted(cursor, revision)),
@@ -280,7 +282,7 @@ impl Follower {
                     false => self.reconnect(&compacted(cursor, revision)).await,
                 }
             }
-            Update::Refused(why) => self.lost(refused(&why)).await,
+            WatchUpdate::Refused(why) => self.lost(refused(&why)).await,
         }
     }
 
@@ -310,14 +312,15 @@ impl Follower {
     async fn lost(&mut self, error: Error) -> Result<()> {
         match error.fault() {
             // An expired login looks like `Config` or `Refused`; the next watch logs in again.
-            Fault::Transient | Fault::Throttled(_) | Fault::Config | Fault::Refused => {
-                self.reconnect(&error).await
-            }
+            ErrorKind::Transient
+            | ErrorKind::Throttled(_)
+            | ErrorKind::Config
+            | ErrorKind::Refused => self.reconnect(&error).await,
             _ => Err(error),
         }
     }
 
-    fn timing(&self) -> &Timing {
+    fn timing(&self) -> &TimingSettings {
         &self.reader.cluster.options().timing
     }
 
@@ -327,7 +330,7 @@ impl Follower {
         metrics::counter!(names::WATCHES_LOST, "pipeline" => pipeline.clone()).increment(1);
         tracing::warn!(pipeline, %why, "a watch was lost; starting a new one, at another peer if there is one");
         self.send_batch().await?;
-        self.ahead = ReadAhead::new(Instant::now());
+        self.ahead = ReadAheadWatches::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
         let (reader, cluster, out, cursor) = (
             &self.reader,
@@ -335,11 +338,11 @@ impl Follower {
             &self.out,
             self.link.assembler.cursor(),
         );
-        let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1))
+        let backoff = RetryBackoff::new(Duration::from_millis(50), Duration::from_secs(1))
             .within(self.timing().limits.rewatch());
         let should_retry = |link: &Result<_>| {
             link.as_ref()
-                .is_err_and(|error| error.fault() == Fault::Transient)
+                .is_err_and(|error| error.fault() == ErrorKind::Transient)
                 && !out.is_closed()
         };
         let link = backoff
@@ -351,7 +354,7 @@ impl Follower {
         self.refresh.due.all(Instant::now());
         self.shared.set_watch_warning(link.watch_warning.clone());
         let now = Instant::now();
-        self.health = Health::new(now, cursor, link.answering, link.reaching, self.timing());
+        self.health = WatchHealth::new(now, cursor, link.answering, link.reaching, self.timing());
         self.health.raise_target(now, *self.target.borrow());
         self.link = link;
         Ok(())
@@ -417,7 +420,7 @@ impl Follower {
         kind: i32,
         kv: &PbKeyValue,
         ends: &HashMap<i64, LeaseEnd>,
-        at: Micros,
+        at: UnixMicros,
     ) -> Result<u64> {
         self.refresh.touch(&kv.key, kv.mod_revision);
         let mut body = Vec::new();
@@ -437,15 +440,15 @@ impl Follower {
         let batch = self.current_batch().await;
         let table = batch.table(&table);
         match readable {
-            true => batch.push(Op::Put, kv.version == 1, table, key, &body, at),
-            false => batch.push(Op::Delete, false, table, key, &[], at),
+            true => batch.push(ChangeOp::Put, kv.version == 1, table, key, &body, at),
+            false => batch.push(ChangeOp::Delete, false, table, key, &[], at),
         }
         Ok(u64::from(kind == PUT && !readable))
     }
 
     /// Adds rows of renewed leases at the stream's present position. Each row gets its own mark (resume position), so
     /// that it does not count as part of the next transaction.
-    async fn push_renewed(&mut self, found: Rows) -> Result<()> {
+    async fn push_renewed(&mut self, found: RefreshedRows) -> Result<()> {
         let (at, revision) = (wall_clock(), self.link.assembler.cursor());
         for row in &found.rows {
             let mut body = Vec::new();
@@ -460,7 +463,7 @@ impl Follower {
             let upto = position::between(revision, self.stamp);
             let batch = self.current_batch().await;
             let table = batch.table(&table);
-            batch.push(Op::Put, false, table, key, &body, at);
+            batch.push(ChangeOp::Put, false, table, key, &body, at);
             batch.resume_at(upto);
             if self.is_full() {
                 self.send_batch().await?;
@@ -470,11 +473,15 @@ impl Follower {
     }
 
     /// Returns the batch that is being filled, or begins a new batch.
-    async fn current_batch(&mut self) -> &mut Batch {
+    async fn current_batch(&mut self) -> &mut ChangeBatch {
         if self.batch.is_none() {
             let pool = self.pool.clone();
             let mut batch = self.wait_for_consumer(pool.take()).await;
-            batch.begin(&self.partition, self.base.clone(), Steps::Ordinal);
+            batch.begin(
+                &self.partition,
+                self.base.clone(),
+                PositionStepping::Ordinal,
+            );
             self.batch = Some(batch);
         }
         self.batch.as_mut().expect("a batch was just begun")

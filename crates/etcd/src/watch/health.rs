@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use driftless_core::timing::Timing;
+use driftless_core::timing::TimingSettings;
 use tokio::time::Instant;
 
 /// LIMIT: the pause between two requests to a watch that is known to be behind. The server answers from memory.
@@ -14,7 +14,7 @@ const POLL_BEHIND: Duration = Duration::from_millis(100);
 
 /// What the task must do next with its watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum WatchAction {
     /// Do nothing until this time.
     Wait(Instant),
     /// Request the watch's progress and the cluster's newest revision.
@@ -25,7 +25,7 @@ pub(crate) enum Action {
 
 /// The state of one watch.
 #[derive(Debug)]
-pub(crate) struct Health {
+pub(crate) struct WatchHealth {
     /// Whether this server answers progress requests on an idle watch.
     answers: bool,
     /// Whether the watch learns of every revision of the cluster, through an event or a progress notification. If not,
@@ -47,7 +47,7 @@ pub(crate) struct Health {
     timeout: Duration,
 }
 
-impl Health {
+impl WatchHealth {
     /// Creates the state of a new watch that begins after the revision `cursor`. `answers`: the server answers progress
     /// requests on an idle watch. `reaches`: the watch learns of every revision of the cluster.
     pub(crate) fn new(
@@ -55,7 +55,7 @@ impl Health {
         cursor: i64,
         answers: bool,
         reaches: bool,
-        timing: &Timing,
+        timing: &TimingSettings,
     ) -> Self {
         Self {
             quiet: timing.periods.quiet_watch,
@@ -116,16 +116,16 @@ impl Health {
     }
 
     /// Returns what the task must do next.
-    pub(crate) fn next_action(&self, now: Instant) -> Action {
+    pub(crate) fn next_action(&self, now: Instant) -> WatchAction {
         if self.answers
             && self
                 .unanswered_since
                 .is_some_and(|since| now >= since + self.timeout)
         {
-            return Action::GiveUp("the watch no longer answers");
+            return WatchAction::GiveUp("the watch no longer answers");
         }
         if self.reaches && self.behind.is_some_and(|since| now >= since + self.timeout) {
-            return Action::GiveUp("the watch no longer advances, although the cluster does");
+            return WatchAction::GiveUp("the watch no longer advances, although the cluster does");
         }
         let hurry = self.behind.filter(|_| self.reaches);
         let pause = if hurry.is_some() {
@@ -136,9 +136,9 @@ impl Health {
         let quiet = hurry.unwrap_or(self.last_answer + self.quiet);
         let due = self.asked.map_or(quiet, |asked| quiet.max(asked + pause));
         if due <= now {
-            Action::Ask
+            WatchAction::Ask
         } else {
-            Action::Wait(due)
+            WatchAction::Wait(due)
         }
     }
 }
@@ -157,14 +157,14 @@ mod tests {
     #[test]
     fn quiet_watch_is_kept_while_it_answers() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, true, &Timing::default());
-        assert_eq!(health.next_action(begin), Action::Wait(begin + QUIET));
+        let mut health = WatchHealth::new(begin, 5, true, true, &TimingSettings::default());
+        assert_eq!(health.next_action(begin), WatchAction::Wait(begin + QUIET));
         let mut now = begin;
         for _ in 0..100 {
             now += QUIET;
-            assert_eq!(health.next_action(now), Action::Ask);
+            assert_eq!(health.next_action(now), WatchAction::Ask);
             health.asked(now);
-            assert!(matches!(health.next_action(now), Action::Wait(_)));
+            assert!(matches!(health.next_action(now), WatchAction::Wait(_)));
             now = after(now, 5);
             health.on_answer(now, 5);
         }
@@ -173,23 +173,26 @@ mod tests {
     #[test]
     fn watch_without_answers_is_given_up() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, true, &Timing::default());
+        let mut health = WatchHealth::new(begin, 5, true, true, &TimingSettings::default());
         let asked = begin + QUIET;
         health.asked(asked);
         let again = asked + QUIET;
-        assert_eq!(health.next_action(again), Action::Ask);
+        assert_eq!(health.next_action(again), WatchAction::Ask);
         health.asked(again);
         assert!(
             matches!(
                 health.next_action(asked + PROGRESS_TIMEOUT),
-                Action::GiveUp(_)
+                WatchAction::GiveUp(_)
             ),
             "the time must run from the first request"
         );
-        let mut old = Health::new(begin, 5, false, true, &Timing::default());
+        let mut old = WatchHealth::new(begin, 5, false, true, &TimingSettings::default());
         old.asked(asked);
         assert!(
-            !matches!(old.next_action(asked + PROGRESS_TIMEOUT), Action::GiveUp(_)),
+            !matches!(
+                old.next_action(asked + PROGRESS_TIMEOUT),
+                WatchAction::GiveUp(_)
+            ),
             "a watch of an old server must be kept without answers"
         );
     }
@@ -198,12 +201,12 @@ mod tests {
     fn watch_owes_no_answer_before_its_first_revision() {
         for (newest, is_kept) in [(5, true), (6, false)] {
             let begin = Instant::now();
-            let mut health = Health::new(begin, 5, true, true, &Timing::default());
+            let mut health = WatchHealth::new(begin, 5, true, true, &TimingSettings::default());
             health.on_answer(begin, newest);
             health.asked(begin);
             health.on_newest(begin, newest);
             assert_eq!(
-                health.next_action(begin + PROGRESS_TIMEOUT) == Action::Ask,
+                health.next_action(begin + PROGRESS_TIMEOUT) == WatchAction::Ask,
                 is_kept
             );
         }
@@ -212,26 +215,29 @@ mod tests {
     #[test]
     fn watch_that_stops_before_an_expected_revision_is_given_up() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, false, true, &Timing::default());
+        let mut health = WatchHealth::new(begin, 5, false, true, &TimingSettings::default());
         health.raise_target(begin, 5);
         assert!(!health.is_behind());
         health.raise_target(begin, 9);
         assert_eq!(
             health.next_action(begin),
-            Action::Ask,
+            WatchAction::Ask,
             "the server must be asked at once"
         );
         health.asked(begin);
-        assert_eq!(health.next_action(begin), Action::Wait(begin + POLL_BEHIND));
+        assert_eq!(
+            health.next_action(begin),
+            WatchAction::Wait(begin + POLL_BEHIND)
+        );
         health.on_answer(after(begin, 9_000), 7);
         assert!(health.is_behind());
         assert!(!matches!(
             health.next_action(begin + PROGRESS_TIMEOUT),
-            Action::GiveUp(_)
+            WatchAction::GiveUp(_)
         ));
         assert!(matches!(
             health.next_action(after(begin, 9_000) + PROGRESS_TIMEOUT),
-            Action::GiveUp(_)
+            WatchAction::GiveUp(_)
         ));
         health.on_answer(after(begin, 10_000), 9);
         assert!(!health.is_behind());
@@ -240,30 +246,30 @@ mod tests {
         health.on_answer(after(begin, 19_000), 9);
         assert!(matches!(
             health.next_action(after(begin, 20_000)),
-            Action::GiveUp(_)
+            WatchAction::GiveUp(_)
         ));
     }
 
     #[test]
     fn watch_is_kept_if_it_need_not_reach_the_revision() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, false, &Timing::default());
+        let mut health = WatchHealth::new(begin, 5, true, false, &TimingSettings::default());
         health.raise_target(begin, 9);
         health.on_answer(after(begin, 9_000), 5);
         assert!(matches!(
             health.next_action(begin + PROGRESS_TIMEOUT),
-            Action::Wait(_)
+            WatchAction::Wait(_)
         ));
     }
 
     #[test]
     fn silence_during_a_pause_does_not_count() {
         let begin = Instant::now();
-        let mut health = Health::new(begin, 5, true, true, &Timing::default());
+        let mut health = WatchHealth::new(begin, 5, true, true, &TimingSettings::default());
         health.raise_target(begin, 9);
         health.asked(begin);
         let late = begin + 3 * PROGRESS_TIMEOUT;
         health.resume(late);
-        assert!(!matches!(health.next_action(late), Action::GiveUp(_)));
+        assert!(!matches!(health.next_action(late), WatchAction::GiveUp(_)));
     }
 }

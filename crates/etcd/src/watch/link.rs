@@ -1,28 +1,28 @@
-//! Opens and reads one watch at one member. [`Link::open`] first checks that the cluster still has the needed history.
+//! Opens and reads one watch at one member. [`WatchConnection::open`] first checks that the cluster still has the needed history.
 //!
 //! If the server reports its progress reliably, the watch covers only the prefix. If not, it covers all keys, so that
 //! every revision brings an event. Then the stream needs no progress notifications, and notices if the server leaves
 //! out a revision.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use etcd_client::proto::PbWatchResponse;
 use etcd_client::{WatchOptions, WatchRequestSender, WatchResponseStream};
 use tokio::time::timeout;
 
 use super::ATTEMPT;
-use super::assemble::{Assembler, Update};
-use crate::connect::{Connection, MAX_ANSWER};
-use crate::fault::{Cause, cause, fault, timed_out};
+use super::assemble::{RevisionAssembler, WatchUpdate};
+use crate::connect::{MAX_ANSWER, MemberConnection};
+use crate::fault::{EtcdErrorCause, cause, fault, timed_out};
 use crate::read::KeyReader;
 
-pub(super) struct Link {
-    pub(super) live: Connection,
+pub(super) struct WatchConnection {
+    pub(super) live: MemberConnection,
     pub(super) requests: WatchRequestSender,
     answers: WatchResponseStream,
     /// An answer that was received and not returned yet.
     first: Option<PbWatchResponse>,
-    pub(super) assembler: Assembler,
+    pub(super) assembler: RevisionAssembler,
     /// Whether this server answers progress requests on an idle watch.
     pub(super) answering: bool,
     /// Whether the watch learns of every revision of the cluster, through an event or a progress notification. If not,
@@ -34,7 +34,7 @@ pub(super) struct Link {
     pub(super) watch_warning: Option<String>,
 }
 
-impl Link {
+impl WatchConnection {
     /// Opens a watch that begins after the revision `cursor` of this cluster.
     ///
     /// # Errors
@@ -82,8 +82,12 @@ impl Link {
     }
 
     /// Opens another watch of the same keys, at the same member. It begins after the revision `cursor`. Unlike
-    /// [`Link::open`], does not check first that the cluster still has all changes after that revision.
-    pub(super) fn open_another(&self, reader: &KeyReader, cursor: i64) -> Fut<'static, Box<Self>> {
+    /// [`WatchConnection::open`], does not check first that the cluster still has all changes after that revision.
+    pub(super) fn open_another(
+        &self,
+        reader: &KeyReader,
+        cursor: i64,
+    ) -> BoxedFuture<'static, Box<Self>> {
         let (reader, live, all_keys) = (reader.clone(), self.live.clone(), self.all_keys);
         Box::pin(async move {
             Self::open_at(&reader, &live, cursor, all_keys)
@@ -95,7 +99,7 @@ impl Link {
     /// Opens a watch. The inner error is the member's reason for refusing it.
     async fn open_at(
         reader: &KeyReader,
-        live: &Connection,
+        live: &MemberConnection,
         cursor: i64,
         all_keys: bool,
     ) -> Result<Result<Box<Self>, String>> {
@@ -121,7 +125,12 @@ impl Link {
             .map_err(no_answer)?
         {
             Ok(stream) => stream,
-            Err(error) if matches!(cause(&error), Cause::Denied | Cause::TokenExpired) => {
+            Err(error)
+                if matches!(
+                    cause(&error),
+                    EtcdErrorCause::Denied | EtcdErrorCause::TokenExpired
+                ) =>
+            {
                 return Ok(Err("etcdserver: permission denied".into()));
             }
             Err(error) => return Err(reader.cluster.fault(ATTEMPT, &error)),
@@ -135,7 +144,7 @@ impl Link {
             requests,
             answers,
             first: None,
-            assembler: Assembler::new(cursor, in_order, all_keys),
+            assembler: RevisionAssembler::new(cursor, in_order, all_keys),
             answering,
             reaching: in_order || all_keys,
             all_keys,
@@ -144,10 +153,10 @@ impl Link {
         loop {
             let answer = timeout(limit, link.next()).await.map_err(no_answer)??;
             match link.assembler.take(answer)? {
-                Update::Created => return Ok(Ok(Box::new(link))),
-                Update::Refused(why) => return Ok(Err(why)),
-                Update::Compacted(revision) => return Err(compacted(cursor, revision)),
-                Update::Alive => {}
+                WatchUpdate::Created => return Ok(Ok(Box::new(link))),
+                WatchUpdate::Refused(why) => return Ok(Err(why)),
+                WatchUpdate::Compacted(revision) => return Err(compacted(cursor, revision)),
+                WatchUpdate::Alive => {}
                 _ => {
                     return Err(Error::transient(format!(
                         "cannot {ATTEMPT}: events arrived before the watch opened"
@@ -157,7 +166,7 @@ impl Link {
         }
     }
 
-    /// Waits for the watch's first response, and keeps that response for [`Link::next`]. Cancel-safe.
+    /// Waits for the watch's first response, and keeps that response for [`WatchConnection::next`]. Cancel-safe.
     ///
     /// # Errors
     /// If the watch has ended, for example because its first revision is compacted. The server confirms such a watch
@@ -224,10 +233,10 @@ async fn check_history(reader: &KeyReader, cursor: i64) -> Result<()> {
         return Ok(());
     };
     let why = match cause(&error) {
-        Cause::Compacted => format!(
+        EtcdErrorCause::Compacted => format!(
             "has compacted the changes after revision {cursor}, which the replica still needs"
         ),
-        Cause::Future => format!(
+        EtcdErrorCause::Future => format!(
             "has not reached the replica's revision {cursor}: it was restored from a backup"
         ),
         _ => return Err(reader.cluster.fault(ATTEMPT, &error)),

@@ -23,13 +23,13 @@ mod shared;
 pub(crate) mod tail;
 
 use driftless_core::error::Result;
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 pub(crate) use shared::WatchState;
 
 const ATTEMPT: &str = "follow an etcd cluster";
 
 /// Waits for a future, or forever if there is none. Cancel-safe.
-async fn poll<T>(future: &mut Option<Fut<'static, T>>) -> Result<T> {
+async fn poll<T>(future: &mut Option<BoxedFuture<'static, T>>) -> Result<T> {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,

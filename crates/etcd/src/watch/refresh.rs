@@ -9,8 +9,8 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
-use driftless_core::error::{Fault, Result};
-use driftless_core::source::Fut;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::source::BoxedFuture;
 use driftless_core::timing::wall_clock;
 use etcd_client::proto::PbKeyValue;
 use futures_util::future::join_all;
@@ -23,19 +23,19 @@ use crate::read::KeyReader;
 
 /// LIMIT: the most leases that one read polls. The setting `lease_budget` limits the rate of these requests.
 const AT_ONCE: usize = 16;
-/// LIMIT: a [`Job`] with fewer keys than this also takes the keys of the next renewed lease, to save round trips.
+/// LIMIT: a [`LeaseRefreshJob`] with fewer keys than this also takes the keys of the next renewed lease, to save round trips.
 const KEYS_PER_JOB: usize = 1_000;
 /// LIMIT: bytes of rows that are read at once. A new stream reports no head until it has scanned all keys for leases,
 /// one page in each round trip.
 const PAGE_BYTES: usize = 2 << 20;
 /// Pause before the next read if the cluster did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// LIMIT: keys in `Refresh::touched`. While a read runs, driftless remembers each key that the stream delivers, to drop
+/// LIMIT: keys in `LeaseRefresher::touched`. While a read runs, driftless remembers each key that the stream delivers, to drop
 /// outdated rows from the read's result. If the stream delivers more keys than this, driftless repeats the read.
 const TOUCHED_MAX: usize = 100_000;
 
 /// A queued read: the keys whose rows are still to be read.
-enum Job {
+enum LeaseRefreshJob {
     /// Scan all keys, starting at this stored key, and keep those that have one of these leases. `None`: keep every key
     /// that has a lease.
     Walk(Vec<u8>, Option<BTreeSet<i64>>),
@@ -48,11 +48,11 @@ pub(super) enum ReadResult {
     /// For each polled lease: its id, whether the request also asked for its keys, and etcd's answer.
     Asked(Vec<(i64, bool, Result<LeaseInfo>)>),
     /// Rows with the ends of their leases, and what is left of the job.
-    Rows(Rows, Remainder),
+    Rows(RefreshedRows, UnreadKeys),
 }
 
 /// What is left to read of a job.
-pub(super) enum Remainder {
+pub(super) enum UnreadKeys {
     Nothing,
     /// The walk continues at this stored key.
     From(Vec<u8>),
@@ -61,26 +61,26 @@ pub(super) enum Remainder {
 }
 
 /// Rows, and the ends of their leases.
-pub(super) struct Rows {
+pub(super) struct RefreshedRows {
     pub(super) rows: Vec<PbKeyValue>,
     pub(super) ends: HashMap<i64, LeaseEnd>,
 }
 
 /// The steps of catching up on leases that became overdue while a slow consumer blocked the task.
-enum Missed {
+enum LeaseCatchUpStep {
     /// First step: poll the leases that were overdue at this time.
     Leases(Instant),
-    /// Second step: read the rows of the leases that were renewed. The step ends when `Refresh::done`, the count of
+    /// Second step: read the rows of the leases that were renewed. The step ends when `LeaseRefresher::done`, the count of
     /// finished jobs, reaches this number.
     Rows(u64),
 }
 
 /// Keeps the leases of one stream up to date.
-pub(super) struct Refresh {
+pub(super) struct LeaseRefresher {
     reader: KeyReader,
     pub(super) due: LeaseSchedule,
-    jobs: VecDeque<Job>,
-    reading: Option<Fut<'static, ReadResult>>,
+    jobs: VecDeque<LeaseRefreshJob>,
+    reading: Option<BoxedFuture<'static, ReadResult>>,
     /// No read begins before this time, because the cluster did not answer the last one.
     paused_until: Option<Instant>,
     /// The keys that the stream delivered during the running read, with their revisions; `None` above [`TOUCHED_MAX`].
@@ -89,7 +89,7 @@ pub(super) struct Refresh {
     done: u64,
     /// Whether the initial scan, which finds all keys that have a lease, is still unfinished.
     first: bool,
-    missed: Option<Missed>,
+    missed: Option<LeaseCatchUpStep>,
     /// Leases whose keys etcd refuses to list, because our etcd user may not read some keys or the list is too long.
     unlistable: BTreeSet<i64>,
     /// Whether the next read polls leases. Polls alternate with jobs, so that a long scan does not delay them.
@@ -99,11 +99,11 @@ pub(super) struct Refresh {
     partial: Option<i64>,
 }
 
-impl Refresh {
+impl LeaseRefresher {
     /// Creates the state for a new stream, which first reads all keys that have a lease. If the checkpoint lies inside
     /// a transaction, `partial` is the revision before that transaction.
     pub(super) fn new(reader: &KeyReader, partial: Option<i64>) -> Self {
-        let walk = Job::Walk(reader.keys.first(b""), None);
+        let walk = LeaseRefreshJob::Walk(reader.keys.first(b""), None);
         Self {
             reader: reader.clone(),
             due: LeaseSchedule::default(),
@@ -122,11 +122,11 @@ impl Refresh {
 
     /// Returns whether any lease is overdue. Call this while a slow consumer blocks the task. The keys of an overdue
     /// lease may have expired at the destination, although they still exist at the source. So after a result of true,
-    /// [`Refresh::is_settled`] returns false until the task has read the overdue leases again.
+    /// [`LeaseRefresher::is_settled`] returns false until the task has read the overdue leases again.
     pub(super) fn miss(&mut self, now: Instant) -> bool {
         let late = self.due.late(now) > 0;
         if late {
-            self.missed = Some(Missed::Leases(now));
+            self.missed = Some(LeaseCatchUpStep::Leases(now));
         }
         late
     }
@@ -134,12 +134,12 @@ impl Refresh {
     /// Returns whether driftless has caught up on leases. For that, the first scan of all leases must be done. Also,
     /// every lease that became overdue while the consumer paused must have been read again.
     pub(super) fn is_settled(&mut self) -> bool {
-        if let Some(Missed::Leases(at)) = self.missed
+        if let Some(LeaseCatchUpStep::Leases(at)) = self.missed
             && self.due.late(at) == 0
         {
-            self.missed = Some(Missed::Rows(self.done + self.jobs.len() as u64));
+            self.missed = Some(LeaseCatchUpStep::Rows(self.done + self.jobs.len() as u64));
         }
-        if matches!(self.missed, Some(Missed::Rows(jobs)) if jobs <= self.done) {
+        if matches!(self.missed, Some(LeaseCatchUpStep::Rows(jobs)) if jobs <= self.done) {
             self.missed = None;
         }
         !self.first && self.missed.is_none()
@@ -197,13 +197,13 @@ impl Refresh {
         }
         self.reading = match self.jobs.front() {
             None => None,
-            Some(Job::Walk(from, only)) => {
+            Some(LeaseRefreshJob::Walk(from, only)) => {
                 let (from, only) = (from.clone(), only.clone());
                 Some(Box::pin(async move {
                     walk(&reader, &from, only.as_ref()).await
                 }))
             }
-            Some(Job::Keys(ends, keys)) => {
+            Some(LeaseRefreshJob::Keys(ends, keys)) => {
                 let ends = ends.clone();
                 let count = reader.at_once(PAGE_BYTES).min(keys.len());
                 let now: Vec<Vec<u8>> = keys.iter().take(count).cloned().collect();
@@ -212,8 +212,8 @@ impl Refresh {
                     // Leave out a key that has another lease by now: the stream delivers that change.
                     rows.retain(|row| ends.contains_key(&row.lease));
                     Ok(ReadResult::Rows(
-                        Rows { rows, ends },
-                        Remainder::AfterKeys(count),
+                        RefreshedRows { rows, ends },
+                        UnreadKeys::AfterKeys(count),
                     ))
                 }))
             }
@@ -228,7 +228,11 @@ impl Refresh {
     }
 
     /// Handles the result of a read. Returns the rows that the stream may deliver at its current revision, `cursor`.
-    pub(super) fn take(&mut self, found: Result<ReadResult>, cursor: i64) -> Result<Option<Rows>> {
+    pub(super) fn take(
+        &mut self,
+        found: Result<ReadResult>,
+        cursor: i64,
+    ) -> Result<Option<RefreshedRows>> {
         let (now, wall) = (Instant::now(), wall_clock());
         match found {
             Ok(ReadResult::Asked(answers)) => {
@@ -237,7 +241,7 @@ impl Refresh {
                 }
                 Ok(None)
             }
-            Ok(ReadResult::Rows(Rows { rows, ends }, left)) => {
+            Ok(ReadResult::Rows(RefreshedRows { rows, ends }, left)) => {
                 // Repeat the read if the stream delivered too many keys to remember. Also repeat it while the stream is
                 // inside a transaction, because no other row may be delivered there.
                 let touched = self.touched.take().filter(|_| self.partial != Some(cursor));
@@ -254,7 +258,7 @@ impl Refresh {
                     .into_iter()
                     .filter(|row| is_newest(row, cursor, &touched) && is_alive(row))
                     .collect();
-                Ok(Some(Rows { rows, ends }))
+                Ok(Some(RefreshedRows { rows, ends }))
             }
             // The job stays in the queue, and is tried again after a pause.
             Err(error) if error.fault().is_transient() => {
@@ -278,14 +282,16 @@ impl Refresh {
         let info = match info {
             Ok(info) => info,
             // The user may not read some of the lease's keys, or there are too many for one answer.
-            Err(error) if matches!(error.fault(), Fault::Refused | Fault::Rejected) && listed => {
+            Err(error)
+                if matches!(error.fault(), ErrorKind::Refused | ErrorKind::Rejected) && listed =>
+            {
                 self.unlistable.insert(lease);
                 self.due.failed(lease, now);
                 return Ok(());
             }
             Err(error) if error.fault().is_recoverable() => {
                 self.due.failed(lease, now);
-                return if error.fault() == Fault::Refused {
+                return if error.fault() == ErrorKind::Refused {
                     Err(error)
                 } else {
                     Ok(())
@@ -308,13 +314,14 @@ impl Refresh {
             match self.jobs.back_mut() {
                 _ if keys.is_empty() => {}
                 // Add the keys even while a read of this job is under way: it covers only the job's first keys.
-                Some(Job::Keys(ends, others)) if others.len() < KEYS_PER_JOB => {
+                Some(LeaseRefreshJob::Keys(ends, others)) if others.len() < KEYS_PER_JOB => {
                     ends.insert(lease, info.ends);
                     others.extend(keys);
                 }
-                _ => self
-                    .jobs
-                    .push_back(Job::Keys(HashMap::from([(lease, info.ends)]), keys)),
+                _ => self.jobs.push_back(LeaseRefreshJob::Keys(
+                    HashMap::from([(lease, info.ends)]),
+                    keys,
+                )),
             }
             return Ok(());
         }
@@ -322,22 +329,24 @@ impl Refresh {
         // begun, or plan a new one.
         let first = self.reader.keys.first(b"");
         match self.jobs.back_mut() {
-            Some(Job::Walk(from, Some(only))) if *from == first => drop(only.insert(lease)),
+            Some(LeaseRefreshJob::Walk(from, Some(only))) if *from == first => {
+                drop(only.insert(lease))
+            }
             _ => self
                 .jobs
-                .push_back(Job::Walk(first, Some(BTreeSet::from([lease])))),
+                .push_back(LeaseRefreshJob::Walk(first, Some(BTreeSet::from([lease])))),
         }
         Ok(())
     }
 
     /// Advances the oldest job past the keys that were just read. Drops the job if it is finished.
-    fn advance(&mut self, left: Remainder) {
+    fn advance(&mut self, left: UnreadKeys) {
         let ended = match (self.jobs.front_mut(), left) {
-            (Some(Job::Walk(from, _)), Remainder::From(next)) => {
+            (Some(LeaseRefreshJob::Walk(from, _)), UnreadKeys::From(next)) => {
                 *from = next;
                 false
             }
-            (Some(Job::Keys(_, keys)), Remainder::AfterKeys(count)) => {
+            (Some(LeaseRefreshJob::Keys(_, keys)), UnreadKeys::AfterKeys(count)) => {
                 keys.drain(..count.min(keys.len()));
                 keys.is_empty()
             }
@@ -345,7 +354,7 @@ impl Refresh {
         };
         if ended {
             self.done += 1;
-            self.first &= !matches!(self.jobs.pop_front(), Some(Job::Walk(_, None)));
+            self.first &= !matches!(self.jobs.pop_front(), Some(LeaseRefreshJob::Walk(_, None)));
         }
     }
 }
@@ -371,7 +380,7 @@ async fn ask(reader: &KeyReader, leases: Vec<(i64, bool)>) -> ReadResult {
 /// rows of those leases.
 async fn walk(reader: &KeyReader, from: &[u8], only: Option<&BTreeSet<i64>>) -> Result<ReadResult> {
     let (mut rows, next) = reader.page(from, &reader.keys.end(b""), PAGE_BYTES).await?;
-    let left = next.map_or(Remainder::Nothing, Remainder::From);
+    let left = next.map_or(UnreadKeys::Nothing, UnreadKeys::From);
     rows.retain(|row| {
         row.lease != 0
             && reader.keys.key(&row.key).is_some()
@@ -381,7 +390,7 @@ async fn walk(reader: &KeyReader, from: &[u8], only: Option<&BTreeSet<i64>>) -> 
         .leases
         .ends(&rows.iter().map(|row| row.lease).collect())
         .await?;
-    Ok(ReadResult::Rows(Rows { rows, ends }, left))
+    Ok(ReadResult::Rows(RefreshedRows { rows, ends }, left))
 }
 
 #[cfg(test)]

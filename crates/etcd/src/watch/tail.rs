@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::pool::Pool;
+use driftless_core::pool::BatchPool;
 use driftless_core::tail::TaskTail;
 
 use super::ATTEMPT;
-use super::follow::Follower;
-use super::link::Link;
+use super::follow::WatchFollower;
+use super::link::WatchConnection;
 use super::shared::WatchState;
 use crate::position;
 use crate::read::KeyReader;
@@ -27,7 +27,7 @@ pub(crate) async fn open(
     reader: &KeyReader,
     shared: &Arc<WatchState>,
     from: &Checkpoint,
-    pool: &Pool,
+    pool: &BatchPool,
 ) -> Result<TaskTail> {
     let (cluster, newest) = reader.newest().await?;
     let partition = position::partition(cluster);
@@ -35,8 +35,8 @@ pub(crate) async fn open(
     let from = resume_position(from, &partition)?;
     let revision = position::revision(&from)?;
     check_lag(revision, newest)?;
-    let link = Box::pin(Link::open(reader, cluster, revision)).await?;
-    Ok(Follower::start(
+    let link = Box::pin(WatchConnection::open(reader, cluster, revision)).await?;
+    Ok(WatchFollower::start(
         reader, shared, pool, link, from, newest, partial,
     ))
 }
@@ -60,10 +60,14 @@ fn check_lag(revision: i64, newest: i64) -> Result<()> {
 }
 
 /// Opens another watch after the revision `cursor`. Fails if that is too far behind, see [`MAX_LAG`].
-pub(super) async fn reopen(reader: &KeyReader, cluster: u64, cursor: i64) -> Result<Link> {
+pub(super) async fn reopen(
+    reader: &KeyReader,
+    cluster: u64,
+    cursor: i64,
+) -> Result<WatchConnection> {
     let (_, newest) = reader.newest().await?;
     check_lag(cursor, newest)?;
-    Link::open(reader, cluster, cursor).await
+    WatchConnection::open(reader, cluster, cursor).await
 }
 
 /// Returns the checkpoint's position in a partition. Fails if the checkpoint is from another cluster.
@@ -85,7 +89,7 @@ fn resume_position(from: &Checkpoint, partition: &PartitionId) -> Result<Positio
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
 
     use super::*;
 
@@ -109,7 +113,7 @@ mod tests {
             (7, 8 + MAX_LAG, "accept no writes"),
         ] {
             let error = check_lag(revision, newest).unwrap_err();
-            assert_eq!(error.fault(), Fault::PositionLost);
+            assert_eq!(error.fault(), ErrorKind::PositionLost);
             assert!(error.to_string().contains(why), "{error}");
         }
     }
@@ -132,7 +136,7 @@ mod tests {
         );
         assert_eq!(
             resume_position(&stand(&other), &ours).unwrap_err().fault(),
-            Fault::PositionLost
+            ErrorKind::PositionLost
         );
         assert_eq!(
             resume_position(&Checkpoint::default(), &ours).unwrap(),

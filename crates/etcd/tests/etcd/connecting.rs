@@ -1,10 +1,11 @@
 //! Connections to etcd: peers, certificates, users.
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use driftless_core::source::Source as _;
-use driftless_etcd::{Cluster, Options, Role};
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole};
 use driftless_testkit::etcd::{
-    Certificates, Etcd, PASSWORD, Proxy, Release, Setup, Weather, {self},
+    EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, PASSWORD, TestCertificates,
+    {self},
 };
 use driftless_testkit::until::{PATIENCE, until};
 
@@ -16,8 +17,8 @@ fn password_file(text: &str) -> tempfile::NamedTempFile {
     file
 }
 
-async fn refused(options: &Options) -> Error {
-    let error = match Cluster::new(options) {
+async fn refused(options: &EtcdOptions) -> Error {
+    let error = match EtcdCluster::new(options) {
         Ok(cluster) => cluster.live().await.map(drop).unwrap_err(),
         Err(error) => error,
     };
@@ -27,16 +28,16 @@ async fn refused(options: &Options) -> Error {
 
 #[tokio::test]
 async fn a_server_reports_its_cluster_and_its_version() {
-    for release in Release::tested() {
+    for release in EtcdRelease::tested() {
         let (server, version) = (
             etcd::own("version", release, &[]),
-            if release == Release::New {
+            if release == EtcdRelease::New {
                 "3.6."
             } else {
                 "3.4."
             },
         );
-        let cluster = Cluster::new(&options(server, "/t/")).unwrap();
+        let cluster = EtcdCluster::new(&options(server, "/t/")).unwrap();
         let live = cluster.live().await.unwrap();
         assert!(
             live.version.to_string().starts_with(version),
@@ -57,8 +58,12 @@ async fn a_server_reports_its_cluster_and_its_version() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_user_logs_in_and_login_errors_hide_the_password() {
-    for release in Release::tested() {
-        let server = Etcd::start(&format!("login-{release:?}"), release, &Setup::default());
+    for release in EtcdRelease::tested() {
+        let server = EtcdServer::start(
+            &format!("login-{release:?}"),
+            release,
+            &EtcdSetup::default(),
+        );
         server.put("/app//k", &etcd::base64(b"v"));
         let lease = server.grant(600);
         server.put_leased("/app//leased", &etcd::base64(b"v"), &lease);
@@ -67,7 +72,7 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
             password_file(&format!("{PASSWORD}\n")),
             password_file("planted-wrong"),
         );
-        let with = |file: &tempfile::NamedTempFile, prefix: &str| Options {
+        let with = |file: &tempfile::NamedTempFile, prefix: &str| EtcdOptions {
             user: Some(("reader".into(), file.path().to_owned())),
             ..options(&server, prefix)
         };
@@ -82,28 +87,28 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
         assert_eq!(get(&reads, &[b"/k"]).await.len(), 1);
 
         let error = refused(&with(&wrong, "/app/")).await;
-        assert_eq!(error.fault(), Fault::Refused, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
         assert!(
             error.to_string().contains("refuses username or password"),
             "{error}"
         );
         let anonymous = store(&options(&server, "/app/"));
-        let error = driftless_core::store::Store::tables(&anonymous)
+        let error = driftless_core::store::RowStore::tables(&anonymous)
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::Refused, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
         assert!(error.to_string().contains("requires a login"), "{error}");
-        let error = driftless_core::store::Store::tables(&store(&with(&right, "/other/")))
+        let error = driftless_core::store::RowStore::tables(&store(&with(&right, "/other/")))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::Refused, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
         assert!(
             error
                 .to_string()
                 .contains("grant its role access to `prefix`"),
             "{error}"
         );
-        let missing = Options {
+        let missing = EtcdOptions {
             user: Some(("reader".into(), "/nowhere".into())),
             ..options(&server, "/app/")
         };
@@ -117,12 +122,12 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
     // A configured user is no error if the server does not use authentication.
     let file = password_file(PASSWORD);
     for server in etcd::each_version() {
-        let given = Options {
+        let given = EtcdOptions {
             user: Some(("reader".into(), file.path().to_owned())),
             ..options(server, "/t/")
         };
         assert!(
-            !Cluster::new(&given)
+            !EtcdCluster::new(&given)
                 .unwrap()
                 .live()
                 .await
@@ -136,12 +141,12 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_changed_password_is_read_again_from_the_file() {
-    let server = Etcd::start("rotated", Release::usual(), &Setup::default());
+    let server = EtcdServer::start("rotated", EtcdRelease::usual(), &EtcdSetup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     server.ask_for_users("reader", "/app/", false);
     let file = password_file(PASSWORD);
     let user = Some(("reader".into(), file.path().to_owned()));
-    let cluster = Cluster::new(&Options {
+    let cluster = EtcdCluster::new(&EtcdOptions {
         user,
         ..options(&server, "/app/")
     })
@@ -155,7 +160,7 @@ async fn a_changed_password_is_read_again_from_the_file() {
     as_root(&["user", "grant-role", "reader", "reader"]);
     let error = source.head().await.unwrap_err();
     assert!(
-        error.fault() == Fault::Transient
+        error.fault() == ErrorKind::Transient
             && error.to_string().contains("reads `password_file` again"),
         "{error}"
     );
@@ -165,11 +170,11 @@ async fn a_changed_password_is_read_again_from_the_file() {
 
 #[tokio::test]
 async fn a_cluster_that_enables_authentication_later_is_still_read() {
-    let server = Etcd::start("users", Release::usual(), &Setup::default());
+    let server = EtcdServer::start("users", EtcdRelease::usual(), &EtcdSetup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     let file = password_file(PASSWORD);
     let user = Some(("reader".into(), file.path().to_owned()));
-    let reads = store(&Options {
+    let reads = store(&EtcdOptions {
         user,
         ..options(&server, "/app/")
     });
@@ -180,46 +185,46 @@ async fn a_cluster_that_enables_authentication_later_is_still_read() {
 
 #[tokio::test]
 async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
-    let certificates = Certificates::generate();
+    let certificates = TestCertificates::generate();
     let file = |name: &str| certificates.folder.join(name);
-    for release in Release::tested() {
-        let setup = Setup {
+    for release in EtcdRelease::tested() {
+        let setup = EtcdSetup {
             certificates: Some(&certificates),
             mutual: true,
-            ..Setup::default()
+            ..EtcdSetup::default()
         };
-        let server = Etcd::start(&format!("tls-{release:?}"), release, &setup);
-        let ours = Options {
+        let server = EtcdServer::start(&format!("tls-{release:?}"), release, &setup);
+        let ours = EtcdOptions {
             authorities: Some(file("ca.crt")),
             identity: Some((file("root.crt"), file("root.key"))),
             ..options(&server, "/t/")
         };
-        Cluster::new(&ours).unwrap().live().await.unwrap();
+        EtcdCluster::new(&ours).unwrap().live().await.unwrap();
         for (name, options) in [
             (
                 "another authority",
-                Options {
+                EtcdOptions {
                     authorities: Some(file("other.crt")),
                     ..ours.clone()
                 },
             ),
             (
                 "the operating system's authorities",
-                Options {
+                EtcdOptions {
                     authorities: None,
                     ..ours.clone()
                 },
             ),
             (
                 "no certificate of ours",
-                Options {
+                EtcdOptions {
                     identity: None,
                     ..ours.clone()
                 },
             ),
             (
                 "a stranger's",
-                Options {
+                EtcdOptions {
                     identity: Some((file("stranger.crt"), file("stranger.key"))),
                     ..ours.clone()
                 },
@@ -228,9 +233,9 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
             let error = refused(&options).await;
             // A server that refuses our certificate may close the connection before it reports the reason.
             let cut_short =
-                options.authorities == ours.authorities && error.fault() == Fault::Transient;
+                options.authorities == ours.authorities && error.fault() == ErrorKind::Transient;
             assert!(
-                cut_short || error.fault() == Fault::Refused,
+                cut_short || error.fault() == ErrorKind::Refused,
                 "{name}: {error}"
             );
             assert!(
@@ -238,7 +243,7 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
                 "{name}: {error}"
             );
         }
-        Cluster::new(&Options {
+        EtcdCluster::new(&EtcdOptions {
             insecure: true,
             authorities: None,
             ..ours.clone()
@@ -247,7 +252,7 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
         .live()
         .await
         .unwrap();
-        let error = refused(&Options {
+        let error = refused(&EtcdOptions {
             authorities: Some(file("ext")),
             ..ours.clone()
         })
@@ -256,32 +261,36 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
             error.to_string().contains("no certificate in PEM"),
             "{error}"
         );
-        let error = refused(&Options {
+        let error = refused(&EtcdOptions {
             identity: Some((file("ext"), file("ext"))),
             ..ours.clone()
         })
         .await;
-        assert_eq!(error.fault(), Fault::Config, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Config, "{error}");
     }
 }
 
 /// Clients in Go and C accept such a certificate: <https://github.com/lightningnetwork/lnd/issues/5450>
 #[tokio::test]
 async fn a_self_signed_certificate_can_be_its_own_authority() {
-    let (own, other) = (Certificates::self_signed(), Certificates::self_signed());
-    let setup = Setup {
+    let (own, other) = (
+        TestCertificates::self_signed(),
+        TestCertificates::self_signed(),
+    );
+    let setup = EtcdSetup {
         certificates: Some(&own),
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    let server = Etcd::start("self-signed", Release::usual(), &setup);
-    let with = |certificates: &Certificates| Options {
+    let server = EtcdServer::start("self-signed", EtcdRelease::usual(), &setup);
+    let with = |certificates: &TestCertificates| EtcdOptions {
         authorities: Some(certificates.folder.join("ca.crt")),
         ..options(&server, "/t/")
     };
-    Cluster::new(&with(&own)).unwrap().live().await.unwrap();
+    EtcdCluster::new(&with(&own)).unwrap().live().await.unwrap();
     let error = refused(&with(&other)).await;
     assert!(
-        error.fault() == Fault::Refused && error.to_string().contains("a certificate is refused"),
+        error.fault() == ErrorKind::Refused
+            && error.to_string().contains("a certificate is refused"),
         "{error}"
     );
 }
@@ -335,11 +344,11 @@ async fn secretive(server: u16) -> u16 {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_member_that_reports_its_status_only_to_root_is_usable() {
-    let server = Etcd::start("secretive", Release::usual(), &Setup::default());
+    let server = EtcdServer::start("secretive", EtcdRelease::usual(), &EtcdSetup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     server.ask_for_users("reader", "/app/", false);
     let (file, port) = (password_file(PASSWORD), secretive(server.port).await);
-    let with = |prefix: &str| Options {
+    let with = |prefix: &str| EtcdOptions {
         peers: vec![format!("http://127.0.0.1:{port}")],
         user: Some(("reader".into(), file.path().to_owned())),
         ..options(&server, prefix)
@@ -369,23 +378,23 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
     let server = etcd::source();
     let prefix = etcd::prefix("peers");
     server.put(&format!("{prefix}k"), "v");
-    let (first, second) = (Proxy::to(server.port), Proxy::to(server.port));
+    let (first, second) = (FaultProxy::to(server.port), FaultProxy::to(server.port));
     let peers = ["http://127.0.0.1:1".to_owned(), first.url(), second.url()];
-    let reads = store(&Options {
+    let reads = store(&EtcdOptions {
         peers: peers.to_vec(),
         ..raw(server, &prefix)
     });
     for (down, up) in [(&second, &first), (&first, &second), (&second, &first)] {
-        up.set(Weather::Fair);
-        down.set(Weather::Cut);
+        up.set(NetworkFault::Fair);
+        down.set(NetworkFault::Cut);
         assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
     }
-    first.set(Weather::Cut);
-    let error = driftless_core::store::Store::tables(&reads)
+    first.set(NetworkFault::Cut);
+    let error = driftless_core::store::RowStore::tables(&reads)
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
-    second.set(Weather::Fair);
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    second.set(NetworkFault::Fair);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
 }
 
@@ -396,8 +405,8 @@ async fn a_silent_peer_is_abandoned() {
     let server = etcd::source();
     let prefix = etcd::prefix("silent");
     server.put(&format!("{prefix}k"), "v");
-    let (first, second) = (Proxy::to(server.port), Proxy::to(server.port));
-    let mut options = Options {
+    let (first, second) = (FaultProxy::to(server.port), FaultProxy::to(server.port));
+    let mut options = EtcdOptions {
         peers: vec![first.url(), second.url()],
         ..raw(server, &prefix)
     };
@@ -406,7 +415,7 @@ async fn a_silent_peer_is_abandoned() {
     options.timing.limits.request = 2 * PATIENCE;
     let reads = store(&options);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
-    first.set(Weather::Silent);
+    first.set(NetworkFault::Silent);
     assert_eq!(
         tokio::time::timeout(PATIENCE, get(&reads, &[b"k"]))
             .await
@@ -419,12 +428,12 @@ async fn a_silent_peer_is_abandoned() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn reads_continue_on_another_member_after_a_kill() {
-    let members = Etcd::cluster("members", Release::usual(), &Setup::default());
+    let members = EtcdServer::cluster("members", EtcdRelease::usual(), &EtcdSetup::default());
     members[0].put("/app/k", "1");
-    let peers: Vec<String> = members.iter().map(Etcd::url).collect();
-    let reads = store(&Options {
-        layout: driftless_core::model::Layout::Raw,
-        ..Options::new("test", Role::Source, &peers, "/app/")
+    let peers: Vec<String> = members.iter().map(EtcdServer::url).collect();
+    let reads = store(&EtcdOptions {
+        layout: driftless_core::model::DataLayout::Raw,
+        ..EtcdOptions::new("test", EtcdRole::Source, &peers, "/app/")
     });
     assert_eq!(get(&reads, &[b"k"]).await[0].value(), b"1");
     members[0].kill();
@@ -434,10 +443,10 @@ async fn reads_continue_on_another_member_after_a_kill() {
     // Reads are linearizable, whichever member answers.
     assert_eq!(get(&reads, &[b"k"]).await[0].value(), b"2");
     members[1].kill();
-    let error = driftless_core::store::Store::tables(&reads)
+    let error = driftless_core::store::RowStore::tables(&reads)
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     members[0].spawn();
     members[0].wait_ready();
     members[2].put("/app/k", "3");
@@ -447,20 +456,20 @@ async fn reads_continue_on_another_member_after_a_kill() {
 #[tokio::test]
 async fn peers_of_two_clusters_are_an_error() {
     let (new, old) = (etcd::source(), etcd::old());
-    let way = Proxy::to(new.port);
-    let both = Options {
+    let way = FaultProxy::to(new.port);
+    let both = EtcdOptions {
         peers: vec![way.url(), old.url()],
         ..options(new, "/t/")
     };
-    let cluster = Cluster::new(&both).unwrap();
+    let cluster = EtcdCluster::new(&both).unwrap();
     let live = cluster.live().await.unwrap();
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     cluster.forget(&live);
     // The right peer has answered before and is only unreachable now.
     let error = cluster.live().await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     assert!(error.to_string().contains("two clusters"), "{error}");
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     cluster.live().await.unwrap();
 }
 
@@ -469,9 +478,9 @@ async fn peers_of_two_clusters_are_an_error() {
 #[tokio::test]
 async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
     let (new, old) = (etcd::source(), etcd::old());
-    let (one, other) = (Proxy::to(new.port), Proxy::to(new.port));
+    let (one, other) = (FaultProxy::to(new.port), FaultProxy::to(new.port));
     let peers = vec![one.url(), other.url()];
-    let cluster = Cluster::new(&Options {
+    let cluster = EtcdCluster::new(&EtcdOptions {
         peers,
         ..options(new, "/t/")
     })
@@ -481,30 +490,30 @@ async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
     one.lead_to(old.port);
     other.lead_to(old.port);
     let error = cluster.live().await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     assert_ne!(cluster.live().await.unwrap().cluster, first.cluster);
 }
 
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
-    let certificates = Certificates::generate();
-    let setup = Setup {
+    let certificates = TestCertificates::generate();
+    let setup = EtcdSetup {
         certificates: Some(&certificates),
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    let server = Etcd::start("expired", Release::usual(), &setup);
-    let (way, unknown) = (Proxy::to(etcd::source().port), server.url());
-    let peers = Options {
+    let server = EtcdServer::start("expired", EtcdRelease::usual(), &setup);
+    let (way, unknown) = (FaultProxy::to(etcd::source().port), server.url());
+    let peers = EtcdOptions {
         peers: vec![way.url(), unknown],
         ..options(etcd::source(), "/t/")
     };
-    let cluster = Cluster::new(&peers).unwrap();
+    let cluster = EtcdCluster::new(&peers).unwrap();
     let live = cluster.live().await.unwrap();
-    way.set(Weather::Cut);
+    way.set(NetworkFault::Cut);
     cluster.forget(&live);
     let error = cluster.live().await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     assert!(
         error.to_string().contains("a certificate is refused"),
         "{error}"
@@ -512,9 +521,9 @@ async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
     let error = refused(&peers).await;
     assert_eq!(
         error.fault(),
-        Fault::Refused,
+        ErrorKind::Refused,
         "if no peer has answered yet, an operator must act: {error}"
     );
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     cluster.live().await.unwrap();
 }

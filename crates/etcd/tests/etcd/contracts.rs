@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use driftless_core::model::{Layout, PipelineId};
-use driftless_etcd::body::Body;
-use driftless_etcd::{Cluster, EtcdSink, EtcdSource, EtcdStore, Options, Role};
-use driftless_testkit::conformance::Rig;
+use driftless_core::model::{DataLayout, PipelineId};
+use driftless_etcd::body::EtcdRowBody;
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore};
+use driftless_testkit::conformance::ConformanceRig;
 use driftless_testkit::etcd::{
-    Etcd, {self},
+    EtcdServer, {self},
 };
 
 use super::options;
@@ -15,29 +15,29 @@ use super::options;
 /// A body without its revision, which only etcd can assign, and without the granted time of its lease.
 fn held(body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    Body {
+    EtcdRowBody {
         revision: 0,
         granted: 0,
-        ..Body::decode(body).unwrap()
+        ..EtcdRowBody::decode(body).unwrap()
     }
     .encode(&mut out);
     out
 }
 
-fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
+fn rig_of(server: &'static EtcdServer, layout: DataLayout) -> ConformanceRig {
     let (prefix, copy) = (etcd::prefix("contracts"), etcd::prefix("copied"));
-    let cluster = Cluster::new(&Options {
+    let cluster = EtcdCluster::new(&EtcdOptions {
         layout,
         ..options(server, &prefix)
     })
     .unwrap();
-    let copied = Cluster::new(&Options {
+    let copied = EtcdCluster::new(&EtcdOptions {
         layout,
-        role: Role::Sink,
+        role: EtcdRole::Sink,
         ..options(server, &copy)
     })
     .unwrap();
-    Rig {
+    ConformanceRig {
         source: Arc::new(EtcdSource::new(&cluster)),
         store: Arc::new(EtcdStore::new(&cluster)),
         control: Some(Arc::new(copied.clone())),
@@ -47,8 +47,8 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
         write: Box::new(move |all| {
             let stored = |key: &Vec<u8>| [prefix.as_bytes(), key].concat();
             let value = |value: &Vec<u8>| match layout {
-                Layout::Raw => value.clone(),
-                Layout::Cluster => etcd::base64(value).into_bytes(),
+                DataLayout::Raw => value.clone(),
+                DataLayout::Cluster => etcd::base64(value).into_bytes(),
             };
             server.write(
                 &all.iter()
@@ -64,8 +64,8 @@ fn rig_of(server: &'static Etcd, layout: Layout) -> Rig {
 mod any_keys {
     use super::*;
 
-    async fn rig() -> Rig {
-        rig_of(etcd::wide(), Layout::Raw)
+    async fn rig() -> ConformanceRig {
+        rig_of(etcd::wide(), DataLayout::Raw)
     }
 
     driftless_testkit::conformance!(@each rig, tail_is_ordered, tail_resumes_exactly, a_dropped_read_loses_nothing,
@@ -77,8 +77,8 @@ mod any_keys {
 mod items {
     use super::*;
 
-    async fn rig() -> Rig {
-        rig_of(etcd::wide(), Layout::Cluster)
+    async fn rig() -> ConformanceRig {
+        rig_of(etcd::wide(), DataLayout::Cluster)
     }
 
     // Without the tests that need an empty value, which this layout cannot hold.
@@ -90,8 +90,8 @@ mod items {
 mod the_old_version {
     use super::*;
 
-    async fn rig() -> Rig {
-        rig_of(etcd::old(), Layout::Raw)
+    async fn rig() -> ConformanceRig {
+        rig_of(etcd::old(), DataLayout::Raw)
     }
 
     // The progress notifications of this version are not valid positions.

@@ -7,58 +7,58 @@ mod reading;
 mod tailing;
 mod writing;
 
-use driftless_core::model::{Batch, Layout, PartitionId, Position, Steps};
-use driftless_core::store::Store;
-use driftless_etcd::body::Body;
-use driftless_etcd::{Cluster, EtcdStore, Options, Role};
-use driftless_testkit::etcd::Etcd;
+use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, PositionStepping};
+use driftless_core::store::RowStore;
+use driftless_etcd::body::EtcdRowBody;
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdStore};
+use driftless_testkit::etcd::EtcdServer;
 use driftless_testkit::timing::timing;
 
-fn options(server: &Etcd, prefix: &str) -> Options {
+fn options(server: &EtcdServer, prefix: &str) -> EtcdOptions {
     let (timing, usual) = (
         timing(),
-        Options::new("test", Role::Source, &[server.url()], prefix),
+        EtcdOptions::new("test", EtcdRole::Source, &[server.url()], prefix),
     );
-    Options {
+    EtcdOptions {
         timing,
         dial_timeout: timing.limits.connect,
         ..usual
     }
 }
 
-fn raw(server: &Etcd, prefix: &str) -> Options {
-    Options {
-        layout: Layout::Raw,
+fn raw(server: &EtcdServer, prefix: &str) -> EtcdOptions {
+    EtcdOptions {
+        layout: DataLayout::Raw,
         ..options(server, prefix)
     }
 }
 
-fn store(options: &Options) -> EtcdStore {
-    EtcdStore::new(&Cluster::new(options).unwrap())
+fn store(options: &EtcdOptions) -> EtcdStore {
+    EtcdStore::new(&EtcdCluster::new(options).unwrap())
 }
 
 /// A row as a store returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Row {
+struct ScannedRow {
     key: Vec<u8>,
     body: Vec<u8>,
 }
 
-impl Row {
+impl ScannedRow {
     fn value(&self) -> &[u8] {
-        Body::decode(&self.body).unwrap().value
+        EtcdRowBody::decode(&self.body).unwrap().value
     }
 
     /// The expiry in microseconds.
     fn expires(&self) -> Option<i64> {
-        Body::decode(&self.body).unwrap().expires
+        EtcdRowBody::decode(&self.body).unwrap().expires
     }
 }
 
-fn rows_of(batch: &Batch) -> Vec<Row> {
+fn rows_of(batch: &ChangeBatch) -> Vec<ScannedRow> {
     batch
         .rows()
-        .map(|row| Row {
+        .map(|row| ScannedRow {
             key: row.key.to_vec(),
             body: row.body.to_vec(),
         })
@@ -66,14 +66,18 @@ fn rows_of(batch: &Batch) -> Vec<Row> {
 }
 
 /// Reads a whole store, range by range in pages of about `bytes` bytes. Every key must come once and in order.
-async fn scan(store: &dyn Store, ranges: usize, bytes: usize) -> Vec<Row> {
-    let mut all: Vec<Row> = Vec::new();
+async fn scan(store: &dyn RowStore, ranges: usize, bytes: usize) -> Vec<ScannedRow> {
+    let mut all: Vec<ScannedRow> = Vec::new();
     for cut in store.ranges(ranges).await.unwrap() {
         let range = store.range(&cut.name).await.unwrap();
         let mut after = Position::Start;
         while after != Position::End {
-            let mut page = Batch::unpooled();
-            page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+            let mut page = ChangeBatch::unpooled();
+            page.begin(
+                &PartitionId::new("!scan"),
+                after.clone(),
+                PositionStepping::Key,
+            );
             let page = store.scan(&range, &after, page, bytes).await.unwrap();
             assert!(*page.upto() > after, "each page advances");
             after = page.upto().clone();
@@ -89,14 +93,19 @@ async fn scan(store: &dyn Store, ranges: usize, bytes: usize) -> Vec<Row> {
     all
 }
 
-async fn get(store: &dyn Store, keys: &[&[u8]]) -> Vec<Row> {
+async fn get(store: &dyn RowStore, keys: &[&[u8]]) -> Vec<ScannedRow> {
     let table = store.tables().await.unwrap().remove(0);
-    let mut rows = rows_of(&store.get(&table, keys, Batch::unpooled()).await.unwrap());
+    let mut rows = rows_of(
+        &store
+            .get(&table, keys, ChangeBatch::unpooled())
+            .await
+            .unwrap(),
+    );
     rows.sort_by(|a, b| a.key.cmp(&b.key));
     rows
 }
 
-fn keys(rows: &[Row]) -> Vec<String> {
+fn keys(rows: &[ScannedRow]) -> Vec<String> {
     rows.iter()
         .map(|row| String::from_utf8_lossy(&row.key).into_owned())
         .collect()

@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, PartitionId, Position, Steps};
-use driftless_core::store::Store;
-use driftless_etcd::Options;
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping};
+use driftless_core::store::RowStore;
+use driftless_etcd::EtcdOptions;
 use driftless_testkit::etcd::{
-    Etcd, Release, Setup, Stored, base64, {self},
+    EtcdRelease, EtcdServer, EtcdSetup, StoredKey, base64, {self},
 };
 use driftless_testkit::teleport::now_us;
 use driftless_testkit::until::PATIENCE;
 
 use super::{get, keys, options, raw, scan, store};
 
-fn put_all(server: &Etcd, writes: &[(Vec<u8>, Vec<u8>)]) {
+fn put_all(server: &EtcdServer, writes: &[(Vec<u8>, Vec<u8>)]) {
     for part in writes.chunks(100) {
         server.write(
             &part
@@ -95,8 +95,8 @@ async fn the_teleport_layout_is_decoded_and_foreign_keys_are_skipped() {
 
 #[tokio::test]
 async fn raw_keys_may_be_any_bytes_except_our_own_records() {
-    for release in Release::tested() {
-        let server = Etcd::start(&format!("raw-{release:?}"), release, &Setup::default());
+    for release in EtcdRelease::tested() {
+        let server = EtcdServer::start(&format!("raw-{release:?}"), release, &EtcdSetup::default());
         let odd: [&[u8]; 8] = [
             b"\0",
             b"\0\0",
@@ -170,8 +170,12 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
             assert_eq!(keys(&rows), wanted.iter().cloned().collect::<Vec<_>>());
             assert!(rows.iter().all(|row| row.value() == row.key));
             for range in &cut {
-                let mut page = Batch::unpooled();
-                page.begin(&PartitionId::new("!scan"), Position::Start, Steps::Key);
+                let mut page = ChangeBatch::unpooled();
+                page.begin(
+                    &PartitionId::new("!scan"),
+                    Position::Start,
+                    PositionStepping::Key,
+                );
                 let page = reads
                     .scan(range, &Position::Start, page, usize::MAX)
                     .await
@@ -193,12 +197,12 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
 
 #[tokio::test]
 async fn reads_respect_the_servers_operation_limit() {
-    let server = Etcd::start(
+    let server = EtcdServer::start(
         "few",
-        Release::usual(),
-        &Setup {
+        EtcdRelease::usual(),
+        &EtcdSetup {
             options: &["--max-txn-ops=5"],
-            ..Setup::default()
+            ..EtcdSetup::default()
         },
     );
     for n in 0..12 {
@@ -212,7 +216,7 @@ async fn reads_respect_the_servers_operation_limit() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn pages_of_large_values_stay_within_the_response_limit() {
-    let server = Etcd::start("large", Release::usual(), &Setup::default());
+    let server = EtcdServer::start("large", EtcdRelease::usual(), &EtcdSetup::default());
     let value = vec![b'x'; 1_400_000];
     for n in 0..40 {
         // `etcdctl txn` needs half a second to parse such a value.
@@ -240,8 +244,9 @@ async fn pages_of_large_values_stay_within_the_response_limit() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_snapshot_is_consistent_until_it_is_compacted() {
-    for release in Release::tested() {
-        let server = Etcd::start(&format!("view-{release:?}"), release, &Setup::default());
+    for release in EtcdRelease::tested() {
+        let server =
+            EtcdServer::start(&format!("view-{release:?}"), release, &EtcdSetup::default());
         let all: Vec<_> = (0..200)
             .map(|n| (format!("/t/{n:03}").into_bytes(), b"old".to_vec()))
             .collect();
@@ -265,8 +270,12 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
 
         let range = view.ranges(1).await.unwrap().remove(0);
         let page = |after: Position| {
-            let mut page = Batch::unpooled();
-            page.begin(&PartitionId::new("!scan"), after.clone(), Steps::Key);
+            let mut page = ChangeBatch::unpooled();
+            page.begin(
+                &PartitionId::new("!scan"),
+                after.clone(),
+                PositionStepping::Key,
+            );
             (after, page)
         };
         let (after, first) = page(Position::Start);
@@ -280,7 +289,7 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
             .unwrap_err();
         assert_eq!(
             lost.fault(),
-            Fault::Transient,
+            ErrorKind::Transient,
             "a lost snapshot must be an error: {lost}"
         );
         assert!(lost.to_string().contains("compacted"), "{lost}");
@@ -314,7 +323,7 @@ async fn leased_keys_have_accurate_and_stable_expiries() {
         let rows = scan(&reads, 2, 500).await;
         let stored = server.dump(&prefix);
         assert_eq!(rows.len(), 31);
-        for (row, Stored { lease, .. }) in rows.iter().zip(&stored) {
+        for (row, StoredKey { lease, .. }) in rows.iter().zip(&stored) {
             let Some(expires) = row.expires() else {
                 assert_eq!(*lease, 0);
                 continue;
@@ -364,10 +373,10 @@ async fn a_renewed_lease_has_a_later_expiry() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn an_election_never_extends_a_lease_beyond_its_grant() {
-    let members = Etcd::cluster("leases", Release::usual(), &Setup::default());
+    let members = EtcdServer::cluster("leases", EtcdRelease::usual(), &EtcdSetup::default());
     let lease = members[0].grant(600);
     members[0].put_leased("/t/k", "v", &lease);
-    let peers: Vec<String> = members.iter().map(Etcd::url).collect();
+    let peers: Vec<String> = members.iter().map(EtcdServer::url).collect();
     for _ in 0..3 {
         let leader = members.iter().find(|member| {
             let said = member.ctl(&["endpoint", "status", "-w", "json"]);
@@ -376,7 +385,7 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
         });
         let leader = leader.expect("one member is the leader");
         leader.kill();
-        let reads = store(&Options {
+        let reads = store(&EtcdOptions {
             peers: peers.clone(),
             ..raw(leader, "/t/")
         });
@@ -387,8 +396,8 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
                 std::time::Instant::now() < deadline,
                 "no leader was elected"
             );
-            let table = driftless_core::model::Table::default().into();
-            match reads.get(&table, &[b"k"], Batch::unpooled()).await {
+            let table = driftless_core::model::SourceTable::default().into();
+            match reads.get(&table, &[b"k"], ChangeBatch::unpooled()).await {
                 Ok(batch) => {
                     let expires = super::rows_of(&batch)[0].expires().unwrap();
                     let left = i128::from(expires) - now_us();
@@ -398,7 +407,7 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
                     );
                     answers += 1;
                 }
-                Err(error) => assert_eq!(error.fault(), Fault::Transient, "{error}"),
+                Err(error) => assert_eq!(error.fault(), ErrorKind::Transient, "{error}"),
             }
         }
         leader.spawn();
@@ -434,14 +443,14 @@ async fn an_empty_prefix_is_an_error_in_teleports_layout() {
     for server in etcd::each_version() {
         let empty = etcd::prefix("empty");
         let error = store(&options(server, &empty)).begin().await.unwrap_err();
-        assert_eq!(error.fault(), Fault::Refused, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
         assert!(error.to_string().contains("there are none"), "{error}");
         store(&raw(server, &empty)).begin().await.unwrap();
         server.put(&format!("{empty}/k"), &base64(b"v"));
         store(&options(server, &empty)).begin().await.unwrap();
         assert!(
             scan(
-                &store(&Options {
+                &store(&EtcdOptions {
                     lease_budget: 1,
                     ..options(server, &etcd::prefix("none"))
                 }),

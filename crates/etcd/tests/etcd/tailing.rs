@@ -4,28 +4,28 @@ use std::pin::pin;
 use std::time::Duration;
 
 use driftless_core::model::Checkpoint;
-use driftless_core::pool::Pool;
-use driftless_core::source::{Source, Tail};
-use driftless_etcd::{Cluster, EtcdSource};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{ChangeStream, Source};
+use driftless_etcd::{EtcdCluster, EtcdSource};
 use driftless_testkit::etcd::{
-    Etcd, Release, Setup, {self},
+    EtcdRelease, EtcdServer, EtcdSetup, {self},
 };
 use driftless_testkit::program;
 use driftless_testkit::teleport::now_us;
 use driftless_testkit::until::until;
 use tokio::time::timeout;
 
-use super::{Row, raw, rows_of};
+use super::{ScannedRow, raw, rows_of};
 
-fn source(server: &Etcd, prefix: &str) -> EtcdSource {
-    EtcdSource::new(&Cluster::new(&raw(server, prefix)).unwrap())
+fn source(server: &EtcdServer, prefix: &str) -> EtcdSource {
+    EtcdSource::new(&EtcdCluster::new(&raw(server, prefix)).unwrap())
 }
 
 /// Reads all rows up to a head that it requests at the same time.
 async fn up_to(
     head: impl Future<Output = driftless_core::error::Result<Checkpoint>>,
-    tail: &mut dyn Tail,
-) -> Vec<Row> {
+    tail: &mut dyn ChangeStream,
+) -> Vec<ScannedRow> {
     let (mut head, mut given, mut rows) = (pin!(head), None, Vec::new());
     let mut reached = Checkpoint::default();
     while given.as_ref().is_none_or(|head| !reached.covers(head)) {
@@ -42,7 +42,7 @@ async fn up_to(
 }
 
 /// Puts this many keys, one revision each.
-async fn put_each(server: &Etcd, prefix: &str, keys: usize) {
+async fn put_each(server: &EtcdServer, prefix: &str, keys: usize) {
     const WRITERS: usize = 50;
     let client = etcd_client::Client::connect([server.url()], None)
         .await
@@ -66,11 +66,11 @@ async fn put_each(server: &Etcd, prefix: &str, keys: usize) {
 #[ignore = "make test-long"]
 async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
     const KEYS: usize = 5_000;
-    let server = Etcd::start("told", Release::usual(), &Setup::default());
+    let server = EtcdServer::start("told", EtcdRelease::usual(), &EtcdSetup::default());
     let source = source(&server, "/told/");
     let (pinned, pool) = (
         source.snapshot_position().await.unwrap(),
-        Pool::new(2, 16 << 10),
+        BatchPool::new(2, 16 << 10),
     );
     put_each(&server, "/told/", KEYS).await;
     let mut tail = source.tail(&pinned, &pool).await.unwrap();
@@ -94,7 +94,7 @@ async fn no_head_is_reported_before_overdue_leases_are_read_again() {
     server.put_leased(&format!("{prefix}alive"), "v", &lease);
     let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]);
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
-    let (source, pool) = (source(server, &prefix), Pool::new(1, 16 << 10));
+    let (source, pool) = (source(server, &prefix), BatchPool::new(1, 16 << 10));
     let mut tail = source
         .tail(&source.snapshot_position().await.unwrap(), &pool)
         .await

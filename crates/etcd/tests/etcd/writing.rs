@@ -3,51 +3,52 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Micros, Op, Owner, PartitionId,
-    PipelineId, Position, Scope, Steps,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, DataLayout, LaneClaim, LaneCommit,
+    LaneRecord, OwnerId, PartitionId, PipelineId, PipelineScope, Position, PositionStepping,
+    UnixMicros,
 };
-use driftless_core::sink::{Sink, Writer};
-use driftless_etcd::body::Body;
-use driftless_etcd::{Cluster, EtcdSink, Options, Role};
+use driftless_core::sink::{Sink, SinkWriter};
+use driftless_etcd::body::EtcdRowBody;
+use driftless_etcd::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink};
 use driftless_testkit::etcd::{
-    Etcd, Proxy, Release, Setup, Weather, {self},
+    EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, {self},
 };
 use driftless_testkit::teleport::now_us;
 use driftless_testkit::until::{PATIENCE, until};
 
-fn now() -> Micros {
+fn now() -> UnixMicros {
     i64::try_from(now_us()).unwrap()
 }
 
-struct Rig {
+struct SinkFixture {
     prefix: String,
     sink: EtcdSink,
 }
 
-fn into(server: &Etcd, change: impl FnOnce(&mut Options)) -> Rig {
+fn into(server: &EtcdServer, change: impl FnOnce(&mut EtcdOptions)) -> SinkFixture {
     let prefix = etcd::prefix("writing");
-    let mut options = Options {
-        role: Role::Sink,
+    let mut options = EtcdOptions {
+        role: EtcdRole::Sink,
         ..super::options(server, &prefix)
     };
     change(&mut options);
-    let sink = EtcdSink::new(&Cluster::new(&options).unwrap());
-    Rig { prefix, sink }
+    let sink = EtcdSink::new(&EtcdCluster::new(&options).unwrap());
+    SinkFixture { prefix, sink }
 }
 
-impl Rig {
+impl SinkFixture {
     fn pipeline(&self) -> PipelineId {
         PipelineId::new(self.prefix.trim_matches('/'))
     }
 
-    fn asking(&self, seen_epoch: Option<u64>) -> Claim {
-        Claim {
+    fn asking(&self, seen_epoch: Option<u64>) -> LaneClaim {
+        LaneClaim {
             pipeline: self.pipeline(),
             lane: 0,
-            owner: Owner("test".into()),
-            scope: Scope {
+            owner: OwnerId("test".into()),
+            scope: PipelineScope {
                 layout: "cluster sqlite etcd".into(),
                 extent: "all".into(),
                 lanes: 1,
@@ -59,26 +60,31 @@ impl Rig {
         }
     }
 
-    async fn claim(&self, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn Writer>) {
+    async fn claim(&self, seen_epoch: Option<u64>) -> (LaneRecord, Box<dyn SinkWriter>) {
         self.sink.claim(&self.asking(seen_epoch)).await.unwrap()
     }
 
-    fn keys(&self, server: &Etcd) -> BTreeSet<String> {
-        let name =
-            |row: etcd::Stored| String::from_utf8(row.key).unwrap()[self.prefix.len()..].to_owned();
+    fn keys(&self, server: &EtcdServer) -> BTreeSet<String> {
+        let name = |row: etcd::StoredKey| {
+            String::from_utf8(row.key).unwrap()[self.prefix.len()..].to_owned()
+        };
         server.dump(&self.prefix).into_iter().map(name).collect()
     }
 }
 
-type Change<'a> = (Op, &'a str, &'a [u8], Option<Micros>);
+type TestChange<'a> = (ChangeOp, &'a str, &'a [u8], Option<UnixMicros>);
 
-fn changes(rows: &[Change<'_>]) -> Changes {
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("!row"), Position::Start, Steps::Key);
+fn changes(rows: &[TestChange<'_>]) -> ChangeSelection {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("!row"),
+        Position::Start,
+        PositionStepping::Key,
+    );
     let table = batch.table(&Arc::default());
     for (op, key, value, expires) in rows {
         let mut body = Vec::new();
-        Body {
+        EtcdRowBody {
             expires: *expires,
             revision: 0,
             granted: 0,
@@ -87,7 +93,7 @@ fn changes(rows: &[Change<'_>]) -> Changes {
         .encode(&mut body);
         batch.push(*op, false, table, key.as_bytes(), &body, 0);
     }
-    let (batch, mut changes) = (Arc::new(batch), Changes::default());
+    let (batch, mut changes) = (Arc::new(batch), ChangeSelection::default());
     let held = changes.hold(&batch);
     for index in 0..rows.len() {
         changes.pick(held, u32::try_from(index).unwrap());
@@ -95,12 +101,12 @@ fn changes(rows: &[Change<'_>]) -> Changes {
     changes
 }
 
-fn commit(number: u64, rows: &[Change<'_>]) -> Arc<Commit> {
+fn commit(number: u64, rows: &[TestChange<'_>]) -> Arc<LaneCommit> {
     let at = Position::at(format!("{number:08}"));
     let upto: Checkpoint = [(PartitionId::new("somewhere/1"), at)]
         .into_iter()
         .collect();
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number,
         changes: changes(rows),
         forget: vec![],
@@ -114,13 +120,13 @@ fn many(count: usize, value: &[u8]) -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
-fn puts(rows: &[(String, Vec<u8>)]) -> Vec<Change<'_>> {
+fn puts(rows: &[(String, Vec<u8>)]) -> Vec<TestChange<'_>> {
     rows.iter()
-        .map(|(key, value)| (Op::Put, key.as_str(), &value[..], None))
+        .map(|(key, value)| (ChangeOp::Put, key.as_str(), &value[..], None))
         .collect()
 }
 
-async fn refused(rig: &Rig, seen_epoch: Option<u64>) -> Error {
+async fn refused(rig: &SinkFixture, seen_epoch: Option<u64>) -> Error {
     rig.sink
         .claim(&rig.asking(seen_epoch))
         .await
@@ -131,18 +137,18 @@ async fn refused(rig: &Rig, seen_epoch: Option<u64>) -> Error {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn commits_use_the_servers_limits_and_never_exceed_them() {
-    let setup = Setup {
+    let setup = EtcdSetup {
         options: &["--max-txn-ops=20", "--max-request-bytes=400000"],
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    let small = Etcd::start("small", Release::usual(), &setup);
+    let small = EtcdServer::start("small", EtcdRelease::usual(), &setup);
     for (server, ops, bytes) in [
         (etcd::sink(), 2_048, 1_572_864),
         (etcd::old(), 2_048, 1_572_864),
         (etcd::wide(), 2_048, 1_572_864),
         (&small, 100, 400_000),
     ] {
-        for layout in [Layout::Cluster, Layout::Raw] {
+        for layout in [DataLayout::Cluster, DataLayout::Raw] {
             let configured = (bytes != 1_572_864).then_some(bytes);
             let rig = into(server, |options| {
                 (options.layout, options.max_message) = (layout, configured)
@@ -170,7 +176,7 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
                 .unwrap_err();
             assert_eq!(
                 told.fault(),
-                Fault::StageLost,
+                ErrorKind::StageLost,
                 "the next attempt leaves the item out: {told}"
             );
             assert!(told.to_string().contains("--max-request-bytes"), "{told}");
@@ -185,11 +191,11 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     // Restarts the server with its data, but with a lower limit.
-    let wide = Setup {
+    let wide = EtcdSetup {
         options: &["--max-txn-ops=500"],
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    let mut server = Etcd::start("shrinks", Release::usual(), &wide);
+    let mut server = EtcdServer::start("shrinks", EtcdRelease::usual(), &wide);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     assert_eq!(rig.sink.limits().changes, 2_039);
@@ -201,13 +207,13 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     let told = loop {
         match writer.commit(commit(1, &puts(&full))).await {
             // The old connection fails once.
-            Err(error) if error.fault() == Fault::Transient => {}
+            Err(error) if error.fault() == ErrorKind::Transient => {}
             told => break told.unwrap_err(),
         }
     };
     assert_eq!(
         told.fault(),
-        Fault::StageLost,
+        ErrorKind::StageLost,
         "the lane restarts at its checkpoint: {told}"
     );
     let (record, mut writer) = rig.claim(Some(1)).await;
@@ -230,12 +236,12 @@ async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
             // The first commit needs new leases before it can be sent, so the second one arrives first.
             let at = now() + 600_000_000 + i64::try_from(round).unwrap() * 10_000_000;
             let older = [
-                (Op::Put, "/hot", &b"older"[..], Some(at)),
-                (Op::Put, "/gone", b"1", None),
+                (ChangeOp::Put, "/hot", &b"older"[..], Some(at)),
+                (ChangeOp::Put, "/gone", b"1", None),
             ];
             let newer = [
-                (Op::Put, "/hot", &b"newer"[..], None),
-                (Op::Delete, "/gone", b"", None),
+                (ChangeOp::Put, "/hot", &b"newer"[..], None),
+                (ChangeOp::Delete, "/gone", b"", None),
             ];
             let sent = [
                 writer.commit(commit(first, &older)),
@@ -262,12 +268,12 @@ async fn keys_with_close_expiries_share_a_lease() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let begun = now();
-        let names: Vec<(String, Micros)> = (0..100)
+        let names: Vec<(String, UnixMicros)> = (0..100)
             .map(|n| (format!("/node/{n:03}"), begun + 600_000_000 + n * 300_000))
             .collect();
-        let rows: Vec<Change<'_>> = names
+        let rows: Vec<TestChange<'_>> = names
             .iter()
-            .map(|(name, at)| (Op::Put, name.as_str(), &b"v"[..], Some(*at)))
+            .map(|(name, at)| (ChangeOp::Put, name.as_str(), &b"v"[..], Some(*at)))
             .collect();
         writer.commit(commit(1, &rows)).await.unwrap();
         let found = server.dump(&rig.prefix);
@@ -276,7 +282,7 @@ async fn keys_with_close_expiries_share_a_lease() {
             !leases.contains(&0) && (6..=8).contains(&leases.len()),
             "expiries within 30 seconds must share 6 to 8 leases: {leases:?}"
         );
-        let ends: Vec<(i64, Micros)> = leases
+        let ends: Vec<(i64, UnixMicros)> = leases
             .iter()
             .map(|lease| (*lease, now() + server.left(*lease).unwrap() * 1_000_000))
             .collect();
@@ -298,8 +304,8 @@ async fn keys_with_close_expiries_share_a_lease() {
         // A renewed key moves to another lease. A key that no longer expires has no lease. No other key is touched.
         let later = begun + 1_200_000_000;
         let renewed = [
-            (Op::Put, "/node/000", &b"v"[..], Some(later)),
-            (Op::Put, "/node/001", b"v", None),
+            (ChangeOp::Put, "/node/000", &b"v"[..], Some(later)),
+            (ChangeOp::Put, "/node/001", b"v", None),
         ];
         writer.commit(commit(2, &renewed)).await.unwrap();
         let after = server.dump(&rig.prefix);
@@ -324,7 +330,7 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
         let (_, mut writer) = rig.claim(None).await;
         let at = Some(now() + 600_000_000);
         writer
-            .commit(commit(1, &[(Op::Put, "/a", b"1", at)]))
+            .commit(commit(1, &[(ChangeOp::Put, "/a", b"1", at)]))
             .await
             .unwrap();
         let lease = server.dump(&rig.prefix)[0].lease;
@@ -333,7 +339,10 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
         writer
             .commit(commit(
                 2,
-                &[(Op::Put, "/a", b"2", at), (Op::Put, "/b", b"2", None)],
+                &[
+                    (ChangeOp::Put, "/a", b"2", at),
+                    (ChangeOp::Put, "/b", b"2", None),
+                ],
             ))
             .await
             .unwrap();
@@ -345,7 +354,7 @@ async fn a_revoked_lease_is_granted_again_and_the_commit_lands() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_grant_that_had_to_wait_does_not_make_its_keys_expire_late() {
-    let server = etcd::own("slow-grant", Release::usual(), &[]);
+    let server = etcd::own("slow-grant", EtcdRelease::usual(), &[]);
     let rig = into(server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     // Just after the beginning of a bucket of five seconds.
@@ -357,7 +366,7 @@ async fn a_grant_that_had_to_wait_does_not_make_its_keys_expire_late() {
         until("the outage is over", || now() > thaw_at);
         server.thaw();
     });
-    let put = commit(1, &[(Op::Put, "/a", b"1", Some(at))]);
+    let put = commit(1, &[(ChangeOp::Put, "/a", b"1", Some(at))]);
     writer.commit(put).await.unwrap();
     outage.join().unwrap();
 
@@ -369,15 +378,15 @@ async fn a_grant_that_had_to_wait_does_not_make_its_keys_expire_late() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn keys_get_their_own_expiry_back_after_an_election() {
-    for release in Release::tested() {
-        let server = Etcd::start("elects", release, &Setup::default());
+    for release in EtcdRelease::tested() {
+        let server = EtcdServer::start("elects", release, &EtcdSetup::default());
         let rig = into(&server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let names: Vec<String> = (0..30).map(|n| format!("/node/{n:02}")).collect();
         let (begun, at) = (now(), now() + 600_000_000);
-        let rows: Vec<Change<'_>> = names
+        let rows: Vec<TestChange<'_>> = names
             .iter()
-            .map(|name| (Op::Put, name.as_str(), &b"v"[..], Some(at)))
+            .map(|name| (ChangeOp::Put, name.as_str(), &b"v"[..], Some(at)))
             .collect();
         writer.commit(commit(1, &rows)).await.unwrap();
         let before = server.dump(&rig.prefix);
@@ -392,11 +401,11 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
             "a new leader restarts each lease at its full time: {reset}"
         );
         // One key is written in the meantime. An idle lane also commits every two seconds.
-        let next = commit(2, &[(Op::Put, "/node/07", b"w", None)]);
+        let next = commit(2, &[(ChangeOp::Put, "/node/07", b"w", None)]);
         let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&next)).await {
             assert!(
-                error.fault() == Fault::Transient && std::time::Instant::now() < deadline,
+                error.fault() == ErrorKind::Transient && std::time::Instant::now() < deadline,
                 "{error}"
             );
         }
@@ -431,17 +440,17 @@ async fn expired_and_empty_items_are_deleted_instead_of_written() {
     let rig = into(server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     let old = [
-        (Op::Put, "/over", &b"1"[..], None),
-        (Op::Put, "/emptied", b"1", None),
-        (Op::Put, "/stays", b"1", None),
+        (ChangeOp::Put, "/over", &b"1"[..], None),
+        (ChangeOp::Put, "/emptied", b"1", None),
+        (ChangeOp::Put, "/stays", b"1", None),
     ];
     writer.commit(commit(1, &old)).await.unwrap();
     let now = now();
     let rows = [
-        (Op::Put, "/over", &b"2"[..], Some(now - 1)),
-        (Op::Put, "/emptied", b"", None),
-        (Op::Put, "/never", b"1", Some(now - 60_000_000)),
-        (Op::Put, "/soon", b"1", Some(now + 1_500_000)),
+        (ChangeOp::Put, "/over", &b"2"[..], Some(now - 1)),
+        (ChangeOp::Put, "/emptied", b"", None),
+        (ChangeOp::Put, "/never", b"1", Some(now - 60_000_000)),
+        (ChangeOp::Put, "/soon", b"1", Some(now + 1_500_000)),
     ];
     writer.commit(commit(2, &rows)).await.unwrap();
     assert_eq!(
@@ -467,7 +476,7 @@ async fn a_clear_replaces_all_keys_of_its_prefix_only() {
         for (number, count) in [(1, 20), (3, 200), (5, 2_000)] {
             let before = many(100, b"before");
             writer.commit(commit(number, &puts(&before))).await.unwrap();
-            let mut rows: Vec<Change<'_>> = vec![(Op::Clear, "", b"", None)];
+            let mut rows: Vec<TestChange<'_>> = vec![(ChangeOp::Clear, "", b"", None)];
             let after: Vec<_> = many(count, b"after")
                 .into_iter()
                 .map(|(key, v)| (key.replace("00", "0a"), v))
@@ -495,11 +504,11 @@ async fn a_recreated_pipeline_fences_the_owner_of_the_forgotten_one() {
         let (record, mut new) = rig.claim(None).await;
         assert_eq!((record.epoch, record.number), (1, 0));
         let fenced = old
-            .commit(commit(1, &[(Op::Put, "/a", b"old", None)]))
+            .commit(commit(1, &[(ChangeOp::Put, "/a", b"old", None)]))
             .await
             .unwrap_err();
-        assert_eq!(fenced.fault(), Fault::Fenced, "{fenced}");
-        new.commit(commit(1, &[(Op::Put, "/a", b"new", None)]))
+        assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
+        new.commit(commit(1, &[(ChangeOp::Put, "/a", b"new", None)]))
             .await
             .unwrap();
         assert_eq!(
@@ -516,12 +525,12 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
     rig.claim(None).await;
     let inner = format!("{}/inner/", rig.prefix);
     for (prefix, layout, taken) in [
-        (rig.prefix.clone(), Layout::Cluster, true),
-        (inner, Layout::Cluster, true),
-        (rig.prefix.clone(), Layout::Raw, true),
+        (rig.prefix.clone(), DataLayout::Cluster, true),
+        (inner, DataLayout::Cluster, true),
+        (rig.prefix.clone(), DataLayout::Raw, true),
         (
             format!("{}x/", rig.prefix.trim_end_matches('/')),
-            Layout::Cluster,
+            DataLayout::Cluster,
             false,
         ),
     ] {
@@ -534,7 +543,7 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
             Ok(()) => assert!(!taken, "{prefix} {layout}"),
             Err(error) => {
                 assert!(
-                    taken && error.fault() == Fault::Config,
+                    taken && error.fault() == ErrorKind::Config,
                     "{prefix} {layout}: {error}"
                 );
                 assert!(
@@ -544,31 +553,31 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
             }
         }
     }
-    assert_eq!(refused(&rig, Some(7)).await.fault(), Fault::Fenced);
+    assert_eq!(refused(&rig, Some(7)).await.fault(), ErrorKind::Fenced);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_with_a_lost_response_lands_once() {
     let server = etcd::sink();
-    let proxy = Proxy::to(server.port);
+    let proxy = FaultProxy::to(server.port);
     let rig = into(server, |options| options.peers = vec![proxy.url()]);
     let (_, mut writer) = rig.claim(None).await;
     for round in 0..10u64 {
-        let first = commit(round * 2 + 1, &[(Op::Put, "/hot", b"older", None)]);
-        let second = commit(round * 2 + 2, &[(Op::Put, "/hot", b"newer", None)]);
+        let first = commit(round * 2 + 1, &[(ChangeOp::Put, "/hot", b"older", None)]);
+        let second = commit(round * 2 + 2, &[(ChangeOp::Put, "/hot", b"newer", None)]);
         let sent = [
             writer.commit(Arc::clone(&first)),
             writer.commit(Arc::clone(&second)),
         ];
         if round % 2 == 0 {
-            proxy.set(Weather::Cut);
+            proxy.set(NetworkFault::Cut);
         }
         let answers: Vec<_> = futures_util::future::join_all(sent).await;
-        proxy.set(Weather::Fair);
+        proxy.set(NetworkFault::Fair);
         for (answer, commit) in answers.into_iter().zip([first, second]) {
             let mut answer = answer;
             while let Err(error) = answer {
-                assert_eq!(error.fault(), Fault::Transient, "{error}");
+                assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
                 answer = writer.commit(Arc::clone(&commit)).await;
             }
         }
@@ -591,25 +600,25 @@ async fn a_commit_with_a_lost_response_lands_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_cluster_is_a_temporary_error_with_advice() {
-    let setup = Setup {
+    let setup = EtcdSetup {
         options: &["--quota-backend-bytes=2000000"],
-        ..Setup::default()
+        ..EtcdSetup::default()
     };
-    let server = Etcd::start("quota", Release::usual(), &setup);
+    let server = EtcdServer::start("quota", EtcdRelease::usual(), &setup);
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     let large = vec![b'v'; 200_000];
     let (mut number, told) = (1, loop_until_refused(&mut writer, &large).await);
     number += told.0;
     let told = told.1;
-    assert_eq!(told.fault(), Fault::Transient, "{told}");
+    assert_eq!(told.fault(), ErrorKind::Transient, "{told}");
     for word in ["quota", "defragment", "alarm disarm"] {
         assert!(told.to_string().contains(word), "{told}");
     }
-    let last = commit(number, &[(Op::Put, "/large", &large, None)]);
+    let last = commit(number, &[(ChangeOp::Put, "/large", &large, None)]);
     assert_eq!(
         writer.commit(Arc::clone(&last)).await.unwrap_err().fault(),
-        Fault::Transient
+        ErrorKind::Transient
     );
     server.compact();
     server.ctl(&["defrag"]);
@@ -619,10 +628,10 @@ async fn a_full_cluster_is_a_temporary_error_with_advice() {
 }
 
 /// Commits until the server refuses. Returns the number of successful commits and the error.
-async fn loop_until_refused(writer: &mut Box<dyn Writer>, value: &[u8]) -> (u64, Error) {
+async fn loop_until_refused(writer: &mut Box<dyn SinkWriter>, value: &[u8]) -> (u64, Error) {
     for number in 1..100 {
         if let Err(error) = writer
-            .commit(commit(number, &[(Op::Put, "/large", value, None)]))
+            .commit(commit(number, &[(ChangeOp::Put, "/large", value, None)]))
             .await
         {
             return (number - 1, error);
@@ -634,8 +643,8 @@ async fn loop_until_refused(writer: &mut Box<dyn Writer>, value: &[u8]) -> (u64,
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
-    for release in Release::tested() {
-        let server = Etcd::start("roles", release, &Setup::default());
+    for release in EtcdRelease::tested() {
+        let server = EtcdServer::start("roles", release, &EtcdSetup::default());
         server.ask_for_users("writer", "/roles/", true);
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("password");
@@ -646,7 +655,7 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
         });
         let denied = refused(&rig, None).await;
         assert!(
-            denied.fault() == Fault::Refused && denied.to_string().contains("/driftless/"),
+            denied.fault() == ErrorKind::Refused && denied.to_string().contains("/driftless/"),
             "{denied}"
         );
         let root = format!("root:{}", etcd::PASSWORD);
@@ -664,7 +673,7 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
         writer
             .commit(commit(
                 1,
-                &[(Op::Put, "/a", b"1", Some(now() + 60_000_000))],
+                &[(ChangeOp::Put, "/a", b"1", Some(now() + 60_000_000))],
             ))
             .await
             .unwrap();
@@ -673,13 +682,13 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
         let second = commit(
             2,
             &[
-                (Op::Put, "/a", b"2", Some(now() + 60_000_000)),
-                (Op::Put, "/b", b"2", None),
+                (ChangeOp::Put, "/a", b"2", Some(now() + 60_000_000)),
+                (ChangeOp::Put, "/b", b"2", None),
             ],
         );
         let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&second)).await {
-            assert_eq!(error.fault(), Fault::Transient, "{error}");
+            assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
             assert!(std::time::Instant::now() < deadline, "{error}");
         }
         let found = server.ctl(&["--user", &root, "get", "--prefix", "/roles/", "--keys-only"]);

@@ -8,23 +8,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use driftless_core::convert::Events;
+use driftless_core::convert::AuditEventCodec;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Op, Row};
-use driftless_core::pages::{Pages, each_row};
-use driftless_core::store::Store;
+use driftless_core::model::{ChangeBatch, ChangeOp, RowChange};
+use driftless_core::pages::{PageReader, each_row};
+use driftless_core::store::RowStore;
 use futures_util::TryStreamExt as _;
 use jiff::Timestamp;
 
-use super::format::{Entry, OBJECT_BYTES, Origin, Resume, Start, entry_name};
-use super::inspect::Report;
-use super::lines::{Decoder, Encoder};
-use super::repository::{Logged, Repository, unusable};
-use super::seal::Keyring;
-use super::upload::Uploader;
+use super::format::{
+    BackupOrigin, LogEntryManifest, OBJECT_BYTES, ReplayStart, ShipperResumeState, entry_name,
+};
+use super::inspect::BackupVerifyReport;
+use super::lines::{BackupLineDecoder, BackupLineEncoder};
+use super::repository::{BackupRepository, LogObject, unusable};
+use super::seal::BackupKeyring;
+use super::upload::BackupUploader;
 use crate::past::EmptyStore;
 use crate::relay::blocking;
-use crate::{Disk, Fetched, Keys, Note, Reader};
+use crate::{JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome};
 
 const WEEK_SECONDS: i64 = 7 * 86_400;
 /// LIMIT: entries after which an empty snapshot spares the next writer the listing of all before.
@@ -32,12 +34,12 @@ const LANDMARK_EVERY: u64 = 1_000;
 
 /// Ships the events of one audit log. Drop it after an error: a new one continues where the bucket says.
 pub struct EventShipper {
-    uploader: Uploader,
-    events: Arc<dyn Events>,
+    uploader: BackupUploader,
+    events: Arc<dyn AuditEventCodec>,
     /// The next entry.
-    entry: Entry,
+    entry: LogEntryManifest,
     /// Set while the series has every event before its place.
-    reader: Option<Reader>,
+    reader: Option<JournalReader>,
 }
 
 impl EventShipper {
@@ -47,13 +49,13 @@ impl EventShipper {
     /// # Errors
     /// Config, if the backup is for other keys. Those of the bucket.
     pub async fn connect(
-        repository: Repository,
-        origin: Origin,
-        events: Arc<dyn Events>,
+        repository: BackupRepository,
+        origin: BackupOrigin,
+        events: Arc<dyn AuditEventCodec>,
         is_suspect: bool,
     ) -> Result<Self> {
         let recipients = repository.keys.digest();
-        let mut uploader = Uploader::new(repository.clone(), origin, None);
+        let mut uploader = BackupUploader::new(repository.clone(), origin, None);
         let last = uploader.connect().await?.into_iter().next();
 
         let mut entry = uploader.new_series();
@@ -72,7 +74,7 @@ impl EventShipper {
                     .damage
                     .is_empty())
         {
-            entry = Entry {
+            entry = LogEntryManifest {
                 index: last.index + 1,
                 ..last
             };
@@ -92,11 +94,11 @@ impl EventShipper {
     /// Those of the journal, the source and the bucket.
     pub async fn follow(
         &mut self,
-        disk: &Arc<dyn Disk>,
-        keys: &Keys,
-        source: &dyn Store,
+        disk: &Arc<dyn JournalDisk>,
+        keys: &JournalKeyring,
+        source: &dyn RowStore,
     ) -> Result<()> {
-        let through = Reader::settled(&**disk);
+        let through = JournalReader::settled(&**disk);
         let mut reader = self.reader.take();
         if reader.is_none() {
             let resume = self.entry.resume.clone();
@@ -119,10 +121,10 @@ impl EventShipper {
                 return Ok(());
             }
 
-            let mut encoder = Encoder::default();
+            let mut encoder = BackupLineEncoder::default();
             changes
                 .iter()
-                .flat_map(Batch::rows)
+                .flat_map(ChangeBatch::rows)
                 .for_each(|row| self.add(row, &mut encoder));
             self.note_place(&open);
             if !encoder.lines.is_empty() {
@@ -133,14 +135,14 @@ impl EventShipper {
 
         let journal = (Arc::clone(disk), keys.clone());
         let end = blocking("read the journal", move || {
-            let mut reader = Reader::at_sequence(journal.0, journal.1, through)?;
+            let mut reader = JournalReader::at_sequence(journal.0, journal.1, through)?;
             reader.skip_until(through, |_, _| false)?;
             Ok(reader)
         })
         .await?;
         self.compare(source).await?;
         self.note_place(&end);
-        self.append(Encoder::default()).await?;
+        self.append(BackupLineEncoder::default()).await?;
         self.reader = Some(end);
         Ok(())
     }
@@ -149,7 +151,7 @@ impl EventShipper {
     ///
     /// # Errors
     /// Those of the source and the bucket.
-    pub async fn compare(&mut self, source: &dyn Store) -> Result<()> {
+    pub async fn compare(&mut self, source: &dyn RowStore) -> Result<()> {
         source.begin().await?;
         source.visible().await?;
 
@@ -168,9 +170,9 @@ impl EventShipper {
         }
 
         let equal = self.entry.weeks.clone();
-        let mut encoder = Encoder::default();
+        let mut encoder = BackupLineEncoder::default();
         for range in source.ranges(1).await? {
-            let mut pages = Pages::new(source, &range, OBJECT_BYTES / 4);
+            let mut pages = PageReader::new(source, &range, OBJECT_BYTES / 4);
             while let Some(page) = pages.next().await? {
                 for row in page.rows() {
                     if fingerprint(&*self.events, row)
@@ -187,7 +189,7 @@ impl EventShipper {
         self.append(encoder).await
     }
 
-    fn add(&mut self, row: Row<'_>, encoder: &mut Encoder) {
+    fn add(&mut self, row: RowChange<'_>, encoder: &mut BackupLineEncoder) {
         let event = fingerprint(&*self.events, row);
         if event.is_some() {
             count(&mut self.entry.weeks, event);
@@ -195,17 +197,17 @@ impl EventShipper {
         }
     }
 
-    fn note_place(&mut self, reader: &Reader) {
-        let Resume { frame, salt, .. } = self.entry.resume.get_or_insert_default();
+    fn note_place(&mut self, reader: &JournalReader) {
+        let ShipperResumeState { frame, salt, .. } = self.entry.resume.get_or_insert_default();
         *frame = reader.sequence();
         *salt = hex::encode(reader.salt());
     }
 
-    async fn append(&mut self, encoder: Encoder) -> Result<()> {
+    async fn append(&mut self, encoder: BackupLineEncoder) -> Result<()> {
         let number = self.uploader.next_number();
         // A new recipient finds its first entry by it, too.
         if self.entry.index.is_multiple_of(LANDMARK_EVERY) {
-            let start = Start {
+            let start = ReplayStart {
                 number,
                 index: self.entry.index,
                 offset: 0,
@@ -220,7 +222,7 @@ impl EventShipper {
 }
 
 /// Returns the changes of the next whole frames; none at the frame `through`, and `None` at a gap or at damage.
-fn read_frames(reader: &mut Reader, through: u64) -> Option<Vec<Batch>> {
+fn read_frames(reader: &mut JournalReader, through: u64) -> Option<Vec<ChangeBatch>> {
     let mut changes = Vec::new();
     let mut bytes = 0;
     loop {
@@ -229,15 +231,15 @@ fn read_frames(reader: &mut Reader, through: u64) -> Option<Vec<Batch>> {
         } else {
             reader.sequence()
         };
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, OBJECT_BYTES, last).ok()? {
-            Fetched::Run if !batch.is_empty() => {
+            ReadOutcome::Run if !batch.is_empty() => {
                 bytes += batch.bytes();
                 changes.push(batch);
             }
-            Fetched::Note(Note::Gap { .. }) => return None,
-            Fetched::End | Fetched::Torn(_) => return Some(changes),
-            Fetched::Run | Fetched::Page(_) | Fetched::Note(_) => {}
+            ReadOutcome::Note(JournalNote::Gap { .. }) => return None,
+            ReadOutcome::End | ReadOutcome::Torn(_) => return Some(changes),
+            ReadOutcome::Run | ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
         }
     }
 }
@@ -245,8 +247,8 @@ fn read_frames(reader: &mut Reader, through: u64) -> Option<Vec<Batch>> {
 /// Returns the week and the hash of the event that `row` adds. Both are the same in every backend.
 ///
 /// LIMIT: weeks that are 256 apart share a digest, so that a manifest holds them all.
-fn fingerprint(events: &dyn Events, row: Row<'_>) -> Option<(u8, u32)> {
-    if row.op != Op::Put || row.table.name != events.table().name {
+fn fingerprint(events: &dyn AuditEventCodec, row: RowChange<'_>) -> Option<(u8, u32)> {
+    if row.op != ChangeOp::Put || row.table.name != events.table().name {
         return None;
     }
 
@@ -271,13 +273,13 @@ fn count(weeks: &mut BTreeMap<u8, u32>, event: Option<(u8, u32)>) {
 
 /// Reads the events of a member in their order.
 pub struct EventReader<'r> {
-    repository: &'r Repository,
-    log: futures_util::stream::BoxStream<'r, Result<Logged>>,
+    repository: &'r BackupRepository,
+    log: futures_util::stream::BoxStream<'r, Result<LogObject>>,
     /// The number and the hash of the last entry that was read.
     last: Option<(u64, String)>,
     /// Damage before a series that began by this time is only a warning.
     since: Option<Timestamp>,
-    report: Report,
+    report: BackupVerifyReport,
 }
 
 impl EventReader<'_> {
@@ -285,25 +287,25 @@ impl EventReader<'_> {
     ///
     /// # Errors
     /// Those of the bucket.
-    pub async fn next(&mut self) -> Result<Option<(Origin, Vec<Batch>)>> {
+    pub async fn next(&mut self) -> Result<Option<(BackupOrigin, Vec<ChangeBatch>)>> {
         while let Some(logged) = self.log.try_next().await? {
-            let Report {
+            let BackupVerifyReport {
                 damage,
                 warnings,
                 entries,
                 ..
             } = &mut self.report;
             let (entry, header, hash) = match logged {
-                Logged::Entry(entry, header, Some(hash)) => (entry, header, hash),
-                Logged::Entry(_, header, None) => {
+                LogObject::Entry(entry, header, Some(hash)) => (entry, header, hash),
+                LogObject::Entry(_, header, None) => {
                     damage.push(format!("{} is damaged", header.object.name));
                     continue;
                 }
-                Logged::Unreadable(object) => {
+                LogObject::Unreadable(object) => {
                     damage.push(unusable(&object));
                     continue;
                 }
-                Logged::Foreign(what) => {
+                LogObject::Foreign(what) => {
                     warnings.push(what);
                     continue;
                 }
@@ -323,8 +325,8 @@ impl EventReader<'_> {
 
             let mut rows = Vec::new();
             if self.report.decrypted {
-                let lines = self.repository.read(&header, Keyring::open).await?;
-                (rows, _) = Decoder::default().decode(&lines.unwrap_or_default())?;
+                let lines = self.repository.read(&header, BackupKeyring::open).await?;
+                (rows, _) = BackupLineDecoder::default().decode(&lines.unwrap_or_default())?;
             }
             return Ok(Some((entry.origin, rows)));
         }
@@ -332,7 +334,7 @@ impl EventReader<'_> {
     }
 
     /// Returns what was wrong with the entries.
-    pub fn finish(mut self) -> Report {
+    pub fn finish(mut self) -> BackupVerifyReport {
         if self.report.entries == 0 {
             self.report.damage.push("it has no entry".to_owned());
         }
@@ -340,7 +342,7 @@ impl EventReader<'_> {
     }
 }
 
-impl Repository {
+impl BackupRepository {
     /// Opens a member that holds audit events.
     pub fn events(&self) -> EventReader<'_> {
         EventReader {
@@ -348,14 +350,17 @@ impl Repository {
             log: self.entries(None, self.log("")),
             last: None,
             since: None,
-            report: Report {
+            report: BackupVerifyReport {
                 decrypted: self.keys.can_read(),
-                ..Report::default()
+                ..BackupVerifyReport::default()
             },
         }
     }
 
-    pub(super) async fn verify_events(&self, since: Option<Timestamp>) -> Result<Report> {
+    pub(super) async fn verify_events(
+        &self,
+        since: Option<Timestamp>,
+    ) -> Result<BackupVerifyReport> {
         let mut reader = EventReader {
             since,
             ..self.events()

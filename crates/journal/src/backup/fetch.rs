@@ -5,22 +5,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, Steps};
+use driftless_core::model::{
+    ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping, UnixMicros,
+};
 use driftless_lifecycle::TimelineId;
-use driftless_objects::store::Object;
+use driftless_objects::store::ListedObject;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
 use tempfile::TempDir;
 
 use super::format::{
-    Entry, SavedFile, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
+    LogEntryManifest, SavedFile, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
 };
-use super::lines::Decoder;
-use super::plan::{Catalog, Plan, Window};
-use super::repository::{Header, Logged, OBJECTS, Parts, Repository, before, unusable};
-use super::seal::{Keyring, hash};
+use super::lines::BackupLineDecoder;
+use super::plan::{BackupLogCatalog, DownloadPlan, RestoreWindow};
+use super::repository::{
+    BackupRepository, LogObject, OBJECTS, ObjectHeader, SnapshotParts, before, unusable,
+};
+use super::seal::{BackupKeyring, hash};
 use crate::relay::{CapturePause, blocking};
-use crate::{Coverage, Disk, Folder, Key, Keys, Note, Options, Pack, TableDifferences, Writer};
+use crate::{
+    Compression, JournalDisk, JournalKey, JournalKeyring, JournalNote, JournalOptions,
+    JournalWriter, LocalDisk, SnapshotCoverage, TableDifferences,
+};
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
 const MARGIN: SignedDuration = SignedDuration::from_mins(5);
@@ -37,22 +44,22 @@ pub enum WindowFit {
     Exact,
     /// A window from before the first snapshot begins there, and a moment between two series gets the earlier one.
     Nearest,
-    /// The same, and a long window ends at [`Download::cut`].
+    /// The same, and a long window ends at [`DownloadedJournal::cut`].
     FirstPart,
 }
 
 /// A period of a backup as a journal in the folder for temporary files. Its key is only in memory.
-pub struct Download {
+pub struct DownloadedJournal {
     /// Holds the journal until it is dropped.
     pub folder: TempDir,
     /// The journal.
-    pub disk: Arc<dyn Disk>,
+    pub disk: Arc<dyn JournalDisk>,
     /// Its key.
-    pub keys: Keys,
+    pub keys: JournalKeyring,
     /// The time of its snapshot.
     pub earliest: Timestamp,
     /// The last entry in it.
-    pub last: Entry,
+    pub last: LogEntryManifest,
     /// The pauses of its capture.
     pub pauses: Vec<CapturePause>,
     /// Where it ends, if it has only the first part of its window.
@@ -65,7 +72,7 @@ pub struct Download {
     pub files: BTreeMap<PathBuf, SavedFile>,
 }
 
-impl Download {
+impl DownloadedJournal {
     /// Returns the time up to which it has every change.
     pub fn complete(&self) -> Option<Timestamp> {
         // A snapshot may be newer than the writer's last look at the source.
@@ -74,26 +81,29 @@ impl Download {
 }
 
 /// Searches the log backwards, from snapshot to snapshot.
-pub(super) struct Search<'r> {
-    repository: &'r Repository,
-    window: Window,
+pub(super) struct BackupLogSearch<'r> {
+    repository: &'r BackupRepository,
+    window: RestoreWindow,
     fit: WindowFit,
     cut: Option<Timestamp>,
     /// How many more bytes `headers` may keep.
     room: usize,
     pub(super) id: String,
-    pub(super) parts: Parts,
-    pub(super) catalog: Catalog,
-    headers: BTreeMap<u64, Header>,
+    pub(super) parts: SnapshotParts,
+    pub(super) catalog: BackupLogCatalog,
+    headers: BTreeMap<u64, ObjectHeader>,
     /// The hash of each entry, as it was read or as a later entry names it.
     hashes: BTreeMap<u64, String>,
-    unreadable: Vec<Object>,
+    unreadable: Vec<ListedObject>,
     /// The log is read from this number on.
     start: u64,
 }
 
-impl<'r> Search<'r> {
-    pub(super) async fn new(repository: &'r Repository, window: Window) -> Result<Self> {
+impl<'r> BackupLogSearch<'r> {
+    pub(super) async fn new(
+        repository: &'r BackupRepository,
+        window: RestoreWindow,
+    ) -> Result<Self> {
         let parts = repository.parts().await?;
         let id = repository
             .id(&parts)
@@ -137,7 +147,7 @@ impl<'r> Search<'r> {
                     && !self.catalog.damaged_snapshots.contains(&snapshot.name)
             };
             let has_all = self.catalog.within(self.window).all(is_settled);
-            let may_go_further = |plan: &Plan<'_>| {
+            let may_go_further = |plan: &DownloadPlan<'_>| {
                 let end = plan.last.end().unwrap_or(plan.snapshot.time);
                 // Names have whole seconds, so they do not say which of two writers had the later snapshot.
                 let may_be_newer = end.as_second() <= second.as_second();
@@ -176,7 +186,7 @@ impl<'r> Search<'r> {
 
     /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
     pub(super) async fn orphan(&self) -> Result<Option<&str>> {
-        let is_needed = |last: &&Entry| {
+        let is_needed = |last: &&LogEntryManifest| {
             self.window
                 .until
                 .is_none_or(|until| last.complete < Some(until))
@@ -203,12 +213,12 @@ impl<'r> Search<'r> {
             .entries(Some(&id), self.repository.log_until(&after, end));
         while let Some(logged) = log.try_next().await? {
             let (entry, mut header, hash) = match logged {
-                Logged::Entry(entry, header, hash) => (*entry, *header, hash),
-                Logged::Foreign(what) => {
+                LogObject::Entry(entry, header, hash) => (*entry, *header, hash),
+                LogObject::Foreign(what) => {
                     tracing::warn!("ignoring an object: {what}");
                     continue;
                 }
-                Logged::Unreadable(object) => {
+                LogObject::Unreadable(object) => {
                     self.unreadable.push(object);
                     continue;
                 }
@@ -244,7 +254,7 @@ impl<'r> Search<'r> {
     }
 
     /// Ends the window with `entry`, if enough is read for one part.
-    fn cut_if_long(&mut self, entry: &Entry) {
+    fn cut_if_long(&mut self, entry: &LogEntryManifest) {
         let is_within = entry.complete > self.window.since
             && self
                 .window
@@ -265,7 +275,7 @@ impl<'r> Search<'r> {
     }
 
     /// Returns the plan for the whole window, or an error that names what the backup does prove.
-    async fn plan(&self) -> Result<Plan<'_>> {
+    async fn plan(&self) -> Result<DownloadPlan<'_>> {
         let last = self.catalog.entries.values().next_back();
         let is_end_needed = last.is_some_and(|last| {
             self.window
@@ -290,7 +300,7 @@ impl<'r> Search<'r> {
                     )),
                 }
             }
-            (Some(Plan { last, snapshot, .. }), _) => {
+            (Some(DownloadPlan { last, snapshot, .. }), _) => {
                 let proven = last
                     .complete
                     .map_or(snapshot.time, |complete| complete.max(snapshot.time));
@@ -307,7 +317,11 @@ impl<'r> Search<'r> {
                 ))
             }
             (None, _)
-                if self.catalog.within(Window::default()).next().is_none()
+                if self
+                    .catalog
+                    .within(RestoreWindow::default())
+                    .next()
+                    .is_none()
                     && self
                         .catalog
                         .entries
@@ -348,13 +362,13 @@ impl<'r> Search<'r> {
     fn earliest(&self) -> Option<Timestamp> {
         let listed = self
             .catalog
-            .within(Window::default())
+            .within(RestoreWindow::default())
             .filter(|(_, one)| self.parts.contains_key(&one.name));
         listed.map(|(_, snapshot)| snapshot.time).min()
     }
 
     /// Returns the listed part `index` of a snapshot.
-    pub(super) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<Object> {
+    pub(super) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<ListedObject> {
         let (all, name) = (
             self.parts.get(&snapshot.name)?,
             part_name(&snapshot.name, index),
@@ -364,7 +378,11 @@ impl<'r> Search<'r> {
             .map(|found| all[found].clone())
     }
 
-    async fn pages(&self, snapshot: &SnapshotInfo, index: usize) -> Result<Option<Vec<Batch>>> {
+    async fn pages(
+        &self,
+        snapshot: &SnapshotInfo,
+        index: usize,
+    ) -> Result<Option<Vec<ChangeBatch>>> {
         let Some(object) = self.part(snapshot, index) else {
             return Ok(None);
         };
@@ -373,7 +391,12 @@ impl<'r> Search<'r> {
         };
         self.repository
             .read(&header, |keys, all| {
-                Some(Decoder::default().decode(&keys.open(all)?).ok()?.0)
+                Some(
+                    BackupLineDecoder::default()
+                        .decode(&keys.open(all)?)
+                        .ok()?
+                        .0,
+                )
             })
             .await
     }
@@ -381,7 +404,7 @@ impl<'r> Search<'r> {
     async fn lines(&self, number: u64) -> Result<Vec<u8>> {
         let checked = self.hashes[&number].clone();
         let open =
-            move |keys: &Keyring, all: &[u8]| keys.open(all).filter(|_| hash(all) == checked);
+            move |keys: &BackupKeyring, all: &[u8]| keys.open(all).filter(|_| hash(all) == checked);
         let lines = self.repository.read(&self.headers[&number], open).await?;
         lines.ok_or_else(|| {
             Error::transient(format!(
@@ -394,13 +417,13 @@ impl<'r> Search<'r> {
     /// Writes the journal of `plan`. Returns `None` if its snapshot is damaged.
     async fn download(
         &self,
-        Plan {
+        DownloadPlan {
             snapshot,
             entries,
             last,
             ..
-        }: &Plan<'_>,
-    ) -> Result<Option<Download>> {
+        }: &DownloadPlan<'_>,
+    ) -> Result<Option<DownloadedJournal>> {
         let mut now = snapshot.time.as_microsecond();
         let consistent = entries
             .iter()
@@ -409,9 +432,9 @@ impl<'r> Search<'r> {
             .number;
         let (mut download, writer) = begin(last, consistent, snapshot.time)?;
         writer.front().note(
-            &Note::Covers(Coverage {
+            &JournalNote::Covers(SnapshotCoverage {
                 differences: snapshot.tables.clone(),
-                ..Coverage::default()
+                ..SnapshotCoverage::default()
             }),
             now,
         )?;
@@ -422,7 +445,7 @@ impl<'r> Search<'r> {
             let Some(pages) = part else { return Ok(None) };
             append(&writer, pages, Some(consistent), now).await?;
         }
-        let (mut decoder, mut offset) = (Decoder::default(), snapshot.start.offset);
+        let (mut decoder, mut offset) = (BackupLineDecoder::default(), snapshot.start.offset);
         let mut all = stream::iter(0..entries.len())
             .map(|index| self.lines(entries[index].number))
             .buffered(OBJECTS);
@@ -452,7 +475,7 @@ impl<'r> Search<'r> {
         blocking("download the backup", move || writer.close()).await?;
         let later = self
             .catalog
-            .within(Window {
+            .within(RestoreWindow {
                 since: self.window.until,
                 until: None,
             })
@@ -461,7 +484,7 @@ impl<'r> Search<'r> {
         download.continues = later.filter(|time| Some(*time) > last.complete).min();
         let later = self
             .catalog
-            .within(Window::default())
+            .within(RestoreWindow::default())
             .map(|(_, one)| one)
             .filter(|one| one.time > snapshot.time);
         download.next_tables = later
@@ -472,7 +495,7 @@ impl<'r> Search<'r> {
     }
 }
 
-impl Repository {
+impl BackupRepository {
     /// Downloads the series of `timeline`, or of any, that goes furthest into `window`.
     ///
     /// # Errors
@@ -481,10 +504,10 @@ impl Repository {
     pub async fn download(
         &self,
         timeline: Option<TimelineId>,
-        window: Window,
+        window: RestoreWindow,
         fit: WindowFit,
-    ) -> Result<Download> {
-        let mut search = Search::new(self, window).await?;
+    ) -> Result<DownloadedJournal> {
+        let mut search = BackupLogSearch::new(self, window).await?;
         search.catalog.timeline = timeline;
         search.fit = fit;
         loop {
@@ -514,32 +537,36 @@ fn snapshot_position(number: u64) -> (PartitionId, Position) {
 
 /// Creates a journal, and begins its snapshot. That has the number `id` of its entry, so that an interrupted restore
 /// never continues with another one.
-fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer)> {
+fn begin(
+    last: &LogEntryManifest,
+    id: u64,
+    earliest: Timestamp,
+) -> Result<(DownloadedJournal, JournalWriter)> {
     let now = earliest.as_microsecond();
     let failed = |error| {
         Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error)
     };
     let folder = TempDir::with_prefix("driftless-").map_err(failed)?;
-    let (disk, keys): (Arc<dyn Disk>, _) = (
-        Arc::new(Folder::temporary(&folder.path().join("journal"))?),
-        Keys::new(Key::parse(crate::generate_key()?.reveal())?),
+    let (disk, keys): (Arc<dyn JournalDisk>, _) = (
+        Arc::new(LocalDisk::temporary(&folder.path().join("journal"))?),
+        JournalKeyring::new(JournalKey::parse(crate::generate_key()?.reveal())?),
     );
     // To compress the rows again would make a restore a quarter slower.
-    let (writer, _) = Writer::open(
+    let (writer, _) = JournalWriter::open(
         Arc::clone(&disk),
-        Options {
+        JournalOptions {
             keys: keys.clone(),
-            pack: Pack::Never,
-            ..Options::new(&last.origin.backend)
+            pack: Compression::Never,
+            ..JournalOptions::new(&last.origin.backend)
         },
     )?;
-    let mut first = Batch::unpooled();
+    let mut first = ChangeBatch::unpooled();
     let (partition, position) = snapshot_position(id);
-    first.begin(&partition, position.clone(), Steps::Ordinal);
+    first.begin(&partition, position.clone(), PositionStepping::Ordinal);
     first.resume_at(position);
     writer.append(&first, now)?;
     writer.front().note(
-        &Note::Began {
+        &JournalNote::Began {
             snapshot: id,
             at: now,
             head: Checkpoint::default(),
@@ -547,7 +574,7 @@ fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer
         now,
     )?;
     Ok((
-        Download {
+        DownloadedJournal {
             folder,
             disk,
             keys,
@@ -566,10 +593,10 @@ fn begin(last: &Entry, id: u64, earliest: Timestamp) -> Result<(Download, Writer
 /// Appends changes, or the pages of `snapshot`. The same backup always gives the same frames: the position of an
 /// interrupted restore names one.
 async fn append(
-    writer: &Writer,
-    batches: Vec<Batch>,
+    writer: &JournalWriter,
+    batches: Vec<ChangeBatch>,
     snapshot: Option<u64>,
-    now: Micros,
+    now: UnixMicros,
 ) -> Result<()> {
     let writer = writer.clone();
     blocking("download the backup", move || {

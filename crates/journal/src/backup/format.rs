@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use driftless_core::model::{Census, Checkpoint, Dataset, Hold, PartitionId, Position};
+use driftless_core::model::{
+    BrakeHold, Checkpoint, DatasetKind, ItemCensus, PartitionId, Position,
+};
 use driftless_lifecycle::{PrimaryClaim, TimelineId};
-use driftless_objects::layout::Layout;
+use driftless_objects::layout::ObjectLayout;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -22,18 +24,18 @@ pub(super) const OBJECT_BYTES: usize = 4 << 20;
 
 /// What an object says of itself. It is authenticated, but not encrypted, and has no key or value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub(super) struct ObjectManifest {
     /// The object's name, so that it cannot stand in for another one.
     pub(super) name: String,
     /// Bytes of the compressed lines.
     pub(super) size: u64,
     /// `None` for a part of a snapshot.
-    pub(super) entry: Option<Entry>,
+    pub(super) entry: Option<LogEntryManifest>,
 }
 
 /// The manifest of an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Entry {
+pub struct LogEntryManifest {
     /// The id of the whole backup.
     pub(super) backup: String,
     pub(super) number: u64,
@@ -42,7 +44,7 @@ pub struct Entry {
     /// When the entry was written, by its writer's clock.
     pub written: Timestamp,
     /// Where the data comes from.
-    pub origin: Origin,
+    pub origin: BackupOrigin,
     /// The timelines of earlier entries that none has superseded, beside this entry's own: a split brain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) rivals: Vec<PrimaryClaim>,
@@ -61,7 +63,7 @@ pub struct Entry {
     pub(super) latest: Option<Timestamp>,
     /// The newest change of this timeline that the brake has passed, of a cluster's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_change: Option<LastChange>,
+    pub last_change: Option<LastDurableChange>,
     /// The time of the newest snapshot on demand of this timeline that the brake has passed. It has no position, so it
     /// may have changes after `last_change`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -72,13 +74,13 @@ pub struct Entry {
     /// What the brake has made of the changes so far.
     pub brake: BrakeState,
     /// `None` if the series has not come from a journal.
-    pub(super) resume: Option<Resume>,
+    pub(super) resume: Option<ShipperResumeState>,
     /// For audit events: the digest of those that the series has of each week.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) weeks: BTreeMap<u8, u32>,
 }
 
-impl Entry {
+impl LogEntryManifest {
     /// Returns the timeline of its changes.
     pub fn timeline(&self) -> TimelineId {
         let claim = self.origin.timeline.as_ref();
@@ -108,14 +110,14 @@ impl Entry {
 /// A change that is not of a node's presence, or the snapshot that begins a series and so stands for the changes of a
 /// gap. It shows, without a key that decrypts, whether a replica is behind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastChange {
+pub struct LastDurableChange {
     /// The earliest time whose restore has it.
     pub time: Timestamp,
     /// The position right after it. Partitions that had ended before the series began are at their end.
     pub position: Checkpoint,
 }
 
-impl LastChange {
+impl LastDurableChange {
     /// LIMIT: open partitions in a position, and ended ones. A manifest has no room for all shards of a large table.
     const PARTITIONS: usize = 8;
 
@@ -161,13 +163,13 @@ fn open_partitions(checkpoint: &Checkpoint) -> impl Iterator<Item = (&PartitionI
 
 /// The pipeline that has written an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Origin {
+pub struct BackupOrigin {
     /// Its name.
     pub pipeline: String,
     /// The `type` of its source, in whose encoding the bodies are.
     pub backend: String,
     /// What the source holds.
-    pub dataset: Dataset,
+    pub dataset: DatasetKind,
     /// Whether its changes have the times at which they were read.
     #[serde(default)]
     pub lacks_commit_times: bool,
@@ -195,7 +197,7 @@ pub enum MemberKind {
     /// Audit events.
     Events,
     /// Recordings, or other objects.
-    Objects(Layout),
+    Objects(ObjectLayout),
 }
 
 /// What the brake of a pipeline has decided.
@@ -204,12 +206,12 @@ pub struct BrakeState {
     /// All changes up to this time have passed the brake, or an operator has accepted them.
     pub accepted: Option<Timestamp>,
     /// A hold that no operator has accepted.
-    pub hold: Option<Hold>,
+    pub hold: Option<BrakeHold>,
     /// Whether the replica has got that damage without a hold. Its later holds are for other damage.
     #[serde(default)]
     pub is_in_replica: bool,
     /// The last state that was judged.
-    pub census: Option<Census>,
+    pub census: Option<ItemCensus>,
 }
 
 /// A snapshot whose parts are all written.
@@ -227,12 +229,12 @@ pub struct SnapshotInfo {
     #[serde(default)]
     pub tables: crate::TableDifferences,
     pub(super) parts: usize,
-    pub(super) start: Start,
+    pub(super) start: ReplayStart,
 }
 
 /// Where the changes begin that a restore applies to a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Start {
+pub(super) struct ReplayStart {
     /// That entry has at least this number.
     pub(super) number: u64,
     pub(super) index: u64,
@@ -242,16 +244,16 @@ pub(super) struct Start {
 
 /// The state of a writer after an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Resume {
+pub(super) struct ShipperResumeState {
     /// The last frame that was shipped, and the salt of its segment, which no other journal has.
     pub(super) frame: u64,
     pub(super) salt: String,
     /// A digest of the recipients. A new recipient needs a new series.
     pub(super) recipients: String,
     /// The start of the snapshot that the journal is taking.
-    pub(super) start: Option<Start>,
+    pub(super) start: Option<ReplayStart>,
     /// The newest change of the series, whatever the brake makes of it.
-    pub(super) last_change: Option<LastChange>,
+    pub(super) last_change: Option<LastDurableChange>,
     pub(super) is_in_transaction: bool,
     pub(super) is_at_gap: bool,
     /// Whether the journal's last snapshot was left out, because it is not of the backup's cluster.
@@ -260,14 +262,14 @@ pub(super) struct Resume {
 
 /// Where a backup was pruned.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Horizon {
+pub(super) struct PruneHorizon {
     /// The first entry that is kept.
     pub(super) number: u64,
     /// From this whole second on, no recovery point was removed.
     pub(super) time: Timestamp,
 }
 
-impl Horizon {
+impl PruneHorizon {
     pub(super) fn name(self) -> String {
         format!("{HORIZONS}{:012}-{}", self.number, self.time.strftime(TIME))
     }
@@ -333,13 +335,13 @@ mod tests {
         };
         let time = Timestamp::UNIX_EPOCH;
 
-        let mut change = LastChange::of_snapshot(None, time, &shards(0), &shards(0));
+        let mut change = LastDurableChange::of_snapshot(None, time, &shards(0), &shards(0));
         for stream in 1..4 {
             let now = shards(stream);
-            change = LastChange::of_snapshot(Some(&change), time, &now, &now);
+            change = LastDurableChange::of_snapshot(Some(&change), time, &now, &now);
 
             for (partition, at) in now.iter() {
-                assert!(change.position.len() <= 2 * LastChange::PARTITIONS);
+                assert!(change.position.len() <= 2 * LastDurableChange::PARTITIONS);
                 change.advance(time, partition, at);
             }
             assert!(change.position.is_ahead_of(&shards(stream - 1)));

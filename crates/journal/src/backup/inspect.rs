@@ -7,16 +7,16 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::fetch::Search;
+use super::fetch::BackupLogSearch;
 use super::format::{
-    Entry, MemberKind, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
+    LogEntryManifest, MemberKind, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
 };
-use super::plan::Window;
-use super::repository::{HEADERS, Logged, Repository, before, unusable};
+use super::plan::RestoreWindow;
+use super::repository::{BackupRepository, HEADERS, LogObject, before, unusable};
 
 /// A snapshot, as the bucket lists it. Its writer may not have finished it.
 #[derive(Debug, Serialize)]
-pub struct Listed {
+pub struct ListedSnapshot {
     /// The folder of its parts.
     pub name: String,
     /// Its time, rounded up to a second.
@@ -25,9 +25,9 @@ pub struct Listed {
     pub bytes: u64,
 }
 
-/// What [`Repository::verify`] has found.
+/// What [`BackupRepository::verify`] has found.
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
+pub struct BackupVerifyReport {
     /// Number of entries.
     pub entries: u64,
     /// Number of snapshots.
@@ -44,12 +44,12 @@ pub struct Report {
     pub warnings: Vec<String>,
 }
 
-impl Repository {
+impl BackupRepository {
     /// Returns the newest entry, and the snapshots, the oldest first.
     ///
     /// # Errors
     /// Config, if there is no backup for these keys. Those of the bucket.
-    pub async fn list(&self) -> Result<(Entry, Vec<Listed>)> {
+    pub async fn list(&self) -> Result<(LogEntryManifest, Vec<ListedSnapshot>)> {
         let parts = self.parts().await?;
         let newest = self
             .newest_among(&parts)
@@ -59,9 +59,11 @@ impl Repository {
             let time = snapshot_of(&name)
                 .and_then(|(_, time)| Timestamp::from_second(time.as_second() + 1).ok());
             let bytes = parts.iter().map(|part| part.size).sum();
-            self.header(parts[0].clone())
-                .await
-                .map(|header| header.and(time).map(|time| Listed { name, time, bytes }))
+            self.header(parts[0].clone()).await.map(|header| {
+                header
+                    .and(time)
+                    .map(|time| ListedSnapshot { name, time, bytes })
+            })
         });
         Ok((
             newest,
@@ -79,8 +81,8 @@ impl Repository {
     /// backup is no damage.
     ///
     /// # Errors
-    /// As [`Repository::list`].
-    pub async fn verify(&self, since: Option<Timestamp>) -> Result<Report> {
+    /// As [`BackupRepository::list`].
+    pub async fn verify(&self, since: Option<Timestamp>) -> Result<BackupVerifyReport> {
         // A name has whole seconds.
         let parts = self.parts().await?;
         let starts = parts.keys().filter_map(|name| snapshot_of(name));
@@ -112,9 +114,9 @@ impl Repository {
         for (name, kind) in newest.iter().flat_map(|newest| &newest.origin.members) {
             let member = self.member(name, *kind)?;
             let found = match kind {
-                _ if !member.store.exists().await? => Report {
+                _ if !member.store.exists().await? => BackupVerifyReport {
                     damage: vec!["it is missing".to_owned()],
-                    ..Report::default()
+                    ..BackupVerifyReport::default()
                 },
                 MemberKind::Events => member.verify_events(since).await?,
                 MemberKind::Objects(layout) => member.verify_objects(*layout, since).await?,
@@ -131,11 +133,14 @@ impl Repository {
     }
 
     /// Checks the entries and snapshots from the number `first` on. Also returns the newest entry with a snapshot.
-    pub(super) async fn verify_state(&self, first: u64) -> Result<(Report, Option<Entry>)> {
-        let mut search = Search::new(self, Window::default()).await?;
-        let mut report = Report {
+    pub(super) async fn verify_state(
+        &self,
+        first: u64,
+    ) -> Result<(BackupVerifyReport, Option<LogEntryManifest>)> {
+        let mut search = BackupLogSearch::new(self, RestoreWindow::default()).await?;
+        let mut report = BackupVerifyReport {
             decrypted: self.keys.can_read(),
-            ..Report::default()
+            ..BackupVerifyReport::default()
         };
         let snapshots = self
             .verify_log(&search.id, &before(first), &mut report)
@@ -171,7 +176,7 @@ impl Repository {
         }
         (report.snapshots, search.catalog.damaged_snapshots) = (snapshots.len(), damaged);
         let newest = self.newest_among(&search.parts).await?;
-        search.catalog.timeline = newest.as_ref().map(Entry::timeline);
+        search.catalog.timeline = newest.as_ref().map(LogEntryManifest::timeline);
         search.read().await?;
         report.damage.extend(
             search
@@ -179,7 +184,7 @@ impl Repository {
                 .await?
                 .map(|name| format!("the entries before {name} are missing")),
         );
-        let plan = search.catalog.plan(Window::default());
+        let plan = search.catalog.plan(RestoreWindow::default());
         if report.damage.is_empty() && plan.as_ref().is_some_and(|plan| plan.falls_short) {
             report
                 .damage
@@ -201,18 +206,18 @@ impl Repository {
         &self,
         id: &str,
         after: &str,
-        report: &mut Report,
+        report: &mut BackupVerifyReport,
     ) -> Result<BTreeMap<String, SnapshotInfo>> {
         let (mut log, mut snapshots) = (self.entries(Some(id), self.log(after)), BTreeMap::new());
         let (mut first, mut last, mut damaged) = (None, None::<(u64, String)>, BTreeSet::new());
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
-                Logged::Entry(entry, header, hash) => (entry, header, hash),
-                Logged::Foreign(what) => {
+                LogObject::Entry(entry, header, hash) => (entry, header, hash),
+                LogObject::Foreign(what) => {
                     report.warnings.push(what);
                     continue;
                 }
-                Logged::Unreadable(object) => {
+                LogObject::Unreadable(object) => {
                     damaged.extend(entry_number(&object.name));
                     report.damage.push(unusable(&object));
                     continue;

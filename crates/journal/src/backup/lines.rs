@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
-    Batch, Checkpoint, Op, PartitionId, Position, Row, Steps, Table, commit_time,
+    ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, RowChange,
+    SourceTable, commit_time,
 };
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -17,7 +18,7 @@ use serde_json::ser::Formatter;
 use serde_json::value::RawValue;
 
 use super::format::{OBJECT_BYTES, SavedFile};
-use crate::items::Items;
+use crate::items::JournalItemReader;
 use crate::records::reached;
 
 /// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
@@ -25,7 +26,7 @@ const BATCH_BYTES: usize = 240 << 10;
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Kind {
+enum BackupLineKind {
     #[default]
     Put,
     Patch,
@@ -39,12 +40,12 @@ enum Kind {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Line<'a> {
-    op: Kind,
+struct BackupLine<'a> {
+    op: BackupLineKind,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     key: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<Base64>,
+    key_base64: Option<Base64Bytes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     time: Option<Timestamp>,
     /// A value that is a JSON object on one line.
@@ -56,25 +57,25 @@ struct Line<'a> {
     #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
     expires: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    body: Option<Base64>,
+    body: Option<Base64Bytes>,
     /// Where the value was cut out of `body`; `None` if `body` is whole.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    from: Option<Base64>,
+    from: Option<Base64Bytes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     mode: Option<u32>,
     /// The name and the shape of the table. Like `partition`, it holds until a later line names another one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    table: Option<(String, Base64)>,
+    table: Option<(String, Base64Bytes)>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<String>,
 }
 
 #[derive(Default)]
-struct Base64(Vec<u8>);
+struct Base64Bytes(Vec<u8>);
 
-impl Serialize for Base64 {
+impl Serialize for Base64Bytes {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
@@ -97,7 +98,7 @@ impl Formatter for Base64Formatter {
     }
 }
 
-impl<'de> Deserialize<'de> for Base64 {
+impl<'de> Deserialize<'de> for Base64Bytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         base64_simd::STANDARD
             .decode_to_vec(<&str>::deserialize(deserializer)?)
@@ -106,8 +107,8 @@ impl<'de> Deserialize<'de> for Base64 {
     }
 }
 
-impl<'a> Line<'a> {
-    fn new(op: Kind, key: &'a [u8], body: &[u8], value: Option<&'a [u8]>) -> Self {
+impl<'a> BackupLine<'a> {
+    fn new(op: BackupLineKind, key: &'a [u8], body: &[u8], value: Option<&'a [u8]>) -> Self {
         let (name, text) = (
             str::from_utf8(key).ok(),
             value.and_then(|value| str::from_utf8(value).ok()),
@@ -126,17 +127,17 @@ impl<'a> Line<'a> {
         Self {
             op,
             key: name.map(Cow::Borrowed),
-            key_base64: name.is_none().then(|| Base64(key.to_vec())),
+            key_base64: name.is_none().then(|| Base64Bytes(key.to_vec())),
             text: text.filter(|_| value.is_none()).map(Cow::Borrowed),
             value,
-            body: (!rest.is_empty()).then_some(Base64(rest)),
+            body: (!rest.is_empty()).then_some(Base64Bytes(rest)),
             offset: cut.map(|(at, _)| at),
             ..Self::default()
         }
     }
 
     fn take_body(&mut self) -> Option<Vec<u8>> {
-        let Base64(rest) = self.body.take().unwrap_or_default();
+        let Base64Bytes(rest) = self.body.take().unwrap_or_default();
         let Some(offset) = self.offset else {
             return Some(rest);
         };
@@ -157,18 +158,18 @@ impl<'a> Line<'a> {
 
 /// Collects the lines of one object.
 #[derive(Default)]
-pub(super) struct Encoder {
+pub(super) struct BackupLineEncoder {
     pub(super) lines: Vec<u8>,
     /// Number of rows, without those of pseudo-tables.
     pub(super) rows: u64,
     pub(super) latest: Option<Timestamp>,
-    items: Option<Items>,
-    table: Option<Arc<Table>>,
+    items: Option<JournalItemReader>,
+    table: Option<Arc<SourceTable>>,
     partition: Option<PartitionId>,
 }
 
-impl Encoder {
-    pub(super) fn new(items: Option<Items>) -> Self {
+impl BackupLineEncoder {
+    pub(super) fn new(items: Option<JournalItemReader>) -> Self {
         Self {
             items,
             // Growing would copy them, and leave twice their size.
@@ -184,14 +185,14 @@ impl Encoder {
     }
 
     /// Adds changes. `is_open` says whether the lines so far, in this object or an earlier one, end in a transaction.
-    pub(super) fn changes(&mut self, batch: &Batch, is_open: &mut bool) {
+    pub(super) fn changes(&mut self, batch: &ChangeBatch, is_open: &mut bool) {
         let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
             if points.next_if(|point| point.changes == index).is_some() && std::mem::take(is_open) {
                 self.write(
-                    Line {
-                        op: Kind::Commit,
-                        ..Line::default()
+                    BackupLine {
+                        op: BackupLineKind::Commit,
+                        ..BackupLine::default()
                     },
                     None,
                     Some(&batch.partition),
@@ -202,16 +203,16 @@ impl Encoder {
     }
 
     /// Adds the rows of a snapshot's page, and its empty tables.
-    pub(super) fn page(&mut self, page: &Batch) {
+    pub(super) fn page(&mut self, page: &ChangeBatch) {
         for table in page
             .tables()
             .iter()
             .filter(|table| page.is_empty() && !table.name.is_empty())
         {
             self.write(
-                Line {
-                    op: Kind::Table,
-                    ..Line::default()
+                BackupLine {
+                    op: BackupLineKind::Table,
+                    ..BackupLine::default()
                 },
                 Some(table),
                 None,
@@ -230,14 +231,14 @@ impl Encoder {
             contents,
         }: &SavedFile,
     ) {
-        let line = Line::new(
-            Kind::File,
+        let line = BackupLine::new(
+            BackupLineKind::File,
             path.as_os_str().as_encoded_bytes(),
             contents,
             Some(contents),
         );
         self.write(
-            Line {
+            BackupLine {
                 mode: Some(*mode),
                 ..line
             },
@@ -247,9 +248,9 @@ impl Encoder {
     }
 
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
-    pub(super) fn row(&mut self, row: Row<'_>, partition: Option<&PartitionId>) -> bool {
+    pub(super) fn row(&mut self, row: RowChange<'_>, partition: Option<&PartitionId>) -> bool {
         let (mut value, mut expires) = (None, None);
-        if let (Some(items), Op::Put | Op::Patch) = (&self.items, row.op) {
+        if let (Some(items), ChangeOp::Put | ChangeOp::Patch) = (&self.items, row.op) {
             if items.is_heartbeat(row) {
                 return false;
             }
@@ -264,22 +265,22 @@ impl Encoder {
             value = codec.value(row).unwrap_or_default();
         }
         let op = match row.op {
-            Op::Put => Kind::Put,
-            Op::Patch => Kind::Patch,
-            Op::Delete => Kind::Delete,
-            Op::Clear => Kind::Clear,
+            ChangeOp::Put => BackupLineKind::Put,
+            ChangeOp::Patch => BackupLineKind::Patch,
+            ChangeOp::Delete => BackupLineKind::Delete,
+            ChangeOp::Clear => BackupLineKind::Clear,
         };
         let (time, from) = (
             commit_time(row.at),
-            row.from.map(|from| Base64(from.to_vec())),
+            row.from.map(|from| Base64Bytes(from.to_vec())),
         );
         self.rows += u64::from(!row.table.is_pseudo());
         self.latest = self.latest.max(time);
-        let line = Line {
+        let line = BackupLine {
             time,
             from,
             expires,
-            ..Line::new(op, row.key, row.body, value.as_deref())
+            ..BackupLine::new(op, row.key, row.body, value.as_deref())
         };
         self.write(line, Some(row.table), partition);
         true
@@ -287,12 +288,12 @@ impl Encoder {
 
     fn write(
         &mut self,
-        mut line: Line<'_>,
-        table: Option<&Arc<Table>>,
+        mut line: BackupLine<'_>,
+        table: Option<&Arc<SourceTable>>,
         partition: Option<&PartitionId>,
     ) {
         if let Some(table) = table.filter(|_| table != self.table.as_ref()) {
-            line.table = Some((table.name.clone(), Base64(table.shape.clone())));
+            line.table = Some((table.name.clone(), Base64Bytes(table.shape.clone())));
             self.table = Some(Arc::clone(table));
         }
         if let Some(partition) = partition.filter(|_| partition != self.partition.as_ref()) {
@@ -309,59 +310,59 @@ impl Encoder {
 
 /// Decodes the objects of a series in their order. A position is the number of transactions so far.
 #[derive(Default)]
-pub(super) struct Decoder {
+pub(super) struct BackupLineDecoder {
     transactions: u64,
     reached: Checkpoint,
     /// The end of the last transaction of each partition.
     pub(super) closed: Checkpoint,
-    tables: Vec<Arc<Table>>,
+    tables: Vec<Arc<SourceTable>>,
 }
 
-impl Decoder {
+impl BackupLineDecoder {
     /// Returns the rows and the files of one object.
-    pub(super) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<Batch>, Vec<SavedFile>)> {
+    pub(super) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<ChangeBatch>, Vec<SavedFile>)> {
         // The parser's error could quote a value.
         self.parse(lines)
             .ok_or_else(|| Error::corrupt("cannot read the backup: an object has a malformed line"))
     }
 
-    fn parse(&mut self, lines: &[u8]) -> Option<(Vec<Batch>, Vec<SavedFile>)> {
+    fn parse(&mut self, lines: &[u8]) -> Option<(Vec<ChangeBatch>, Vec<SavedFile>)> {
         let (mut batches, mut files, mut table) = (Vec::new(), Vec::new(), Arc::default());
-        let mut batch = Batch::unpooled();
-        for line in
-            serde_json::Deserializer::from_str(str::from_utf8(lines).ok()?).into_iter::<Line<'_>>()
+        let mut batch = ChangeBatch::unpooled();
+        for line in serde_json::Deserializer::from_str(str::from_utf8(lines).ok()?)
+            .into_iter::<BackupLine<'_>>()
         {
             let mut line = line.ok()?;
-            if let Some((name, Base64(shape))) = line.table.take() {
-                table = self.table(Table { name, shape });
+            if let Some((name, Base64Bytes(shape))) = line.table.take() {
+                table = self.table(SourceTable { name, shape });
             }
-            let continued = (batch.bytes() >= BATCH_BYTES && line.op != Kind::Commit)
+            let continued = (batch.bytes() >= BATCH_BYTES && line.op != BackupLineKind::Commit)
                 .then(|| batch.partition.clone());
             if let Some(partition) = line.partition.take().map(PartitionId::new).or(continued) {
                 batches.extend(self.finish(std::mem::take(&mut batch)));
                 batch.begin(
                     &partition,
                     self.reached.get(&partition).clone(),
-                    Steps::Ordinal,
+                    PositionStepping::Ordinal,
                 );
             }
             let body = line.take_body()?;
             let op = match line.op {
-                Kind::Put => Op::Put,
-                Kind::Patch => Op::Patch,
-                Kind::Delete => Op::Delete,
-                Kind::Clear => Op::Clear,
-                Kind::Commit => {
+                BackupLineKind::Put => ChangeOp::Put,
+                BackupLineKind::Patch => ChangeOp::Patch,
+                BackupLineKind::Delete => ChangeOp::Delete,
+                BackupLineKind::Clear => ChangeOp::Clear,
+                BackupLineKind::Commit => {
                     self.transactions += 1;
                     batch.resume_at(Position::at(format!("{:012}", self.transactions)));
                     self.closed.advance(&batch.partition, batch.upto());
                     continue;
                 }
-                Kind::Table => {
-                    batches.push_mut(Batch::unpooled()).table(&table);
+                BackupLineKind::Table => {
+                    batches.push_mut(ChangeBatch::unpooled()).table(&table);
                     continue;
                 }
-                Kind::File => {
+                BackupLineKind::File => {
                     files.push(SavedFile {
                         path: line.key?.into_owned().into(),
                         mode: line.mode?,
@@ -390,12 +391,12 @@ impl Decoder {
         Some((batches, files))
     }
 
-    fn table(&mut self, table: Table) -> Arc<Table> {
+    fn table(&mut self, table: SourceTable) -> Arc<SourceTable> {
         let known = self.tables.iter().find(|known| ***known == table).cloned();
         known.unwrap_or_else(|| Arc::clone(self.tables.push_mut(Arc::new(table))))
     }
 
-    fn finish(&mut self, batch: Batch) -> Option<Batch> {
+    fn finish(&mut self, batch: ChangeBatch) -> Option<ChangeBatch> {
         self.reached.advance(&batch.partition, &reached(&batch));
         (!batch.is_empty() || !batch.resume_points().is_empty()).then_some(batch)
     }
@@ -415,12 +416,12 @@ mod tests {
         ) {
             let [key, before, after] = around;
             let body = [&before, value.as_bytes(), &after].concat();
-            let mut encoder = Encoder::default();
+            let mut encoder = BackupLineEncoder::default();
             for value in [&body[before.len()..][..value.len()], value.as_bytes(), &body] {
-                encoder.write(Line::new(Kind::Put, &key, &body, Some(value)), None, None);
+                encoder.write(BackupLine::new(BackupLineKind::Put, &key, &body, Some(value)), None, None);
             }
             prop_assert_eq!(encoder.lines.iter().filter(|byte| **byte == b'\n').count(), 3);
-            let (batches, _) = Decoder::default().decode(&encoder.lines).unwrap();
+            let (batches, _) = BackupLineDecoder::default().decode(&encoder.lines).unwrap();
             prop_assert_eq!(batches[0].rows().map(|row| (row.key, row.body)).collect::<Vec<_>>(), [(&*key, &*body); 3]);
         }
     }

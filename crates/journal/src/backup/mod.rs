@@ -31,15 +31,16 @@ mod ship;
 mod upload;
 
 pub use self::events::{EventReader, EventShipper};
-pub use self::fetch::{Download, WindowFit};
+pub use self::fetch::{DownloadedJournal, WindowFit};
 pub use self::format::{
-    BrakeState, Entry, LastChange, MemberKind, Origin, SavedFile, SnapshotInfo,
+    BackupOrigin, BrakeState, LastDurableChange, LogEntryManifest, MemberKind, SavedFile,
+    SnapshotInfo,
 };
-pub use self::inspect::{Listed, Report};
+pub use self::inspect::{BackupVerifyReport, ListedSnapshot};
 pub use self::objects::ObjectShipper;
-pub use self::plan::Window;
-pub use self::prune::Pruned;
-pub use self::repository::Repository;
-pub use self::seal::Keyring;
-pub use self::ship::{Round, Shipped, Shipper};
-pub use self::upload::{Standing, Uploader};
+pub use self::plan::RestoreWindow;
+pub use self::prune::PruneReport;
+pub use self::repository::BackupRepository;
+pub use self::seal::BackupKeyring;
+pub use self::ship::{JournalShipper, ShipRound, ShippedPeriod};
+pub use self::upload::{BackupUploader, ProductionClaim};

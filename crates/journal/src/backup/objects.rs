@@ -13,17 +13,19 @@ use std::future::ready;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_objects::layout::{Layout, is_portable};
-use driftless_objects::store::{Attributes, Object, Objects, Obstacle, Upload};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_objects::layout::{ObjectLayout, is_portable};
+use driftless_objects::store::{
+    ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, PartedUpload,
+};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
-use super::inspect::Report;
-use super::repository::{Repository, unusable};
-use super::seal::Keyring;
+use super::inspect::BackupVerifyReport;
+use super::repository::{BackupRepository, unusable};
+use super::seal::BackupKeyring;
 use crate::relay::blocking;
 
 /// LIMIT: bytes of a part before it is sealed. S3 takes 10 000 parts of at least 5 MiB.
@@ -40,7 +42,7 @@ struct SavedVersion {
     size: u64,
     /// The beginning of the digest of its recipients.
     recipients: String,
-    parts: Vec<Object>,
+    parts: Vec<ListedObject>,
 }
 
 impl SavedVersion {
@@ -57,7 +59,7 @@ struct SavedObject {
 
 impl SavedObject {
     /// Adds a listed part, unless its name is not ours.
-    fn add(&mut self, part: Object) {
+    fn add(&mut self, part: ListedObject) {
         let file = part
             .name
             .rsplit('/')
@@ -81,7 +83,7 @@ impl SavedObject {
     }
 
     /// Returns the whole uploads, the best first: the oldest that is not empty, or of a summary the newest.
-    fn candidates(&self, layout: Layout) -> Vec<&SavedVersion> {
+    fn candidates(&self, layout: ObjectLayout) -> Vec<&SavedVersion> {
         let mut whole: Vec<_> = self
             .versions
             .values()
@@ -116,7 +118,7 @@ impl MemoryBudget {
 
 /// Ships the objects of one bucket or folder.
 pub struct ObjectShipper {
-    repository: Repository,
+    repository: BackupRepository,
     hasher: RandomState,
     /// The hash of the name and the size of each saved object. A million take 20 MB.
     saved: HashSet<u64>,
@@ -127,7 +129,7 @@ impl ObjectShipper {
     ///
     /// # Errors
     /// Those of the bucket.
-    pub async fn connect(repository: Repository, is_suspect: bool) -> Result<Self> {
+    pub async fn connect(repository: BackupRepository, is_suspect: bool) -> Result<Self> {
         repository.store.make().await?;
         let recipients = repository.keys.digest();
         let hasher = RandomState::new();
@@ -161,7 +163,7 @@ impl ObjectShipper {
     ///
     /// # Errors
     /// That of the first object that has failed, or of the listing.
-    pub async fn ship(&mut self, source: &dyn Objects) -> Result<()> {
+    pub async fn ship(&mut self, source: &dyn ObjectStorage) -> Result<()> {
         // Teleport creates it with the first recording.
         if self.saved.is_empty() && !source.exists().await? {
             return Ok(());
@@ -169,12 +171,12 @@ impl ObjectShipper {
 
         let this = &*self;
         let budget = &MemoryBudget::new();
-        let hash = |object: &Object| this.hasher.hash_one((&object.name, object.size));
+        let hash = |object: &ListedObject| this.hasher.hash_one((&object.name, object.size));
         let mut uploads = source
             .list("", "")
             .try_filter(|object| {
                 ready(
-                    object.obstacle != Some(Obstacle::Unfinished)
+                    object.obstacle != Some(ObjectSkipReason::Unfinished)
                         && !this.saved.contains(&hash(object)),
                 )
             })
@@ -214,11 +216,11 @@ impl ObjectShipper {
     }
 
     /// Returns false for an object that Teleport will still replace.
-    async fn upload(&self, source: &dyn Objects, object: &Object) -> Result<bool> {
-        let Object { name, size, .. } = object;
+    async fn upload(&self, source: &dyn ObjectStorage, object: &ListedObject) -> Result<bool> {
+        let ListedObject { name, size, .. } = object;
         if let Some(why) = object
             .obstacle
-            .or((!is_portable(name)).then_some(Obstacle::Name))
+            .or((!is_portable(name)).then_some(ObjectSkipReason::Name))
         {
             return Err(Error::config(format!(
                 "cannot back up objects such as {name:?}, because {why}"
@@ -246,7 +248,7 @@ impl ObjectShipper {
             if !self
                 .repository
                 .store
-                .create(&part, sealed.into(), &Attributes::default())
+                .create(&part, sealed.into(), &ObjectAttributes::default())
                 .await?
             {
                 return Err(Error::transient(format!("cannot create {part}: it exists")));
@@ -256,9 +258,9 @@ impl ObjectShipper {
     }
 }
 
-impl Repository {
+impl BackupRepository {
     fn saved_objects(&self) -> BoxStream<'_, Result<SavedObject>> {
-        let start = (self.store.list("", "").fuse(), None::<Object>);
+        let start = (self.store.list("", "").fuse(), None::<ListedObject>);
         let objects = stream::try_unfold(start, |(mut listing, mut next)| async move {
             let mut object = None;
             loop {
@@ -322,7 +324,7 @@ impl Repository {
             .boxed();
         while let Some(names) = inventories.next().await {
             let names = match names {
-                Err(error) if error.fault() == Fault::Corrupt => {
+                Err(error) if error.fault() == ErrorKind::Corrupt => {
                     tracing::warn!("ignoring an object: {error}");
                     continue;
                 }
@@ -352,12 +354,12 @@ impl Repository {
     /// Checks the objects of a member that were saved after `since`.
     pub(super) async fn verify_objects(
         &self,
-        layout: Layout,
+        layout: ObjectLayout,
         since: Option<jiff::Timestamp>,
-    ) -> Result<Report> {
-        let mut report = Report {
+    ) -> Result<BackupVerifyReport> {
+        let mut report = BackupVerifyReport {
             decrypted: self.keys.can_read(),
-            ..Report::default()
+            ..BackupVerifyReport::default()
         };
         let mut listing = self.saved_objects();
         while let Some(object) = listing.try_next().await? {
@@ -393,7 +395,11 @@ impl Repository {
     ///
     /// # Errors
     /// Those of both stores.
-    pub async fn restore_objects(&self, to: &dyn Objects, layout: Layout) -> Result<Report> {
+    pub async fn restore_objects(
+        &self,
+        to: &dyn ObjectStorage,
+        layout: ObjectLayout,
+    ) -> Result<BackupVerifyReport> {
         to.make().await?;
         let hasher = RandomState::new();
         let present: HashSet<_> = to
@@ -411,7 +417,9 @@ impl Repository {
                 for version in object.candidates(layout) {
                     let _reserved = budget.reserve(version.size).await;
                     match self.restore_object(&object.name, version, to).await {
-                        Err(error) if error.fault() == Fault::Corrupt => damage = error.to_string(),
+                        Err(error) if error.fault() == ErrorKind::Corrupt => {
+                            damage = error.to_string()
+                        }
                         restored => return restored.map(|()| None),
                     }
                 }
@@ -420,9 +428,9 @@ impl Repository {
             .try_buffer_unordered(CONCURRENCY)
             .boxed();
 
-        let mut report = Report {
+        let mut report = BackupVerifyReport {
             decrypted: true,
-            ..Report::default()
+            ..BackupVerifyReport::default()
         };
         while let Some(damage) = restores.try_next().await? {
             report.entries += u64::from(damage.is_none());
@@ -440,9 +448,9 @@ impl Repository {
         &self,
         name: &str,
         version: &SavedVersion,
-        to: &dyn Objects,
+        to: &dyn ObjectStorage,
     ) -> Result<()> {
-        let attributes = Attributes::default();
+        let attributes = ObjectAttributes::default();
         if let [part] = &version.parts[..] {
             return to
                 .create(name, self.contents(part).await?.into(), &attributes)
@@ -450,7 +458,7 @@ impl Repository {
                 .map(drop);
         }
 
-        let upload = Upload {
+        let upload = PartedUpload {
             name: name.to_owned(),
             id: to.begin(name, &attributes).await?,
             attributes,
@@ -474,12 +482,12 @@ impl Repository {
         written.map(drop)
     }
 
-    async fn contents(&self, part: &Object) -> Result<Vec<u8>> {
+    async fn contents(&self, part: &ListedObject) -> Result<Vec<u8>> {
         let header = self
             .header(part.clone())
             .await?
             .ok_or_else(|| Error::corrupt(unusable(part)))?;
-        let contents = self.read(&header, Keyring::open).await?;
+        let contents = self.read(&header, BackupKeyring::open).await?;
         contents.ok_or_else(|| Error::corrupt(format!("{} is damaged", part.name)))
     }
 }

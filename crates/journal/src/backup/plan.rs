@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
-use super::format::{Entry, SnapshotInfo};
+use super::format::{LogEntryManifest, SnapshotInfo};
 
 /// The period that a reader wants.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Window {
+pub struct RestoreWindow {
     /// The earliest state that it needs; `None` if any snapshot will do.
     pub since: Option<Timestamp>,
     /// The latest one; `None` for the end of the backup.
     pub until: Option<Timestamp>,
 }
 
-impl Window {
+impl RestoreWindow {
     /// Returns the window of one moment.
     pub fn at(time: Timestamp) -> Self {
         Self {
@@ -28,28 +28,28 @@ impl Window {
 
 /// The authentic entries of a part of the log.
 #[derive(Default)]
-pub(super) struct Catalog {
+pub(super) struct BackupLogCatalog {
     /// The timeline whose snapshots count; `None` for any.
     pub(super) timeline: Option<TimelineId>,
-    pub(super) entries: BTreeMap<u64, Entry>,
+    pub(super) entries: BTreeMap<u64, LogEntryManifest>,
     /// The entries whose lines are useless. Their manifests still prove that they were written.
     pub(super) damaged: BTreeSet<u64>,
     pub(super) damaged_snapshots: BTreeSet<String>,
 }
 
 /// A snapshot, and consecutive entries of its series from its start on.
-pub(super) struct Plan<'c> {
+pub(super) struct DownloadPlan<'c> {
     pub(super) snapshot: &'c SnapshotInfo,
-    pub(super) entries: Vec<&'c Entry>,
+    pub(super) entries: Vec<&'c LogEntryManifest>,
     /// The last of them.
-    pub(super) last: &'c Entry,
+    pub(super) last: &'c LogEntryManifest,
     /// Whether other entries show that the backup once went further into the window.
     pub(super) falls_short: bool,
 }
 
-impl Catalog {
+impl BackupLogCatalog {
     /// Returns the plan that goes furthest into `window`.
-    pub(super) fn plan(&self, window: Window) -> Option<Plan<'_>> {
+    pub(super) fn plan(&self, window: RestoreWindow) -> Option<DownloadPlan<'_>> {
         // No moment is later than the last entry, whatever an earlier writer's clock has said.
         let end = self
             .entries
@@ -57,7 +57,7 @@ impl Catalog {
             .next_back()?
             .written
             .min(window.until.unwrap_or(Timestamp::MAX));
-        let reach = |entry: &Entry| entry.end().min(Some(end));
+        let reach = |entry: &LogEntryManifest| entry.end().min(Some(end));
         let snapshots: BTreeMap<_, _> = self
             .within(window)
             .map(|(entry, snapshot)| (&snapshot.name, (&entry.series, snapshot)))
@@ -65,7 +65,8 @@ impl Catalog {
         let plans = snapshots
             .into_values()
             .filter_map(|(series, snapshot)| self.follow(series, snapshot));
-        let furthest = |plan: &Plan<'_>| plan.entries.iter().filter_map(|entry| reach(entry)).max();
+        let furthest =
+            |plan: &DownloadPlan<'_>| plan.entries.iter().filter_map(|entry| reach(entry)).max();
         let first = self.first_to_prove(window);
         let best = plans.max_by_key(|plan| {
             let was_first = first == Some(&plan.last.series);
@@ -86,7 +87,7 @@ impl Catalog {
                 .until
                 .is_none_or(|until| best.last.complete < Some(until)))
             || self.within(window).any(|(entry, _)| reach(entry) > reached);
-        Some(Plan {
+        Some(DownloadPlan {
             falls_short,
             ..best
         })
@@ -94,7 +95,7 @@ impl Catalog {
 
     /// Returns the series that was the first to have all of `window`. Another may have read that time in a backlog,
     /// which is less exact.
-    pub(super) fn first_to_prove(&self, window: Window) -> Option<&str> {
+    pub(super) fn first_to_prove(&self, window: RestoreWindow) -> Option<&str> {
         let until = window.until?;
         let (entry, _) = self
             .within(window)
@@ -103,20 +104,27 @@ impl Catalog {
     }
 
     /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
-    pub(super) fn gap(&self, plan: &Plan<'_>, window: Window) -> Option<[Timestamp; 2]> {
+    pub(super) fn gap(
+        &self,
+        plan: &DownloadPlan<'_>,
+        window: RestoreWindow,
+    ) -> Option<[Timestamp; 2]> {
         let end = plan.entries.iter().filter_map(|entry| entry.end()).max()?;
         let at = window
             .since
             .filter(|at| window.until == Some(*at) && end < *at)?;
         let later = self
-            .within(Window::default())
+            .within(RestoreWindow::default())
             .map(|(_, snapshot)| snapshot.time)
             .filter(|time| *time > at);
         Some([end, later.min()?])
     }
 
     /// Returns the entries whose snapshot is early enough for `window`.
-    pub(super) fn within(&self, window: Window) -> impl Iterator<Item = (&Entry, &SnapshotInfo)> {
+    pub(super) fn within(
+        &self,
+        window: RestoreWindow,
+    ) -> impl Iterator<Item = (&LogEntryManifest, &SnapshotInfo)> {
         let all = self
             .entries
             .values()
@@ -125,7 +133,7 @@ impl Catalog {
         all.filter(move |(_, snapshot)| window.since.is_none_or(|since| snapshot.time <= since))
     }
 
-    fn follow<'c>(&'c self, series: &str, snapshot: &'c SnapshotInfo) -> Option<Plan<'c>> {
+    fn follow<'c>(&'c self, series: &str, snapshot: &'c SnapshotInfo) -> Option<DownloadPlan<'c>> {
         let mut entries = Vec::new();
         for (number, entry) in self.entries.range(snapshot.start.number..) {
             let is_next = entry.series == series
@@ -136,7 +144,7 @@ impl Catalog {
             .iter()
             .any(|entry| entry.snapshot.as_ref() == Some(snapshot))
             && !self.damaged_snapshots.contains(&snapshot.name);
-        is_whole.then_some(Plan {
+        is_whole.then_some(DownloadPlan {
             snapshot,
             last: entries.last()?,
             entries,
@@ -147,12 +155,12 @@ impl Catalog {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format::Start;
+    use super::super::format::ReplayStart;
     use super::*;
 
     /// A letter is an entry of that series, and a capital one has a snapshot. Entry n is complete at second n.
-    fn catalog(log: &str) -> Catalog {
-        let mut catalog = Catalog::default();
+    fn catalog(log: &str) -> BackupLogCatalog {
+        let mut catalog = BackupLogCatalog::default();
         for (number, letter) in (1..).zip(log.chars()) {
             let (series, time) = (
                 letter.to_lowercase().to_string(),
@@ -163,7 +171,7 @@ mod tests {
                 .values()
                 .rfind(|entry| entry.series == series);
             let index = before.map_or(0, |entry| entry.index + 1);
-            let start = Start {
+            let start = ReplayStart {
                 number,
                 index,
                 offset: 0,
@@ -179,14 +187,14 @@ mod tests {
             } else {
                 before.unwrap().snapshot.clone()
             };
-            let entry = Entry {
+            let entry = LogEntryManifest {
                 number,
                 series,
                 index,
                 snapshot,
                 written: time,
                 complete: Some(time),
-                ..Entry::default()
+                ..LogEntryManifest::default()
             };
             catalog.entries.insert(number, entry);
         }
@@ -227,7 +235,7 @@ mod tests {
                 .extend((harm == "snapshot").then(|| number.to_string()));
             let at = at.map(|second| Timestamp::from_second(second).unwrap());
             let found = catalog
-                .plan(Window {
+                .plan(RestoreWindow {
                     since: at,
                     until: at,
                 })

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_lifecycle::TimelineId;
-use driftless_objects::store::Object;
+use driftless_objects::store::ListedObject;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::format::{Entry, HORIZONS, Horizon, snapshot_of};
-use super::repository::{HEADERS, Repository};
+use super::format::{HORIZONS, LogEntryManifest, PruneHorizon, snapshot_of};
+use super::repository::{BackupRepository, HEADERS};
 
 /// LIMIT: a series that was written this recently may go on, and keeps its snapshot.
 const IDLE: Duration = Duration::from_mins(10);
 
-/// What [`Repository::prune`] has removed, or would remove.
+/// What [`BackupRepository::prune`] has removed, or would remove.
 #[derive(Debug, Serialize)]
-pub struct Pruned {
+pub struct PruneReport {
     /// Every recovery point from this time on is kept.
     pub horizon: Timestamp,
     /// Number of snapshots.
@@ -34,7 +34,7 @@ pub struct Pruned {
 
 /// Finds the first entry to keep, from the entries in reverse order. Pure.
 struct CutFinder {
-    horizon: Horizon,
+    horizon: PruneHorizon,
     /// The series that reach the horizon, and whether a snapshot of each is early enough.
     series: HashMap<String, bool>,
     /// The newest timeline.
@@ -45,8 +45,8 @@ struct CutFinder {
 
 impl CutFinder {
     /// Returns whether earlier entries matter.
-    fn take(&mut self, entry: Entry) -> bool {
-        let Horizon { number, time } = &mut self.horizon;
+    fn take(&mut self, entry: LogEntryManifest) -> bool {
+        let PruneHorizon { number, time } = &mut self.horizon;
         let is_current = *self.timeline.get_or_insert(entry.timeline()) == entry.timeline();
         self.writer_since
             .take_if(|since| !is_current || entry.written < *since);
@@ -74,13 +74,13 @@ impl CutFinder {
     }
 }
 
-impl Repository {
+impl BackupRepository {
     /// Removes what only restores times before `since`, after it has verified the rest.
     ///
     /// # Errors
     /// Config, without an identity, under a hold or a split brain, or if the newest timeline has no snapshot. Corrupt,
     /// if what is kept is damaged. Those of the bucket, such as for a locked object.
-    pub async fn prune(&self, since: Timestamp, is_dry_run: bool) -> Result<Pruned> {
+    pub async fn prune(&self, since: Timestamp, is_dry_run: bool) -> Result<PruneReport> {
         let attempt = format!("prune {}", self.settings);
         let horizon = Box::pin(self.verified_horizon(since))
             .await
@@ -91,7 +91,7 @@ impl Repository {
             snapshot_of(name)
                 .is_some_and(|(number, time)| number < horizon.number && time < horizon.time)
         });
-        let mut pruned = Pruned {
+        let mut pruned = PruneReport {
             horizon: horizon.time,
             snapshots: snapshots.len(),
             objects: 0,
@@ -123,7 +123,7 @@ impl Repository {
         Ok(pruned)
     }
 
-    async fn remove(&self, object: Object) -> Result<()> {
+    async fn remove(&self, object: ListedObject) -> Result<()> {
         const ADVICE: &str =
             "if it is locked, keep more than the lock does; else use credentials that may delete";
 
@@ -134,7 +134,7 @@ impl Repository {
             .map_err(|error| error.with(ADVICE))
     }
 
-    async fn verified_horizon(&self, since: Timestamp) -> Result<Horizon> {
+    async fn verified_horizon(&self, since: Timestamp) -> Result<PruneHorizon> {
         if !self.keys.can_read() {
             return Err(Error::config("only an identity can verify what is kept")
                 .with_remedy("To verify it, add", "--identity FILE"));
@@ -144,7 +144,7 @@ impl Repository {
 
         let time = Timestamp::from_second(since.min(newest).as_second()).unwrap_or(since);
         let mut finder = CutFinder {
-            horizon: Horizon {
+            horizon: PruneHorizon {
                 number: u64::MAX,
                 time,
             },
@@ -204,10 +204,10 @@ impl Repository {
     }
 
     /// Returns where the backup was last pruned. Any writer could say so, and so no restore is refused because of it.
-    pub(super) async fn horizon(&self) -> Result<Option<Horizon>> {
+    pub(super) async fn horizon(&self) -> Result<Option<PruneHorizon>> {
         let markers: Vec<_> = self.store.list(HORIZONS, "").try_collect().await?;
         for marker in markers.into_iter().rev() {
-            if let Some(horizon) = Horizon::parse(&marker.name)
+            if let Some(horizon) = PruneHorizon::parse(&marker.name)
                 && self.header(marker).await?.is_some()
             {
                 return Ok(Some(horizon));

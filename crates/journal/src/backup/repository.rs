@@ -6,18 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_objects::layout::Layout;
-use driftless_objects::settings::{Location, Settings};
-use driftless_objects::store::{Attributes, Object, Objects, Obstacle, find};
+use driftless_objects::layout::ObjectLayout;
+use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
+use driftless_objects::store::{
+    ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, find,
+};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 
 use super::format::{
-    BRANCHES, Entry, LOG, Manifest, MemberKind, SNAPSHOTS, SnapshotInfo, entry_name, entry_number,
-    snapshot_of,
+    BRANCHES, LOG, LogEntryManifest, MemberKind, ObjectManifest, SNAPSHOTS, SnapshotInfo,
+    entry_name, entry_number, snapshot_of,
 };
-use super::seal::{HEADER_BYTES, Keyring, hash};
+use super::seal::{BackupKeyring, HEADER_BYTES, hash};
 use crate::relay::blocking;
 
 /// LIMIT: headers that are read at a time.
@@ -29,27 +31,27 @@ pub(super) const RECENT: usize = 32;
 
 /// A backup, and the keys to it. Cheap to clone.
 #[derive(Clone)]
-pub struct Repository {
+pub struct BackupRepository {
     /// Where it is.
-    pub settings: Arc<Settings>,
+    pub settings: Arc<ObjectSideSettings>,
     /// Its bucket or folder.
-    pub store: Arc<dyn Objects>,
-    pub(super) keys: Arc<Keyring>,
+    pub store: Arc<dyn ObjectStorage>,
+    pub(super) keys: Arc<BackupKeyring>,
 }
 
 /// The parts of each snapshot, by its folder.
-pub(super) type Parts = BTreeMap<String, Vec<Object>>;
+pub(super) type SnapshotParts = BTreeMap<String, Vec<ListedObject>>;
 
 /// The first bytes of an authentic object.
 #[derive(Clone)]
-pub(super) struct Header {
-    pub(super) object: Object,
-    pub(super) manifest: Manifest,
+pub(super) struct ObjectHeader {
+    pub(super) object: ListedObject,
+    pub(super) manifest: ObjectManifest,
     pub(super) is_whole: bool,
     bytes: Vec<u8>,
 }
 
-impl Header {
+impl ObjectHeader {
     /// Takes its bytes off `room`, or drops them if they do not fit.
     pub(super) fn keep_within(&mut self, room: &mut usize) {
         match room.checked_sub(self.bytes.len()) {
@@ -60,21 +62,21 @@ impl Header {
 }
 
 /// An object in the log.
-pub(super) enum Logged {
+pub(super) enum LogObject {
     /// An entry, with its hash unless it is damaged.
-    Entry(Box<Entry>, Box<Header>, Option<String>),
+    Entry(Box<LogEntryManifest>, Box<ObjectHeader>, Option<String>),
     /// A sentence about an object that no writer of this backup vouches for.
     Foreign(String),
     /// One that the store does not hand out, such as an archived one.
-    Unreadable(Object),
+    Unreadable(ListedObject),
 }
 
-impl Repository {
+impl BackupRepository {
     /// Opens the backup at `settings`. Connects to nothing.
     ///
     /// # Errors
     /// Config, if this build cannot use buckets.
-    pub fn open(mut settings: Settings, keys: Keyring) -> Result<Self> {
+    pub fn open(mut settings: ObjectSideSettings, keys: BackupKeyring) -> Result<Self> {
         // An object has its name only once it is whole.
         settings.timing.periods.settle = Duration::ZERO;
         Ok(Self {
@@ -87,26 +89,26 @@ impl Repository {
     /// Opens the backup in the subfolder `name`, with the same keys.
     ///
     /// # Errors
-    /// As [`Repository::open`].
+    /// As [`BackupRepository::open`].
     pub fn child(&self, name: &str) -> Result<Self> {
         Self::open(
-            self.settings.child(name, Layout::Backup),
-            Keyring::clone(&self.keys),
+            self.settings.child(name, ObjectLayout::Backup),
+            BackupKeyring::clone(&self.keys),
         )
     }
 
-    /// Opens one of [`super::Origin::members`].
+    /// Opens one of [`super::BackupOrigin::members`].
     ///
     /// # Errors
-    /// As [`Repository::open`].
+    /// As [`BackupRepository::open`].
     pub fn member(&self, name: &str, kind: MemberKind) -> Result<Self> {
         let layout = match kind {
-            MemberKind::Events => Layout::Backup,
-            MemberKind::Objects(_) => Layout::Raw,
+            MemberKind::Events => ObjectLayout::Backup,
+            MemberKind::Objects(_) => ObjectLayout::Raw,
         };
         Self::open(
             self.settings.child(&format!("members/{name}"), layout),
-            Keyring::clone(&self.keys),
+            BackupKeyring::clone(&self.keys),
         )
     }
 
@@ -118,7 +120,7 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the bucket.
-    pub async fn branches(&self) -> Result<Vec<(Self, Entry)>> {
+    pub async fn branches(&self) -> Result<Vec<(Self, LogEntryManifest)>> {
         let mut branches = Vec::new();
         let mut markers = self.store.list(BRANCHES, "");
         while let Some(marker) = markers.try_next().await? {
@@ -136,21 +138,21 @@ impl Repository {
     pub(super) async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
         if !self
             .store
-            .create(name, object.into(), &Attributes::default())
+            .create(name, object.into(), &ObjectAttributes::default())
             .await?
         {
             return Ok(false);
         }
 
         // In S3, a delete marker lets a taken name look free.
-        Ok(!matches!(self.settings.location, Location::S3(_))
+        Ok(!matches!(self.settings.location, ObjectLocation::S3(_))
             || find(&*self.store, name)
                 .await?
                 .is_some_and(|oldest| !oldest.has_later_versions))
     }
 
-    pub(super) async fn parts(&self) -> Result<Parts> {
-        let (mut parts, mut listing) = (Parts::new(), self.store.list(SNAPSHOTS, ""));
+    pub(super) async fn parts(&self) -> Result<SnapshotParts> {
+        let (mut parts, mut listing) = (SnapshotParts::new(), self.store.list(SNAPSHOTS, ""));
         while let Some(object) = listing.try_next().await? {
             let folder = object.name.trim_end_matches(|c| c != '/');
             parts.entry(folder.to_owned()).or_default().push(object);
@@ -159,7 +161,7 @@ impl Repository {
     }
 
     /// Lists the log after the name `after`, which is from [`before`].
-    pub(super) fn log<'a>(&'a self, after: &'a str) -> BoxStream<'a, Result<Object>> {
+    pub(super) fn log<'a>(&'a self, after: &'a str) -> BoxStream<'a, Result<ListedObject>> {
         self.store
             .list(LOG, after)
             .try_filter(move |one| ready(*one.name > *after && entry_number(&one.name).is_some()))
@@ -167,7 +169,7 @@ impl Repository {
     }
 
     /// Reads the header of an object; `None` if the object is foreign.
-    pub(super) async fn header(&self, object: Object) -> Result<Option<Header>> {
+    pub(super) async fn header(&self, object: ListedObject) -> Result<Option<ObjectHeader>> {
         if object.obstacle.is_some() {
             return Ok(None);
         }
@@ -180,7 +182,7 @@ impl Repository {
             .keys
             .manifest(&bytes)?
             .filter(|(manifest, _)| manifest.name == object.name);
-        Ok(found.map(|(manifest, size)| Header {
+        Ok(found.map(|(manifest, size)| ObjectHeader {
             is_whole: size == object.size,
             object,
             manifest,
@@ -191,13 +193,13 @@ impl Repository {
     /// Reads the rest of an object, and calls `work` with all its bytes. `None` if it has the wrong size.
     pub(super) async fn read<T: Send + 'static>(
         &self,
-        Header {
+        ObjectHeader {
             object,
             bytes,
             is_whole,
             ..
-        }: &Header,
-        work: impl FnOnce(&Keyring, &[u8]) -> Option<T> + Send + 'static,
+        }: &ObjectHeader,
+        work: impl FnOnce(&BackupKeyring, &[u8]) -> Option<T> + Send + 'static,
     ) -> Result<Option<T>> {
         if !is_whole {
             return Ok(None);
@@ -215,7 +217,7 @@ impl Repository {
     }
 
     /// Checks an object as far as the keys allow, and returns its hash; `None` if it is damaged.
-    pub(super) async fn check(&self, header: &Header) -> Result<Option<String>> {
+    pub(super) async fn check(&self, header: &ObjectHeader) -> Result<Option<String>> {
         self.read(header, |keys, all| {
             (!keys.can_read() || keys.open(all).is_some()).then(|| hash(all))
         })
@@ -226,11 +228,12 @@ impl Repository {
     pub(super) fn entries<'a>(
         &'a self,
         id: Option<&'a str>,
-        objects: BoxStream<'a, Result<Object>>,
-    ) -> BoxStream<'a, Result<Logged>> {
-        let header =
-            move |object: Object| async move { Ok((object.clone(), self.header(object).await?)) };
-        let check = move |(object, mut header): (Object, Option<Header>)| async move {
+        objects: BoxStream<'a, Result<ListedObject>>,
+    ) -> BoxStream<'a, Result<LogObject>> {
+        let header = move |object: ListedObject| async move {
+            Ok((object.clone(), self.header(object).await?))
+        };
+        let check = move |(object, mut header): (ListedObject, Option<ObjectHeader>)| async move {
             let entry = header
                 .as_mut()
                 .and_then(|header| header.manifest.entry.take());
@@ -239,12 +242,12 @@ impl Repository {
                 .zip(header)
             else {
                 return Ok(match object.obstacle {
-                    Some(_) => Logged::Unreadable(object),
-                    None => Logged::Foreign(unusable(&object)),
+                    Some(_) => LogObject::Unreadable(object),
+                    None => LogObject::Foreign(unusable(&object)),
                 });
             };
             let hash = self.check(&header).await?;
-            Ok(Logged::Entry(entry.into(), header.into(), hash))
+            Ok(LogObject::Entry(entry.into(), header.into(), hash))
         };
         objects
             .map_ok(header)
@@ -258,10 +261,10 @@ impl Repository {
     ///
     /// # Errors
     /// Config, if the log has entries, and none for these keys.
-    pub(super) async fn id(&self, parts: &Parts) -> Result<Option<String>> {
+    pub(super) async fn id(&self, parts: &SnapshotParts) -> Result<Option<String>> {
         let mut is_empty = true;
         let mut unreadable = None;
-        let is_readable = |(_, parts): &(&String, &Vec<Object>)| parts[0].obstacle.is_none();
+        let is_readable = |(_, parts): &(&String, &Vec<ListedObject>)| parts[0].obstacle.is_none();
         // A lifecycle rule may have archived a year of snapshots.
         let readable = parts
             .iter()
@@ -272,9 +275,9 @@ impl Repository {
             let mut first = self.entries(None, self.log(&after).take(4).boxed());
             while let Some(logged) = first.try_next().await? {
                 match logged {
-                    Logged::Entry(entry, ..) => return Ok(Some(entry.backup)),
-                    Logged::Foreign(_) => is_empty = false,
-                    Logged::Unreadable(object) => unreadable = Some(object),
+                    LogObject::Entry(entry, ..) => return Ok(Some(entry.backup)),
+                    LogObject::Foreign(_) => is_empty = false,
+                    LogObject::Unreadable(object) => unreadable = Some(object),
                 }
             }
         }
@@ -285,7 +288,7 @@ impl Repository {
                 .try_filter(|object| ready(object.obstacle.is_none()))
                 .take(4);
             return match self.entries(None, readable.boxed()).try_next().await? {
-                Some(Logged::Entry(entry, ..)) => Ok(Some(entry.backup)),
+                Some(LogObject::Entry(entry, ..)) => Ok(Some(entry.backup)),
                 _ => Err(Error::config(unusable(&object))
                     .during(format!("open the backup in {}", self.settings))),
             };
@@ -304,7 +307,11 @@ impl Repository {
     }
 
     /// Returns the last `count` undamaged entries with their hashes, the newest first.
-    pub(super) async fn recent(&self, parts: &Parts, count: usize) -> Result<Vec<(Entry, String)>> {
+    pub(super) async fn recent(
+        &self,
+        parts: &SnapshotParts,
+        count: usize,
+    ) -> Result<Vec<(LogEntryManifest, String)>> {
         let mut found = Vec::new();
         self.walk_back(parts, count, |entry, hash| {
             found.push((entry, hash));
@@ -318,9 +325,9 @@ impl Repository {
     /// time.
     pub(super) async fn walk_back(
         &self,
-        parts: &Parts,
+        parts: &SnapshotParts,
         count: usize,
-        mut visit: impl FnMut(Entry, String) -> bool,
+        mut visit: impl FnMut(LogEntryManifest, String) -> bool,
     ) -> Result<()> {
         let Some(id) = self.id(parts).await? else {
             return Ok(());
@@ -337,7 +344,7 @@ impl Repository {
                 .flat_map(|some| self.entries(Some(&id), stream::iter(some).map(Ok).boxed()))
                 .boxed();
             while let Some(logged) = entries.try_next().await? {
-                if let Logged::Entry(entry, _, Some(hash)) = logged
+                if let LogObject::Entry(entry, _, Some(hash)) = logged
                     && !visit(*entry, hash)
                 {
                     return Ok(());
@@ -347,12 +354,12 @@ impl Repository {
         Ok(())
     }
 
-    /// Lists the log like [`Repository::log`], and stops before the number `end`.
+    /// Lists the log like [`BackupRepository::log`], and stops before the number `end`.
     pub(super) fn log_until<'a>(
         &'a self,
         after: &'a str,
         end: u64,
-    ) -> BoxStream<'a, Result<Object>> {
+    ) -> BoxStream<'a, Result<ListedObject>> {
         self.log(after)
             .try_take_while(move |object| ready(Ok(entry_number(&object.name) < Some(end))))
             .boxed()
@@ -361,12 +368,12 @@ impl Repository {
     /// Returns the last entry, which knows the newest timelines; `None` if there is none.
     ///
     /// # Errors
-    /// As [`Repository::newest`].
-    pub async fn head(&self) -> Result<Option<Entry>> {
+    /// As [`BackupRepository::newest`].
+    pub async fn head(&self) -> Result<Option<LogEntryManifest>> {
         Ok(self.hashed_head().await?.map(|(entry, _)| entry))
     }
 
-    pub(super) async fn hashed_head(&self) -> Result<Option<(Entry, String)>> {
+    pub(super) async fn hashed_head(&self) -> Result<Option<(LogEntryManifest, String)>> {
         Ok(self.recent(&self.parts().await?, 1).await?.pop())
     }
 
@@ -444,11 +451,14 @@ impl Repository {
     ///
     /// # Errors
     /// Config, if the backup is for other keys. Those of the bucket.
-    pub async fn newest(&self) -> Result<Option<Entry>> {
+    pub async fn newest(&self) -> Result<Option<LogEntryManifest>> {
         self.newest_among(&self.parts().await?).await
     }
 
-    pub(super) async fn newest_among(&self, parts: &Parts) -> Result<Option<Entry>> {
+    pub(super) async fn newest_among(
+        &self,
+        parts: &SnapshotParts,
+    ) -> Result<Option<LogEntryManifest>> {
         let recent = self.recent(parts, RECENT).await?;
         Ok(recent
             .into_iter()
@@ -474,7 +484,7 @@ pub(super) fn before(number: u64) -> String {
 }
 
 /// Returns the numbers at which the log and the snapshots begin. They spare a reader the listing of the whole log.
-fn starts(parts: &Parts) -> BTreeSet<u64> {
+fn starts(parts: &SnapshotParts) -> BTreeSet<u64> {
     parts
         .keys()
         .filter_map(|name| Some(snapshot_of(name)?.0))
@@ -482,11 +492,11 @@ fn starts(parts: &Parts) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Says why an object has no [`Header`].
-pub(super) fn unusable(object: &Object) -> String {
+/// Says why an object has no [`ObjectHeader`].
+pub(super) fn unusable(object: &ListedObject) -> String {
     let what = match object.obstacle {
-        Some(Obstacle::Archived) => "is archived, and must first be restored in its bucket",
-        Some(Obstacle::Denied) => "may not be read by this user",
+        Some(ObjectSkipReason::Archived) => "is archived, and must first be restored in its bucket",
+        Some(ObjectSkipReason::Denied) => "may not be read by this user",
         Some(_) => "is no ordinary file",
         None => "is forged, destroyed, or for other recipients",
     };

@@ -17,9 +17,9 @@ use age::{DecryptError, Decryptor, EncryptError, Encryptor, x25519};
 use age_core::format::{FileKey, Stanza};
 use aws_lc_rs::{digest, hmac};
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 
-use super::format::{Manifest, OBJECT_BYTES};
+use super::format::{OBJECT_BYTES, ObjectManifest};
 
 /// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
 /// A body would be cut into lines, and the library parses a header anew for each line.
@@ -32,25 +32,25 @@ const RECIPIENTS_MAX: usize = 32;
 
 /// The recipients of a backup, and for a reader their identities.
 #[derive(Clone)]
-pub struct Keyring {
+pub struct BackupKeyring {
     recipients: Vec<x25519::Recipient>,
     identities: Vec<x25519::Identity>,
 }
 
-impl std::fmt::Debug for Keyring {
+impl std::fmt::Debug for BackupKeyring {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Keyring").finish_non_exhaustive()
     }
 }
 
-impl Keyring {
+impl BackupKeyring {
     /// Generates a new identity, and returns it with its recipient.
-    pub fn generate() -> (Secret, Secret) {
+    pub fn generate() -> (SecretString, SecretString) {
         let identity = x25519::Identity::generate();
         let text = identity.to_string().expose_secret().to_owned();
         (
-            Secret::new(text),
-            Secret::new(identity.to_public().to_string()),
+            SecretString::new(text),
+            SecretString::new(identity.to_public().to_string()),
         )
     }
 
@@ -111,12 +111,12 @@ impl Keyring {
     pub(super) fn seal(
         &self,
         name: &str,
-        entry: Option<super::Entry>,
+        entry: Option<super::LogEntryManifest>,
         lines: &[u8],
     ) -> Result<Vec<u8>> {
         let seal = || {
             let packed = zstd::bulk::compress(lines, 1)?;
-            let body = serde_json::to_vec(&Manifest {
+            let body = serde_json::to_vec(&ObjectManifest {
                 name: name.to_owned(),
                 size: packed.len() as u64,
                 entry,
@@ -157,7 +157,7 @@ impl Keyring {
     ///
     /// # Errors
     /// Config, if it is authentic, and has an unknown format.
-    pub(super) fn manifest(&self, head: &[u8]) -> Result<Option<(Manifest, u64)>> {
+    pub(super) fn manifest(&self, head: &[u8]) -> Result<Option<(ObjectManifest, u64)>> {
         let (found, mut rest) = (ManifestStanza(Cell::new(None)), head);
         drop(
             Decryptor::new_buffered(&mut rest)
@@ -186,7 +186,7 @@ impl Keyring {
                 "cannot read the backup: a newer version of driftless has written it; use that",
             )
         };
-        let manifest: Manifest = serde_json::from_slice(&body)
+        let manifest: ObjectManifest = serde_json::from_slice(&body)
             .ok()
             .filter(|_| version == VERSION)
             .ok_or_else(unknown)?;

@@ -5,20 +5,24 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, commit_time};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, commit_time};
 use driftless_core::pages::any_row;
 use jiff::Timestamp;
 
 use super::format::{
-    BrakeState, Entry, LastChange, OBJECT_BYTES, Resume, SavedFile, SnapshotInfo, Start,
+    BrakeState, LastDurableChange, LogEntryManifest, OBJECT_BYTES, ReplayStart, SavedFile,
+    ShipperResumeState, SnapshotInfo,
 };
-use super::lines::Encoder;
-use super::upload::Uploader;
-use crate::items::Items;
-use crate::past::Pages;
-use crate::relay::{CapturePause, Relay, blocking};
-use crate::{Coverage, Disk, Fetched, Keys, Note, Reader, Snapshot, snapshots};
+use super::lines::BackupLineEncoder;
+use super::upload::BackupUploader;
+use crate::items::JournalItemReader;
+use crate::past::SnapshotStore;
+use crate::relay::{CapturePause, JournalRelay, blocking};
+use crate::{
+    JournalDisk, JournalKeyring, JournalNote, JournalReader, JournalSnapshot, ReadOutcome,
+    SnapshotCoverage, snapshots,
+};
 
 /// LIMIT: rounds without a proof after which an empty entry shows a reader that nothing has happened.
 const IDLE_ROUNDS: u32 = 3;
@@ -33,7 +37,7 @@ const ROLL_UP_ENTRIES: u64 = 720;
 const ROLL_UP_BYTES: u64 = 16 << 10;
 
 /// What one round ships.
-pub struct Round<'a> {
+pub struct ShipRound<'a> {
     /// The last frame that the brake has judged. By default, the journal's last one.
     pub through: Option<u64>,
     /// A time up to which these frames have every change.
@@ -46,7 +50,7 @@ pub struct Round<'a> {
 
 /// A period of which a restore can prove every moment.
 #[derive(Clone, Copy)]
-pub struct Shipped {
+pub struct ShippedPeriod {
     /// Its first moment.
     pub earliest: Timestamp,
     /// Its last one.
@@ -54,10 +58,10 @@ pub struct Shipped {
 }
 
 /// Ships one journal.
-pub struct Shipper {
+pub struct JournalShipper {
     /// Writes its objects.
-    pub uploader: Uploader,
-    relay: Arc<Relay>,
+    pub uploader: BackupUploader,
+    relay: Arc<JournalRelay>,
     session: Option<Box<ShipSession>>,
     /// A frame that could not be read. A new series begins with the next snapshot after it.
     damaged: Option<u64>,
@@ -69,10 +73,10 @@ pub struct Shipper {
 }
 
 struct ShipSession {
-    reader: Reader,
+    reader: JournalReader,
     /// The next entry, as far as it is known.
-    entry: Entry,
-    resume: Resume,
+    entry: LogEntryManifest,
+    resume: ShipperResumeState,
     /// The files that this session has shipped.
     files: Vec<SavedFile>,
     rounds: u32,
@@ -80,9 +84,9 @@ struct ShipSession {
     proof_due: u32,
 }
 
-impl Shipper {
+impl JournalShipper {
     /// Creates the shipper of the journal that `relay` writes. It ships nothing before that has begun.
-    pub fn new(uploader: Uploader, relay: Arc<Relay>) -> Self {
+    pub fn new(uploader: BackupUploader, relay: Arc<JournalRelay>) -> Self {
         Self {
             uploader,
             relay,
@@ -101,14 +105,14 @@ impl Shipper {
     /// Config, if the backup holds another cluster or is for other keys. Those of the journal and of the bucket.
     pub async fn ship(
         &mut self,
-        Round {
+        ShipRound {
             through,
             complete,
             pauses,
             files,
-        }: Round<'_>,
+        }: ShipRound<'_>,
         mut brake: impl FnMut(&mut BrakeState),
-    ) -> Result<Option<Shipped>> {
+    ) -> Result<Option<ShippedPeriod>> {
         let mut open = self.session.take();
         if let Some(session) = &mut open
             && session.rounds.is_multiple_of(CHECK_ROUNDS)
@@ -138,7 +142,7 @@ impl Shipper {
         let Some(mut session) = session else {
             return Ok(None);
         };
-        let through = through.unwrap_or_else(|| Reader::settled(&*session.reader.disk));
+        let through = through.unwrap_or_else(|| JournalReader::settled(&*session.reader.disk));
         loop {
             if std::mem::take(&mut session.resume.is_at_gap) {
                 session.entry = self.uploader.new_series();
@@ -151,7 +155,7 @@ impl Shipper {
                 Ok((session.read(items, number, through), session))
             })
             .await?;
-            let Chunk {
+            let LogEntryFrames {
                 mut encoder,
                 snapshot,
                 is_last,
@@ -219,14 +223,14 @@ impl Shipper {
                     Err(self.uploader.refusal())
                 } else {
                     let period = session.entry.earliest.zip(session.entry.complete);
-                    Ok(period.map(|(earliest, complete)| Shipped { earliest, complete }))
+                    Ok(period.map(|(earliest, complete)| ShippedPeriod { earliest, complete }))
                 };
             }
         }
     }
 
     /// Moves the beginning of the series past what was pruned, has expired or is missing.
-    async fn update_earliest(&mut self, entry: &mut Entry, rounds: u32) -> Result<()> {
+    async fn update_earliest(&mut self, entry: &mut LogEntryManifest, rounds: u32) -> Result<()> {
         let newest = entry.snapshot.as_ref();
         let Some((earliest, newest)) = entry
             .earliest
@@ -277,7 +281,7 @@ impl Shipper {
             Ok(snapshots(&disk, &keys)?.pop())
         })
         .await?;
-        let Some(Snapshot { began, .. }) = newest else {
+        let Some(JournalSnapshot { began, .. }) = newest else {
             return Ok(None);
         };
         let mut ends = self.uploader.connect().await?;
@@ -315,7 +319,7 @@ impl Shipper {
                     .take()
                     .filter(|resume| resume.recipients == recipients)?;
                 let reader = resume.reader(&disk, &keys)?;
-                let entry = Entry {
+                let entry = LogEntryManifest {
                     index: last.index + 1,
                     brake: first.brake.clone(),
                     ..last
@@ -325,11 +329,11 @@ impl Shipper {
             let (reader, entry, resume) = match continued {
                 Some(continued) => continued,
                 None => (
-                    Reader::at_sequence(disk, keys, began)?,
+                    JournalReader::at_sequence(disk, keys, began)?,
                     first,
-                    Resume {
+                    ShipperResumeState {
                         recipients,
-                        ..Resume::default()
+                        ..ShipperResumeState::default()
                     },
                 ),
             };
@@ -349,8 +353,8 @@ impl Shipper {
     async fn snapshot(
         &mut self,
         session: &mut ShipSession,
-        snapshot: Snapshot,
-        start: Start,
+        snapshot: JournalSnapshot,
+        start: ReplayStart,
     ) -> Result<()> {
         let (disk, keys) = (
             Arc::clone(&session.reader.disk),
@@ -358,15 +362,14 @@ impl Shipper {
         );
         let pages = blocking("read the journal", move || {
             Ok((
-                Pages::open(&disk, &keys, snapshot, &[])?,
-                Coverage::read(&disk, &keys, &snapshot)?,
+                SnapshotStore::open(&disk, &keys, snapshot, &[])?,
+                SnapshotCoverage::read(&disk, &keys, &snapshot)?,
             ))
         })
         .await;
-        if pages
-            .as_ref()
-            .is_err_and(|error| matches!(error.fault(), Fault::Corrupt | Fault::PositionLost))
-        {
+        if pages.as_ref().is_err_and(|error| {
+            matches!(error.fault(), ErrorKind::Corrupt | ErrorKind::PositionLost)
+        }) {
             self.damaged = Some(snapshot.began);
         }
         let ((pages, coverage), uploader, mut cluster) = (pages?, &self.uploader, None);
@@ -395,7 +398,11 @@ impl Shipper {
 }
 
 /// Moves `last_change` on to the last one in `batch` that is not of a node's presence.
-fn note_last_change(last_change: &mut LastChange, batch: &Batch, items: &Items) {
+fn note_last_change(
+    last_change: &mut LastDurableChange,
+    batch: &ChangeBatch,
+    items: &JournalItemReader,
+) {
     let counts = |index: &usize| !(items.is_presence)(batch.row(*index).key);
     if let Some(index) = (0..batch.len()).rfind(counts)
         && let Some(time) = commit_time(batch.row(index).at)
@@ -405,16 +412,21 @@ fn note_last_change(last_change: &mut LastChange, batch: &Batch, items: &Items) 
 }
 
 /// Whether a restore would read too many entries to get to `entry`.
-fn needs_snapshot(entry: &Entry) -> bool {
+fn needs_snapshot(entry: &LogEntryManifest) -> bool {
     entry.snapshot.as_ref().is_none_or(|snapshot| {
         entry.index - snapshot.start.index >= ROLL_UP_ENTRIES.max(snapshot.bytes / ROLL_UP_BYTES)
     })
 }
 
-impl Resume {
+impl ShipperResumeState {
     /// Returns a reader of the next frame, if this is the journal that was shipped. Blocks on the disk.
-    pub(super) fn reader(&self, disk: &Arc<dyn Disk>, keys: &Keys) -> Option<Reader> {
-        let mut reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), self.frame).ok()?;
+    pub(super) fn reader(
+        &self,
+        disk: &Arc<dyn JournalDisk>,
+        keys: &JournalKeyring,
+    ) -> Option<JournalReader> {
+        let mut reader =
+            JournalReader::at_sequence(Arc::clone(disk), keys.clone(), self.frame).ok()?;
         reader.skip_until(self.frame, |_, _| false).ok()?;
         (reader.sequence() == self.frame && hex::encode(reader.salt()) == self.salt)
             .then_some(reader)
@@ -422,31 +434,36 @@ impl Resume {
 }
 
 /// The frames of one entry.
-struct Chunk {
-    encoder: Encoder,
+struct LogEntryFrames {
+    encoder: BackupLineEncoder,
     /// A snapshot that has ended in the last frame.
-    snapshot: Option<(Snapshot, Start)>,
+    snapshot: Option<(JournalSnapshot, ReplayStart)>,
     is_last: bool,
 }
 
 impl ShipSession {
     /// Reads whole frames up to `through`, for an entry that will have at least this `number`.
-    fn read(&mut self, items: Option<Items>, number: u64, through: u64) -> Result<Chunk> {
+    fn read(
+        &mut self,
+        items: Option<JournalItemReader>,
+        number: u64,
+        through: u64,
+    ) -> Result<LogEntryFrames> {
         let Self {
             reader,
             resume,
             entry,
             ..
         } = self;
-        let mut encoder = Encoder::new(items.clone());
+        let mut encoder = BackupLineEncoder::new(items.clone());
         let mut snapshot = None;
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         while snapshot.is_none() && !resume.is_at_gap && encoder.lines.len() < OBJECT_BYTES {
             let frame = reader.needs();
             loop {
                 batch.clear();
                 match reader.next(&mut batch, OBJECT_BYTES, frame.min(through))? {
-                    Fetched::Run => {
+                    ReadOutcome::Run => {
                         encoder.changes(&batch, &mut resume.is_in_transaction);
                         if let Some((last_change, items)) =
                             resume.last_change.as_mut().zip(items.as_ref())
@@ -454,18 +471,18 @@ impl ShipSession {
                             note_last_change(last_change, &batch, items);
                         }
                     }
-                    Fetched::Note(Note::Began { .. }) => {
-                        resume.start = Some(Start {
+                    ReadOutcome::Note(JournalNote::Began { .. }) => {
+                        resume.start = Some(ReplayStart {
                             number,
                             index: entry.index,
                             offset: encoder.restart(),
                         });
                     }
                     // Most roll-ups sum up heartbeats, which a backup does not have.
-                    Fetched::Note(Note::RolledUp { .. }) if !needs_snapshot(entry) => {
+                    ReadOutcome::Note(JournalNote::RolledUp { .. }) if !needs_snapshot(entry) => {
                         resume.start = None
                     }
-                    Fetched::Note(Note::Ended {
+                    ReadOutcome::Note(JournalNote::Ended {
                         whole, at, head, ..
                     }) => {
                         snapshot = reader
@@ -478,17 +495,22 @@ impl ShipSession {
                         if snapshot.is_some() && entry.snapshot.is_none() && items.is_some() {
                             let previous = entry.last_change.as_ref();
                             resume.last_change = commit_time(at).map(|time| {
-                                LastChange::of_snapshot(previous, time, reader.reached(), &head)
+                                LastDurableChange::of_snapshot(
+                                    previous,
+                                    time,
+                                    reader.reached(),
+                                    &head,
+                                )
                             });
                         }
                     }
-                    Fetched::Note(Note::Gap { .. }) => resume.is_at_gap = true,
-                    Fetched::Note(_) | Fetched::Page(_) => {}
-                    Fetched::End | Fetched::Torn(_) => break,
+                    ReadOutcome::Note(JournalNote::Gap { .. }) => resume.is_at_gap = true,
+                    ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
+                    ReadOutcome::End | ReadOutcome::Torn(_) => break,
                 }
             }
             if reader.sequence() < frame {
-                return Ok(Chunk {
+                return Ok(LogEntryFrames {
                     encoder,
                     snapshot,
                     is_last: true,
@@ -496,7 +518,7 @@ impl ShipSession {
             }
             (resume.frame, resume.salt) = (frame, hex::encode(reader.salt()));
         }
-        Ok(Chunk {
+        Ok(LogEntryFrames {
             encoder,
             snapshot,
             is_last: false,

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Row, commit_time};
-use driftless_core::pages::Pages;
+use driftless_core::model::{ChangeBatch, RowChange, commit_time};
+use driftless_core::pages::PageReader;
 use driftless_core::pages::any_row;
-use driftless_core::store::Store;
+use driftless_core::store::RowStore;
 use driftless_lifecycle::{PrimaryClaim, Timeline};
 use driftless_objects::store::find;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -16,18 +16,18 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::format::{
-    BRANCHES, BrakeState, Entry, OBJECT_BYTES, Origin, SavedFile, SnapshotInfo, Start, entry_name,
-    part_name, snapshot_name,
+    BRANCHES, BackupOrigin, BrakeState, LogEntryManifest, OBJECT_BYTES, ReplayStart, SavedFile,
+    SnapshotInfo, entry_name, part_name, snapshot_name,
 };
-use super::lines::Encoder;
-use super::repository::{Logged, OBJECTS, RECENT, Repository};
+use super::lines::BackupLineEncoder;
+use super::repository::{BackupRepository, LogObject, OBJECTS, RECENT};
 use super::seal::hash;
-use crate::items::Items;
+use crate::items::JournalItemReader;
 use crate::relay::blocking;
 
 /// Why a source at an address that the backup has not recorded may be production all the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ProductionClaim {
     /// Nothing says so.
     Unknown,
     /// Its replica follows it. That counts if the replica is a recorded site.
@@ -39,29 +39,33 @@ pub enum Standing {
 }
 
 /// A writer of a backup.
-pub struct Uploader {
+pub struct BackupUploader {
     /// The backup that the configuration names.
-    production: Repository,
+    production: BackupRepository,
     /// The same, or this writer's branch of it.
-    pub(super) repository: Repository,
+    pub(super) repository: BackupRepository,
     /// Set on a branch: the last entry of production.
-    trunk: Option<Box<Entry>>,
+    trunk: Option<Box<LogEntryManifest>>,
     /// What is known of the source.
-    pub standing: Standing,
-    pub(super) items: Option<Items>,
-    origin: Origin,
+    pub standing: ProductionClaim,
+    pub(super) items: Option<JournalItemReader>,
+    origin: BackupOrigin,
     /// The newest entry that this writer knows of, and its hash.
-    head: Option<(Entry, String)>,
+    head: Option<(LogEntryManifest, String)>,
 }
 
-impl Uploader {
+impl BackupUploader {
     /// Creates a writer. `items` is `None` for other data than a cluster's state. Connects to nothing.
-    pub fn new(repository: Repository, origin: Origin, items: Option<Items>) -> Self {
+    pub fn new(
+        repository: BackupRepository,
+        origin: BackupOrigin,
+        items: Option<JournalItemReader>,
+    ) -> Self {
         Self {
             production: repository.clone(),
             repository,
             trunk: None,
-            standing: Standing::Unknown,
+            standing: ProductionClaim::Unknown,
             items,
             origin,
             head: None,
@@ -75,7 +79,7 @@ impl Uploader {
     /// Config, if the backup holds another cluster or is for other keys. Those of the store and of the bucket.
     pub async fn back_up(
         &mut self,
-        store: &dyn Store,
+        store: &dyn RowStore,
         files: &[SavedFile],
         judge: impl FnOnce(&mut BrakeState, Timestamp),
     ) -> Result<SnapshotInfo> {
@@ -91,7 +95,7 @@ impl Uploader {
             .as_ref()
             .zip(self.origin.sites.first())
             .is_some_and(|((head, _), source)| !head.origin.sites.contains(source));
-        if has_moved || self.standing == Standing::Restored {
+        if has_moved || self.standing == ProductionClaim::Restored {
             entry.brake = BrakeState::default();
             entry.last_change = None;
             entry.last_on_demand = None;
@@ -103,7 +107,7 @@ impl Uploader {
         let mut cluster = None;
         if let (Some(key), Some(table)) = (self.identity_key(), store.tables().await?.first()) {
             cluster = store
-                .get(table, &[key], Batch::unpooled())
+                .get(table, &[key], ChangeBatch::unpooled())
                 .await?
                 .rows()
                 .find_map(|row| self.cluster_in(row));
@@ -113,7 +117,7 @@ impl Uploader {
         if is_wiped || !self.takes(&cluster) {
             return Err(self.refusal());
         }
-        let start = Start {
+        let start = ReplayStart {
             number: self.next_number(),
             index: 0,
             offset: 0,
@@ -129,13 +133,13 @@ impl Uploader {
             entry.last_on_demand = Some(time);
         }
 
-        let mut encoder = Encoder::default();
+        let mut encoder = BackupLineEncoder::default();
         files.iter().for_each(|file| encoder.file(file));
         self.append(entry, encoder.lines).await.map(|()| snapshot)
     }
 
     /// Finds the end of this writer's chain. Returns its last entries, the newest first.
-    pub(super) async fn connect(&mut self) -> Result<Vec<Entry>> {
+    pub(super) async fn connect(&mut self) -> Result<Vec<LogEntryManifest>> {
         self.repository = self.production.clone();
         self.trunk = None;
         let mut recent = self.read_end().await?;
@@ -165,7 +169,7 @@ impl Uploader {
         Ok(recent)
     }
 
-    async fn read_end(&mut self) -> Result<Vec<Entry>> {
+    async fn read_end(&mut self) -> Result<Vec<LogEntryManifest>> {
         self.repository.store.make().await?;
         let parts = self.repository.parts().await?;
         let recent = self.repository.recent(&parts, RECENT).await?;
@@ -185,8 +189,12 @@ impl Uploader {
             .is_some_and(|ours| !head.knows(ours.timeline.id()));
 
         head.origin.sites.contains(source)
-            || matches!(self.standing, Standing::Declared | Standing::Restored)
-            || (self.shares_a_site() && (begins_timeline || self.standing == Standing::Followed))
+            || matches!(
+                self.standing,
+                ProductionClaim::Declared | ProductionClaim::Restored
+            )
+            || (self.shares_a_site()
+                && (begins_timeline || self.standing == ProductionClaim::Followed))
     }
 
     fn shares_a_site(&self) -> bool {
@@ -195,7 +203,7 @@ impl Uploader {
     }
 
     /// Returns the backup to which the last entry went.
-    pub fn repository(&self) -> &Repository {
+    pub fn repository(&self) -> &BackupRepository {
         &self.repository
     }
 
@@ -219,7 +227,7 @@ impl Uploader {
     }
 
     /// Returns the origin of the next entry. What this writer's file does not name stays as it was.
-    pub(super) fn next_origin(&self) -> Origin {
+    pub(super) fn next_origin(&self) -> BackupOrigin {
         let mut origin = self.origin.clone();
         let Some(known) = self.head.as_ref().map(|(head, _)| head.origin.clone()) else {
             return origin;
@@ -240,18 +248,18 @@ impl Uploader {
 
     /// Returns the first entry of a new series. The last change and what the brake has decided hold across series,
     /// until an operator begins another timeline.
-    pub(super) fn new_series(&self) -> Entry {
+    pub(super) fn new_series(&self) -> LogEntryManifest {
         let head = self
             .head
             .as_ref()
             .filter(|_| self.timelines().is_none_or(|(ours, newest)| ours == newest))
             .map(|(head, _)| head);
-        Entry {
+        LogEntryManifest {
             series: Uuid::new_v4().to_string(),
             brake: head.map(|head| head.brake.clone()).unwrap_or_default(),
             last_change: head.and_then(|head| head.last_change.clone()),
             last_on_demand: head.and_then(|head| head.last_on_demand),
-            ..Entry::default()
+            ..LogEntryManifest::default()
         }
     }
 
@@ -305,7 +313,7 @@ impl Uploader {
     }
 
     /// Returns the id of the cluster, if `row` has it.
-    pub(super) fn cluster_in(&self, row: Row<'_>) -> Option<String> {
+    pub(super) fn cluster_in(&self, row: RowChange<'_>) -> Option<String> {
         self.items
             .as_ref()
             .filter(|_| self.identity_key() == Some(row.key))?
@@ -335,8 +343,8 @@ impl Uploader {
     /// Writes all rows of `store` as the parts of a snapshot. It counts once an entry names it.
     pub(super) async fn snapshot(
         &self,
-        store: &dyn Store,
-        start: Start,
+        store: &dyn RowStore,
+        start: ReplayStart,
         time: Timestamp,
     ) -> Result<SnapshotInfo> {
         let name = snapshot_name(start.number, time, Uuid::new_v4().as_fields().0);
@@ -361,10 +369,10 @@ impl Uploader {
     }
 
     /// Writes one part. Returns its number of items, and its bytes.
-    async fn part(&self, name: String, pages: Vec<Batch>) -> Result<(u64, u64)> {
+    async fn part(&self, name: String, pages: Vec<ChangeBatch>) -> Result<(u64, u64)> {
         let (keys, mut encoder, own) = (
             Arc::clone(&self.repository.keys),
-            Encoder::new(self.items.clone()),
+            BackupLineEncoder::new(self.items.clone()),
             name.clone(),
         );
         let (items, object) = blocking("write a backup", move || {
@@ -387,7 +395,11 @@ impl Uploader {
     }
 
     /// Writes `entry` under the next free number.
-    pub(super) async fn append(&mut self, mut entry: Entry, lines: Vec<u8>) -> Result<()> {
+    pub(super) async fn append(
+        &mut self,
+        mut entry: LogEntryManifest,
+        lines: Vec<u8>,
+    ) -> Result<()> {
         let lines = Arc::new(lines);
         entry.number = self.next_number();
         loop {
@@ -442,7 +454,7 @@ impl Uploader {
                 .await?
                 .ok_or_else(conflict)?
             {
-                Logged::Entry(other, _, Some(found)) => {
+                LogObject::Entry(other, _, Some(found)) => {
                     let (is_own, is_same) = (other.series == entry.series, found == hash);
                     self.head = Some((*other, found));
                     // A request was repeated, or that of a killed process has arrived late.
@@ -460,7 +472,7 @@ impl Uploader {
     }
 }
 
-impl Repository {
+impl BackupRepository {
     /// Records that a timeline has begun, in an entry without changes. From then on a restore follows its ancestry, and
     /// no writer of an earlier timeline can add to the backup. Returns false if the backup is empty, knows the timeline
     /// already, has recorded none of its `sites`, or holds a cluster whose id `is_foreign`.
@@ -480,12 +492,12 @@ impl Repository {
             return Ok(false);
         }
 
-        let origin = Origin {
+        let origin = BackupOrigin {
             timeline: Some(Box::new(claim.clone())),
             sites,
             ..head.origin.clone()
         };
-        let mut uploader = Uploader::new(self.clone(), origin, None);
+        let mut uploader = BackupUploader::new(self.clone(), origin, None);
         uploader.head = Some((head, hash));
         if !uploader.is_production() {
             return Ok(false);
@@ -498,13 +510,13 @@ impl Repository {
 }
 
 /// Sends all pages of `store`, those of one part at a time.
-async fn scan(store: &dyn Store, parts: mpsc::Sender<Vec<Batch>>) -> Result<()> {
-    let mut part = vec![Batch::unpooled()];
+async fn scan(store: &dyn RowStore, parts: mpsc::Sender<Vec<ChangeBatch>>) -> Result<()> {
+    let mut part = vec![ChangeBatch::unpooled()];
     for table in store.tables().await? {
         part[0].table(&table);
     }
     for range in store.ranges(1).await? {
-        let mut pages = Pages::new(store, &range, OBJECT_BYTES / 4);
+        let mut pages = PageReader::new(store, &range, OBJECT_BYTES / 4);
         while let Some(page) = pages.next().await? {
             part.push(page);
             // A line takes about 64 bytes more than its row.
@@ -525,11 +537,11 @@ async fn scan(store: &dyn Store, parts: mpsc::Sender<Vec<Batch>>) -> Result<()> 
 
 #[cfg(test)]
 mod tests {
-    use driftless_objects::layout::Layout;
-    use driftless_objects::settings::Settings;
+    use driftless_objects::layout::ObjectLayout;
+    use driftless_objects::settings::ObjectSideSettings;
     use serde_json::json;
 
-    use super::super::{Keyring, Window, WindowFit};
+    use super::super::{BackupKeyring, RestoreWindow, WindowFit};
     use super::*;
 
     fn claim(id: u64, supersedes: &[u64]) -> PrimaryClaim {
@@ -539,22 +551,26 @@ mod tests {
         serde_json::from_value(json!({"timeline": timeline, "primary": primary})).unwrap()
     }
 
-    fn repository_in(folder: &std::path::Path) -> Repository {
+    fn repository_in(folder: &std::path::Path) -> BackupRepository {
         let uri = format!("file://{}", folder.display());
-        let keys = Keyring::of_identities(Keyring::generate().0.reveal()).unwrap();
-        Repository::open(Settings::parse(&uri, Layout::Backup).unwrap(), keys).unwrap()
+        let keys = BackupKeyring::of_identities(BackupKeyring::generate().0.reveal()).unwrap();
+        BackupRepository::open(
+            ObjectSideSettings::parse(&uri, ObjectLayout::Backup).unwrap(),
+            keys,
+        )
+        .unwrap()
     }
 
     /// Writes a series of one entry, with an empty snapshot of the given `time`.
-    async fn write_series(repository: &Repository, time: Timestamp, complete: Timestamp) {
-        let origin = Origin {
+    async fn write_series(repository: &BackupRepository, time: Timestamp, complete: Timestamp) {
+        let origin = BackupOrigin {
             backend: "sqlite".to_owned(),
-            ..Origin::default()
+            ..BackupOrigin::default()
         };
-        let mut writer = Uploader::new(repository.clone(), origin, None);
+        let mut writer = BackupUploader::new(repository.clone(), origin, None);
         writer.connect().await.unwrap();
 
-        let start = Start {
+        let start = ReplayStart {
             number: writer.next_number(),
             index: 0,
             offset: 0,
@@ -569,7 +585,7 @@ mod tests {
             parts: 1,
             ..SnapshotInfo::default()
         };
-        let entry = Entry {
+        let entry = LogEntryManifest {
             snapshot: Some(snapshot),
             complete: Some(complete),
             ..writer.new_series()
@@ -587,7 +603,7 @@ mod tests {
         write_series(&repository, second(0), second(12)).await;
         write_series(&repository, second(10), second(10)).await;
 
-        let download = repository.download(None, Window::at(second(11)), WindowFit::Exact);
+        let download = repository.download(None, RestoreWindow::at(second(11)), WindowFit::Exact);
         assert_eq!(download.await.unwrap().complete(), Some(second(12)));
     }
 
@@ -595,7 +611,7 @@ mod tests {
     async fn the_last_entry_names_each_timeline_that_none_has_superseded() {
         let folder = tempfile::tempdir().unwrap();
         let repository = repository_in(folder.path());
-        let mut first = Uploader::new(repository.clone(), Origin::default(), None);
+        let mut first = BackupUploader::new(repository.clone(), BackupOrigin::default(), None);
         first.connect().await.unwrap();
         first.append(first.new_series(), Vec::new()).await.unwrap();
 

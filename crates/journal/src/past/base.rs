@@ -6,16 +6,16 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position};
 
 use super::part;
-use super::recovery_point::{Bound, RecoveryPoint};
-use crate::reader::{Fetched, Reader};
-use crate::records::Note;
-use crate::{Coverage, Disk, Keys, Snapshot, snapshots, unbroken};
+use super::recovery_point::{RecoveryPoint, RecoveryTarget};
+use crate::reader::{JournalReader, ReadOutcome};
+use crate::records::JournalNote;
+use crate::{JournalDisk, JournalKeyring, JournalSnapshot, SnapshotCoverage, snapshots, unbroken};
 
 /// The snapshot from which a restore starts, and the changes that make it consistent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Base {
+pub struct BaseSnapshot {
     /// The snapshot.
-    pub snapshot: Snapshot,
+    pub snapshot: JournalSnapshot,
     /// A restore applies the changes after this checkpoint on top of the snapshot's pages.
     pub begin: Checkpoint,
     /// From this checkpoint on, the restored state is consistent.
@@ -29,26 +29,26 @@ pub struct Base {
 /// # Errors
 /// Corrupt, when the search reads a damaged part of the journal.
 pub fn base(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
-    bound: &Bound,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    bound: &RecoveryTarget,
     end: &RecoveryPoint,
-) -> Result<Option<Base>> {
+) -> Result<Option<BaseSnapshot>> {
     let mut all = snapshots(disk, keys)?;
     while let Some(snapshot) = all.pop() {
         // A snapshot that began after `end` may hold changes that are too new.
         if snapshot.began > end.frame {
             continue;
         }
-        if matches!(bound, Bound::Time(time) if snapshot.began_at > *time)
+        if matches!(bound, RecoveryTarget::Time(time) if snapshot.began_at > *time)
             && let Some(older) = all.last()
-            && Coverage::read(disk, keys, &snapshot)? != Coverage::default()
+            && SnapshotCoverage::read(disk, keys, &snapshot)? != SnapshotCoverage::default()
             && unbroken(disk, keys, older.began, snapshot.began)?
         {
             continue;
         }
         let (whole, _) = note(disk, keys, snapshot.ended, |note| match note {
-            Note::Ended {
+            JournalNote::Ended {
                 snapshot: id,
                 whole: true,
                 head,
@@ -65,14 +65,16 @@ pub fn base(
         }
         // The pages show everything that the journal held when the snapshot began.
         let (_, held) = note(disk, keys, snapshot.began, |note| match note {
-            Note::Began { snapshot: id, .. } if *id == snapshot.id => Some(Checkpoint::default()),
+            JournalNote::Began { snapshot: id, .. } if *id == snapshot.id => {
+                Some(Checkpoint::default())
+            }
             _ => None,
         })?;
         let begin = held
             .iter()
             .map(|(partition, at)| (partition.clone(), part::closed(at)))
             .collect();
-        return Ok(Some(Base {
+        return Ok(Some(BaseSnapshot {
             snapshot,
             begin,
             whole,
@@ -84,15 +86,15 @@ pub fn base(
 /// Calls `wanted` on each note in `frame`, until `wanted` returns a checkpoint. Returns that checkpoint, and the
 /// journal's positions at that note.
 fn note(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
     frame: u64,
-    wanted: impl Fn(&Note) -> Option<Checkpoint>,
+    wanted: impl Fn(&JournalNote) -> Option<Checkpoint>,
 ) -> Result<(Checkpoint, Checkpoint)> {
-    let mut reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
+    let mut reader = JournalReader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
     let mut head = None;
     reader.skip_until(frame, |fetched, _| {
-        if let Fetched::Note(note) = fetched {
+        if let ReadOutcome::Note(note) = fetched {
             head = wanted(note);
         }
         head.is_some()

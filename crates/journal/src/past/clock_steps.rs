@@ -7,60 +7,60 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Micros, PartitionId};
+use driftless_core::model::{ChangeBatch, PartitionId, UnixMicros};
 use driftless_core::timing::went_back;
 
 use crate::index::SegmentIndex;
-use crate::reader::{Fetched, Reader};
-use crate::records::Note;
+use crate::reader::{JournalReader, ReadOutcome};
+use crate::records::JournalNote;
 use crate::seek::state_at_segment;
-use crate::segment::{Found, Segment, head_of, segments};
-use crate::{Disk, Keys};
+use crate::segment::{SegmentReadResult, SegmentReader, head_of, segments};
+use crate::{JournalDisk, JournalKeyring};
 
 /// A place where the commit times pass the wanted time.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Crossing {
+pub(super) struct TimeCrossing {
     /// The first frame of the segment.
     pub(super) segment: u64,
     /// How many changes of that segment come before the place.
     pub(super) changes: u64,
     /// The latest time before the place; 0 if it is unknown.
-    pub(super) before: Micros,
+    pub(super) before: UnixMicros,
     /// The first time after the place.
-    after: Micros,
+    after: UnixMicros,
 }
 
 /// What steps of the clock mean for a time.
-pub(super) enum Placement {
+pub(super) enum TimePlacement {
     /// Nothing: the first later commit ends the search.
     Unaffected,
     /// The time lies here.
-    At(Crossing),
+    At(TimeCrossing),
     /// The time may lie at any of these places, or between them.
-    Uncertain(Vec<Crossing>),
+    Uncertain(Vec<TimeCrossing>),
 }
 
 /// Looks for steps of the clock around `time`. Reads no change after the frame `through`.
 pub(super) fn place(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
-    time: Micros,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    time: UnixMicros,
     through: u64,
-) -> Result<Placement> {
+) -> Result<TimePlacement> {
     let all = segments(&**disk)?;
-    let reader = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
+    let reader = |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first);
     // A wrong time outlives its segment in the state with which each later one begins.
     let latest = all
         .iter()
         .find_map(|first| reader(*first).initial_state().ok()?)
         .map_or(0, |state| state.latest);
     if is_in_order(disk, keys, &all).unwrap_or(false) {
-        return Ok(Placement::Unaffected);
+        return Ok(TimePlacement::Unaffected);
     }
-    let mut timeline = Timeline {
+    let mut timeline = ClockStepTracker {
         time,
         latest,
-        ..Timeline::default()
+        ..ClockStepTracker::default()
     };
     for (index, first) in all
         .iter()
@@ -80,7 +80,7 @@ pub(super) fn place(
 }
 
 /// Returns whether the indexes, or else the heads of frames, rule out a step. That saves reading the whole journal.
-fn is_in_order(disk: &Arc<dyn Disk>, keys: &Keys, all: &[u64]) -> Result<bool> {
+fn is_in_order(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring, all: &[u64]) -> Result<bool> {
     for (place, first) in all.iter().enumerate() {
         match all
             .get(place + 1)
@@ -92,14 +92,15 @@ fn is_in_order(disk: &Arc<dyn Disk>, keys: &Keys, all: &[u64]) -> Result<bool> {
         }
 
         let state = state_at_segment(disk, keys, *first)?;
-        let Some((mut segment, state)) = Segment::open(&**disk, *first, None)?.zip(state) else {
+        let Some((mut segment, state)) = SegmentReader::open(&**disk, *first, None)?.zip(state)
+        else {
             continue;
         };
         let mut latest = state.latest;
         if went_back(latest, segment.head().made) {
             return Ok(false);
         }
-        while let Found::Frame(frame) = segment.skim(&**disk)? {
+        while let SegmentReadResult::Frame(frame) = segment.skim(&**disk)? {
             latest = latest.max(frame.latest);
             if frame.earliest != 0 && went_back(latest, frame.earliest) {
                 return Ok(false);
@@ -110,22 +111,22 @@ fn is_in_order(disk: &Arc<dyn Disk>, keys: &Keys, all: &[u64]) -> Result<bool> {
 }
 
 #[derive(Default)]
-struct Timeline {
+struct ClockStepTracker {
     /// The wanted time.
-    time: Micros,
+    time: UnixMicros,
     /// The latest time since the last step.
-    latest: Micros,
+    latest: UnixMicros,
     /// The previous change. Times are in order only within a partition, and not across a gap.
-    previous: Option<(PartitionId, Micros)>,
-    here: Crossing,
-    crossings: Vec<Crossing>,
+    previous: Option<(PartitionId, UnixMicros)>,
+    here: TimeCrossing,
+    crossings: Vec<TimeCrossing>,
     /// From which time to which the clock went back.
-    steps: Vec<(Micros, Micros)>,
+    steps: Vec<(UnixMicros, UnixMicros)>,
 }
 
-impl Timeline {
+impl ClockStepTracker {
     /// Reads the segment at which `reader` begins, up to the frame `last`.
-    fn read(&mut self, mut reader: Reader, last: u64) -> Result<()> {
+    fn read(&mut self, mut reader: JournalReader, last: u64) -> Result<()> {
         (self.here.segment, self.here.changes) = (reader.needs(), 0);
         if let Some(head) =
             head_of(&*reader.disk, reader.needs())?.filter(|head| went_back(self.latest, head.made))
@@ -133,17 +134,17 @@ impl Timeline {
             self.step_back(head.made);
         }
         loop {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match reader.next(&mut batch, usize::MAX, last)? {
-                Fetched::Run => self.take(&batch),
-                Fetched::Note(Note::Gap { .. }) => self.previous = None,
-                Fetched::Note(_) | Fetched::Page(_) => {}
-                Fetched::End | Fetched::Torn(_) => return Ok(()),
+                ReadOutcome::Run => self.take(&batch),
+                ReadOutcome::Note(JournalNote::Gap { .. }) => self.previous = None,
+                ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
+                ReadOutcome::End | ReadOutcome::Torn(_) => return Ok(()),
             }
         }
     }
 
-    fn take(&mut self, batch: &Batch) {
+    fn take(&mut self, batch: &ChangeBatch) {
         for row in batch
             .rows()
             .filter(|row| !row.table.is_pseudo() && row.at != 0)
@@ -161,14 +162,14 @@ impl Timeline {
         }
     }
 
-    fn step_back(&mut self, to: Micros) {
+    fn step_back(&mut self, to: UnixMicros) {
         self.steps.push((self.latest, to));
         (self.latest, self.here.before, self.previous) = (to, to, None);
     }
 
-    fn advance(&mut self, to: Micros) {
+    fn advance(&mut self, to: UnixMicros) {
         if (self.latest..to).contains(&self.time) {
-            self.crossings.push(Crossing {
+            self.crossings.push(TimeCrossing {
                 after: to,
                 ..self.here
             });
@@ -177,9 +178,9 @@ impl Timeline {
         self.here.before = self.latest;
     }
 
-    fn judge(self) -> Placement {
+    fn judge(self) -> TimePlacement {
         // The size of the smallest step whose times overlap with those of a crossing.
-        let step = |crossing: &Crossing| {
+        let step = |crossing: &TimeCrossing| {
             let near = self
                 .steps
                 .iter()
@@ -191,13 +192,14 @@ impl Timeline {
             .iter()
             .all(|crossing| step(crossing).is_none())
         {
-            return Placement::Unaffected;
+            return TimePlacement::Unaffected;
         }
-        let is_real =
-            |one: &&Crossing| step(one).is_none_or(|step| one.after.abs_diff(one.before) < step);
+        let is_real = |one: &&TimeCrossing| {
+            step(one).is_none_or(|step| one.after.abs_diff(one.before) < step)
+        };
         match self.crossings.iter().filter(is_real).collect::<Vec<_>>()[..] {
-            [only] => Placement::At(*only),
-            _ => Placement::Uncertain(self.crossings),
+            [only] => TimePlacement::At(*only),
+            _ => TimePlacement::Uncertain(self.crossings),
         }
     }
 }

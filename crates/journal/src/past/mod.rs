@@ -1,12 +1,12 @@
 //! Reads the past of a source from its journal: the changes between two checkpoints, and the snapshots that the journal
-//! keeps. A [`Span`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source transaction is
+//! keeps. A [`ReplaySpan`] is such a range of changes. A [`RecoveryPoint`] is a checkpoint at which no source transaction is
 //! open.
 //!
-//! [`Past`] is a [`Source`] like any other, and [`Pages`] is a `Store`. So a pipeline copies them to a destination as
+//! [`ReplaySource`] is a [`Source`] like any other, and [`SnapshotStore`] is a `RowStore`. So a pipeline copies them to a destination as
 //! it copies a live source.
 //!
 //! Invariants: a span begins and ends between source transactions. Nothing after a gap or damage is ever returned. A
-//! snapshot is used only if the span reaches the checkpoint at which the snapshot is consistent. A [`Past`] does not
+//! snapshot is used only if the span reaches the checkpoint at which the snapshot is consistent. A [`ReplaySource`] does not
 //! wait for new changes: it reports when the destination has everything, and its caller stops the pipeline.
 
 mod base;
@@ -22,26 +22,27 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::{Checkpoint, Micros, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::{Checkpoint, Position, UnixMicros};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-pub use self::base::{Base, base};
-pub use self::pages::{EmptyStore, Pages};
+pub use self::base::{BaseSnapshot, base};
+pub use self::pages::{EmptyStore, SnapshotStore};
 pub use self::recovery_point::{
-    Bound, RecoveryPoint, RestorablePeriod, find_point, last_observed_time, restorable_periods,
+    RecoveryPoint, RecoveryTarget, RestorablePeriod, find_point, last_observed_time,
+    restorable_periods,
 };
 use self::span_reader::SpanReader;
-pub use self::span_reader::{Survey, survey};
+pub use self::span_reader::{SpanSummary, survey};
 use self::tail::PastTail;
-use crate::{Disk, Keys};
+use crate::{JournalDisk, JournalKeyring};
 
 /// How fast the past is replayed.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Speed {
+pub enum ReplaySpeed {
     /// As fast as the destination takes the changes.
     Max,
     /// At this multiple of the original speed. The commit times of the changes give the original speed.
@@ -50,11 +51,11 @@ pub enum Speed {
 
 /// The range of a journal that is replayed.
 #[derive(Clone)]
-pub struct Span {
+pub struct ReplaySpan {
     /// The journal's folder.
-    pub disk: Arc<dyn Disk>,
+    pub disk: Arc<dyn JournalDisk>,
     /// The keys to read the journal with.
-    pub keys: Keys,
+    pub keys: JournalKeyring,
     /// The sequence of the last frame that may be read.
     pub through: u64,
     /// The checkpoint at which the span begins. No transaction is open there.
@@ -69,23 +70,23 @@ pub struct Span {
 }
 
 /// A source that replays a range of a journal. A pipeline follows it like a live source.
-pub struct Past(Arc<PastState>);
+pub struct ReplaySource(Arc<PastState>);
 
-/// The state that a [`Past`] and its tail share.
+/// The state that a [`ReplaySource`] and its tail share.
 struct PastState {
-    span: Span,
-    speed: Speed,
-    /// Whether the engine has asked the tail for a batch. From then on, `Past::head` returns the end of the span.
+    span: ReplaySpan,
+    speed: ReplaySpeed,
+    /// Whether the engine has asked the tail for a batch. From then on, `ReplaySource::head` returns the end of the span.
     polled: AtomicBool,
     /// Whether the destination has stored the whole span durably.
     done: CancellationToken,
     /// The last error from reading the journal.
-    last_error: Mutex<Option<(Fault, String)>>,
+    last_error: Mutex<Option<(ErrorKind, String)>>,
 }
 
-impl Past {
+impl ReplaySource {
     /// Creates a source that replays `span`. Reads nothing yet.
-    pub fn new(span: Span, speed: Speed) -> Arc<Self> {
+    pub fn new(span: ReplaySpan, speed: ReplaySpeed) -> Arc<Self> {
         let (polled, done, last_error) = (
             AtomicBool::new(false),
             CancellationToken::new(),
@@ -130,8 +131,8 @@ impl PastState {
     /// Remembers `error`, and returns it for the pipeline. Turns PositionLost into Corrupt, so that the pipeline does
     /// not resync. A resync compares the destination with the source's current state, and a replay has none.
     fn record_error(&self, error: Error) -> Error {
-        let fault = if error.fault() == Fault::PositionLost {
-            Fault::Corrupt
+        let fault = if error.fault() == ErrorKind::PositionLost {
+            ErrorKind::Corrupt
         } else {
             error.fault()
         };
@@ -141,11 +142,11 @@ impl PastState {
     }
 }
 
-impl Source for Past {
-    /// Until the engine asks the tail for a batch, returns [`Span::whole`], which tells the engine where the
-    /// destination becomes consistent. Afterwards returns [`Span::end`]. Both results also list the partitions that
+impl Source for ReplaySource {
+    /// Until the engine asks the tail for a batch, returns [`ReplaySpan::whole`], which tells the engine where the
+    /// destination becomes consistent. Afterwards returns [`ReplaySpan::end`]. Both results also list the partitions that
     /// ended before the span, so that the engine does not forget them.
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         let span = &self.0.span;
         // ORDERING: Relaxed, because the same task uses the tail and asks for heads.
         let mut head = if self.0.polled.load(Ordering::Relaxed) {
@@ -158,11 +159,15 @@ impl Source for Past {
         Box::pin(async { Ok(head) })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async { Ok(self.0.span.begin.clone()) })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             let (span, from) = (self.0.span.clone(), from.tail());
             let (own, fill) = (from.clone(), pool.batch_bytes());
@@ -176,14 +181,14 @@ impl Source for Past {
             self.0.passed(&from);
             Ok(
                 Box::new(PastTail::new(Arc::clone(&self.0), span_reader, pool, from))
-                    as Box<dyn Tail>,
+                    as Box<dyn ChangeStream>,
             )
         })
     }
 }
 
 /// Returns the time `at` as text, for messages.
-fn instant(at: Micros) -> String {
+fn instant(at: UnixMicros) -> String {
     jiff::Timestamp::from_microsecond(at)
         .map_or_else(|_| "an unknown time".to_owned(), |at| at.to_string())
 }

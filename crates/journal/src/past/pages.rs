@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Position, Steps, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{ChangeBatch, Position, PositionStepping, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 use parking_lot::Mutex;
 
 use super::span_reader::add_tables;
-use crate::reader::{Fetched, Reader};
-use crate::{Disk, Keys, Snapshot};
+use crate::reader::{JournalReader, ReadOutcome};
+use crate::{JournalDisk, JournalKeyring, JournalSnapshot};
 
 /// The name of the store's only range, which covers all tables.
 const ALL: &str = "..";
@@ -23,31 +23,31 @@ const FILL: usize = 1 << 20;
 
 /// A snapshot in a journal, as a store. Cheap to clone.
 #[derive(Clone)]
-pub struct Pages(Arc<Inner>);
+pub struct SnapshotStore(Arc<SnapshotStoreInner>);
 
-struct Inner {
-    disk: Arc<dyn Disk>,
-    keys: Keys,
-    snapshot: Snapshot,
-    tables: Vec<Arc<Table>>,
+struct SnapshotStoreInner {
+    disk: Arc<dyn JournalDisk>,
+    keys: JournalKeyring,
+    snapshot: JournalSnapshot,
+    tables: Vec<Arc<SourceTable>>,
     items: u64,
     /// The position at which the last read stopped, and the open reader that can continue from there.
-    open: Mutex<Option<(Position, Walk)>>,
+    open: Mutex<Option<(Position, SnapshotScan)>>,
 }
 
-impl Pages {
+impl SnapshotStore {
     /// Checks a whole snapshot for damage, and returns it as a store. The store also lists `tables`, which are the
     /// tables of the changes after the snapshot.
     ///
     /// # Errors
     /// Corrupt, when the snapshot is damaged; PositionLost, when it is no longer there.
     pub fn open(
-        disk: &Arc<dyn Disk>,
-        keys: &Keys,
-        snapshot: Snapshot,
-        tables: &[Arc<Table>],
+        disk: &Arc<dyn JournalDisk>,
+        keys: &JournalKeyring,
+        snapshot: JournalSnapshot,
+        tables: &[Arc<SourceTable>],
     ) -> Result<Self> {
-        let mut walk = Walk::open(disk, keys, snapshot.began)?;
+        let mut walk = SnapshotScan::open(disk, keys, snapshot.began)?;
         let (mut all, mut items) = (Vec::new(), 0);
         while let Some((page, _)) = walk.next(&snapshot, FILL)? {
             items += page.rows().filter(|row| !row.table.is_pseudo()).count() as u64;
@@ -62,7 +62,7 @@ impl Pages {
         // Later changes may have newer definitions of the snapshot's tables. List only the newer ones.
         add_tables(&mut all, tables);
         let (disk, keys) = (Arc::clone(disk), keys.clone());
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(SnapshotStoreInner {
             disk,
             keys,
             snapshot,
@@ -78,15 +78,15 @@ impl Pages {
     }
 
     /// Fills `batch` with about `fill` bytes of rows after the position `after`.
-    fn fill(&self, after: &Position, mut batch: Batch, fill: usize) -> Result<Batch> {
+    fn fill(&self, after: &Position, mut batch: ChangeBatch, fill: usize) -> Result<ChangeBatch> {
         let inner = &*self.0;
         let (frame, row) = parse_cursor(after)?;
         let left = inner.open.lock().take();
         let mut walk = match left {
             Some((at, walk)) if at == *after => walk,
-            _ => Walk::open(&inner.disk, &inner.keys, frame.max(inner.snapshot.began))?,
+            _ => SnapshotScan::open(&inner.disk, &inner.keys, frame.max(inner.snapshot.began))?,
         };
-        batch.steps = Steps::Cursor;
+        batch.steps = PositionStepping::Cursor;
         let mut last = None;
         while batch.bytes() < fill {
             let Some((page, first)) = walk.next(&inner.snapshot, fill.min(FILL))? else {
@@ -136,16 +136,16 @@ fn parse_cursor(at: &Position) -> Result<(u64, u64)> {
 }
 
 /// Reads one snapshot from end to end.
-struct Walk {
-    reader: Reader,
+struct SnapshotScan {
+    reader: JournalReader,
     frame: u64,
     /// How many rows of `frame` were returned.
     rows: u64,
 }
 
-impl Walk {
-    fn open(disk: &Arc<dyn Disk>, keys: &Keys, frame: u64) -> Result<Self> {
-        let reader = Reader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
+impl SnapshotScan {
+    fn open(disk: &Arc<dyn JournalDisk>, keys: &JournalKeyring, frame: u64) -> Result<Self> {
+        let reader = JournalReader::at_sequence(Arc::clone(disk), keys.clone(), frame)?;
         Ok(Self {
             reader,
             frame: 0,
@@ -155,11 +155,15 @@ impl Walk {
 
     /// Returns the next rows of `snapshot`, and the number that the first of these rows has within its frame. Returns
     /// `None` at the end.
-    fn next(&mut self, snapshot: &Snapshot, fill: usize) -> Result<Option<(Batch, u64)>> {
+    fn next(
+        &mut self,
+        snapshot: &JournalSnapshot,
+        fill: usize,
+    ) -> Result<Option<(ChangeBatch, u64)>> {
         loop {
-            let mut page = Batch::unpooled();
+            let mut page = ChangeBatch::unpooled();
             match self.reader.next(&mut page, fill, snapshot.ended)? {
-                Fetched::Page(id) if id == snapshot.id => {
+                ReadOutcome::Page(id) if id == snapshot.id => {
                     let frame = self.reader.sequence();
                     if frame != self.frame {
                         (self.frame, self.rows) = (frame, 0);
@@ -168,36 +172,36 @@ impl Walk {
                     self.rows += page.len() as u64;
                     return Ok(Some((page, first)));
                 }
-                Fetched::Run | Fetched::Page(_) | Fetched::Note(_) => {}
-                Fetched::End => return Ok(None),
-                Fetched::Torn(cut) => return Err(cut.into_error()),
+                ReadOutcome::Run | ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
+                ReadOutcome::End => return Ok(None),
+                ReadOutcome::Torn(cut) => return Err(cut.into_error()),
             }
         }
     }
 }
 
-impl Store for Pages {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for SnapshotStore {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { Ok(self.0.tables.clone()) })
     }
 
-    fn ranges(&self, _count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async {
-            Ok(vec![Range {
+            Ok(vec![ScanRange {
                 name: ALL.to_owned(),
                 table: Arc::default(),
             }])
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
             if name != ALL {
                 return Err(Error::corrupt(
                     "cannot read a snapshot of the journal: the snapshot has no such range",
                 ));
             }
-            Ok(Range {
+            Ok(ScanRange {
                 name: ALL.to_owned(),
                 table: Arc::default(),
             })
@@ -206,11 +210,11 @@ impl Store for Pages {
 
     fn scan<'a>(
         &'a self,
-        _: &'a Range,
+        _: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         let (pages, after) = (self.clone(), after.clone());
         Box::pin(async move {
             let read =
@@ -221,7 +225,12 @@ impl Store for Pages {
         })
     }
 
-    fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], _: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        _: &'a Arc<SourceTable>,
+        _: &'a [&'a [u8]],
+        _: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async {
             Err(Error::corrupt(
                 "cannot restore an earlier state: the key of a row changed while driftless took the snapshot, so the \
@@ -230,24 +239,24 @@ impl Store for Pages {
         })
     }
 
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
-        Box::pin(async { Ok(Some(Box::new(self.clone()) as Box<dyn Store>)) })
+    fn frozen(&self) -> BoxedFuture<'_, Option<Box<dyn RowStore>>> {
+        Box::pin(async { Ok(Some(Box::new(self.clone()) as Box<dyn RowStore>)) })
     }
 }
 
 /// An empty store, for replaying changes onto a destination that already has the earlier rows.
 pub struct EmptyStore;
 
-impl Store for EmptyStore {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for EmptyStore {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn ranges(&self, _count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn range<'a>(&'a self, _name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, _name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async {
             Err(Error::bug(
                 "cannot find a range of a store: the store holds nothing",
@@ -255,11 +264,22 @@ impl Store for EmptyStore {
         })
     }
 
-    fn scan<'a>(&'a self, _: &'a Range, _: &'a Position, _: Batch, _: usize) -> Fut<'a, Batch> {
+    fn scan<'a>(
+        &'a self,
+        _: &'a ScanRange,
+        _: &'a Position,
+        _: ChangeBatch,
+        _: usize,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async { Err(Error::bug("cannot scan a store: the store holds nothing")) })
     }
 
-    fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], _: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        _: &'a Arc<SourceTable>,
+        _: &'a [&'a [u8]],
+        _: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async { Err(Error::bug("cannot look up a row: the store holds nothing")) })
     }
 }

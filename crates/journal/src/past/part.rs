@@ -2,11 +2,16 @@
 
 use std::ops::Range;
 
-use driftless_core::model::{Batch, Position};
+use driftless_core::model::{ChangeBatch, Position};
 
 /// Copies the index ranges `rows` and `points` of `batch` into a new batch, which begins at the position `base`.
-fn between(batch: &Batch, rows: Range<usize>, points: Range<usize>, base: Position) -> Batch {
-    let mut part = Batch::unpooled();
+fn between(
+    batch: &ChangeBatch,
+    rows: Range<usize>,
+    points: Range<usize>,
+    base: Position,
+) -> ChangeBatch {
+    let mut part = ChangeBatch::unpooled();
     part.begin(&batch.partition, base, batch.steps);
     let mut points = batch.resume_points()[points].iter().peekable();
     for index in rows {
@@ -22,7 +27,7 @@ fn between(batch: &Batch, rows: Range<usize>, points: Range<usize>, base: Positi
 }
 
 /// Returns the front of `batch`, up to and including its first `points` marks. `points` must be at least 1.
-pub(super) fn front(batch: &Batch, points: usize) -> Batch {
+pub(super) fn front(batch: &ChangeBatch, points: usize) -> ChangeBatch {
     between(
         batch,
         0..batch.resume_points()[points - 1].changes,
@@ -32,7 +37,7 @@ pub(super) fn front(batch: &Batch, points: usize) -> Batch {
 }
 
 /// Returns the rest of `batch` after its first `points` marks. Returns `None` if there is no rest, or if `points` is 0.
-pub(super) fn after(batch: &Batch, points: usize) -> Option<Batch> {
+pub(super) fn after(batch: &ChangeBatch, points: usize) -> Option<ChangeBatch> {
     let last = &batch.resume_points()[points.checked_sub(1)?];
     if last.upto == Position::End
         || (last.changes == batch.len() && points == batch.resume_points().len())
@@ -48,8 +53,8 @@ pub(super) fn after(batch: &Batch, points: usize) -> Option<Batch> {
 }
 
 /// Returns a batch without changes, which only says where `batch` begins.
-pub(super) fn empty_at_base(batch: &Batch) -> Batch {
-    let mut part = Batch::unpooled();
+pub(super) fn empty_at_base(batch: &ChangeBatch) -> ChangeBatch {
+    let mut part = ChangeBatch::unpooled();
     part.begin(&batch.partition, batch.base().clone(), batch.steps);
     part.resume_at(batch.base().clone());
     part

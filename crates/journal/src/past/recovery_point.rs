@@ -9,21 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, commit_time};
+use driftless_core::model::{
+    ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros, commit_time,
+};
 
-use super::clock_steps::{Crossing, Placement, place};
+use super::clock_steps::{TimeCrossing, TimePlacement, place};
 use super::{instant, part};
-use crate::reader::{Fetched, Reader};
-use crate::records::{JournalState, Note};
+use crate::reader::{JournalReader, ReadOutcome};
+use crate::records::{JournalNote, JournalState};
 use crate::seek::{continued_at, has_lost_partition, segments_until, snapshots, state_at_segment};
 use crate::segment::{head_of, segments};
-use crate::{Disk, Keys, Snapshot};
+use crate::{JournalDisk, JournalKeyring, JournalSnapshot};
 
 /// A target in a journal, like a recovery target in PostgreSQL. [`find_point`] resolves it to a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bound {
+pub enum RecoveryTarget {
     /// Stop before the first transaction that was committed after this time.
-    Time(Micros),
+    Time(UnixMicros),
     /// Stop at the last transaction boundary at or before this position of this partition.
     Position(PartitionId, Position),
     /// The end of the journal.
@@ -40,11 +42,11 @@ pub struct RecoveryPoint {
     pub frame: u64,
     /// Whether the journal has a change after `at`.
     pub has_more: bool,
-    /// The latest known commit time up to `at`. Meaningful only for [`Bound::Time`].
+    /// The latest known commit time up to `at`. Meaningful only for [`RecoveryTarget::Time`].
     pub latest: Option<jiff::Timestamp>,
-    /// The time of a change before a [`Bound::Time`] that `at` lacks, because the source gave it only together with
+    /// The time of a change before a [`RecoveryTarget::Time`] that `at` lacks, because the source gave it only together with
     /// later ones. SQLite does that with a backlog.
-    pub left_out: Option<Micros>,
+    pub left_out: Option<UnixMicros>,
 }
 
 /// Resolves `bound` to a checkpoint between source transactions. Reads no frame after `through`.
@@ -54,15 +56,15 @@ pub struct RecoveryPoint {
 /// on the way there is damaged; Config, when the journal is empty, holds no commit times, or captured nothing around
 /// the time in `bound`, or when a step of a clock leaves open where that time lies.
 pub fn find_point(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
-    bound: &Bound,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    bound: &RecoveryTarget,
     through: u64,
 ) -> Result<RecoveryPoint> {
-    let at_segment = |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first);
+    let at_segment = |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first);
     match bound {
-        Bound::Time(time) => {
-            let resolve = |crossing: &Crossing| {
+        RecoveryTarget::Time(time) => {
+            let resolve = |crossing: &TimeCrossing| {
                 if let Some(state) = at_segment(crossing.segment)
                     .initial_state()?
                     .filter(|_| crossing.changes == 0)
@@ -90,9 +92,9 @@ pub fn find_point(
                 })
             };
             match place(disk, keys, *time, through)? {
-                Placement::Unaffected => {}
-                Placement::At(crossing) => return resolve(&crossing),
-                Placement::Uncertain(crossings) => {
+                TimePlacement::Unaffected => {}
+                TimePlacement::At(crossing) => return resolve(&crossing),
+                TimePlacement::Uncertain(crossings) => {
                     return Err(uncertain(*time, crossings.iter().flat_map(resolve)));
                 }
             }
@@ -117,14 +119,14 @@ pub fn find_point(
                 "cannot find that time: the journal begins later, at frame {first}"
             )))
         }
-        Bound::Position(partition, position) => seek(
-            Reader::at_position(Arc::clone(disk), keys.clone(), partition, position)?,
+        RecoveryTarget::Position(partition, position) => seek(
+            JournalReader::at_position(Arc::clone(disk), keys.clone(), partition, position)?,
             bound,
             0,
             0,
             through,
         ),
-        Bound::End => {
+        RecoveryTarget::End => {
             // The newest segment may be empty. Then use the one before it.
             for first in segments(&**disk)?.into_iter().rev().take(2) {
                 let found = seek(at_segment(first), bound, 0, 0, through)?;
@@ -143,14 +145,14 @@ pub fn find_point(
 /// # Errors
 /// Config, unless the capture has observed that time, or continued where it was: the gap may hold earlier commits.
 fn before_gap(
-    disk: &Arc<dyn Disk>,
-    keys: &Keys,
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
     all: &[u64],
-    time: Micros,
+    time: UnixMicros,
     found: &RecoveryPoint,
 ) -> Result<Option<RecoveryPoint>> {
     let (at_segment, mut earliest) = (
-        |first| Reader::at_segment(Arc::clone(disk), keys.clone(), first),
+        |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first),
         None,
     );
     for (index, first) in all.iter().enumerate().rev() {
@@ -175,7 +177,7 @@ fn before_gap(
     if is_observed || (index > 0 && !continued.is_empty()) {
         let before = seek(
             at_segment(all[index - 1]),
-            &Bound::Time(time),
+            &RecoveryTarget::Time(time),
             0,
             0,
             first - 1,
@@ -193,13 +195,18 @@ fn before_gap(
 ///
 /// # Errors
 /// Corrupt, if the beginning of a segment is damaged.
-pub fn last_observed_time(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) -> Result<Micros> {
+pub fn last_observed_time(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    time: UnixMicros,
+) -> Result<UnixMicros> {
     for first in segments(&**disk)? {
         if head_of(&**disk, first)?.is_none_or(|head| head.made <= time) {
             continue;
         }
 
-        let state = Reader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()?;
+        let state =
+            JournalReader::at_segment(Arc::clone(disk), keys.clone(), first).initial_state()?;
         if let Some(state) = state.filter(|state| state.reached.is_empty()) {
             let observed = observed_before(disk, keys, first);
             return Ok(observed.map_or(time, |until| time.min(until.max(state.latest))));
@@ -212,9 +219,9 @@ pub fn last_observed_time(disk: &Arc<dyn Disk>, keys: &Keys, time: Micros) -> Re
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestorablePeriod {
     /// When the snapshot ended.
-    pub from: Micros,
+    pub from: UnixMicros,
     /// The last time that is known before the gap; `None` if the period reaches the journal's end.
-    pub until: Option<Micros>,
+    pub until: Option<UnixMicros>,
 }
 
 /// Returns the periods for which the journal has a snapshot and every change since, the oldest first. Reads the newest
@@ -222,7 +229,10 @@ pub struct RestorablePeriod {
 ///
 /// # Errors
 /// Corrupt, if one of these or the beginning of another segment is damaged.
-pub fn restorable_periods(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<RestorablePeriod>> {
+pub fn restorable_periods(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+) -> Result<Vec<RestorablePeriod>> {
     // For each gap, the frame that follows it and the last time before it.
     let mut gaps = Vec::new();
     let mut before = Checkpoint::default();
@@ -237,7 +247,7 @@ pub fn restorable_periods(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Resto
         before = state.reached;
     }
 
-    let until_gap = |snapshot: &Snapshot| {
+    let until_gap = |snapshot: &JournalSnapshot| {
         let gap = gaps.iter().find(|(first, _)| *first > snapshot.began);
         RestorablePeriod {
             from: snapshot.ended_at,
@@ -251,8 +261,12 @@ pub fn restorable_periods(disk: &Arc<dyn Disk>, keys: &Keys) -> Result<Vec<Resto
 }
 
 /// Returns up to when the journal was complete before the gap that the segment `first` follows, if it says so.
-fn observed_before(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Option<Micros> {
-    let mut reader = Reader::at_sequence(
+fn observed_before(
+    disk: &Arc<dyn JournalDisk>,
+    keys: &JournalKeyring,
+    first: u64,
+) -> Option<UnixMicros> {
+    let mut reader = JournalReader::at_sequence(
         Arc::clone(disk),
         keys.clone(),
         first.saturating_sub(2).max(1),
@@ -260,7 +274,7 @@ fn observed_before(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Option<Micr
     .ok()?;
     let mut observed = None;
     let reading = reader.skip_until(first - 1, |fetched, _| {
-        if let Fetched::Note(Note::Observed(until)) = fetched {
+        if let ReadOutcome::Note(JournalNote::Observed(until)) = fetched {
             observed = Some(*until);
         }
         false
@@ -271,7 +285,12 @@ fn observed_before(disk: &Arc<dyn Disk>, keys: &Keys, first: u64) -> Option<Micr
 /// Fails if `time` lies in a gap just before the segment `first`: the source's state at that time is unknown. `state`
 /// is the journal's state at the start of the segment. A gap leaves `state` without positions (and so does a new
 /// journal, where `first` is 1). The gap lasts from the last captured change until the segment's creation.
-fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micros) -> Result<()> {
+fn refuse_gap(
+    disk: &Arc<dyn JournalDisk>,
+    first: u64,
+    state: &JournalState,
+    time: UnixMicros,
+) -> Result<()> {
     if !state.reached.is_empty() || first == 1 {
         return Ok(());
     }
@@ -292,7 +311,7 @@ fn refuse_gap(disk: &Arc<dyn Disk>, first: u64, state: &JournalState, time: Micr
 }
 
 /// Returns the error for a `time` that may lie at any of `points`.
-fn uncertain(time: Micros, points: impl Iterator<Item = RecoveryPoint>) -> Error {
+fn uncertain(time: UnixMicros, points: impl Iterator<Item = RecoveryPoint>) -> Error {
     let position = |point: RecoveryPoint| {
         let (partition, position) = point.at.iter().find(|(_, at)| **at != Position::End)?;
         Some(format!(
@@ -315,13 +334,13 @@ fn empty_journal() -> Error {
 /// `reader` starts. The caller passes that time because a new reader may not know it yet. The first `earlier`
 /// changes lie before `bound`, whatever their times.
 fn seek(
-    mut reader: Reader,
-    bound: &Bound,
-    latest: Micros,
+    mut reader: JournalReader,
+    bound: &RecoveryTarget,
+    latest: UnixMicros,
     earlier: u64,
     through: u64,
 ) -> Result<RecoveryPoint> {
-    let mut seeker = Seeker {
+    let mut seeker = RecoveryPointSearch {
         bound,
         earlier,
         at: Checkpoint::default(),
@@ -336,10 +355,10 @@ fn seek(
         seeker.begin(reader.reached(), None);
     }
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         let latest = reader.state.latest.max(latest);
         match reader.next(&mut batch, usize::MAX, through)? {
-            Fetched::Run => {
+            ReadOutcome::Run => {
                 if !seeker.began {
                     seeker.begin(reader.reached(), Some(&batch));
                 }
@@ -348,7 +367,7 @@ fn seek(
                 } else {
                     seeker.follow(&batch, reader.sequence());
                     // The reader knows the times of its whole frame, which may go on beyond the point.
-                    if !matches!(bound, Bound::Time(time) if latest > *time) {
+                    if !matches!(bound, RecoveryTarget::Time(time) if latest > *time) {
                         seeker.latest = seeker.latest.max(latest);
                     }
                 }
@@ -358,21 +377,21 @@ fn seek(
             }
             // The search ends at the gap. A partition whose stopping point was not found keeps the position that it has
             // reached.
-            Fetched::Note(Note::Gap { .. }) if !seeker.stopped.is_empty() => break,
-            Fetched::Note(Note::Gap { lost, .. })
-                if matches!(bound, Bound::Time(_)) && reader.sequence() == through =>
+            ReadOutcome::Note(JournalNote::Gap { .. }) if !seeker.stopped.is_empty() => break,
+            ReadOutcome::Note(JournalNote::Gap { lost, .. })
+                if matches!(bound, RecoveryTarget::Time(_)) && reader.sequence() == through =>
             {
                 seeker.begin(&lost, None);
                 break;
             }
-            Fetched::Note(Note::Gap { lost, .. } | Note::Forgot(lost)) => {
+            ReadOutcome::Note(JournalNote::Gap { lost, .. } | JournalNote::Forgot(lost)) => {
                 seeker.at.retain(|partition| {
                     !lost.names(partition) || seeker.stopped.contains(partition)
                 });
             }
-            Fetched::Note(_) | Fetched::Page(_) => {}
-            Fetched::End => break,
-            Fetched::Torn(cut) => return Err(cut.into_error()),
+            ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
+            ReadOutcome::End => break,
+            ReadOutcome::Torn(cut) => return Err(cut.into_error()),
         }
     }
     if !seeker.began {
@@ -393,8 +412,8 @@ fn seek(
     })
 }
 
-struct Seeker<'b> {
-    bound: &'b Bound,
+struct RecoveryPointSearch<'b> {
+    bound: &'b RecoveryTarget,
     /// How many more changes lie before `bound`, whatever their times.
     earlier: u64,
     at: Checkpoint,
@@ -403,16 +422,16 @@ struct Seeker<'b> {
     /// For each partition with an open transaction, the frame in which that transaction began.
     open: BTreeMap<PartitionId, u64>,
     /// For each of these, the time of its first change, if that lies before `bound`.
-    open_since: BTreeMap<PartitionId, Micros>,
+    open_since: BTreeMap<PartitionId, UnixMicros>,
     began: bool,
     frame: u64,
-    latest: Micros,
+    latest: UnixMicros,
 }
 
-impl Seeker<'_> {
+impl RecoveryPointSearch<'_> {
     /// Starts each partition at its position in `reached`. If the reader has already returned a batch, `reached`
     /// includes that batch. Pass the batch as `first`, so that its partition starts before it.
-    fn begin(&mut self, reached: &Checkpoint, first: Option<&Batch>) {
+    fn begin(&mut self, reached: &Checkpoint, first: Option<&ChangeBatch>) {
         self.began = true;
         for (partition, position) in reached.iter() {
             let at = first
@@ -436,7 +455,7 @@ impl Seeker<'_> {
 
     /// Remembers in which frame a transaction began, if it is still open at the end of `batch`. `frame` is the batch's
     /// frame.
-    fn follow(&mut self, batch: &Batch, frame: u64) {
+    fn follow(&mut self, batch: &ChangeBatch, frame: u64) {
         if !batch.is_open() {
             self.open.remove(&batch.partition);
         } else if batch.resume_points().is_empty() {
@@ -447,7 +466,7 @@ impl Seeker<'_> {
     }
 
     /// Advances `at` through `batch`. Returns true if the partition's stopping point lies before the end of the batch.
-    fn take(&mut self, batch: &Batch) -> Result<bool> {
+    fn take(&mut self, batch: &ChangeBatch) -> Result<bool> {
         let partition = &batch.partition;
         if self.stopped.contains(partition) {
             return Ok(true);
@@ -458,14 +477,14 @@ impl Seeker<'_> {
         let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
             while let Some(point) = points.next_if(|point| point.changes <= index) {
-                if matches!(self.bound, Bound::Position(own, at) if own == partition && point.upto > *at)
+                if matches!(self.bound, RecoveryTarget::Position(own, at) if own == partition && point.upto > *at)
                 {
                     return Ok(self.stopped.insert(partition.clone()));
                 }
                 self.at.advance(partition, &point.upto);
                 self.open_since.remove(partition);
             }
-            let Bound::Time(time) = self.bound else {
+            let RecoveryTarget::Time(time) = self.bound else {
                 continue;
             };
             let Some(row) = (index < batch.len()).then(|| batch.row(index)) else {
@@ -496,9 +515,9 @@ impl Seeker<'_> {
     /// Returns whether the search is complete.
     fn is_done(&self) -> bool {
         match self.bound {
-            Bound::End => false,
-            Bound::Position(..) => !self.stopped.is_empty(),
-            Bound::Time(_) => {
+            RecoveryTarget::End => false,
+            RecoveryTarget::Position(..) => !self.stopped.is_empty(),
+            RecoveryTarget::Time(_) => {
                 let done = |(name, at): (&PartitionId, &Position)| {
                     *at == Position::End || self.stopped.contains(name)
                 };

@@ -5,23 +5,23 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Table, commit_time};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, Checkpoint, SourceTable, UnixMicros, commit_time};
 use jiff::Timestamp;
 
-use super::{Span, instant, part};
-use crate::reader::{Fetched, Reader};
+use super::{ReplaySpan, instant, part};
+use crate::reader::{JournalReader, ReadOutcome};
 use crate::records::{
-    Note, {self},
+    JournalNote, {self},
 };
 use crate::segment::segments;
 
 /// LIMIT: [`survey`] reads about this many bytes at a time.
 const FILL: usize = 1 << 20;
 
-/// Reads the changes of a [`Span`]. Its methods block on the disk.
+/// Reads the changes of a [`ReplaySpan`]. Its methods block on the disk.
 pub(super) struct SpanReader {
-    reader: Reader,
+    reader: JournalReader,
     through: u64,
     fill: usize,
     from: Checkpoint,
@@ -35,7 +35,7 @@ impl SpanReader {
     ///
     /// # Errors
     /// PositionLost, when the journal does not reach back that far; Corrupt, when anything on the way there is damaged.
-    pub(super) fn open(span: &Span, from: Checkpoint, fill: usize) -> Result<Self> {
+    pub(super) fn open(span: &ReplaySpan, from: Checkpoint, fill: usize) -> Result<Self> {
         // Find the segment by the span's frame, not by positions: if the source went back in time, the same positions
         // occur on both sides of a gap.
         let all = segments(&*span.disk)?;
@@ -44,7 +44,8 @@ impl SpanReader {
                 "cannot read the journal from {from}: the journal begins later"
             )));
         };
-        let mut reader = Reader::at_segment(Arc::clone(&span.disk), span.keys.clone(), *first);
+        let mut reader =
+            JournalReader::at_segment(Arc::clone(&span.disk), span.keys.clone(), *first);
         reader.from = Some(from.clone());
         let (through, end, delivered) = (span.through, span.end.clone(), from.clone());
         Ok(Self {
@@ -66,20 +67,22 @@ impl SpanReader {
     ///
     /// # Errors
     /// PositionLost at a gap, Corrupt at damage.
-    pub(super) fn next(&mut self) -> Result<Option<Batch>> {
+    pub(super) fn next(&mut self) -> Result<Option<ChangeBatch>> {
         while !self.delivered.covers(&self.end) {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match self.reader.next(&mut batch, self.fill, self.through)? {
-                Fetched::Run => {
+                ReadOutcome::Run => {
                     if let Some(part) = self.within(batch) {
                         self.delivered
                             .advance(&part.partition, &records::reached(&part));
                         return Ok(Some(part));
                     }
                 }
-                Fetched::Note(Note::Gap { at, why, lost }) => self.refuse_gap(at, &why, &lost)?,
-                Fetched::Note(_) | Fetched::Page(_) => {}
-                Fetched::End | Fetched::Torn(_) => {
+                ReadOutcome::Note(JournalNote::Gap { at, why, lost }) => {
+                    self.refuse_gap(at, &why, &lost)?
+                }
+                ReadOutcome::Note(_) | ReadOutcome::Page(_) => {}
+                ReadOutcome::End | ReadOutcome::Torn(_) => {
                     let text = format!(
                         "cannot read the journal up to {}: it ends at {}",
                         self.end, self.delivered
@@ -92,7 +95,7 @@ impl SpanReader {
     }
 
     /// Returns the part of `batch` that lies between `from` and `end`, if there is one.
-    fn within(&self, mut batch: Batch) -> Option<Batch> {
+    fn within(&self, mut batch: ChangeBatch) -> Option<ChangeBatch> {
         let partition = batch.partition.clone();
         if self.from.names(&partition) {
             let from = self.from.get(&partition);
@@ -123,7 +126,7 @@ impl SpanReader {
         }
     }
 
-    fn refuse_gap(&self, at: Micros, why: &str, lost: &Checkpoint) -> Result<()> {
+    fn refuse_gap(&self, at: UnixMicros, why: &str, lost: &Checkpoint) -> Result<()> {
         let is_done = |p| self.end.names(p) && self.delivered.get(p) >= self.end.get(p);
         if lost.iter().all(|(partition, _)| is_done(partition)) {
             Ok(())
@@ -133,7 +136,7 @@ impl SpanReader {
     }
 }
 
-fn gap(at: Micros, why: &str) -> Error {
+fn gap(at: UnixMicros, why: &str) -> Error {
     Error::position_lost(format!(
         "cannot read the journal across the gap at {}: changes are missing there ({why}); choose a range that ends \
          before the gap or begins after it",
@@ -142,9 +145,9 @@ fn gap(at: Micros, why: &str) -> Error {
 }
 
 /// Looks for a gap after the beginning of `span`, and returns the error for it.
-fn gap_after(span: &Span) -> Result<Option<Error>> {
+fn gap_after(span: &ReplaySpan) -> Result<Option<Error>> {
     for (partition, position) in span.begin.iter() {
-        let reader = Reader::at_position(
+        let reader = JournalReader::at_position(
             Arc::clone(&span.disk),
             span.keys.clone(),
             partition,
@@ -152,21 +155,21 @@ fn gap_after(span: &Span) -> Result<Option<Error>> {
         );
         let Ok(mut reader) = reader else { continue };
         loop {
-            match reader.next(&mut Batch::unpooled(), FILL, span.through)? {
-                Fetched::Note(Note::Gap { at, why, lost }) if lost.names(partition) => {
+            match reader.next(&mut ChangeBatch::unpooled(), FILL, span.through)? {
+                ReadOutcome::Note(JournalNote::Gap { at, why, lost }) if lost.names(partition) => {
                     return Ok(Some(gap(at, &why)));
                 }
-                Fetched::Run | Fetched::Page(_) | Fetched::Note(_) => {}
-                Fetched::End | Fetched::Torn(_) => break,
+                ReadOutcome::Run | ReadOutcome::Page(_) | ReadOutcome::Note(_) => {}
+                ReadOutcome::End | ReadOutcome::Torn(_) => break,
             }
         }
     }
     Ok(None)
 }
 
-/// A summary of the changes in a [`Span`].
+/// A summary of the changes in a [`ReplaySpan`].
 #[derive(Clone, Debug, Default)]
-pub struct Survey {
+pub struct SpanSummary {
     /// Number of changes.
     pub changes: u64,
     /// The earliest known commit time.
@@ -174,7 +177,7 @@ pub struct Survey {
     /// The latest known commit time.
     pub last: Option<Timestamp>,
     /// The tables of these changes: each name once, with its latest definition.
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<SourceTable>>,
     /// The first frame that is needed to replay the span.
     pub needs: u64,
 }
@@ -184,20 +187,20 @@ pub struct Survey {
 /// # Errors
 /// PositionLost, when the span has a gap, or the journal does not reach back that far; Corrupt, when the span is
 /// damaged.
-pub fn survey(span: &Span) -> Result<Survey> {
+pub fn survey(span: &ReplaySpan) -> Result<SpanSummary> {
     match read(span) {
-        Err(error) if error.fault() == Fault::PositionLost => {
+        Err(error) if error.fault() == ErrorKind::PositionLost => {
             Err(gap_after(span)?.unwrap_or(error))
         }
         found => found,
     }
 }
 
-fn read(span: &Span) -> Result<Survey> {
+fn read(span: &ReplaySpan) -> Result<SpanSummary> {
     let mut span_reader = SpanReader::open(span, span.begin.clone(), FILL)?;
-    let mut found = Survey {
+    let mut found = SpanSummary {
         needs: span_reader.needs(),
-        ..Survey::default()
+        ..SpanSummary::default()
     };
     while let Some(batch) = span_reader.next()? {
         found.changes += batch.len() as u64;
@@ -212,7 +215,7 @@ fn read(span: &Span) -> Result<Survey> {
 
 /// Adds `tables` to the list `known`, which holds each name once. Leaves out pseudo-tables, which present other data as
 /// rows, such as the values of sequences.
-pub(super) fn add_tables(known: &mut Vec<Arc<Table>>, tables: &[Arc<Table>]) {
+pub(super) fn add_tables(known: &mut Vec<Arc<SourceTable>>, tables: &[Arc<SourceTable>]) {
     for table in tables.iter().filter(|table| !table.is_pseudo()) {
         match known.iter_mut().find(|known| known.name == table.name) {
             Some(known) => known.clone_from(table),

@@ -1,7 +1,7 @@
 //! The tail that replays a range of a journal. It returns changes as fast as the destination takes them, or at a speed
 //! relative to their commit times.
 //!
-//! The tail pauses twice. At [`super::Span::whole`], where the destination becomes consistent, it waits until all
+//! The tail pauses twice. At [`super::ReplaySpan::whole`], where the destination becomes consistent, it waits until all
 //! earlier changes are durable. The reason: those changes may refer to missing rows, which a consistent destination
 //! treats as an error. At the end of the span, the tail waits until the caller stops the pipeline.
 
@@ -10,47 +10,47 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Tail};
+use driftless_core::model::{ChangeBatch, Checkpoint, UnixMicros};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::span_reader::SpanReader;
-use super::{PastState, Speed, part};
+use super::{PastState, ReplaySpeed, part};
 
 /// LIMIT: if the next transaction is due within this time, the tail adds it to the current batch.
 const GRAIN: Duration = Duration::from_millis(5);
 
 /// A task that reads the next batch on another thread. It returns the reader together with the batch.
-type Reading = JoinHandle<(Box<SpanReader>, Result<Option<Batch>>)>;
+type ReplayReadTask = JoinHandle<(Box<SpanReader>, Result<Option<ChangeBatch>>)>;
 
-/// The tail that replays a span of the journal for a [`super::Past`].
+/// The tail that replays a span of the journal for a [`super::ReplaySource`].
 pub(super) struct PastTail {
     shared: Arc<PastState>,
-    pool: Pool,
+    pool: BatchPool,
     span_reader: Option<Box<SpanReader>>,
-    reading: Option<Reading>,
+    reading: Option<ReplayReadTask>,
     /// The changes that were read and are not returned yet.
-    next: Option<Batch>,
+    next: Option<ChangeBatch>,
     /// The checkpoint up to which this tail has returned changes.
     delivered: Checkpoint,
     /// The checkpoint up to which the destination has durably stored changes.
     durable: Checkpoint,
-    clock: Option<Clock>,
+    clock: Option<ReplayClock>,
 }
 
 /// Converts commit times to times of the replay. The first change was committed at `then` and replayed at `now`.
 #[derive(Clone, Copy)]
-struct Clock {
-    then: Micros,
+struct ReplayClock {
+    then: UnixMicros,
     now: Instant,
     times: f64,
 }
 
-impl Clock {
+impl ReplayClock {
     /// Returns when to replay a change that was committed at `at`.
-    fn due(&self, at: Micros) -> Instant {
+    fn due(&self, at: UnixMicros) -> Instant {
         let passed = u64::try_from(at.saturating_sub(self.then)).unwrap_or(0);
         self.now + Duration::from_secs_f64((passed as f64 / 1e6 / self.times).min(1e9))
     }
@@ -60,7 +60,7 @@ impl PastTail {
     pub(super) fn new(
         shared: Arc<PastState>,
         span_reader: SpanReader,
-        pool: &Pool,
+        pool: &BatchPool,
         from: Checkpoint,
     ) -> Self {
         let (pool, span_reader, durable) =
@@ -79,8 +79,8 @@ impl PastTail {
 
     /// Returns the next batch once it is due. Cancel-safe: if a caller drops this future, the next call returns what
     /// was already read.
-    async fn advance(&mut self) -> Result<Batch> {
-        // ORDERING: Relaxed, see `Past::head`.
+    async fn advance(&mut self) -> Result<ChangeBatch> {
+        // ORDERING: Relaxed, see `ReplaySource::head`.
         self.shared.polled.store(true, Ordering::Relaxed);
         loop {
             let whole = &self.shared.span.whole;
@@ -133,11 +133,11 @@ impl PastTail {
 
     /// Waits until the first transaction in `next` is due.
     async fn wait_until_due(&mut self) {
-        let (Speed::Times(times), Some(next)) = (self.shared.speed, &self.next) else {
+        let (ReplaySpeed::Times(times), Some(next)) = (self.shared.speed, &self.next) else {
             return;
         };
         let Some(at) = time_of(next, 0) else { return };
-        let clock = *self.clock.get_or_insert_with(|| Clock {
+        let clock = *self.clock.get_or_insert_with(|| ReplayClock {
             then: at,
             now: Instant::now(),
             times,
@@ -148,9 +148,9 @@ impl PastTail {
         }
     }
 
-    /// Splits `batch` into the part that may be returned now, and the rest. Cuts at [`super::Span::whole`], and after
+    /// Splits `batch` into the part that may be returned now, and the rest. Cuts at [`super::ReplaySpan::whole`], and after
     /// the last transaction that is due.
-    fn cut(&self, batch: Batch) -> (Batch, Option<Batch>) {
+    fn cut(&self, batch: ChangeBatch) -> (ChangeBatch, Option<ChangeBatch>) {
         let whole = &self.shared.span.whole;
         let mut points = batch.resume_points().len();
         if whole.names(&batch.partition)
@@ -180,7 +180,7 @@ impl PastTail {
 /// Returns the commit time of a transaction in `batch`. `point` is the index of the resume point that ends the
 /// transaction; an index past the last resume point selects the changes after that resume point. Returns `None` if the
 /// transaction has no changes, or if the time is unknown.
-fn time_of(batch: &Batch, point: usize) -> Option<Micros> {
+fn time_of(batch: &ChangeBatch, point: usize) -> Option<UnixMicros> {
     let begin = point
         .checked_sub(1)
         .map_or(0, |before| batch.resume_points()[before].changes);
@@ -194,12 +194,12 @@ fn time_of(batch: &Batch, point: usize) -> Option<Micros> {
         .filter(|at| *at != 0)
 }
 
-impl Tail for PastTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for PastTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(self.advance())
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         self.durable.merge(upto);
         self.shared.passed(&self.durable);
         Box::pin(async { Ok(()) })

@@ -3,16 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
-use driftless_core::store::Store;
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+};
+use driftless_core::store::RowStore;
 use proptest::prelude::*;
 
 use super::span_reader::SpanReader;
 use super::*;
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::segment::segments;
 use crate::tests::{disk, keys, open, options, partition, place as spot, put};
-use crate::{Snapshot, Writer, snapshots};
+use crate::{JournalSnapshot, JournalWriter, snapshots};
 
 const ALL: u64 = u64::MAX;
 
@@ -21,9 +23,9 @@ type Transaction = (i64, usize);
 
 /// Writes transactions, numbered from `first`, in batches of `cut` changes, which may split a transaction. Each batch
 /// has its own frame. A change's key is the number of its transaction.
-fn write(writer: &Writer, first: u32, all: &[Transaction], cut: usize) {
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), spot(first), Steps::Ordinal);
+fn write(writer: &JournalWriter, first: u32, all: &[Transaction], cut: usize) {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), spot(first), PositionStepping::Ordinal);
     let table = Arc::default();
     for (number, (at, changes)) in (first..).zip(all) {
         for change in 0..*changes {
@@ -34,12 +36,12 @@ fn write(writer: &Writer, first: u32, all: &[Transaction], cut: usize) {
                     batch.upto().clone()
                 };
                 append(writer, &batch);
-                batch = Batch::unpooled();
-                batch.begin(&partition(), at, Steps::Ordinal);
+                batch = ChangeBatch::unpooled();
+                batch.begin(&partition(), at, PositionStepping::Ordinal);
             }
             let table = batch.table(&table);
             batch.push(
-                Op::Put,
+                ChangeOp::Put,
                 false,
                 table,
                 number.to_string().as_bytes(),
@@ -52,7 +54,7 @@ fn write(writer: &Writer, first: u32, all: &[Transaction], cut: usize) {
     append(writer, &batch);
 }
 
-fn append(writer: &Writer, batch: &Batch) {
+fn append(writer: &JournalWriter, batch: &ChangeBatch) {
     writer.append(batch, 1).unwrap();
     writer.commit().unwrap();
 }
@@ -61,18 +63,18 @@ fn at(position: Position) -> Checkpoint {
     [(partition(), position)].into_iter().collect()
 }
 
-fn find(faulty: &Faulty, bound: &Bound) -> RecoveryPoint {
+fn find(faulty: &FaultyDisk, bound: &RecoveryTarget) -> RecoveryPoint {
     find_point(&disk(faulty), &keys(None), bound, ALL).unwrap()
 }
 
-fn span(faulty: &Faulty, begin: Checkpoint, end: Checkpoint) -> Span {
+fn span(faulty: &FaultyDisk, begin: Checkpoint, end: Checkpoint) -> ReplaySpan {
     let bound = begin
         .iter()
         .next()
-        .map(|(partition, position)| Bound::Position(partition.clone(), position.clone()));
+        .map(|(partition, position)| RecoveryTarget::Position(partition.clone(), position.clone()));
     let found = bound.and_then(|bound| find_point(&disk(faulty), &keys(None), &bound, ALL).ok());
     let frame = found.map_or(1, |found| found.frame);
-    Span {
+    ReplaySpan {
         disk: disk(faulty),
         keys: keys(None),
         through: ALL,
@@ -84,7 +86,7 @@ fn span(faulty: &Faulty, begin: Checkpoint, end: Checkpoint) -> Span {
 }
 
 /// Returns the changes between `begin` and `end` as numbers of their transactions.
-fn given(faulty: &Faulty, begin: Checkpoint, end: Checkpoint, fill: usize) -> Vec<u32> {
+fn given(faulty: &FaultyDisk, begin: Checkpoint, end: Checkpoint, fill: usize) -> Vec<u32> {
     let mut span_reader = SpanReader::open(&span(faulty, begin.clone(), end), begin, fill).unwrap();
     let mut all = Vec::new();
     while let Some(batch) = span_reader.next().unwrap() {
@@ -104,7 +106,7 @@ proptest! {
         all in proptest::collection::vec((1i64..30, 0usize..4), 1..20),
         cut in 1usize..6, from in 0i64..32, until in 0i64..32, fill in 1usize..200,
     ) {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(400, None));
         write(&writer, 0, &all, cut);
         // The place lies before the first transaction that has a change and was committed later.
@@ -112,7 +114,7 @@ proptest! {
             all.iter().position(|(at, changes)| *changes > 0 && *at > time).unwrap_or(all.len()) as u32
         };
         let (from, until) = (from.min(until), from.max(until));
-        let (begin, end) = (find(&faulty, &Bound::Time(from)), find(&faulty, &Bound::Time(until)));
+        let (begin, end) = (find(&faulty, &RecoveryTarget::Time(from)), find(&faulty, &RecoveryTarget::Time(until)));
         prop_assert_eq!(&begin.at, &at(spot(before(from))));
         prop_assert_eq!(&end.at, &at(spot(before(until))));
         prop_assert_eq!(end.has_more, (before(until) as usize) < all.len());
@@ -131,28 +133,28 @@ proptest! {
     fn position_is_rounded_down_to_a_transaction_boundary(
         all in proptest::collection::vec((1i64..9, 1usize..4), 1..12), cut in 1usize..6, pick in any::<proptest::sample::Index>(), within in 0u64..4,
     ) {
-        let faulty = Faulty::default();
+        let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(400, None));
         write(&writer, 0, &all, cut);
         let number = pick.index(all.len()) as u32;
         let within = within.min(all[number as usize].1 as u64 - 1);
-        let found = find(&faulty, &Bound::Position(partition(), spot(number).plus(within)));
+        let found = find(&faulty, &RecoveryTarget::Position(partition(), spot(number).plus(within)));
         prop_assert_eq!(found.at, at(spot(number)));
     }
 }
 
 #[test]
 fn end_is_the_last_transaction_boundary() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(400, None));
     write(&writer, 0, &[(5, 2), (6, 0), (7, 1)], 2);
-    assert_eq!(find(&faulty, &Bound::End).at, at(spot(3)));
-    let mut open_one = Batch::unpooled();
-    open_one.begin(&partition(), spot(3), Steps::Ordinal);
+    assert_eq!(find(&faulty, &RecoveryTarget::End).at, at(spot(3)));
+    let mut open_one = ChangeBatch::unpooled();
+    open_one.begin(&partition(), spot(3), PositionStepping::Ordinal);
     let table = open_one.table(&Arc::default());
-    open_one.push(Op::Put, false, table, b"3", b"", 8);
+    open_one.push(ChangeOp::Put, false, table, b"3", b"", 8);
     append(&writer, &open_one);
-    for bound in [Bound::End, Bound::Time(9)] {
+    for bound in [RecoveryTarget::End, RecoveryTarget::Time(9)] {
         let found = find(&faulty, &bound);
         assert_eq!(
             (found.at, found.has_more),
@@ -163,36 +165,37 @@ fn end_is_the_last_transaction_boundary() {
     drop(writer);
     // A new writer changes nothing until it writes.
     drop(open(&faulty, options(400, None)));
-    assert_eq!(find(&faulty, &Bound::End).at, at(spot(3)));
+    assert_eq!(find(&faulty, &RecoveryTarget::End).at, at(spot(3)));
 }
 
 #[test]
 fn time_is_refused_if_changes_have_no_times() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     write(&open(&faulty, options(400, None)), 0, &[(5, 1), (0, 1)], 1);
-    let refused = find_point(&disk(&faulty), &keys(None), &Bound::Time(6), ALL).unwrap_err();
-    assert_eq!(refused.fault(), Fault::Config, "{refused}");
+    let refused =
+        find_point(&disk(&faulty), &keys(None), &RecoveryTarget::Time(6), ALL).unwrap_err();
+    assert_eq!(refused.fault(), ErrorKind::Config, "{refused}");
 }
 
 #[test]
 fn internal_tables_have_no_time_and_are_not_listed() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(400, None));
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), spot(0), Steps::Ordinal);
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), spot(0), PositionStepping::Ordinal);
     let (own, beside) = (
         batch.table(&Arc::default()),
-        batch.table(&Arc::new(Table {
+        batch.table(&Arc::new(SourceTable {
             name: "!beside".into(),
             shape: vec![],
         })),
     );
-    batch.push(Op::Put, false, own, b"0", b"", 5);
-    batch.push(Op::Put, false, beside, b"s", b"7", 0);
+    batch.push(ChangeOp::Put, false, own, b"0", b"", 5);
+    batch.push(ChangeOp::Put, false, beside, b"s", b"7", 0);
     batch.resume_at(spot(1));
     append(&writer, &batch);
     write(&writer, 1, &[(9, 1)], 1);
-    let end = find(&faulty, &Bound::Time(6));
+    let end = find(&faulty, &RecoveryTarget::Time(6));
     assert_eq!(
         (&end.at, end.latest),
         (&at(spot(1)), driftless_core::model::commit_time(5))
@@ -202,8 +205,8 @@ fn internal_tables_have_no_time_and_are_not_listed() {
 }
 
 /// Creates a journal of these transactions, one frame for each change, with a gap after them.
-fn with_a_gap(all: &[Transaction], why: &str, at: i64) -> (Faulty, Writer) {
-    let faulty = Faulty::default();
+fn with_a_gap(all: &[Transaction], why: &str, at: i64) -> (FaultyDisk, JournalWriter) {
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(300, None));
     write(&writer, 0, all, 1);
     writer.gap(&[partition()], why, at).unwrap();
@@ -219,7 +222,7 @@ fn replay_across_a_gap_or_damage_is_refused() {
     );
     write(&writer, 10, &[(11, 1), (12, 1)], 1);
     let error = survey(&span(&faulty, at(spot(0)), at(spot(12)))).unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost);
+    assert_eq!(error.fault(), ErrorKind::PositionLost);
     assert!(
         error.to_string().contains("2026-04-01T12:10:30Z"),
         "{error}"
@@ -238,7 +241,7 @@ fn replay_across_a_gap_or_damage_is_refused() {
     file.read(end, &mut byte).unwrap();
     file.write(end, &[byte[0] ^ 4]).unwrap();
     let error = survey(&span(&faulty, at(spot(0)), at(spot(3)))).unwrap_err();
-    assert_eq!(error.fault(), Fault::Corrupt, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
 }
 
 /// After the gap, the source's history begins anew under another name, as SQLite's does.
@@ -267,12 +270,18 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
             (begin..20).collect::<Vec<_>>()
         );
     }
-    assert_eq!(find(&faulty, &Bound::Time(2)).at, at(spot(2)));
-    assert_eq!(find(&faulty, &Bound::Time(10)).at, there(0));
-    assert_eq!(find(&faulty, &Bound::Time(12)).at, there(2));
+    assert_eq!(find(&faulty, &RecoveryTarget::Time(2)).at, at(spot(2)));
+    assert_eq!(find(&faulty, &RecoveryTarget::Time(10)).at, there(0));
+    assert_eq!(find(&faulty, &RecoveryTarget::Time(12)).at, there(2));
     for time in [3, 9] {
-        let refused = find_point(&disk(&faulty), &keys(None), &Bound::Time(time), ALL).unwrap_err();
-        assert_eq!(refused.fault(), Fault::Config);
+        let refused = find_point(
+            &disk(&faulty),
+            &keys(None),
+            &RecoveryTarget::Time(time),
+            ALL,
+        )
+        .unwrap_err();
+        assert_eq!(refused.fault(), ErrorKind::Config);
         assert!(
             refused.to_string().contains("captured nothing between"),
             "{refused}"
@@ -282,10 +291,13 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
 
 #[test]
 fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(300, None));
     write(&writer, 0, &[(1, 1), (2, 1)], 1);
-    writer.front().note(&crate::Note::Observed(5), 9).unwrap();
+    writer
+        .front()
+        .note(&crate::JournalNote::Observed(5), 9)
+        .unwrap();
     writer.gap(&[partition()], "a restart", 9).unwrap();
     let later = put(&partition(), spot(10), 11, b"key", b"", 11);
     writer.append(&later, 10).unwrap();
@@ -294,10 +306,10 @@ fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
     let (disk, keys) = (disk(&faulty), keys(None));
     for (time, known) in [(1, 1), (4, 4), (5, 5), (6, 5), (8, 5), (11, 11)] {
         assert_eq!(last_observed_time(&disk, &keys, time).unwrap(), known);
-        find_point(&disk, &keys, &Bound::Time(known), ALL).unwrap();
+        find_point(&disk, &keys, &RecoveryTarget::Time(known), ALL).unwrap();
     }
 
-    let refused = find_point(&disk, &keys, &Bound::Time(6), ALL).unwrap_err();
+    let refused = find_point(&disk, &keys, &RecoveryTarget::Time(6), ALL).unwrap_err();
     let named = format!("between {} and", instant(5));
     assert!(refused.to_string().contains(&named), "{refused}");
 }
@@ -307,22 +319,22 @@ fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
 fn replay_does_not_join_two_histories_of_a_source() {
     let (faulty, writer) = with_a_gap(&[(1, 1); 10], "the source went back in time", 2);
     write(&writer, 5, &[(3, 1); 10], 1);
-    let before = Span {
+    let before = ReplaySpan {
         frame: 1,
         ..span(&faulty, at(spot(0)), at(spot(15)))
     };
     for begin in [0, 5, 8] {
-        let error = survey(&Span {
+        let error = survey(&ReplaySpan {
             begin: at(spot(begin)),
             ..before.clone()
         })
         .unwrap_err();
-        assert_eq!(error.fault(), Fault::PositionLost);
+        assert_eq!(error.fault(), ErrorKind::PositionLost);
     }
-    let behind = find_point(&disk(&faulty), &keys(None), &Bound::Time(2), ALL).unwrap();
+    let behind = find_point(&disk(&faulty), &keys(None), &RecoveryTarget::Time(2), ALL).unwrap();
     assert_eq!(behind.at, at(spot(5)));
     assert_eq!(
-        survey(&Span {
+        survey(&ReplaySpan {
             frame: behind.frame,
             begin: behind.at,
             ..before
@@ -335,7 +347,7 @@ fn replay_does_not_join_two_histories_of_a_source() {
 
 #[test]
 fn each_partition_ends_at_its_own_boundary() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(4000, None));
     let other = PartitionId::new("pg/7/1/other");
     let one = |partition: &PartitionId, number: u32, at: i64| {
@@ -360,7 +372,7 @@ fn each_partition_ends_at_its_own_boundary() {
     one(&other, 0, 9);
     one(&partition(), 1, 5);
     one(&partition(), 2, 9);
-    let end = find(&faulty, &Bound::Time(6));
+    let end = find(&faulty, &RecoveryTarget::Time(6));
     let expected: Checkpoint = [(partition(), spot(2)), (other, Position::Start)]
         .into_iter()
         .collect();
@@ -369,27 +381,27 @@ fn each_partition_ends_at_its_own_boundary() {
 }
 
 /// Writes a journal with a snapshot of two tables between changes; returns the snapshot.
-fn with_pages(faulty: &Faulty) -> Snapshot {
+fn with_pages(faulty: &FaultyDisk) -> JournalSnapshot {
     let writer = open(faulty, options(500, None));
     write(&writer, 0, &[(1, 1), (2, 1)], 1);
     let snapshot = writer.begin_snapshot(&at(spot(2)), 5).unwrap();
     let name = |n: usize| {
-        Arc::new(Table {
+        Arc::new(SourceTable {
             name: format!("public.t{n}"),
             shape: vec![],
         })
     };
     for page in 0..6u32 {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(
             &PartitionId::new(format!("!snapshot/1/t{}", page / 3)),
             Position::Start,
-            Steps::Key,
+            PositionStepping::Key,
         );
         let table = batch.table(&name(page as usize / 3));
         for row in 0..5 {
             batch.push(
-                Op::Put,
+                ChangeOp::Put,
                 false,
                 table,
                 format!("{page}-{row}").as_bytes(),
@@ -409,22 +421,22 @@ fn with_pages(faulty: &Faulty) -> Snapshot {
     snapshots(&disk(faulty), &keys(None)).unwrap()[0]
 }
 
-async fn page(pages: &Pages, after: &Position, fill: usize) -> Batch {
+async fn page(pages: &SnapshotStore, after: &Position, fill: usize) -> ChangeBatch {
     let range = pages.ranges(1).await.unwrap().remove(0);
-    let mut batch = Batch::unpooled();
+    let mut batch = ChangeBatch::unpooled();
     batch.begin(
         &PartitionId::new("!snapshot/1/.."),
         after.clone(),
-        Steps::Key,
+        PositionStepping::Key,
     );
     pages.scan(&range, after, batch, fill).await.unwrap()
 }
 
 #[tokio::test]
 async fn snapshot_read_resumes_after_any_row() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let snapshot = with_pages(&faulty);
-    let own = || Pages::open(&disk(&faulty), &keys(None), snapshot, &[]).unwrap();
+    let own = || SnapshotStore::open(&disk(&faulty), &keys(None), snapshot, &[]).unwrap();
     let pages = own();
     assert_eq!(pages.items(), 30);
     let names: Vec<String> = pages
@@ -437,7 +449,8 @@ async fn snapshot_read_resumes_after_any_row() {
     assert_eq!(names, ["public.t0", "public.t1"]);
     let whole = page(&pages, &Position::Start, usize::MAX).await;
     assert_eq!((whole.len(), whole.upto()), (30, &Position::End));
-    let keys_of = |batch: &Batch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>();
+    let keys_of =
+        |batch: &ChangeBatch| batch.rows().map(|row| row.key.to_vec()).collect::<Vec<_>>();
     let all = keys_of(&whole);
     assert!(all.is_sorted());
     for index in 0..30 {
@@ -458,17 +471,18 @@ async fn snapshot_read_resumes_after_any_row() {
 
 #[test]
 fn snapshot_serves_only_positions_from_its_end_on() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let snapshot = with_pages(&faulty);
-    let serves =
-        |bound: Bound| base(&disk(&faulty), &keys(None), &bound, &find(&faulty, &bound)).unwrap();
-    let expected = Base {
+    let serves = |bound: RecoveryTarget| {
+        base(&disk(&faulty), &keys(None), &bound, &find(&faulty, &bound)).unwrap()
+    };
+    let expected = BaseSnapshot {
         snapshot,
         begin: at(spot(2)),
         whole: at(spot(7)),
     };
     for number in 0..=10 {
-        let found = serves(Bound::Position(partition(), spot(number)));
+        let found = serves(RecoveryTarget::Position(partition(), spot(number)));
         assert_eq!(
             found,
             (number >= 7).then(|| expected.clone()),
@@ -476,28 +490,28 @@ fn snapshot_serves_only_positions_from_its_end_on() {
         );
     }
     assert_eq!(
-        serves(Bound::Time(13)),
+        serves(RecoveryTarget::Time(13)),
         None,
         "the changes until then do not reach the end of the snapshot"
     );
-    assert_eq!(serves(Bound::Time(30)), Some(expected));
+    assert_eq!(serves(RecoveryTarget::Time(30)), Some(expected));
 }
 
-fn pool() -> Pool {
-    Pool::new(4, 64 << 10)
+fn pool() -> BatchPool {
+    BatchPool::new(4, 64 << 10)
 }
 
 #[tokio::test]
 async fn replay_waits_until_the_complete_state_is_durable() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(4000, None));
     write(&writer, 0, &[(1, 1), (2, 1), (3, 1), (4, 1)], 100);
-    let past = Past::new(
-        Span {
+    let past = ReplaySource::new(
+        ReplaySpan {
             whole: at(spot(2)),
             ..span(&faulty, at(spot(0)), at(spot(3)))
         },
-        Speed::Max,
+        ReplaySpeed::Max,
     );
     assert_eq!(past.snapshot_position().await.unwrap(), at(spot(0)));
     let mut tail = past.tail(&at(spot(0)), &pool()).await.unwrap();
@@ -534,7 +548,7 @@ async fn replay_waits_until_the_complete_state_is_durable() {
 
 #[tokio::test]
 async fn replay_keeps_the_original_pace_or_a_multiple() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(4000, None));
     // Write three commits, 400 ms apart.
     write(
@@ -547,7 +561,10 @@ async fn replay_keeps_the_original_pace_or_a_multiple() {
         (1.0, Duration::from_millis(800)),
         (10.0, Duration::from_millis(80)),
     ] {
-        let past = Past::new(span(&faulty, at(spot(0)), at(spot(3))), Speed::Times(times));
+        let past = ReplaySource::new(
+            span(&faulty, at(spot(0)), at(spot(3))),
+            ReplaySpeed::Times(times),
+        );
         let mut tail = past.tail(&at(spot(0)), &pool()).await.unwrap();
         let begun = tokio::time::Instant::now();
         let (mut upto, mut changes) = (spot(0), 0);
@@ -570,8 +587,8 @@ async fn replay_keeps_the_original_pace_or_a_multiple() {
 const MINUTE: i64 = 60_000_000;
 
 /// Writes one change at each of these minutes. The writer's clock shows the same time if it `is_shared`.
-fn stamped(minutes: &[i64], segment_bytes: u64, is_shared: bool) -> Faulty {
-    let faulty = Faulty::default();
+fn stamped(minutes: &[i64], segment_bytes: u64, is_shared: bool) -> FaultyDisk {
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(segment_bytes, None));
     for (number, minute) in (0..).zip(minutes) {
         let batch = put(
@@ -601,7 +618,7 @@ fn time_around_a_clock_step_is_exact_or_refused() {
                 let found = find_point(
                     &disk(&faulty),
                     &keys(None),
-                    &Bound::Time(minute * MINUTE),
+                    &RecoveryTarget::Time(minute * MINUTE),
                     ALL,
                 );
                 let found = found
@@ -642,23 +659,26 @@ fn time_around_a_clock_step_is_exact_or_refused() {
 fn time_is_found_after_retention_removed_a_change_from_the_future() {
     let faulty = stamped(&[500_000, 600, 610, 620], 1, true);
     crate::segment::remove_segment(&faulty, 1).unwrap();
-    assert_eq!(find(&faulty, &Bound::Time(615 * MINUTE)).at, at(spot(3)));
+    assert_eq!(
+        find(&faulty, &RecoveryTarget::Time(615 * MINUTE)).at,
+        at(spot(3))
+    );
 }
 
 #[test]
 fn latest_time_of_a_point_is_not_that_of_a_later_change_in_its_frame() {
-    let faulty = Faulty::default();
+    let faulty = FaultyDisk::default();
     let writer = open(&faulty, options(4_000, None));
     for (number, time) in [(0, 5), (1, 6), (2, 9)] {
-        let mut batch = Batch::unpooled();
-        batch.begin(&partition(), spot(number), Steps::Ordinal);
+        let mut batch = ChangeBatch::unpooled();
+        batch.begin(&partition(), spot(number), PositionStepping::Ordinal);
         let table = batch.table(&Arc::default());
-        batch.push(Op::Put, false, table, b"key", b"value", time);
+        batch.push(ChangeOp::Put, false, table, b"key", b"value", time);
         batch.resume_at(spot(number + 1));
         writer.append(&batch, 1).unwrap();
     }
     writer.commit().unwrap();
 
-    let point = find(&faulty, &Bound::Time(7));
+    let point = find(&faulty, &RecoveryTarget::Time(7));
     assert_eq!(point.latest.map(jiff::Timestamp::as_microsecond), Some(6));
 }

@@ -14,17 +14,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, select};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, Op};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, ChangeOp, Checkpoint, UnixMicros};
 use driftless_core::telemetry::names;
 use metrics::gauge;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::flusher::Flusher;
-use super::hub::Hub;
+use super::flusher::FlushThread;
+use super::hub::CaptureHub;
 use crate::segment::segments;
-use crate::{Coverage, Cursor, Disk, Eviction, Held, Holder, Note, Retained, Retention, Writer};
+use crate::{
+    EvictionPolicy, JournalDisk, JournalNote, JournalRetention, JournalWriter, ReaderCursor,
+    RetentionBlocker, RetentionPin, RetentionReport, SnapshotCoverage,
+};
 
 /// LIMIT: if the disk is full, how long the appender waits before it retries the write.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
@@ -40,33 +43,33 @@ const ROOM_EVERY: u64 = 4 << 20;
 const MANY: usize = 256 << 10;
 
 /// A request to write something to the journal.
-pub(super) enum Request {
+pub(super) enum AppendRequest {
     /// A captured batch, with its number in the ring.
-    Batch(u64, Arc<Batch>),
+    Batch(u64, Arc<ChangeBatch>),
     /// A step of a snapshot, and where to send the result when the step is durable.
-    Step(Step, Answer),
+    Step(SnapshotStep, SnapshotReplySender),
 }
 
 /// The reply channel for a step of a snapshot. It carries the snapshot's number, or an error.
-pub(super) type Answer = oneshot::Sender<Result<u64>>;
+pub(super) type SnapshotReplySender = oneshot::Sender<Result<u64>>;
 
 /// A step of a snapshot.
-pub(super) enum Step {
+pub(super) enum SnapshotStep {
     /// The snapshot begins at this head of the source, and will take about this many bytes.
     Begin(Checkpoint, u64),
     /// A roll-up of about this many bytes begins. The source was last scanned at this time.
-    BeginRollUp(u64, Micros),
+    BeginRollUp(u64, UnixMicros),
     /// The tables of the snapshot that has just begun.
-    Cover(Coverage),
+    Cover(SnapshotCoverage),
     /// A page of the snapshot with this number.
-    Page(u64, Batch),
+    Page(u64, ChangeBatch),
     /// Ends a snapshot: its number, the source's head, and whether the snapshot is complete.
     End(u64, Checkpoint, bool),
 }
 
 /// The batches and snapshot steps that share one fsync.
 #[derive(Default)]
-pub(super) struct Round {
+pub(super) struct GroupCommit {
     /// The number of the newest batch in this round or an earlier one.
     last: u64,
     /// The frame at which the round ends.
@@ -76,34 +79,34 @@ pub(super) struct Round {
     /// For each partition in the round, the last position at which no transaction was open.
     closed: Checkpoint,
     /// The results of the steps, and where to send them.
-    answers: Vec<(Result<u64>, Answer)>,
+    answers: Vec<(Result<u64>, SnapshotReplySender)>,
     bytes: usize,
     any: bool,
 }
 
 /// Writes the journal until the request channel closes or the disk fails.
-pub(super) struct Appender {
+pub(super) struct JournalAppender {
     pub(super) name: String,
     /// The destinations that read this journal.
     pub(super) sinks: Vec<String>,
-    pub(super) hub: Arc<Hub>,
-    pub(super) writer: Writer,
+    pub(super) hub: Arc<CaptureHub>,
+    pub(super) writer: JournalWriter,
     /// Writes one group of frames to the disk while the appender fills the next group.
-    pub(super) flusher: Flusher,
-    pub(super) under_way: Option<Round>,
-    pub(super) round: Round,
-    pub(super) disk: Arc<dyn Disk>,
+    pub(super) flusher: FlushThread,
+    pub(super) under_way: Option<GroupCommit>,
+    pub(super) round: GroupCommit,
+    pub(super) disk: Arc<dyn JournalDisk>,
     /// Locked while the position of a destination is saved.
     pub(super) cursor_lock: Arc<Mutex<()>>,
-    pub(super) requests: Receiver<Request>,
+    pub(super) requests: Receiver<AppendRequest>,
     /// Receives the writer after a clean stop, or the error that stopped the appender.
-    pub(super) done: Sender<Result<Writer>>,
-    pub(super) retention: Retention,
-    pub(super) now: fn() -> Micros,
+    pub(super) done: Sender<Result<JournalWriter>>,
+    pub(super) retention: JournalRetention,
+    pub(super) now: fn() -> UnixMicros,
     /// When `tidy` ran last.
     pub(super) tidied: Instant,
     /// The readers and snapshots that keep the journal above its limits. The appender has already warned about these.
-    pub(super) reported: Vec<Held>,
+    pub(super) reported: Vec<RetentionPin>,
     /// Bytes of pages in the current snapshot.
     pub(super) snapshot_bytes: u64,
     /// Bytes of snapshot pages that were written since the last check of free space.
@@ -111,10 +114,10 @@ pub(super) struct Appender {
     pub(super) tidy_every: Duration,
 }
 
-fn describe(held: &Held) -> String {
+fn describe(held: &RetentionPin) -> String {
     match &held.by {
-        Holder::Reader(name) => format!("pipeline {name}"),
-        Holder::Snapshot(number) => format!("snapshot {number}"),
+        RetentionBlocker::Reader(name) => format!("pipeline {name}"),
+        RetentionBlocker::Snapshot(number) => format!("snapshot {number}"),
     }
 }
 
@@ -127,12 +130,12 @@ fn leaves_as_much(free: u64, taken: u64, more: u64) -> bool {
 /// Turns the error of a full disk into `None`.
 fn unless_full<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if error.fault() == Fault::Transient => Ok(None),
+        Err(error) if error.fault() == ErrorKind::Transient => Ok(None),
         result => result.map(Some),
     }
 }
 
-impl Appender {
+impl JournalAppender {
     pub(super) fn start(self) -> std::io::Result<std::thread::JoinHandle<()>> {
         std::thread::Builder::new()
             .name("journal".into())
@@ -148,7 +151,7 @@ impl Appender {
             })
     }
 
-    fn run(mut self) -> Result<Writer> {
+    fn run(mut self) -> Result<JournalWriter> {
         self.update_snapshot_metric();
         // LIMIT: a group of this many bytes is written even if more batches are waiting, because its fsync costs little
         // compared with the rest of the write. The other half of `waiting_bytes` is for the next group.
@@ -192,9 +195,9 @@ impl Appender {
         }
     }
 
-    fn add_to_round(&mut self, request: Request) -> Result<()> {
+    fn add_to_round(&mut self, request: AppendRequest) -> Result<()> {
         match request {
-            Request::Batch(number, batch) => {
+            AppendRequest::Batch(number, batch) => {
                 self.append(&batch)?;
                 self.round.last = number;
                 self.round.bytes += batch.bytes();
@@ -202,7 +205,7 @@ impl Appender {
                     self.round.closed.advance(&batch.partition, batch.upto());
                 }
             }
-            Request::Step(step, answer) => {
+            AppendRequest::Step(step, answer) => {
                 let done = self.step(&step)?;
                 self.round.answers.push((done, answer));
             }
@@ -247,8 +250,8 @@ impl Appender {
     }
 
     /// Saves which frames the destinations need, applies retention, and forgets ended partitions. Returns whether a
-    /// segment was removed. Does not fail on a full disk. [`Appender::retain`] explains `full`.
-    fn tidy(&mut self, full: Option<Eviction>) -> Result<bool> {
+    /// segment was removed. Does not fail on a full disk. [`JournalAppender::retain`] explains `full`.
+    fn tidy(&mut self, full: Option<EvictionPolicy>) -> Result<bool> {
         let now = (self.now)();
         self.tidied = Instant::now();
         let Some(done) = unless_full(self.retain(now, full))? else {
@@ -271,14 +274,14 @@ impl Appender {
     /// Saves which frames each destination still needs. Then removes unneeded segments while the journal exceeds its
     /// limits. If the disk is full, set `full`: then the oldest segment may be removed even if the journal is within
     /// its limits. The value of `full` says whether to do so even if a snapshot or a reader needs that segment.
-    fn retain(&self, now: Micros, full: Option<Eviction>) -> Result<Retained> {
+    fn retain(&self, now: UnixMicros, full: Option<EvictionPolicy>) -> Result<RetentionReport> {
         let _alone = self.cursor_lock.lock();
         let needs = self.hub.needs();
         for (name, sequence) in &needs {
             // If this position cannot be saved, the journal keeps more than necessary, which does no harm. If the disk
             // has failed, the next write of a frame reports it.
             if let Err(error) = self.save_cursor(name, *sequence, now)
-                && error.fault() != Fault::Transient
+                && error.fault() != ErrorKind::Transient
             {
                 tracing::warn!(
                     pipeline = name,
@@ -301,11 +304,11 @@ impl Appender {
                     .iter()
                     .any(|(name, sequence)| name == sink && *sequence >= oldest_ends)
             };
-            if Cursor::of(&*self.disk, sink)?.is_none() && !known() {
+            if ReaderCursor::of(&*self.disk, sink)?.is_none() && !known() {
                 return Ok(done);
             }
         }
-        let less = Retention {
+        let less = JournalRetention {
             bytes: done.bytes.saturating_sub(1),
             outrun,
             ..self.retention
@@ -320,15 +323,15 @@ impl Appender {
         Ok(done)
     }
 
-    fn save_cursor(&self, name: &str, sequence: u64, moved: Micros) -> Result<()> {
-        if Cursor::of(&*self.disk, name)?.is_some_and(|known| known.sequence >= sequence) {
+    fn save_cursor(&self, name: &str, sequence: u64, moved: UnixMicros) -> Result<()> {
+        if ReaderCursor::of(&*self.disk, name)?.is_some_and(|known| known.sequence >= sequence) {
             return Ok(());
         }
-        Cursor::new(name, sequence, moved).write(&*self.disk)
+        ReaderCursor::new(name, sequence, moved).write(&*self.disk)
     }
 
     /// Forgets each ended partition that the source no longer lists and no remaining frame mentions.
-    fn forget(&mut self, now: Micros) -> Result<()> {
+    fn forget(&mut self, now: UnixMicros) -> Result<()> {
         let unlisted = self.hub.unlisted();
         if unlisted.is_empty() {
             return Ok(());
@@ -346,7 +349,7 @@ impl Appender {
 
     /// Warns once about each reader or snapshot that keeps the journal above its limits. Also logs which readers and
     /// snapshots have lost segments that they needed.
-    fn report(&mut self, done: &Retained) {
+    fn report(&mut self, done: &RetentionReport) {
         for held in done
             .held
             .iter()
@@ -362,12 +365,12 @@ impl Appender {
         self.reported.clone_from(&done.held);
         for outrun in &done.outrun {
             match &outrun.by {
-                Holder::Reader(_) => tracing::error!(
+                RetentionBlocker::Reader(_) => tracing::error!(
                     by = %describe(outrun),
                     "the journal reached `max_bytes` and removed changes that this pipeline still needs; the pipeline \
                      will resync"
                 ),
-                Holder::Snapshot(_) => tracing::error!(
+                RetentionBlocker::Snapshot(_) => tracing::error!(
                     by = %describe(outrun),
                     "removed a snapshot, because the journal reached `max_bytes` or its disk is full; you can no \
                      longer restore every moment within `retain`"
@@ -387,38 +390,38 @@ impl Appender {
 
     /// Writes a step of a snapshot. If the write buffer is full, flushes it first. In the nested result, the inner
     /// error fails only this step, and the outer error ends the appender.
-    fn step(&mut self, step: &Step) -> Result<Result<u64>> {
+    fn step(&mut self, step: &SnapshotStep) -> Result<Result<u64>> {
         match self.try_step(step) {
-            Err(error) if error.fault() == Fault::Transient => {
+            Err(error) if error.fault() == ErrorKind::Transient => {
                 self.flush().map(|()| self.try_step(step))
             }
             done => Ok(done),
         }
     }
 
-    fn try_step(&mut self, step: &Step) -> Result<u64> {
+    fn try_step(&mut self, step: &SnapshotStep) -> Result<u64> {
         let now = (self.now)();
         match step {
-            Step::Begin(head, bytes) => {
+            SnapshotStep::Begin(head, bytes) => {
                 (self.snapshot_bytes, self.unchecked_bytes) = (0, 0);
                 self.require_room(*bytes)?;
                 self.hub.reset_changes();
                 self.writer.begin_snapshot(head, now)
             }
-            &Step::BeginRollUp(bytes, scanned_at) => {
+            &SnapshotStep::BeginRollUp(bytes, scanned_at) => {
                 // A reader finds a frame by reading its segment from the beginning.
                 self.writer.front().roll()?;
-                let snapshot = self.try_step(&Step::Begin(self.writer.reached(), bytes))?;
+                let snapshot = self.try_step(&SnapshotStep::Begin(self.writer.reached(), bytes))?;
                 self.writer
                     .front()
-                    .note(&Note::RolledUp { scanned_at }, now)?;
+                    .note(&JournalNote::RolledUp { scanned_at }, now)?;
                 Ok(snapshot)
             }
-            Step::Cover(coverage) => self
+            SnapshotStep::Cover(coverage) => self
                 .writer
                 .front()
-                .note(&Note::Covers(coverage.clone()), now),
-            Step::Page(snapshot, batch) => {
+                .note(&JournalNote::Covers(coverage.clone()), now),
+            SnapshotStep::Page(snapshot, batch) => {
                 if self.unchecked_bytes >= ROOM_EVERY {
                     self.require_room(0)?;
                     self.unchecked_bytes = 0;
@@ -428,7 +431,7 @@ impl Appender {
                 self.unchecked_bytes += batch.bytes() as u64;
                 Ok(*snapshot)
             }
-            Step::End(snapshot, head, whole) => {
+            SnapshotStep::End(snapshot, head, whole) => {
                 self.writer.end_snapshot(*snapshot, head, *whole, now)?;
                 if *whole {
                     self.hub
@@ -469,20 +472,20 @@ impl Appender {
     }
 
     /// Appends `batch` to the journal. If the write buffer is full, flushes it first.
-    fn append(&mut self, batch: &Batch) -> Result<()> {
+    fn append(&mut self, batch: &ChangeBatch) -> Result<()> {
         if !self.hub.moved.get()
             && batch
                 .rows()
-                .any(|row| row.op == Op::Patch && row.from.is_some())
+                .any(|row| row.op == ChangeOp::Patch && row.from.is_some())
         {
             self.hub.moved.set(true);
         }
-        if !self.hub.cleared.get() && batch.rows().any(|row| row.op == Op::Clear) {
+        if !self.hub.cleared.get() && batch.rows().any(|row| row.op == ChangeOp::Clear) {
             self.hub.cleared.set(true);
         }
         loop {
             match self.writer.append(batch, (self.now)()) {
-                Err(error) if error.fault() == Fault::Transient => self.flush_some()?,
+                Err(error) if error.fault() == ErrorKind::Transient => self.flush_some()?,
                 result => return result.map(drop),
             }
         }
@@ -508,7 +511,7 @@ impl Appender {
     /// Handles the error of a write. If the disk is full, retries until everything is durable or the capture is
     /// stopped.
     fn wait_for_room(&mut self, mut error: Error) -> Result<()> {
-        while error.fault() == Fault::Transient {
+        while error.fault() == ErrorKind::Transient {
             if self.hub.is_stopped() {
                 return Err(error);
             }
@@ -536,11 +539,11 @@ impl Appender {
     /// Frees space on a full disk, and returns whether it removed any segment. Keeps the segments that a destination
     /// needs, unless the journal exceeds `max_bytes`.
     fn make_room(&mut self) -> Result<bool> {
-        let unneeded = Some(Eviction::Nothing);
+        let unneeded = Some(EvictionPolicy::Nothing);
         // The current snapshot cannot continue, so give it up and free its pages.
         Ok(self.tidy(unneeded)?
             || (self.writer.give_up_snapshot() && self.tidy(unneeded)?)
-            || self.tidy(Some(Eviction::Snapshots))?)
+            || self.tidy(Some(EvictionPolicy::Snapshots))?)
     }
 }
 

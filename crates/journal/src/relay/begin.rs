@@ -1,22 +1,22 @@
 //! Decides where a capture begins.
 //!
 //! A capture reads the source into the journal. It begins where the journal ends, if the source still has the later
-//! changes. Otherwise the journal records a gap, and the start depends on the [`Requester`]. If a stream has requested
+//! changes. Otherwise the journal records a gap, and the start depends on the [`CaptureRequester`]. If a stream has requested
 //! the capture, the start is that stream's checkpoint, or a new pin. If no stream has, the capture begins as early as
 //! the source allows, because destinations that connect later may need all changes.
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Steps};
-use driftless_core::source::{Fut, Tail};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
+use driftless_core::source::{BoxedFuture, ChangeStream};
 
 use super::hub::copy_of;
-use super::{Relay, Running, blocking};
+use super::{JournalRelay, RunningCapture, blocking};
 use crate::recover::ASIDE;
-use crate::{Note, Snapshot, Writer};
+use crate::{JournalNote, JournalSnapshot, JournalWriter};
 
 /// The caller that needs a capture. It determines where the capture begins after a gap, or in an empty journal.
 #[derive(Clone, Copy)]
-pub(super) enum Requester<'a> {
+pub(super) enum CaptureRequester<'a> {
     /// A destination that reads the journal now: the name of its stream, and its checkpoint. The capture then starts
     /// even if the source is unreachable, so that this destination still gets the changes in the journal.
     Follower(&'a str, &'a Checkpoint),
@@ -29,23 +29,28 @@ pub(super) enum Requester<'a> {
     Journal,
 }
 
-impl Relay {
+impl JournalRelay {
     /// Returns whether the last capture ended because the source no longer had the next changes. Some sources report
     /// such a gap only on a read, not when their stream is opened.
     fn was_lost(&self) -> bool {
         let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
         ended.is_some_and(|error| {
-            error.fault() == Fault::PositionLost && !self.left_out.isolates(&error)
+            error.fault() == ErrorKind::PositionLost && !self.left_out.isolates(&error)
         })
     }
 
     /// Starts a capture for `requester` where the journal ends. If that is impossible, records a gap first.
-    pub(super) async fn start_capture(&self, requester: Requester<'_>) -> Result<Running> {
+    pub(super) async fn start_capture(
+        &self,
+        requester: CaptureRequester<'_>,
+    ) -> Result<RunningCapture> {
         let (writer, mut snapshot) = self.open().await?;
         let reached = writer.reached();
         let sink = match requester {
-            Requester::Follower(name, from) | Requester::Absent(name, from) => Some((name, from)),
-            Requester::Pin { .. } | Requester::Journal => None,
+            CaptureRequester::Follower(name, from) | CaptureRequester::Absent(name, from) => {
+                Some((name, from))
+            }
+            CaptureRequester::Pin { .. } | CaptureRequester::Journal => None,
         };
         if let Some(sink) = sink {
             // Fail if the source's history was replaced since this checkpoint, because the code below relies on it.
@@ -68,11 +73,13 @@ impl Relay {
             };
             match joined {
                 Ok(tail) => return self.continue_capture(writer, snapshot, tail).await,
-                Err(error) if error.fault() == Fault::PositionLost => gap = Some(error.to_string()),
+                Err(error) if error.fault() == ErrorKind::PositionLost => {
+                    gap = Some(error.to_string())
+                }
                 // Begin anyway: the destination gets what the journal holds, even if the source never answers again.
                 Err(error)
                     if error.fault().is_recoverable()
-                        && matches!(requester, Requester::Follower(..)) =>
+                        && matches!(requester, CaptureRequester::Follower(..)) =>
                 {
                     return self.begin(writer, snapshot, Box::new(FailedTail(error)));
                 }
@@ -82,18 +89,22 @@ impl Relay {
         // Open the new stream before the gap is written. If that fails, the other destinations can still read the
         // journal.
         let (from, tail) = match requester {
-            Requester::Follower(_, from) | Requester::Absent(_, from) => {
+            CaptureRequester::Follower(_, from) | CaptureRequester::Absent(_, from) => {
                 (from.clone(), self.follow(from).await?)
             }
-            Requester::Pin { again } if again || gap.is_some() || self.settings.names.len() < 2 => {
+            CaptureRequester::Pin { again }
+                if again || gap.is_some() || self.settings.names.len() < 2 =>
+            {
                 self.follow_snapshot_position(again || gap.is_some())
                     .await?
             }
             // A new destination may ask before an old one, which still needs what the source has kept.
-            Requester::Pin { .. } | Requester::Journal => match self.follow_kept().await? {
-                Some(kept) => kept,
-                None => self.follow_snapshot_position(gap.is_some()).await?,
-            },
+            CaptureRequester::Pin { .. } | CaptureRequester::Journal => {
+                match self.follow_kept().await? {
+                    Some(kept) => kept,
+                    None => self.follow_snapshot_position(gap.is_some()).await?,
+                }
+            }
         };
         if let Some(why) = gap {
             tracing::error!(
@@ -114,7 +125,7 @@ impl Relay {
             {
                 writer
                     .front()
-                    .note(&Note::Observed(until), (self.settings.now)())?;
+                    .note(&JournalNote::Observed(until), (self.settings.now)())?;
             }
             writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
             // A snapshot from before the gap cannot restore anything after it.
@@ -135,10 +146,10 @@ impl Relay {
     /// Starts a capture of `tail`, which begins where the journal ends. Records a gap if it has other tables.
     pub(super) async fn continue_capture(
         &self,
-        writer: Writer,
-        snapshot: Option<Snapshot>,
-        tail: Box<dyn Tail>,
-    ) -> Result<Running> {
+        writer: JournalWriter,
+        snapshot: Option<JournalSnapshot>,
+        tail: Box<dyn ChangeStream>,
+    ) -> Result<RunningCapture> {
         let (now, next) = (
             self.left_out.now.lock().clone(),
             self.left_out.next.lock().clone(),
@@ -156,7 +167,10 @@ impl Relay {
         self.begin(writer, None, tail)
     }
 
-    async fn follow_snapshot_position(&self, again: bool) -> Result<(Checkpoint, Box<dyn Tail>)> {
+    async fn follow_snapshot_position(
+        &self,
+        again: bool,
+    ) -> Result<(Checkpoint, Box<dyn ChangeStream>)> {
         let snapshot_position = self.source_snapshot_position(again).await?;
         let tail = self.follow(&snapshot_position).await?;
         *self.fresh_position.lock() = Some(snapshot_position.clone());
@@ -165,12 +179,12 @@ impl Relay {
 
     /// Opens the source's stream at the oldest position that the source has kept for driftless. Returns `None` if there
     /// is no such position, or if the source cannot continue from it.
-    async fn follow_kept(&self) -> Result<Option<(Checkpoint, Box<dyn Tail>)>> {
+    async fn follow_kept(&self) -> Result<Option<(Checkpoint, Box<dyn ChangeStream>)>> {
         let Some(kept) = self.source.kept().await? else {
             return Ok(None);
         };
         match self.follow(&kept).await {
-            Err(error) if error.fault() == Fault::PositionLost => Ok(None),
+            Err(error) if error.fault() == ErrorKind::PositionLost => Ok(None),
             tail => tail.map(|tail| Some((kept, tail))),
         }
     }
@@ -179,7 +193,7 @@ impl Relay {
     /// the first change. `is_continued` says that the journal has ended there before its gap.
     async fn write_positions(
         &self,
-        writer: &Writer,
+        writer: &JournalWriter,
         from: Checkpoint,
         is_continued: bool,
     ) -> Result<()> {
@@ -197,8 +211,8 @@ impl Relay {
                 .iter()
                 .filter(|(_, position)| **position != Position::End)
             {
-                let mut batch = Batch::unpooled();
-                batch.begin(partition, position.clone(), Steps::Ordinal);
+                let mut batch = ChangeBatch::unpooled();
+                batch.begin(partition, position.clone(), PositionStepping::Ordinal);
                 batch.resume_at(position.clone());
                 writer.append(&batch, now)?;
             }
@@ -229,12 +243,12 @@ fn partitions(checkpoint: &Checkpoint) -> Vec<PartitionId> {
 /// The tail of a source that does not answer: fails at once, with the reason.
 struct FailedTail(Error);
 
-impl Tail for FailedTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for FailedTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async { Err(copy_of(&self.0)) })
     }
 
-    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }

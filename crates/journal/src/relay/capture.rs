@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{Checkpoint, PartitionId};
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 
-use super::appender::Request;
-use super::hub::Hub;
-use super::left_out::{LeftOut, Tables};
-use super::observer::Observer;
+use super::appender::AppendRequest;
+use super::hub::CaptureHub;
+use super::left_out::{ExcludedTables, TableNames};
+use super::observer::HeadObserver;
 
-/// LIMIT: how often the capture requests the source's head, as a multiple of `Periods::tick`. It asks only while the
+/// LIMIT: how often the capture requests the source's head, as a multiple of `TaskPeriods::tick`. It asks only while the
 /// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.
 const HEAD_EVERY: u32 = 10;
 
@@ -23,11 +23,11 @@ const HEAD_EVERY: u32 = 10;
 /// gets the error.
 pub(super) async fn run(
     source: Arc<dyn Source>,
-    tail: Box<dyn Tail>,
-    hub: Arc<Hub>,
-    requests: Sender<Request>,
-    left_out: Arc<LeftOut>,
-    observer: Option<Arc<Observer>>,
+    tail: Box<dyn ChangeStream>,
+    hub: Arc<CaptureHub>,
+    requests: Sender<AppendRequest>,
+    left_out: Arc<ExcludedTables>,
+    observer: Option<Arc<HeadObserver>>,
     tick: Duration,
 ) {
     let observer = observer.as_deref();
@@ -38,9 +38,9 @@ pub(super) async fn run(
 }
 
 /// A running request for the source's head, with the partitions that had ended before the request.
-type HeadRequest<'s> = (Vec<PartitionId>, Fut<'s, Checkpoint>);
+type PendingHeadRequest<'s> = (Vec<PartitionId>, BoxedFuture<'s, Checkpoint>);
 
-async fn await_head(head_request: &mut Option<HeadRequest<'_>>) -> Result<Checkpoint> {
+async fn await_head(head_request: &mut Option<PendingHeadRequest<'_>>) -> Result<Checkpoint> {
     match head_request {
         Some((_, head)) => head.await,
         None => std::future::pending().await,
@@ -49,17 +49,17 @@ async fn await_head(head_request: &mut Option<HeadRequest<'_>>) -> Result<Checkp
 
 async fn follow(
     source: &dyn Source,
-    mut tail: Box<dyn Tail>,
-    hub: &Hub,
-    requests: &Sender<Request>,
-    left_out: &LeftOut,
-    observer: Option<&Observer>,
+    mut tail: Box<dyn ChangeStream>,
+    hub: &CaptureHub,
+    requests: &Sender<AppendRequest>,
+    left_out: &ExcludedTables,
+    observer: Option<&HeadObserver>,
     tick: Duration,
 ) -> Result<()> {
     let mut releases = hub.releases();
     let mut look = tokio::time::interval(tick);
     releases.mark_changed();
-    let (mut head_request, mut looks): (Option<HeadRequest<'_>>, u32) = (None, 0);
+    let (mut head_request, mut looks): (Option<PendingHeadRequest<'_>>, u32) = (None, 0);
     let (mut returning, mut returned, mut is_open) =
         (pin!(left_out.returning(source, hub, tick)), None, false);
     loop {
@@ -67,9 +67,9 @@ async fn follow(
             left_out
                 .next
                 .lock()
-                .retain(|name| !Tables::contains(&tables, name));
+                .retain(|name| !TableNames::contains(&tables, name));
             return Err(Error::new(
-                Fault::StageLost,
+                ErrorKind::StageLost,
                 "some tables come back into the journal",
             ));
         }
@@ -108,7 +108,7 @@ async fn follow(
                 let number = hub.push(Arc::clone(&batch));
                 let gone = |_| Error::transient("cannot capture the source: the journal's writer has stopped");
                 // This never blocks. The number of batches in the pool limits what the channel holds.
-                requests.send(Request::Batch(number, batch)).map_err(gone)?;
+                requests.send(AppendRequest::Batch(number, batch)).map_err(gone)?;
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The flusher thread writes frames to the disk while the appender thread encodes the next frames.
 //!
-//! Invariant: the flusher writes only frames that were collected before the call of [`Flusher::begin`]. So each write
+//! Invariant: the flusher writes only frames that were collected before the call of [`FlushThread::begin`]. So each write
 //! ends exactly at the end of a batch, and the appender knows which batch.
 
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use driftless_core::error::{Error, Result};
 
-use crate::Writer;
+use crate::JournalWriter;
 
 /// LIMIT: the assumed speed of packing (compression), in bytes per second. On a faster disk, packing saves no time.
 const PACKING: f64 = 400e6;
@@ -19,14 +19,14 @@ const PACKING: f64 = 400e6;
 const MEASURABLE_BYTES: usize = 1 << 20;
 
 /// A thread that writes to the disk.
-pub(super) struct Flusher {
+pub(super) struct FlushThread {
     go: Option<Sender<()>>,
     results: Receiver<Result<u64>>,
     busy: bool,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for Flusher {
+impl Drop for FlushThread {
     fn drop(&mut self) {
         self.go = None;
         // Wait until the thread has finished its write. Ignore a panic: `ended` reports it.
@@ -38,8 +38,8 @@ impl Drop for Flusher {
     }
 }
 
-impl Flusher {
-    pub(super) fn start(writer: &Writer) -> io::Result<Self> {
+impl FlushThread {
+    pub(super) fn start(writer: &JournalWriter) -> io::Result<Self> {
         let (go, started) = bounded::<()>(1);
         let (answer, results) = bounded(1);
         let writer = writer.clone();
@@ -57,7 +57,7 @@ impl Flusher {
         })
     }
 
-    /// Starts to write the frames that [`Writer::take`] has collected.
+    /// Starts to write the frames that [`JournalWriter::take`] has collected.
     pub(super) fn begin(&mut self) {
         assert!(!self.busy, "the previous write must have ended");
         self.busy = true;
@@ -71,12 +71,12 @@ impl Flusher {
         self.busy
     }
 
-    /// Returns the receiver for the result of a write. Pass that result to [`Flusher::ended`].
+    /// Returns the receiver for the result of a write. Pass that result to [`FlushThread::ended`].
     pub(super) fn results(&self) -> &Receiver<Result<u64>> {
         &self.results
     }
 
-    /// Marks the flusher as idle, and returns whether the write succeeded. `received` comes from [`Flusher::results`].
+    /// Marks the flusher as idle, and returns whether the write succeeded. `received` comes from [`FlushThread::results`].
     pub(super) fn ended(
         &mut self,
         received: Result<Result<u64>, crossbeam_channel::RecvError>,
@@ -98,7 +98,7 @@ impl Flusher {
 }
 
 /// Writes the collected frames, and measures how fast the disk is.
-fn put(writer: &Writer) -> Result<u64> {
+fn put(writer: &JournalWriter) -> Result<u64> {
     let (bytes, began) = (writer.under_way(), Instant::now());
     let last = writer.put()?;
     if bytes >= MEASURABLE_BYTES {

@@ -7,35 +7,38 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, Checkpoint};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Tail};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, Checkpoint};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
-use super::hub::Hub;
+use super::hub::CaptureHub;
 use super::joined_runs::RunJoiner;
-use super::left_out::Tables;
-use super::ring::Slot;
-use super::{Relay, blocking};
-use crate::reader::ResumePoint;
-use crate::{Alias, Disk, Fetched, Keys, Note, Reader, aliases, records};
+use super::left_out::TableNames;
+use super::ring::RingLookup;
+use super::{JournalRelay, blocking};
+use crate::reader::ReaderBookmark;
+use crate::{
+    JournalDisk, JournalKeyring, JournalNote, JournalReader, PositionAlias, ReadOutcome, aliases,
+    records,
+};
 
 /// Where the next batch comes from.
 enum ReadFrom {
     /// From the ring, where the batch has this number.
     Memory(u64),
     /// From the journal.
-    Disk(Box<CatchUp>),
+    Disk(Box<FollowerCatchUp>),
     /// No batch can be read now: a read of the journal is in progress, or an error has occurred.
     Nowhere,
 }
 
 /// The state of a follower that is behind. The follower reads the journal up to the frame number `through`. After that,
 /// it reads the ring, starting at the batch number `then`.
-struct CatchUp {
-    reader: Reader,
+struct FollowerCatchUp {
+    reader: JournalReader,
     /// `None` with aliases, which apply to the beginning of a batch.
     joiner: Option<RunJoiner>,
     through: u64,
@@ -43,45 +46,45 @@ struct CatchUp {
 }
 
 /// A running read of one batch from the journal.
-type Reading = JoinHandle<(Box<CatchUp>, Batch, Result<Fetched>)>;
+type JournalReadTask = JoinHandle<(Box<FollowerCatchUp>, ChangeBatch, Result<ReadOutcome>)>;
 
 /// A running search of the journal for the first change that the follower has not returned yet.
-type Opening = JoinHandle<Result<Box<CatchUp>>>;
+type JournalSeekTask = JoinHandle<Result<Box<FollowerCatchUp>>>;
 
 /// The tail of one destination. All followers of a relay share one capture, so the source is read only once.
-pub(super) struct Follower {
-    hub: Arc<Hub>,
+pub(super) struct JournalFollower {
+    hub: Arc<CaptureHub>,
     news: watch::Receiver<u64>,
     name: String,
-    pool: Pool,
-    disk: Arc<dyn Disk>,
-    keys: Keys,
+    pool: BatchPool,
+    disk: Arc<dyn JournalDisk>,
+    keys: JournalKeyring,
     read_from: ReadFrom,
-    reading: Option<Reading>,
+    reading: Option<JournalReadTask>,
     /// The running search for the next change in the journal. If the caller drops the future of `next`, the next call
     /// waits for the same search. If each call started over, the search might never finish.
-    opening: Option<Opening>,
+    opening: Option<JournalSeekTask>,
     /// The checkpoint up to which this follower has returned changes. It starts at the destination's checkpoint.
     delivered: Checkpoint,
     /// Translates positions of the journal into equivalent positions of the destination. The two can differ if the
-    /// destination once read the source directly; see [`Alias`].
-    aliases: Vec<Alias>,
+    /// destination once read the source directly; see [`PositionAlias`].
+    aliases: Vec<PositionAlias>,
     /// Where the follower last stopped reading the journal. If the follower falls behind again, the search starts here.
-    resume_point: Option<ResumePoint>,
+    resume_point: Option<ReaderBookmark>,
     /// The tables whose changes the destination does not expect.
-    stale: Tables,
+    stale: TableNames,
 }
 
-impl Follower {
+impl JournalFollower {
     /// Creates a follower for the destination `name`, which has everything up to `from`.
     ///
     /// # Errors
     /// PositionLost, when the journal does not reach back to `from`, or ends before it.
     pub(super) async fn new(
-        relay: &Relay,
-        hub: &Arc<Hub>,
+        relay: &JournalRelay,
+        hub: &Arc<CaptureHub>,
         name: &str,
-        pool: &Pool,
+        pool: &BatchPool,
         from: &Checkpoint,
     ) -> Result<Self> {
         let (stale, from) = (
@@ -125,7 +128,7 @@ impl Follower {
         Ok(follower)
     }
 
-    async fn advance(&mut self) -> Result<Batch> {
+    async fn advance(&mut self) -> Result<ChangeBatch> {
         loop {
             if let Some(batch) = self.read().await? {
                 return Ok(batch);
@@ -157,21 +160,21 @@ impl Follower {
 
     /// Returns the batch `number` if the ring has it. Otherwise waits for a new batch or starts to search the journal,
     /// and returns `None`: the caller must try again.
-    async fn read_ring(&mut self, number: u64) -> Result<Option<Batch>> {
+    async fn read_ring(&mut self, number: u64) -> Result<Option<ChangeBatch>> {
         self.news.mark_unchanged();
         match self.hub.get(number)? {
-            Slot::Here(batch) => {
+            RingLookup::Here(batch) => {
                 let mut own = self.pool.take().await;
                 own.copy_from(&batch);
                 self.read_from = ReadFrom::Memory(number + 1);
                 self.track(&mut own)?;
                 Ok(Some(own))
             }
-            Slot::Gone => {
+            RingLookup::Gone => {
                 self.opening = Some(self.start_seek());
                 Ok(None)
             }
-            Slot::Coming => {
+            RingLookup::Coming => {
                 let gone = |_| Error::bug("cannot read the journal: its shared state was dropped");
                 self.news.changed().await.map_err(gone)?;
                 Ok(None)
@@ -181,7 +184,7 @@ impl Follower {
 
     /// Starts to read the next changes from the journal into `batch`, on a thread where waiting for the disk blocks no
     /// other task.
-    fn start_read(&mut self, mut batch: Batch) {
+    fn start_read(&mut self, mut batch: ChangeBatch) {
         let ReadFrom::Disk(mut catch_up) =
             std::mem::replace(&mut self.read_from, ReadFrom::Nowhere)
         else {
@@ -189,7 +192,7 @@ impl Follower {
         };
         let fill = self.pool.batch_bytes();
         self.reading = Some(tokio::task::spawn_blocking(move || {
-            let CatchUp {
+            let FollowerCatchUp {
                 reader,
                 joiner,
                 through,
@@ -205,7 +208,7 @@ impl Follower {
 
     /// Waits until the current read of the journal ends, and returns the batch. Returns `None` if no read was started,
     /// or if the read found no changes.
-    async fn read(&mut self) -> Result<Option<Batch>> {
+    async fn read(&mut self) -> Result<Option<ChangeBatch>> {
         let Some(reading) = self.reading.as_mut() else {
             return Ok(None);
         };
@@ -217,21 +220,21 @@ impl Follower {
         // needs the frame, the search fails.
         if fetched
             .as_ref()
-            .is_err_and(|error| error.fault() == Fault::PositionLost)
+            .is_err_and(|error| error.fault() == ErrorKind::PositionLost)
         {
             self.resume_point = None;
             self.opening = Some(self.start_seek());
             return Ok(None);
         }
         match fetched.map_err(damage_as_gap)? {
-            Fetched::Run => {
+            ReadOutcome::Run => {
                 self.hub
                     .note_progress(catch_up.reader.reached(), catch_up.reader.needs());
                 self.read_from = ReadFrom::Disk(catch_up);
                 self.track(&mut batch)?;
                 Ok(Some(batch))
             }
-            Fetched::Note(Note::Continued { without, .. })
+            ReadOutcome::Note(JournalNote::Continued { without, .. })
                 if without.iter().any(|name| !self.stale.contains(name)) =>
             {
                 let lacking = without
@@ -244,14 +247,14 @@ impl Follower {
             }
             // Skip snapshot pages and notes. If this destination lacks changes because of a gap, `self.track` fails at
             // the next batch.
-            Fetched::Page(_) | Fetched::Note(_) => {
+            ReadOutcome::Page(_) | ReadOutcome::Note(_) => {
                 self.read_from = ReadFrom::Disk(catch_up);
                 Ok(None)
             }
-            Fetched::End => {
+            ReadOutcome::End => {
                 let (last, through) = self.hub.durable();
                 self.read_from = if through > catch_up.through {
-                    ReadFrom::Disk(Box::new(CatchUp {
+                    ReadFrom::Disk(Box::new(FollowerCatchUp {
                         through,
                         then: last + 1,
                         ..*catch_up
@@ -262,12 +265,12 @@ impl Follower {
                 };
                 Ok(None)
             }
-            Fetched::Torn(cut) => Err(damage_as_gap(cut.into_error())),
+            ReadOutcome::Torn(cut) => Err(damage_as_gap(cut.into_error())),
         }
     }
 
     /// Fails if changes are missing before `batch`. Remembers where the batch ends.
-    fn track(&mut self, batch: &mut Batch) -> Result<()> {
+    fn track(&mut self, batch: &mut ChangeBatch) -> Result<()> {
         for (partition, old, new) in &self.aliases {
             if *partition == batch.partition {
                 batch.recount(old, new);
@@ -286,7 +289,7 @@ impl Follower {
     }
 
     /// Starts to search the journal for the first change that was not returned yet.
-    fn start_seek(&self) -> Opening {
+    fn start_seek(&self) -> JournalSeekTask {
         let (last, through) = self.hub.durable();
         let (disk, keys, delivered) = (
             Arc::clone(&self.disk),
@@ -296,8 +299,9 @@ impl Follower {
         let resume_point = self.resume_point.clone();
         let joiner = self.aliases.is_empty().then(RunJoiner::default);
         tokio::task::spawn_blocking(move || {
-            let reader = Reader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
-            Ok(Box::new(CatchUp {
+            let reader =
+                JournalReader::at_checkpoint_near(disk, keys, &delivered, resume_point.as_ref())?;
+            Ok(Box::new(FollowerCatchUp {
                 reader,
                 joiner,
                 through,
@@ -307,7 +311,7 @@ impl Follower {
     }
 }
 
-fn opened(ended: Result<Result<Box<CatchUp>>, JoinError>) -> Result<Box<CatchUp>> {
+fn opened(ended: Result<Result<Box<FollowerCatchUp>>, JoinError>) -> Result<Box<FollowerCatchUp>> {
     ended
         .map_err(|_| Error::bug("cannot open the journal for reading: the task has panicked"))?
         .map_err(damage_as_gap)
@@ -316,7 +320,7 @@ fn opened(ended: Result<Result<Box<CatchUp>>, JoinError>) -> Result<Box<CatchUp>
 /// Turns damage in the journal into a lost position, as if the source had forgotten the changes. The pipeline then
 /// reports a gap and resyncs.
 fn damage_as_gap(error: Error) -> Error {
-    if error.fault() != Fault::Corrupt {
+    if error.fault() != ErrorKind::Corrupt {
         return error;
     }
     tracing::error!(
@@ -326,12 +330,12 @@ fn damage_as_gap(error: Error) -> Error {
     Error::position_lost(error.to_string())
 }
 
-impl Tail for Follower {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for JournalFollower {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(self.advance())
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         self.hub.set_checkpoint(&self.name, upto);
         if self.delivered.len() > upto.len() {
             self.hub.prune(&mut self.delivered, upto);

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::tests::{LONG, pool, settings, until};
 use super::*;
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::{reached, snapshots};
 
 /// A source of partitions that follow each other, with ten changes each. It lists each partition before the previous
@@ -74,7 +76,7 @@ fn batches(written: usize) -> Vec<(PartitionId, Position, Position, Option<usize
 }
 
 impl Source for Chain {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             let mut head = Checkpoint::default();
             for (partition, _, upto, _) in batches(*self.0.written.borrow()) {
@@ -86,11 +88,15 @@ impl Source for Chain {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.head()
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             self.0.opened.lock().push(from.clone());
             let unnamed = *self.0.unnamed.lock();
@@ -107,7 +113,7 @@ impl Source for Chain {
                 over,
                 at: 0,
                 pool: pool.clone(),
-            }) as Box<dyn Tail>)
+            }) as Box<dyn ChangeStream>)
         })
     }
 }
@@ -117,11 +123,11 @@ struct Link {
     from: Checkpoint,
     over: Vec<PartitionId>,
     at: usize,
-    pool: Pool,
+    pool: BatchPool,
 }
 
-impl Tail for Link {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for Link {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let mut written = self.chain.0.written.subscribe();
             loop {
@@ -135,11 +141,11 @@ impl Tail for Link {
                     continue;
                 }
                 let mut batch = self.pool.take().await;
-                batch.begin(partition, base.clone(), Steps::Ordinal);
+                batch.begin(partition, base.clone(), PositionStepping::Ordinal);
                 if let Some(change) = change {
-                    let table = batch.table(&Arc::new(Table::default()));
+                    let table = batch.table(&Arc::new(SourceTable::default()));
                     batch.push(
-                        Op::Put,
+                        ChangeOp::Put,
                         false,
                         table,
                         b"key",
@@ -154,7 +160,7 @@ impl Tail for Link {
         })
     }
 
-    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }
@@ -168,7 +174,7 @@ struct Sink {
 
 impl Sink {
     /// Takes batches from `tail` until the destination has the change `upto`. Checks that each change is the next one.
-    async fn take(&mut self, tail: &mut dyn Tail, upto: usize) {
+    async fn take(&mut self, tail: &mut dyn ChangeStream, upto: usize) {
         while self.last != Some(upto) {
             let batch = tokio::time::timeout(LONG, tail.next())
                 .await
@@ -195,25 +201,25 @@ impl Sink {
 
 static NOW: AtomicI64 = AtomicI64::new(1);
 
-fn relay(source: &Chain, disk: &Faulty) -> Arc<Relay> {
-    let options = || Options {
+fn relay(source: &Chain, disk: &FaultyDisk) -> Arc<JournalRelay> {
+    let options = || JournalOptions {
         segment_bytes: 1500,
         segment_age: 500_000,
-        ..Options::new("chain")
+        ..JournalOptions::new("chain")
     };
     let now = || NOW.load(Ordering::Relaxed);
-    Relay::new(
+    JournalRelay::new(
         Arc::new(source.clone()),
         RelaySettings {
             options: Box::new(options),
             now,
-            ..settings(disk, Ack::Sink, &["a"])
+            ..settings(disk, AckPolicy::Sink, &["a"])
         },
     )
 }
 
 /// Lets time pass and writes a change, so that the journal closes and removes segments.
-async fn age(source: &Chain, tail: &mut dyn Tail, sink: &mut Sink) {
+async fn age(source: &Chain, tail: &mut dyn ChangeStream, sink: &mut Sink) {
     NOW.fetch_add(10_000_000, Ordering::Relaxed);
     source.write(1);
     let next = sink.last.map_or(0, |last| last + 1);
@@ -222,9 +228,9 @@ async fn age(source: &Chain, tail: &mut dyn Tail, sink: &mut Sink) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
-    let (source, disk) = (Chain::new(), Faulty::default());
-    let lasting = Arc::new(disk.clone()) as Arc<dyn Disk>;
-    let of_disk = || reached(&lasting, &Keys::default()).unwrap();
+    let (source, disk) = (Chain::new(), FaultyDisk::default());
+    let lasting = Arc::new(disk.clone()) as Arc<dyn JournalDisk>;
+    let of_disk = || reached(&lasting, &JournalKeyring::default()).unwrap();
     let (relayed, mut sink) = (relay(&source, &disk), Sink::default());
     let journaled = relayed.source("a");
     sink.ledger = journaled.snapshot_position().await.unwrap();
@@ -304,7 +310,7 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
         .await
         .map(drop)
         .unwrap_err();
-    assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
+    assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
     assert_eq!(of_disk(), before, "the journal keeps its data");
     relayed.stop().await.unwrap();
     let relayed = relay(&source, &disk);
@@ -315,12 +321,16 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
         .await
         .map(drop)
         .unwrap_err();
-    assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
+    assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
     assert_eq!(
         of_disk(),
         before,
         "the journal keeps its data, although it cannot serve this destination"
     );
     relayed.stop().await.unwrap();
-    assert!(snapshots(&lasting, &Keys::default()).unwrap().is_empty());
+    assert!(
+        snapshots(&lasting, &JournalKeyring::default())
+            .unwrap()
+            .is_empty()
+    );
 }

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use driftless_core::error::Error;
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position};
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position};
+use driftless_core::telemetry::waits::WaitGuard;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::frame_index::FrameIndex;
-use super::releases::Releases;
-use super::ring::{Ring, Slot};
-use crate::Snapshot;
+use super::releases::ReleaseTracker;
+use super::ring::{RecentBatchRing, RingLookup};
+use crate::JournalSnapshot;
 
 /// Returns a copy of `error` with the same fault, text and tables, so that several followers can fail with it.
 pub(super) fn copy_of(error: &Error) -> Error {
@@ -22,9 +22,9 @@ pub(super) fn copy_of(error: &Error) -> Error {
 }
 
 /// Records whether the appender has written a change that invalidates the current snapshot.
-pub(super) struct Flag(AtomicBool);
+pub(super) struct SnapshotInvalidationFlag(AtomicBool);
 
-impl Flag {
+impl SnapshotInvalidationFlag {
     pub(super) fn set(&self, value: bool) {
         // ORDERING: Relaxed. After a reset, the channel through which the snapshot then begins makes the write visible.
         // Before the snapshot reads the flag, it waits, under the hub's lock, until the change is durable.
@@ -38,27 +38,27 @@ impl Flag {
 }
 
 /// The shared state of one capture.
-pub(super) struct Hub {
+pub(super) struct CaptureHub {
     state: Mutex<HubState>,
     /// Wakes the followers whenever the state changes.
     news: watch::Sender<u64>,
     /// The positions up to which the source may forget its history.
     release: watch::Sender<Checkpoint>,
     /// Whether a patch has changed a row's key during the current snapshot. True while no snapshot is running.
-    pub(super) moved: Flag,
+    pub(super) moved: SnapshotInvalidationFlag,
     /// Whether a table was emptied during the current snapshot. True while no snapshot is running.
-    pub(super) cleared: Flag,
+    pub(super) cleared: SnapshotInvalidationFlag,
 }
 
 pub(super) struct HubState {
-    ring: Ring,
+    ring: RecentBatchRing,
     /// The journal's last durable frame.
     sequence: u64,
     /// The position of each partition at the frame `sequence`.
     reached: Checkpoint,
     /// For each partition, the last durable position at which no transaction was open, if one is known.
     closed: Checkpoint,
-    releases: Releases,
+    releases: ReleaseTracker,
     /// Partitions that have ended in the journal and that the source no longer lists.
     unlisted: Vec<PartitionId>,
     index: FrameIndex,
@@ -68,7 +68,7 @@ pub(super) struct HubState {
     paused: Option<String>,
     stopped: bool,
     /// The newest complete snapshot in the journal with no gap after it.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<JournalSnapshot>,
     /// How many changes this capture has read since that snapshot began.
     changes: u64,
     is_roll_up_requested: bool,
@@ -94,19 +94,19 @@ impl HubState {
     }
 }
 
-impl Hub {
+impl CaptureHub {
     /// Creates a hub for a journal that ends at frame `sequence`, with its partitions at `reached`. The ring keeps up
     /// to `keep` durable batches.
     pub(super) fn new(
         keep: usize,
         sequence: u64,
         reached: &Checkpoint,
-        releases: Releases,
+        releases: ReleaseTracker,
     ) -> Arc<Self> {
         let release = watch::Sender::new(releases.upto(reached));
         let mut index = FrameIndex::default();
         index.note(reached, sequence);
-        let (ring, reached) = (Ring::new(keep), reached.clone());
+        let (ring, reached) = (RecentBatchRing::new(keep), reached.clone());
         let closed = reached
             .iter()
             .filter(|(_, at)| at.ordinal() == 0)
@@ -132,8 +132,8 @@ impl Hub {
             state: Mutex::new(state),
             news: watch::Sender::new(0),
             release,
-            moved: Flag(AtomicBool::new(true)),
-            cleared: Flag(AtomicBool::new(true)),
+            moved: SnapshotInvalidationFlag(AtomicBool::new(true)),
+            cleared: SnapshotInvalidationFlag(AtomicBool::new(true)),
         })
     }
 
@@ -146,7 +146,7 @@ impl Hub {
     }
 
     /// Adds a batch to the ring, and returns the batch's number.
-    pub(super) fn push(&self, batch: Arc<Batch>) -> u64 {
+    pub(super) fn push(&self, batch: Arc<ChangeBatch>) -> u64 {
         let mut state = self.lock();
         state.changes += batch.len() as u64;
         let number = state.ring.push(batch);
@@ -287,17 +287,17 @@ impl Hub {
 
     /// Looks up the batch `number` in the ring. Fails if the capture has ended and the journal does not durably hold
     /// that batch.
-    pub(super) fn get(&self, number: u64) -> Result<Slot, Error> {
+    pub(super) fn get(&self, number: u64) -> Result<RingLookup, Error> {
         let state = self.lock();
         // Return only what the journal holds, so that no destination is ahead of it. After a restart, the source sends
         // again what the journal lacks, perhaps in other transactions, with newer rows and other positions.
         let slot = if number <= state.ring.durable() {
             state.ring.get(number)
         } else {
-            Slot::Coming
+            RingLookup::Coming
         };
         match (slot, &state.end) {
-            (Slot::Coming, Some(end)) => Err(copy_of(end)),
+            (RingLookup::Coming, Some(end)) => Err(copy_of(end)),
             (slot, _) => Ok(slot),
         }
     }
@@ -333,7 +333,7 @@ impl Hub {
 
     /// Returns a durable position of the journal at which no transaction is open. Waits until there is one.
     pub(super) async fn transaction_boundary(&self) -> Result<Checkpoint, Error> {
-        let _waits = Waiting::on("the journal to reach the end of a source transaction");
+        let _waits = WaitGuard::on("the journal to reach the end of a source transaction");
         self.wait(|state| {
             let is_closed = state
                 .reached
@@ -346,7 +346,7 @@ impl Hub {
 
     /// Waits until the journal durably holds everything up to `head`.
     pub(super) async fn reach(&self, head: &Checkpoint) -> Result<(), Error> {
-        let _waits = Waiting::on("the journal to catch up with the source");
+        let _waits = WaitGuard::on("the journal to catch up with the source");
         self.wait(|state| state.reached.covers_open_partitions(head).then_some(()))
             .await
     }
@@ -372,7 +372,7 @@ impl Hub {
     }
 
     /// Returns the newest complete snapshot in the journal with no gap after it, if there is one.
-    pub(super) fn snapshot(&self) -> Option<Snapshot> {
+    pub(super) fn snapshot(&self) -> Option<JournalSnapshot> {
         self.lock().snapshot
     }
 
@@ -381,7 +381,7 @@ impl Hub {
     }
 
     /// Returns the newest snapshot, if `enough` changes follow it or a roll-up was requested.
-    pub(super) fn outgrown_snapshot(&self, enough: u64) -> Option<Snapshot> {
+    pub(super) fn outgrown_snapshot(&self, enough: u64) -> Option<JournalSnapshot> {
         let state = self.lock();
         // Of an earlier process, only the frames are known.
         state.snapshot.filter(|snapshot| {
@@ -403,8 +403,8 @@ impl Hub {
         self.lock().changes = 0;
     }
 
-    /// Replaces the snapshot that [`Hub::snapshot`] returns.
-    pub(super) fn set_snapshot(&self, snapshot: Option<Snapshot>) {
+    /// Replaces the snapshot that [`CaptureHub::snapshot`] returns.
+    pub(super) fn set_snapshot(&self, snapshot: Option<JournalSnapshot>) {
         let mut state = self.lock();
         state.snapshot = snapshot;
         state.is_roll_up_requested = false;

@@ -14,11 +14,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 use parking_lot::Mutex;
 
-use super::{Relay, blocking};
-use crate::Cursor;
+use super::{JournalRelay, blocking};
+use crate::ReaderCursor;
 
 /// A destination: the name of its stream, and its checkpoint.
-pub(super) type Destination<'a> = (&'a str, &'a Checkpoint);
+pub(super) type DestinationCheckpoint<'a> = (&'a str, &'a Checkpoint);
 
 /// The checkpoint at which each stream may resume after the last gap. Each is known to be in the source's current
 /// history: either the relay has returned it as a pin, or the source has accepted it as the start of a tail.
@@ -32,7 +32,7 @@ impl ValidStarts {
     }
 
     /// Checks that `reader` may resume at `from`. An invalidated reader may resume only at its listed checkpoint.
-    fn check(&self, reader: Option<&Cursor>, from: &Checkpoint) -> Result<()> {
+    fn check(&self, reader: Option<&ReaderCursor>, from: &Checkpoint) -> Result<()> {
         let Some(reader) = reader.filter(|reader| reader.invalidated) else {
             return Ok(());
         };
@@ -52,10 +52,13 @@ impl ValidStarts {
     }
 }
 
-impl Relay {
+impl JournalRelay {
     /// Invalidates all registered readers, because the source's history was replaced. Leaves out `except`, a
     /// destination whose checkpoint is also in the new history.
-    pub(super) async fn invalidate_readers(&self, except: Option<Destination<'_>>) -> Result<()> {
+    pub(super) async fn invalidate_readers(
+        &self,
+        except: Option<DestinationCheckpoint<'_>>,
+    ) -> Result<()> {
         self.valid_starts.0.lock().clear();
         if let Some((name, from)) = except {
             self.valid_starts.allow(name, from);
@@ -67,10 +70,10 @@ impl Relay {
         );
         blocking("mark the journal's readers after a gap", move || {
             let _alone = cursor_lock.lock();
-            let mut readers = Cursor::all(&*disk)?;
+            let mut readers = ReaderCursor::all(&*disk)?;
             readers.retain(|reader| Some(&reader.name) != except.as_ref());
             readers.into_iter().try_for_each(|reader| {
-                Cursor {
+                ReaderCursor {
                     invalidated: true,
                     ..reader
                 }
@@ -84,14 +87,17 @@ impl Relay {
     ///
     /// # Errors
     /// PositionLost, when the checkpoint may belong to a history that was replaced.
-    pub(super) async fn check_history(&self, (name, from): Destination<'_>) -> Result<()> {
+    pub(super) async fn check_history(
+        &self,
+        (name, from): DestinationCheckpoint<'_>,
+    ) -> Result<()> {
         let (valid_starts, disk, name, from) = (
             self.valid_starts.clone(),
             self.disk()?,
             name.to_owned(),
             from.clone(),
         );
-        let check = move || valid_starts.check(Cursor::of(&*disk, &name)?.as_ref(), &from);
+        let check = move || valid_starts.check(ReaderCursor::of(&*disk, &name)?.as_ref(), &from);
         blocking("find a reader of the journal", check).await
     }
 
@@ -103,7 +109,7 @@ impl Relay {
     /// PositionLost, when the source's history was replaced during this call.
     pub(super) async fn register(
         &self,
-        (name, from): Destination<'_>,
+        (name, from): DestinationCheckpoint<'_>,
         needs: Option<u64>,
     ) -> Result<()> {
         let (disk, cursor_lock, name) =
@@ -111,13 +117,13 @@ impl Relay {
         let (valid_starts, from) = (self.valid_starts.clone(), from.clone());
         blocking("register with the journal", move || {
             let _alone = cursor_lock.lock();
-            let reader = Cursor::of(&*disk, &name)?;
+            let reader = ReaderCursor::of(&*disk, &name)?;
             valid_starts.check(reader.as_ref(), &from)?;
             if needs.is_none() && reader.is_some_and(|reader| !reader.outrun && !reader.invalidated)
             {
                 return Ok(());
             }
-            Cursor::new(name, needs.unwrap_or(0), 0).write(&*disk)
+            ReaderCursor::new(name, needs.unwrap_or(0), 0).write(&*disk)
         })
         .await
     }

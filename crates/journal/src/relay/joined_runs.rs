@@ -3,9 +3,9 @@
 //! A pipeline has a fixed number of batches. With one frame in each, its commits would be a quarter of their size.
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Steps};
+use driftless_core::model::{ChangeBatch, PositionStepping};
 
-use crate::{Fetched, Reader, records};
+use crate::{JournalReader, ReadOutcome, records};
 
 /// LIMIT: whole transactions with fewer bytes are no part of a backlog, and stay as they were captured.
 const BACKLOG_BYTES: usize = 64 << 10;
@@ -13,31 +13,34 @@ const BACKLOG_BYTES: usize = 64 << 10;
 /// What was read beyond the last batch.
 #[derive(Default)]
 pub(super) struct RunJoiner {
-    fetched: Option<Result<Fetched>>,
-    next: Batch,
+    fetched: Option<Result<ReadOutcome>>,
+    next: ChangeBatch,
     /// Whether the last batch was full. The next one then begins with the rest of a run, however small.
     was_full: bool,
 }
 
 impl RunJoiner {
-    /// Like [`Reader::next`]. `through` must stay the same until this has returned the end.
+    /// Like [`JournalReader::next`]. `through` must stay the same until this has returned the end.
     pub(super) fn next(
         &mut self,
-        reader: &mut Reader,
-        batch: &mut Batch,
+        reader: &mut JournalReader,
+        batch: &mut ChangeBatch,
         fill: usize,
         through: u64,
-    ) -> Result<Fetched> {
+    ) -> Result<ReadOutcome> {
         let fetched = match self.fetched.take() {
             Some(fetched) => fetched.inspect(|_| batch.copy_from(&self.next))?,
             None => reader.next(batch, fill, through)?,
         };
 
-        let is_cut = |batch: &Batch| batch.is_open() || batch.bytes() >= BACKLOG_BYTES;
-        while fetched == Fetched::Run && batch.bytes() < fill && (self.was_full || is_cut(batch)) {
+        let is_cut = |batch: &ChangeBatch| batch.is_open() || batch.bytes() >= BACKLOG_BYTES;
+        while fetched == ReadOutcome::Run
+            && batch.bytes() < fill
+            && (self.was_full || is_cut(batch))
+        {
             self.next.clear();
             match reader.next(&mut self.next, fill - batch.bytes(), through) {
-                Ok(Fetched::Run) if self.continues(batch) => batch.append(&self.next),
+                Ok(ReadOutcome::Run) if self.continues(batch) => batch.append(&self.next),
                 other => {
                     self.fetched = Some(other);
                     break;
@@ -48,9 +51,9 @@ impl RunJoiner {
         Ok(fetched)
     }
 
-    fn continues(&self, batch: &Batch) -> bool {
+    fn continues(&self, batch: &ChangeBatch) -> bool {
         self.next.partition == batch.partition
-            && [batch.steps, self.next.steps] == [Steps::Ordinal; 2]
+            && [batch.steps, self.next.steps] == [PositionStepping::Ordinal; 2]
             && *self.next.base() == records::reached(batch)
     }
 }
@@ -59,13 +62,13 @@ impl RunJoiner {
 mod tests {
     use std::sync::Arc;
 
-    use driftless_core::model::{Op, PartitionId, Position};
+    use driftless_core::model::{ChangeOp, PartitionId, Position};
 
     use super::*;
-    use crate::{Disk, Folder, Keys, Options, Writer};
+    use crate::{JournalDisk, JournalKeyring, JournalOptions, JournalWriter, LocalDisk};
 
     /// Returns what a lane sees of `batches`: each change with its position, and the end of each transaction.
-    fn changes(batches: &[Batch]) -> Vec<(PartitionId, Position, Vec<u8>)> {
+    fn changes(batches: &[ChangeBatch]) -> Vec<(PartitionId, Position, Vec<u8>)> {
         let mut all = Vec::new();
         for batch in batches {
             let rows = (0..batch.len()).map(|at| (batch.position(at), batch.key(at).to_vec()));
@@ -85,19 +88,28 @@ mod tests {
     #[test]
     fn a_backlog_comes_in_full_batches_with_the_positions_that_it_had() {
         let folder = tempfile::tempdir().unwrap();
-        let disk: Arc<dyn Disk> = Arc::new(Folder::own(&folder.path().join("journal")).unwrap());
-        let (writer, _) = Writer::open(Arc::clone(&disk), Options::new("test")).unwrap();
+        let disk: Arc<dyn JournalDisk> =
+            Arc::new(LocalDisk::own(&folder.path().join("journal")).unwrap());
+        let (writer, _) =
+            JournalWriter::open(Arc::clone(&disk), JournalOptions::new("test")).unwrap();
 
         let written = ["a", "b"].map(|partition| {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             batch.begin(
                 &PartitionId::new(partition),
                 Position::Start,
-                Steps::Ordinal,
+                PositionStepping::Ordinal,
             );
             let table = batch.table(&Arc::default());
             for n in 1..=1_500_u32 {
-                batch.push(Op::Put, false, table, &n.to_be_bytes(), &[0; 1_000], 1);
+                batch.push(
+                    ChangeOp::Put,
+                    false,
+                    table,
+                    &n.to_be_bytes(),
+                    &[0; 1_000],
+                    1,
+                );
                 if n % 100 == 0 {
                     batch.resume_at(Position::at(n.to_be_bytes()));
                 }
@@ -107,23 +119,23 @@ mod tests {
         });
         writer.close().unwrap();
 
-        let mut reader = Reader::at_beginning(disk, Keys::default()).unwrap();
+        let mut reader = JournalReader::at_beginning(disk, JournalKeyring::default()).unwrap();
         let mut joiner = RunJoiner::default();
         let mut read = Vec::new();
         loop {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             match joiner
                 .next(&mut reader, &mut batch, 1 << 20, u64::MAX)
                 .unwrap()
             {
-                Fetched::Run => read.push(batch),
-                Fetched::End => break,
+                ReadOutcome::Run => read.push(batch),
+                ReadOutcome::End => break,
                 _ => {}
             }
         }
 
         assert_eq!(changes(&read), changes(&written));
-        let rows: Vec<_> = read.iter().map(Batch::len).collect();
+        let rows: Vec<_> = read.iter().map(ChangeBatch::len).collect();
         assert!(rows.len() <= 5, "12 frames came as {rows:?}");
     }
 }

@@ -3,7 +3,7 @@
 //! If the source blames tables, the next capture continues without them. Once it has passed a newer head, it ends, and
 //! the capture after it has them again.
 //!
-//! Invariant: each such step is a gap of the history, followed by a [`Note::Continued`](crate::Note::Continued). Only
+//! Invariant: each such step is a gap of the history, followed by a [`JournalNote::Continued`](crate::JournalNote::Continued). Only
 //! followers read across it, and those that want one of its tables fail with that table.
 
 use std::collections::BTreeSet;
@@ -11,27 +11,27 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointEntry, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Source, Tail};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{ChangeStream, Source};
 use parking_lot::Mutex;
 
-use super::hub::Hub;
+use super::hub::CaptureHub;
 
 /// The names of tables.
-pub(super) type Tables = BTreeSet<String>;
+pub(super) type TableNames = BTreeSet<String>;
 
 /// The tables that the captures of one relay leave out.
 #[derive(Default)]
-pub(super) struct LeftOut {
+pub(super) struct ExcludedTables {
     /// See [`super::RelaySettings::isolates_tables`].
     pub(super) is_allowed: bool,
     /// Those of the last capture that has begun.
-    pub(super) now: Mutex<Tables>,
+    pub(super) now: Mutex<TableNames>,
     /// Those of the next one.
-    pub(super) next: Mutex<Tables>,
+    pub(super) next: Mutex<TableNames>,
 }
 
-impl LeftOut {
+impl ExcludedTables {
     /// Whether a capture can continue after `error`, without some tables.
     pub(super) fn isolates(&self, error: &Error) -> bool {
         self.is_allowed && !error.tables().is_empty()
@@ -53,8 +53,8 @@ impl LeftOut {
         &self,
         source: &dyn Source,
         from: &Checkpoint,
-        pool: &Pool,
-    ) -> Result<Box<dyn Tail>> {
+        pool: &BatchPool,
+    ) -> Result<Box<dyn ChangeStream>> {
         loop {
             let (mut without, next) = (from.clone(), self.next.lock().clone());
             if from.is_within_transaction() && !next.is_subset(&self.now.lock()) {
@@ -73,7 +73,7 @@ impl LeftOut {
     }
 
     /// Returns the tables that are left out, and need no operator to come back.
-    pub(super) fn due(&self, source: &dyn Source) -> Tables {
+    pub(super) fn due(&self, source: &dyn Source) -> TableNames {
         let mut due = self.now.lock().clone();
         if !due.is_empty() {
             let unfollowed = source.unfollowed();
@@ -83,7 +83,12 @@ impl LeftOut {
     }
 
     /// Waits until the journal has passed all changes that some tables had in older definitions. Returns these tables.
-    pub(super) async fn returning(&self, source: &dyn Source, hub: &Hub, tick: Duration) -> Tables {
+    pub(super) async fn returning(
+        &self,
+        source: &dyn Source,
+        hub: &CaptureHub,
+        tick: Duration,
+    ) -> TableNames {
         if self.now.lock().is_empty() {
             std::future::pending::<()>().await;
         }

@@ -11,7 +11,7 @@
 //! Each destination has a *follower*, which reads the ring while it keeps up, and the journal while it is behind. The
 //! *hub* is the state that they share.
 //!
-//! The [`Source`] that [`Relay::source`] returns has the same positions as the original one. So a stream can continue
+//! The [`Source`] that [`JournalRelay::source`] returns has the same positions as the original one. So a stream can continue
 //! from the original source if the journal is lost.
 //!
 //! Invariants: the source discards only the history that `releases` allows. A capture continues exactly where the
@@ -51,91 +51,96 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Checkpoint, Micros};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Evidence, Feed, Fut, Source, Tail};
-use driftless_core::timing::Periods;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{Checkpoint, UnixMicros};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{
+    BoxedFuture, CaptureProfile, ChangeStream, CompletenessEvidence, Source,
+};
+use driftless_core::timing::TaskPeriods;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
-use self::appender::{Appender, Request, Round};
-use self::begin::Requester;
-use self::flusher::Flusher;
-use self::follower::Follower;
-use self::hub::Hub;
+use self::appender::{AppendRequest, GroupCommit, JournalAppender};
+use self::begin::CaptureRequester;
+use self::flusher::FlushThread;
+use self::follower::JournalFollower;
+use self::hub::CaptureHub;
 use self::invalidation::ValidStarts;
-use self::left_out::LeftOut;
-use self::observer::Observer;
-pub use self::observer::{CapturePause, Observation, ObservationLog};
-pub use self::releases::Ack;
-use self::releases::Releases;
-pub use self::snapshot::Snapshots;
-use self::snapshot::{RollUps, Snapshotter};
-use crate::{Disk, Keys, Options, Retention, Snapshot, Writer, unbroken};
+use self::left_out::ExcludedTables;
+use self::observer::HeadObserver;
+pub use self::observer::{CapturePause, HeadObservation, ObservationLog};
+pub use self::releases::AckPolicy;
+use self::releases::ReleaseTracker;
+pub use self::snapshot::SnapshotSettings;
+use self::snapshot::{RollUps, SnapshotTaker};
+use crate::{
+    JournalDisk, JournalKeyring, JournalOptions, JournalRetention, JournalSnapshot, JournalWriter,
+    unbroken,
+};
 
-/// Settings of a [`Relay`], which reads one source into a journal for several pipelines.
+/// Settings of a [`JournalRelay`], which reads one source into a journal for several pipelines.
 pub struct RelaySettings {
     /// The name of the journal in metrics.
     pub name: String,
-    /// The names of the streams that follow the journal. With `Ack::Sink`, the relay waits for a checkpoint from each
+    /// The names of the streams that follow the journal. With `AckPolicy::Sink`, the relay waits for a checkpoint from each
     /// of these streams before it lets the source discard history.
     pub names: Vec<String>,
     /// Whether the source may discard a change once the journal has it, or only once every destination has it.
-    pub ack: Ack,
+    pub ack: AckPolicy,
     /// How many bytes captured changes may take in memory.
     pub memory: usize,
     /// Opens the journal's folder. The relay calls this function when it first needs the folder.
-    pub disk: Box<dyn Fn() -> Result<Arc<dyn Disk>> + Send + Sync>,
+    pub disk: Box<dyn Fn() -> Result<Arc<dyn JournalDisk>> + Send + Sync>,
     /// Returns the settings with which the journal is written.
-    pub options: Box<dyn Fn() -> Options + Send + Sync>,
+    pub options: Box<dyn Fn() -> JournalOptions + Send + Sync>,
     /// The keys to read the journal with.
-    pub keys: Keys,
+    pub keys: JournalKeyring,
     /// How much of the journal is kept.
-    pub retention: Retention,
+    pub retention: JournalRetention,
     /// Settings of the snapshots; `None` for no snapshots.
-    pub snapshots: Option<Snapshots>,
+    pub snapshots: Option<SnapshotSettings>,
     /// Whether the capture goes on without the tables that an error [blames](Error::in_tables), and takes them back later.
     pub isolates_tables: bool,
-    /// Learns up to when the journal is complete. With it, the source is asked about every `Periods::backup`.
+    /// Learns up to when the journal is complete. With it, the source is asked about every `TaskPeriods::backup`.
     pub observations: Option<Arc<dyn ObservationLog>>,
     /// Returns the time, in microseconds since 1970.
-    pub now: fn() -> Micros,
+    pub now: fn() -> UnixMicros,
     /// How often the relay tidies the journal, checks the source and retries.
-    pub periods: Periods,
+    pub periods: TaskPeriods,
 }
 
 /// One source, its journal, and the streams that follow the journal.
-pub struct Relay {
+pub struct JournalRelay {
     source: Arc<dyn Source>,
     settings: RelaySettings,
-    running: Mutex<Option<Running>>,
-    /// Notified by [`Relay::stop`]. A restart holds the lock of `running` while it waits for the source.
+    running: Mutex<Option<RunningCapture>>,
+    /// Notified by [`JournalRelay::stop`]. A restart holds the lock of `running` while it waits for the source.
     stopping: Notify,
-    disk: OnceLock<Arc<dyn Disk>>,
-    /// The shared state of the last capture, even after that capture has ended; `None` after [`Relay::stop`].
-    hub: parking_lot::Mutex<Option<Arc<Hub>>>,
+    disk: OnceLock<Arc<dyn JournalDisk>>,
+    /// The shared state of the last capture, even after that capture has ended; `None` after [`JournalRelay::stop`].
+    hub: parking_lot::Mutex<Option<Arc<CaptureHub>>>,
     /// Locked while the file of a registered reader is replaced. Two callers at once would overwrite each other's
     /// temporary file.
     cursor_lock: Arc<parking_lot::Mutex<()>>,
     valid_starts: ValidStarts,
-    observer: Option<Arc<Observer>>,
-    left_out: Arc<LeftOut>,
+    observer: Option<Arc<HeadObserver>>,
+    left_out: Arc<ExcludedTables>,
     /// The snapshot position at which a capture has just begun.
     fresh_position: parking_lot::Mutex<Option<Checkpoint>>,
     /// The error, if the journal's disk has failed. Then no capture starts any more.
-    broken: OnceLock<(Fault, String)>,
+    broken: OnceLock<(ErrorKind, String)>,
 }
 
-struct Running {
-    hub: Arc<Hub>,
+struct RunningCapture {
+    hub: Arc<CaptureHub>,
     capture: JoinHandle<()>,
     snapshots: Option<JoinHandle<()>>,
     observer: Option<JoinHandle<()>>,
-    written: Receiver<Result<Writer>>,
+    written: Receiver<Result<JournalWriter>>,
 }
 
-impl Drop for Running {
+impl Drop for RunningCapture {
     fn drop(&mut self) {
         self.hub.mark_stopped();
         self.capture.abort();
@@ -156,16 +161,16 @@ pub async fn blocking<T: Send + 'static>(
     ended.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
 }
 
-impl Relay {
-    /// Creates a relay for `source`. Reads nothing yet: [`Relay::capture`], or the first stream that needs the journal,
+impl JournalRelay {
+    /// Creates a relay for `source`. Reads nothing yet: [`JournalRelay::capture`], or the first stream that needs the journal,
     /// starts the capture.
     pub fn new(source: Arc<dyn Source>, settings: RelaySettings) -> Arc<Self> {
         Arc::new(Self {
-            observer: Observer::of(&source, &settings),
+            observer: HeadObserver::of(&source, &settings),
             source,
-            left_out: Arc::new(LeftOut {
+            left_out: Arc::new(ExcludedTables {
                 is_allowed: settings.isolates_tables,
-                ..LeftOut::default()
+                ..ExcludedTables::default()
             }),
             settings,
             running: Mutex::new(None),
@@ -181,7 +186,7 @@ impl Relay {
 
     /// Returns the source that the stream `name` reads through the journal.
     pub fn source(self: &Arc<Self>, name: &str) -> Arc<dyn Source> {
-        Arc::new(Journaled {
+        Arc::new(JournaledSource {
             relay: Arc::clone(self),
             name: name.to_owned(),
         })
@@ -193,7 +198,7 @@ impl Relay {
     /// # Errors
     /// Why the capture has failed. The call returns only with an error.
     pub async fn capture(self: &Arc<Self>) -> Result<Infallible> {
-        let hub = self.ensure(Requester::Journal).await?;
+        let hub = self.ensure(CaptureRequester::Journal).await?;
         hub.wait(|_| None).await
     }
 
@@ -202,7 +207,7 @@ impl Relay {
     /// # Errors
     /// If the journal or the source's stream cannot be opened.
     pub async fn start(self: &Arc<Self>) -> Result<()> {
-        self.ensure(Requester::Journal).await.map(drop)
+        self.ensure(CaptureRequester::Journal).await.map(drop)
     }
 
     /// Whether the source is being read.
@@ -226,7 +231,7 @@ impl Relay {
         if self
             .source
             .feed()
-            .is_some_and(|feed| feed.evidence == Evidence::Unconfirmed)
+            .is_some_and(|feed| feed.evidence == CompletenessEvidence::Unconfirmed)
         {
             return Err(Error::transient(
                 "cannot catch up with the source: the end of its stream is not known yet",
@@ -251,7 +256,7 @@ impl Relay {
     }
 
     /// Returns the journal and its keys, once this process writes it.
-    pub fn journal(&self) -> Option<(Arc<dyn Disk>, Keys)> {
+    pub fn journal(&self) -> Option<(Arc<dyn JournalDisk>, JournalKeyring)> {
         Some((Arc::clone(self.disk.get()?), self.settings.keys.clone()))
     }
 
@@ -282,7 +287,7 @@ impl Relay {
             return Ok(());
         };
         match self.finish(ended).await {
-            Err(error) if error.fault() == Fault::Transient => {
+            Err(error) if error.fault() == ErrorKind::Transient => {
                 tracing::warn!(
                     %error,
                     "stopped while the journal's disk was full; the next start reads the missing changes again"
@@ -307,20 +312,23 @@ impl Relay {
     }
 
     /// Cleans up after a capture that has ended. Returns the shared state of the running capture, if there is one.
-    async fn reap_capture(&self, running: &mut Option<Running>) -> Result<Option<Arc<Hub>>> {
+    async fn reap_capture(
+        &self,
+        running: &mut Option<RunningCapture>,
+    ) -> Result<Option<Arc<CaptureHub>>> {
         if let Some(ended) = running.take_if(|running| running.hub.has_ended()) {
             self.finish(ended).await?;
         }
         Ok(running.as_ref().map(|running| Arc::clone(&running.hub)))
     }
 
-    fn last_hub(&self) -> parking_lot::MutexGuard<'_, Option<Arc<Hub>>> {
+    fn last_hub(&self) -> parking_lot::MutexGuard<'_, Option<Arc<CaptureHub>>> {
         self.hub.lock()
     }
 
     /// Returns the journal's folder, and opens it at the first call. The relay keeps the folder and its lock until
     /// it is closed or dropped.
-    fn disk(&self) -> Result<Arc<dyn Disk>> {
+    fn disk(&self) -> Result<Arc<dyn JournalDisk>> {
         if let Some(disk) = self.disk.get() {
             return Ok(Arc::clone(disk));
         }
@@ -330,7 +338,7 @@ impl Relay {
     }
 
     /// Opens the journal for writing. Also returns the newest snapshot in it with no gap after it.
-    async fn open(&self) -> Result<(Writer, Option<Snapshot>)> {
+    async fn open(&self) -> Result<(JournalWriter, Option<JournalSnapshot>)> {
         if let Some((fault, why)) = self.broken.get() {
             return Err(Error::new(*fault, why.clone()));
         }
@@ -340,7 +348,7 @@ impl Relay {
             self.settings.keys.clone(),
         );
         let (writer, found, snapshot) = blocking("open the journal", move || {
-            let (writer, found) = Writer::open(Arc::clone(&disk), options)?;
+            let (writer, found) = JournalWriter::open(Arc::clone(&disk), options)?;
             let newest = found.snapshots.last().copied();
             let snapshot = newest
                 .filter(|newest| unbroken(&disk, &keys, newest.began, u64::MAX).unwrap_or(false));
@@ -366,29 +374,29 @@ impl Relay {
 
     /// Opens the source's stream at `from`. If the source no longer has the changes after `from`, most sources fail
     /// here, and some only while the stream is read.
-    async fn follow(&self, from: &Checkpoint) -> Result<Box<dyn Tail>> {
+    async fn follow(&self, from: &Checkpoint) -> Result<Box<dyn ChangeStream>> {
         self.left_out.tail(&*self.source, from, &self.pool()).await
     }
 
-    fn pool(&self) -> Pool {
-        Pool::for_memory(self.settings.memory)
+    fn pool(&self) -> BatchPool {
+        BatchPool::for_memory(self.settings.memory)
     }
 
     /// Starts a capture of the source's stream `tail`, which begins where the journal ends.
     fn begin(
         &self,
-        writer: Writer,
-        snapshot: Option<Snapshot>,
-        tail: Box<dyn Tail>,
-    ) -> Result<Running> {
+        writer: JournalWriter,
+        snapshot: Option<JournalSnapshot>,
+        tail: Box<dyn ChangeStream>,
+    ) -> Result<RunningCapture> {
         if let Some(observer) = &self.observer {
             let latest = writer.front().state.latest;
             observer.note_start(latest);
         }
 
         let names = self.settings.names.iter().map(String::as_str);
-        let releases = Releases::new(self.settings.ack, names);
-        let hub = Hub::new(
+        let releases = ReleaseTracker::new(self.settings.ack, names);
+        let hub = CaptureHub::new(
             self.pool().count() / 2,
             writer.durable(),
             &writer.reached(),
@@ -399,11 +407,11 @@ impl Relay {
         let (requests, to_write) = crossbeam_channel::unbounded();
         let (done, written) = crossbeam_channel::bounded(1);
         let failed = |error| Error::transient("cannot start the journal's threads").because(error);
-        let appender = Appender {
+        let appender = JournalAppender {
             name: self.settings.name.clone(),
             sinks: self.settings.names.clone(),
             hub: Arc::clone(&hub),
-            flusher: Flusher::start(&writer).map_err(failed)?,
+            flusher: FlushThread::start(&writer).map_err(failed)?,
             writer,
             disk: self.disk()?,
             cursor_lock: Arc::clone(&self.cursor_lock),
@@ -416,7 +424,7 @@ impl Relay {
             reported: Vec::new(),
             snapshot_bytes: 0,
             unchecked_bytes: 0,
-            round: Round::default(),
+            round: GroupCommit::default(),
             under_way: None,
         };
         appender.start().map_err(failed)?;
@@ -438,7 +446,7 @@ impl Relay {
             tick,
         ));
         let observer = self.observer.as_ref().map(|observer| observer.start(&hub));
-        Ok(Running {
+        Ok(RunningCapture {
             observer,
             hub,
             capture,
@@ -448,16 +456,20 @@ impl Relay {
     }
 
     /// Creates the snapshotter for a capture, or returns `None` if snapshots are turned off.
-    fn snapshotter(&self, hub: &Arc<Hub>, requests: &Sender<Request>) -> Option<Snapshotter> {
+    fn snapshotter(
+        &self,
+        hub: &Arc<CaptureHub>,
+        requests: &Sender<AppendRequest>,
+    ) -> Option<SnapshotTaker> {
         let settings = self.settings.snapshots.as_ref()?;
-        Some(Snapshotter {
+        Some(SnapshotTaker {
             name: self.settings.name.clone(),
             source: Arc::clone(&self.source),
             store: Arc::clone(&settings.store),
             is_vital: settings.is_vital,
             disk: Arc::clone(self.disk.get()?),
             keys: self.settings.keys.clone(),
-            every: Micros::try_from(settings.every.as_micros()).unwrap_or(Micros::MAX),
+            every: UnixMicros::try_from(settings.every.as_micros()).unwrap_or(UnixMicros::MAX),
             tables_every: self.settings.periods.tables,
             roll_ups: (self.settings.options)()
                 .items
@@ -471,7 +483,7 @@ impl Relay {
 
     /// Returns the shared state of the running capture. If no capture is running, starts one; the module [`begin`]
     /// chooses the start position.
-    async fn ensure(self: &Arc<Self>, requester: Requester<'_>) -> Result<Arc<Hub>> {
+    async fn ensure(self: &Arc<Self>, requester: CaptureRequester<'_>) -> Result<Arc<CaptureHub>> {
         let mut running = self.running.lock().await;
         if let Some(hub) = self.reap_capture(&mut running).await? {
             return Ok(hub);
@@ -490,7 +502,7 @@ impl Relay {
 
     /// Starts a new capture where the journal ends. `after` is the shared state of the capture that failed. Returns
     /// `None` if the relay was stopped or another capture has begun since.
-    async fn restart_capture(&self, after: &Arc<Hub>) -> Result<Option<Arc<Hub>>> {
+    async fn restart_capture(&self, after: &Arc<CaptureHub>) -> Result<Option<Arc<CaptureHub>>> {
         let stopping = self.stopping.notified();
         let mut running = self.running.lock().await;
         let is_last = self
@@ -515,11 +527,11 @@ impl Relay {
     /// lack that position.
     async fn snapshot_position(self: &Arc<Self>, name: &str, again: bool) -> Result<Checkpoint> {
         self.fresh_position.lock().take();
-        let mut hub = self.ensure(Requester::Pin { again }).await?;
+        let mut hub = self.ensure(CaptureRequester::Pin { again }).await?;
         // From the pin on, the journal must have the changes of every table that the source's store shows.
         while !self.left_out.due(&*self.source).is_empty() {
             drop(tokio::time::timeout(self.settings.periods.tick, hub.wait_for_end()).await);
-            hub = self.ensure(Requester::Pin { again }).await?;
+            hub = self.ensure(CaptureRequester::Pin { again }).await?;
         }
         let start = hub.transaction_boundary().await?;
         // The source's store shows everything up to `start` only after a snapshot position that is not older.
@@ -536,16 +548,18 @@ impl Relay {
         self: &Arc<Self>,
         name: &str,
         from: &Checkpoint,
-        pool: &Pool,
-    ) -> Result<Box<dyn Tail>> {
+        pool: &BatchPool,
+    ) -> Result<Box<dyn ChangeStream>> {
         let own = from.tail();
-        let hub = self.ensure(Requester::Follower(name, &own)).await?;
+        let hub = self.ensure(CaptureRequester::Follower(name, &own)).await?;
         self.check_history((name, &own)).await?;
-        Ok(Box::new(Follower::new(self, &hub, name, pool, from).await?))
+        Ok(Box::new(
+            JournalFollower::new(self, &hub, name, pool, from).await?,
+        ))
     }
 
     /// Ends a capture. Waits until everything captured is durable and the journal is closed.
-    async fn finish(&self, running: Running) -> Result<()> {
+    async fn finish(&self, running: RunningCapture) -> Result<()> {
         let written = running.written.clone();
         let has_failed = running.hub.has_ended();
         // This ends the capture. The appender then gets no more requests, and closes the journal.
@@ -558,7 +572,7 @@ impl Relay {
             observer.note_closed(&writer.reached());
         }
         if let Err(error) = &ended
-            && matches!(error.fault(), Fault::Config | Fault::NeedsRestart)
+            && matches!(error.fault(), ErrorKind::Config | ErrorKind::NeedsRestart)
         {
             self.broken
                 .get_or_init(|| (error.fault(), error.to_string()));
@@ -576,16 +590,16 @@ impl Relay {
     }
 }
 
-/// The source that [`Relay::source`] returns for one stream.
-struct Journaled {
-    relay: Arc<Relay>,
+/// The source that [`JournalRelay::source`] returns for one stream.
+struct JournaledSource {
+    relay: Arc<JournalRelay>,
     name: String,
 }
 
-impl Source for Journaled {
+impl Source for JournaledSource {
     /// Returns the source's head, plus the ended partitions that the journal still tracks. Without them, a destination
     /// could forget an ended partition before it has told the relay that it has reached the partition's end.
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async move {
             let asked = (self.relay.settings.now)();
             let mut head = self.relay.source.head().await?;
@@ -605,19 +619,19 @@ impl Source for Journaled {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.relay.snapshot_position(&self.name, false))
     }
 
-    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+    fn resync_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.relay.snapshot_position(&self.name, true))
     }
 
-    fn keep<'a>(&'a self, from: &'a Checkpoint) -> Fut<'a, ()> {
+    fn keep<'a>(&'a self, from: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let hub = self
                 .relay
-                .ensure(Requester::Absent(&self.name, from))
+                .ensure(CaptureRequester::Absent(&self.name, from))
                 .await?;
             self.relay.check_history((&self.name, from)).await?;
             hub.set_checkpoint(&self.name, from);
@@ -626,7 +640,11 @@ impl Source for Journaled {
         })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(self.relay.tail(&self.name, from, pool))
     }
 
@@ -644,7 +662,7 @@ impl Source for Journaled {
         self.relay.problem()
     }
 
-    fn repeats_until(&self, from: &Checkpoint) -> Option<Micros> {
+    fn repeats_until(&self, from: &Checkpoint) -> Option<UnixMicros> {
         self.relay.source.repeats_until(from)
     }
 
@@ -652,7 +670,7 @@ impl Source for Journaled {
         self.relay.source.reconnections()
     }
 
-    fn feed(&self) -> Option<Feed> {
+    fn feed(&self) -> Option<CaptureProfile> {
         self.relay.source.feed()
     }
 }

@@ -10,37 +10,37 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::model::{Batch, Checkpoint, Micros};
-use driftless_core::source::{Evidence, Feed, Source};
-use driftless_core::timing::Periods;
+use driftless_core::model::{ChangeBatch, Checkpoint, UnixMicros};
+use driftless_core::source::{CaptureProfile, CompletenessEvidence, Source};
+use driftless_core::timing::TaskPeriods;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::RelaySettings;
-use super::hub::Hub;
+use super::hub::CaptureHub;
 
 /// Keeps the observations of a journal, also across restarts.
 pub trait ObservationLog: Send + Sync {
     /// Takes each observation. They may come in any order.
-    fn note(&self, observation: Observation);
+    fn note(&self, observation: HeadObservation);
 
     /// Whether the changes have the times at which they were read. Only then are there pauses.
     fn lacks_commit_times(&self) -> bool;
 
     /// Takes the news that a pause has begun, after a change that was read at `latest`.
-    fn note_pause(&self, latest: Micros);
+    fn note_pause(&self, latest: UnixMicros);
 
-    /// Returns the latest [`Observation::complete`].
-    fn complete(&self) -> Option<Micros>;
+    /// Returns the latest [`HeadObservation::complete`].
+    fn complete(&self) -> Option<UnixMicros>;
 }
 
 /// The news that a journal has reached a head of its source.
 #[derive(Clone, Copy, Debug)]
-pub struct Observation {
+pub struct HeadObservation {
     /// Up to this time, the journal durably has every change since its last gap.
-    pub complete: Micros,
+    pub complete: UnixMicros,
     /// Whether it is the first since the capture was stopped, cut off or far behind.
     pub ends_pause: bool,
 }
@@ -50,47 +50,47 @@ pub struct Observation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CapturePause {
     /// The last time at which it is known to have been followed.
-    pub from: Micros,
+    pub from: UnixMicros,
     /// When the capture had caught up.
-    pub until: Micros,
+    pub until: UnixMicros,
 }
 
 impl CapturePause {
     /// Returns how far a capture may be behind its feed, at most, before that counts as a pause.
-    pub fn threshold(periods: &Periods) -> Duration {
+    pub fn threshold(periods: &TaskPeriods) -> Duration {
         2 * (periods.backup + periods.tick)
     }
 
     /// Whether the time `at` lies within it.
-    pub fn contains(&self, at: Micros) -> bool {
+    pub fn contains(&self, at: UnixMicros) -> bool {
         self.from < at && at < self.until
     }
 }
 
-pub(super) struct Observer {
+pub(super) struct HeadObserver {
     source: Arc<dyn Source>,
     /// The newest head that the journal may not have reached, and when it was asked for.
-    heads: watch::Sender<Option<(Micros, Checkpoint)>>,
+    heads: watch::Sender<Option<(UnixMicros, Checkpoint)>>,
     log: Arc<dyn ObservationLog>,
     contact: Mutex<SourceContact>,
-    now: fn() -> Micros,
-    periods: Periods,
+    now: fn() -> UnixMicros,
+    periods: TaskPeriods,
 }
 
 /// What the running capture has last heard of its source.
 #[derive(Default)]
 struct SourceContact {
     /// The last time that it has observed; `None` in a pause.
-    observed: Option<Micros>,
+    observed: Option<UnixMicros>,
     /// When the last pause was noticed. An earlier head may lack the late changes, and so cannot end it.
-    paused_at: Micros,
+    paused_at: UnixMicros,
     /// The time of the last change that it has read.
-    latest: Micros,
+    latest: UnixMicros,
     /// [`Source::reconnections`] at `paused_at`.
     reconnections: u64,
 }
 
-impl Observer {
+impl HeadObserver {
     pub(super) fn of(source: &Arc<dyn Source>, settings: &RelaySettings) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             source: Arc::clone(source),
@@ -103,15 +103,15 @@ impl Observer {
     }
 
     /// Notes a head that the source has just returned, unless that is a guess.
-    pub(super) fn note_head(&self, asked: Micros, head: &Checkpoint) {
+    pub(super) fn note_head(&self, asked: UnixMicros, head: &Checkpoint) {
         let evidence = self.source.feed().map(|feed| feed.evidence);
-        if !head.is_empty() && evidence != Some(Evidence::Unconfirmed) {
+        if !head.is_empty() && evidence != Some(CompletenessEvidence::Unconfirmed) {
             self.heads.send_replace(Some((asked, head.clone())));
         }
     }
 
     /// Notes that the journal has reached a head.
-    pub(super) fn note_reached(&self, asked: Micros) {
+    pub(super) fn note_reached(&self, asked: UnixMicros) {
         self.report(asked);
         self.heads
             .send_modify(|head| drop(head.take_if(|(known, _)| *known <= asked)));
@@ -127,21 +127,27 @@ impl Observer {
     }
 
     /// Notes that a capture is about to append to a journal whose last change has the time `latest`.
-    pub(super) fn note_start(&self, latest: Micros) {
+    pub(super) fn note_start(&self, latest: UnixMicros) {
         let mut contact = self.contact.lock();
         contact.latest = latest;
         self.begin_pause(&mut contact);
     }
 
     /// Notes that the capture is about to append `batch`.
-    pub(super) fn note_batch(&self, batch: &Batch) {
+    pub(super) fn note_batch(&self, batch: &ChangeBatch) {
         if batch.is_empty() || !self.log.lacks_commit_times() {
             return;
         }
 
-        let usual = self.patience() + self.source.feed().map(Feed::delay).unwrap_or_default();
-        let is_long_ago =
-            |observed: Micros| Duration::from_micros((self.now)().abs_diff(observed)) > 2 * usual;
+        let usual = self.patience()
+            + self
+                .source
+                .feed()
+                .map(CaptureProfile::delay)
+                .unwrap_or_default();
+        let is_long_ago = |observed: UnixMicros| {
+            Duration::from_micros((self.now)().abs_diff(observed)) > 2 * usual
+        };
 
         let mut contact = self.contact.lock();
         if self.has_reconnected(&contact) || contact.observed.is_some_and(is_long_ago) {
@@ -164,7 +170,7 @@ impl Observer {
     }
 
     /// Observes the capture of `hub` until that ends.
-    pub(super) fn start(self: &Arc<Self>, hub: &Arc<Hub>) -> JoinHandle<()> {
+    pub(super) fn start(self: &Arc<Self>, hub: &Arc<CaptureHub>) -> JoinHandle<()> {
         let observer = Arc::clone(self);
         let hub = Arc::clone(hub);
         let mut heads = self.heads.subscribe();
@@ -187,7 +193,7 @@ impl Observer {
         })
     }
 
-    fn report(&self, complete: Micros) {
+    fn report(&self, complete: UnixMicros) {
         // Under the lock, so that no later observation overtakes the one that ends a pause.
         let mut contact = self.contact.lock();
         if self.has_reconnected(&contact) {
@@ -196,7 +202,7 @@ impl Observer {
 
         let is_paused = contact.observed.is_none() && self.log.lacks_commit_times();
         let ends_pause = is_paused && complete >= contact.paused_at;
-        self.log.note(Observation {
+        self.log.note(HeadObservation {
             complete,
             ends_pause,
         });

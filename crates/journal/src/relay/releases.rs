@@ -1,7 +1,7 @@
 //! Decides which part of its history the source may forget. Pure: does no I/O.
 //!
 //! Invariant: the source keeps everything that the journal does not durably hold, because a restart continues there.
-//! With `Ack::Sink`, the journal is only a cache that may be lost. So the source also keeps what any destination lacks.
+//! With `AckPolicy::Sink`, the journal is only a cache that may be lost. So the source also keeps what any destination lacks.
 //! There is one exception: if the source's history has reached half of its size limit, the source may forget everything
 //! that the journal has. Destinations that are behind then read the journal.
 
@@ -11,7 +11,7 @@ use driftless_core::model::Checkpoint;
 
 /// The point at which driftless acknowledges a change, so that the source may discard it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ack {
+pub enum AckPolicy {
     /// After every destination has the change.
     Sink,
     /// After the journal has the change. For a capture, which has no destination.
@@ -20,17 +20,17 @@ pub enum Ack {
 
 /// Tracks the checkpoint of each destination, to compute how much history the source may discard.
 #[derive(Debug)]
-pub(crate) struct Releases {
-    ack: Ack,
+pub(crate) struct ReleaseTracker {
+    ack: AckPolicy,
     /// The checkpoint of each destination; `None` until it reports.
     sinks: BTreeMap<String, Option<Checkpoint>>,
     /// Whether the history that the source keeps has reached half of its size limit.
     pub is_near_limit: bool,
 }
 
-impl Releases {
+impl ReleaseTracker {
     /// Creates the state for the destinations `sinks`, whose checkpoints are not known yet.
-    pub(crate) fn new<'n>(ack: Ack, sinks: impl IntoIterator<Item = &'n str>) -> Self {
+    pub(crate) fn new<'n>(ack: AckPolicy, sinks: impl IntoIterator<Item = &'n str>) -> Self {
         let sinks = sinks
             .into_iter()
             .map(|name| (name.to_owned(), None))
@@ -58,7 +58,7 @@ impl Releases {
     /// Returns the positions up to which the source may forget its history. `durable` is the journal's durable end. If
     /// a partition is missing from the result, the source must keep that partition's whole history.
     pub(crate) fn upto(&self, durable: &Checkpoint) -> Checkpoint {
-        if self.ack == Ack::Journal || self.is_near_limit {
+        if self.ack == AckPolicy::Journal || self.is_near_limit {
             return durable.clone();
         }
         let Some(sinks) = self
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn source_keeps_what_the_slowest_sink_or_the_journal_lacks() {
-        let mut releases = Releases::new(Ack::Sink, ["a", "b"]);
+        let mut releases = ReleaseTracker::new(AckPolicy::Sink, ["a", "b"]);
         releases.set_checkpoint("a", &at("9"));
         assert_eq!(
             releases.upto(&at("5")),
@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn strained_source_is_released_up_to_the_journal() {
-        let mut releases = Releases::new(Ack::Journal, ["a"]);
+        let mut releases = ReleaseTracker::new(AckPolicy::Journal, ["a"]);
         assert_eq!(releases.upto(&at("5")), at("5"));
-        releases = Releases::new(Ack::Sink, ["a"]);
+        releases = ReleaseTracker::new(AckPolicy::Sink, ["a"]);
         releases.set_checkpoint("a", &at("3"));
         releases.is_near_limit = true;
         assert_eq!(releases.upto(&at("5")), at("5"));

@@ -7,20 +7,25 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 
-use super::Relay;
-use super::hub::Hub;
+use super::JournalRelay;
+use super::hub::CaptureHub;
 
 fn is_retryable(error: &Error) -> bool {
-    error.fault().is_recoverable() || error.fault() == Fault::StageLost
+    error.fault().is_recoverable() || error.fault() == ErrorKind::StageLost
 }
 
 /// Whenever the capture fails, logs why and starts another one. Returns when the relay is stopped, when another caller
 /// has started a capture, or after an error that a retry cannot fix.
 ///
 /// Each retry comes after `pause`. A pipeline that opens a stream in the meantime starts a capture at once.
-pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>, pause: Duration) {
+pub(super) async fn watch(
+    relay: Weak<JournalRelay>,
+    name: String,
+    mut hub: Arc<CaptureHub>,
+    pause: Duration,
+) {
     let mut last_logged = String::new();
     loop {
         hub.wait_for_end().await;
@@ -39,7 +44,7 @@ pub(super) async fn watch(relay: Weak<Relay>, name: String, mut hub: Arc<Hub>, p
                 );
                 return;
             }
-            if text != last_logged && error.fault() != Fault::StageLost {
+            if text != last_logged && error.fault() != ErrorKind::StageLost {
                 tracing::warn!(
                     journal = name,
                     error = text,

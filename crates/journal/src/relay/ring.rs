@@ -7,13 +7,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use driftless_core::model::Batch;
+use driftless_core::model::ChangeBatch;
 
 /// The result of looking up a batch by its number.
 #[derive(Debug)]
-pub(crate) enum Slot {
+pub(crate) enum RingLookup {
     /// The ring holds the batch.
-    Here(Arc<Batch>),
+    Here(Arc<ChangeBatch>),
     /// The ring has dropped the batch; the journal has it.
     Gone,
     /// The batch has not arrived yet.
@@ -22,8 +22,8 @@ pub(crate) enum Slot {
 
 /// The newest batches of a source, in the order in which they arrived.
 #[derive(Debug)]
-pub(crate) struct Ring {
-    kept: VecDeque<Arc<Batch>>,
+pub(crate) struct RecentBatchRing {
+    kept: VecDeque<Arc<ChangeBatch>>,
     /// The number of the oldest batch in the ring, or of the next batch if the ring is empty.
     first: u64,
     /// The number of the last batch that the journal durably holds.
@@ -32,7 +32,7 @@ pub(crate) struct Ring {
     keep: usize,
 }
 
-impl Ring {
+impl RecentBatchRing {
     /// Creates a ring that keeps up to `keep` durable batches, and all batches that the journal does not durably hold
     /// yet.
     pub(crate) fn new(keep: usize) -> Self {
@@ -45,7 +45,7 @@ impl Ring {
     }
 
     /// Adds the next batch, and returns its number.
-    pub(crate) fn push(&mut self, batch: Arc<Batch>) -> u64 {
+    pub(crate) fn push(&mut self, batch: Arc<ChangeBatch>) -> u64 {
         self.kept.push_back(batch);
         self.last()
     }
@@ -77,12 +77,14 @@ impl Ring {
     }
 
     /// Looks up the batch `number`.
-    pub(crate) fn get(&self, number: u64) -> Slot {
+    pub(crate) fn get(&self, number: u64) -> RingLookup {
         let Some(at) = number.checked_sub(self.first) else {
-            return Slot::Gone;
+            return RingLookup::Gone;
         };
         let found = usize::try_from(at).ok().and_then(|at| self.kept.get(at));
-        found.map_or(Slot::Coming, |batch| Slot::Here(Arc::clone(batch)))
+        found.map_or(RingLookup::Coming, |batch| {
+            RingLookup::Here(Arc::clone(batch))
+        })
     }
 }
 
@@ -90,27 +92,27 @@ impl Ring {
 mod tests {
     use super::*;
 
-    fn is_there(ring: &Ring, number: u64) -> bool {
-        matches!(ring.get(number), Slot::Here(_))
+    fn is_there(ring: &RecentBatchRing, number: u64) -> bool {
+        matches!(ring.get(number), RingLookup::Here(_))
     }
 
     #[test]
     fn ring_drops_only_durable_batches_beyond_its_size() {
-        let mut ring = Ring::new(2);
+        let mut ring = RecentBatchRing::new(2);
         for number in 1..=5 {
-            assert_eq!(ring.push(Arc::new(Batch::unpooled())), number);
+            assert_eq!(ring.push(Arc::new(ChangeBatch::unpooled())), number);
         }
         assert!((1..=5).all(|number| is_there(&ring, number)));
-        assert!(matches!(ring.get(6), Slot::Coming));
+        assert!(matches!(ring.get(6), RingLookup::Coming));
         ring.settle(2);
         assert!((1..=5).all(|number| is_there(&ring, number)));
         ring.settle(4);
-        assert!(matches!(ring.get(2), Slot::Gone));
+        assert!(matches!(ring.get(2), RingLookup::Gone));
         assert!((3..=5).all(|number| is_there(&ring, number)));
         ring.settle(5);
-        assert!(matches!(ring.get(3), Slot::Gone));
+        assert!(matches!(ring.get(3), RingLookup::Gone));
         assert_eq!((ring.last(), ring.durable()), (5, 5));
-        assert_eq!(ring.push(Arc::new(Batch::unpooled())), 6);
+        assert_eq!(ring.push(Arc::new(ChangeBatch::unpooled())), 6);
         assert!(is_there(&ring, 6));
     }
 }

@@ -6,11 +6,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Micros, Op, Position, Row};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, RowChange, UnixMicros};
 
-use crate::{Disk, Fetched, Keys, Note, Reader, Snapshot};
+use crate::{
+    JournalDisk, JournalKeyring, JournalNote, JournalReader, JournalSnapshot, ReadOutcome,
+};
 
 /// LIMIT: bytes of a page. It leaves room in its frame, which is therefore compressed.
 const PAGE_BYTES: usize = 128 << 10;
@@ -18,21 +20,21 @@ const PAGE_BYTES: usize = 128 << 10;
 const OVERHEAD: usize = 128;
 
 pub(super) struct RollUp {
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) keys: Keys,
-    pub(super) codec: Arc<dyn Codec>,
+    pub(super) disk: Arc<dyn JournalDisk>,
+    pub(super) keys: JournalKeyring,
+    pub(super) codec: Arc<dyn ItemCodec>,
     /// Bytes for the changed keys and the patched bodies. For more, the source is scanned.
     pub(super) room: usize,
-    pub(super) base: Snapshot,
+    pub(super) base: JournalSnapshot,
     /// The number of the new snapshot, which has begun.
     pub(super) id: u64,
 }
 
 /// The last change of a key.
-struct LastChange {
+struct LastKeyChange {
     /// Counts the changes since the base began.
     number: u64,
-    op: Op,
+    op: ChangeOp,
     /// For a patch: the whole body so far.
     body: Option<Vec<u8>>,
 }
@@ -42,24 +44,24 @@ impl RollUp {
     ///
     /// # Errors
     /// Those of `write` and of the journal. Config, if only a scan can tell the state.
-    pub(super) fn pages(&self, mut write: impl FnMut(Batch) -> Result<()>) -> Result<()> {
+    pub(super) fn pages(&self, mut write: impl FnMut(ChangeBatch) -> Result<()>) -> Result<()> {
         let mut used = 0;
         let mut changed = self.last_changes(&mut used)?;
 
-        let mut page = Batch::unpooled();
-        let mut close = |mut page: Batch| {
+        let mut page = ChangeBatch::unpooled();
+        let mut close = |mut page: ChangeBatch| {
             page.resume_at(Position::End);
             write(page)
         };
-        let mut keep = |row: Row<'_>| {
-            page.push_row(Row {
-                op: Op::Put,
+        let mut keep = |row: RowChange<'_>| {
+            page.push_row(RowChange {
+                op: ChangeOp::Put,
                 fresh: false,
                 at: 0,
                 ..row
             });
             if page.bytes() >= PAGE_BYTES {
-                close(std::mem::replace(&mut page, Batch::unpooled()))?;
+                close(std::mem::replace(&mut page, ChangeBatch::unpooled()))?;
             }
             Ok(())
         };
@@ -69,8 +71,8 @@ impl RollUp {
                 return keep(row);
             };
             let is_last = number == Some(last.number);
-            if last.op != Op::Patch {
-                return if is_last && last.op == Op::Put {
+            if last.op != ChangeOp::Patch {
+                return if is_last && last.op == ChangeOp::Put {
                     keep(row)
                 } else {
                     Ok(())
@@ -85,24 +87,24 @@ impl RollUp {
                 self.spend(&mut used, last.body.as_ref().map_or(0, Vec::len))?;
             }
             match &last.body {
-                Some(body) if is_last => keep(Row { body, ..row }),
+                Some(body) if is_last => keep(RowChange { body, ..row }),
                 _ => Ok(()),
             }
         })?;
         close(page)
     }
 
-    fn last_changes(&self, used: &mut usize) -> Result<HashMap<Vec<u8>, LastChange>> {
+    fn last_changes(&self, used: &mut usize) -> Result<HashMap<Vec<u8>, LastKeyChange>> {
         let mut changed = HashMap::new();
         self.read(|row, number| {
             let Some(number) = number else { return Ok(()) };
-            if row.op == Op::Clear || row.from.is_some() {
+            if row.op == ChangeOp::Clear || row.from.is_some() {
                 return Err(needs_scan(
                     "the table was emptied, or a row has changed its key",
                 ));
             }
 
-            let last = LastChange {
+            let last = LastKeyChange {
                 number,
                 op: row.op,
                 body: None,
@@ -124,15 +126,15 @@ impl RollUp {
     }
 
     /// Returns the body that `row` makes of an `older` one.
-    fn apply(&self, older: Option<Vec<u8>>, row: Row<'_>) -> Result<Option<Vec<u8>>> {
+    fn apply(&self, older: Option<Vec<u8>>, row: RowChange<'_>) -> Result<Option<Vec<u8>>> {
         let mut filled = Vec::new();
         match (row.op, &older) {
-            (Op::Put, _) => Ok(Some(row.body.to_vec())),
-            (Op::Delete | Op::Clear, _) => Ok(None),
-            (Op::Patch, Some(body))
+            (ChangeOp::Put, _) => Ok(Some(row.body.to_vec())),
+            (ChangeOp::Delete | ChangeOp::Clear, _) => Ok(None),
+            (ChangeOp::Patch, Some(body))
                 if self.codec.fill(
-                    Row {
-                        op: Op::Put,
+                    RowChange {
+                        op: ChangeOp::Put,
                         body,
                         ..row
                     },
@@ -142,25 +144,31 @@ impl RollUp {
             {
                 Ok(Some(filled))
             }
-            (Op::Patch, _) => Err(needs_scan("an update lacks values that were not read yet")),
+            (ChangeOp::Patch, _) => {
+                Err(needs_scan("an update lacks values that were not read yet"))
+            }
         }
     }
 
     /// Visits the rows of the base, and with their numbers the changes until the new snapshot.
-    fn read(&self, mut visit: impl FnMut(Row<'_>, Option<u64>) -> Result<()>) -> Result<()> {
+    fn read(&self, mut visit: impl FnMut(RowChange<'_>, Option<u64>) -> Result<()>) -> Result<()> {
         let mut reader =
-            Reader::at_sequence(Arc::clone(&self.disk), self.keys.clone(), self.base.began)?;
+            JournalReader::at_sequence(Arc::clone(&self.disk), self.keys.clone(), self.base.began)?;
         let mut changes = 0;
         loop {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             let is_change = match reader.next(&mut batch, PAGE_BYTES, u64::MAX)? {
-                Fetched::Run => true,
-                Fetched::Page(id) if id == self.base.id => false,
-                Fetched::Note(Note::Began { snapshot, .. }) if snapshot == self.id => return Ok(()),
-                Fetched::Note(Note::Gap { .. }) | Fetched::End | Fetched::Torn(_) => {
+                ReadOutcome::Run => true,
+                ReadOutcome::Page(id) if id == self.base.id => false,
+                ReadOutcome::Note(JournalNote::Began { snapshot, .. }) if snapshot == self.id => {
+                    return Ok(());
+                }
+                ReadOutcome::Note(JournalNote::Gap { .. })
+                | ReadOutcome::End
+                | ReadOutcome::Torn(_) => {
                     return Err(needs_scan("changes are missing"));
                 }
-                Fetched::Page(_) | Fetched::Note(_) => continue,
+                ReadOutcome::Page(_) | ReadOutcome::Note(_) => continue,
             };
 
             for row in batch.rows().filter(|row| !row.table.is_pseudo()) {
@@ -172,14 +180,21 @@ impl RollUp {
 }
 
 /// Returns when the source was last scanned for `snapshot`, or for one that it rolls up.
-pub(super) fn scanned_at(disk: Arc<dyn Disk>, keys: Keys, snapshot: Snapshot) -> Result<Micros> {
+pub(super) fn scanned_at(
+    disk: Arc<dyn JournalDisk>,
+    keys: JournalKeyring,
+    snapshot: JournalSnapshot,
+) -> Result<UnixMicros> {
     let mut found = snapshot.ended_at;
-    Reader::at_sequence(disk, keys, snapshot.began)?.skip_until(snapshot.began, |fetched, _| {
-        if let Fetched::Note(Note::RolledUp { scanned_at }) = fetched {
-            found = *scanned_at;
-        }
-        false
-    })?;
+    JournalReader::at_sequence(disk, keys, snapshot.began)?.skip_until(
+        snapshot.began,
+        |fetched, _| {
+            if let ReadOutcome::Note(JournalNote::RolledUp { scanned_at }) = fetched {
+                found = *scanned_at;
+            }
+            false
+        },
+    )?;
     Ok(found)
 }
 

@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use driftless_core::model::Position;
-use driftless_core::store::Store;
+use driftless_core::store::RowStore;
 
 use super::snapshot_tests::{fixed, notes, whole};
 use super::tests::{Numbers, at, pool, settings, stream, take_batch, until};
 use super::*;
-use crate::faulty::Faulty;
-use crate::{Cursor, Eviction};
+use crate::faulty::FaultyDisk;
+use crate::{EvictionPolicy, ReaderCursor};
 
 /// Bytes of a page of [`heap`].
 const PAGE: usize = 512 << 10;
 
 /// Creates a table of `COUNT` large rows, one per page. `read` gets the number of pages read so far, including repeated
 /// reads. While `held` is true, the first read of the table does not end.
-fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<dyn Store> {
+fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<dyn RowStore> {
     let (read, held) = (Arc::clone(read), Arc::clone(held));
     let event = move |page| {
         read.store(page, SeqCst);
@@ -37,32 +37,32 @@ fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<
 /// Creates a relay that keeps everything forever if the disk has room. Each batch has a segment of its own.
 fn relay(
     source: &Numbers,
-    disk: &Faulty,
+    disk: &FaultyDisk,
     names: &[&str],
-    store: Option<Arc<dyn Store>>,
-) -> Arc<Relay> {
+    store: Option<Arc<dyn RowStore>>,
+) -> Arc<JournalRelay> {
     let settings = RelaySettings {
-        retention: Retention {
+        retention: JournalRetention {
             bytes: u64::MAX,
-            age: Micros::MAX,
-            outrun: Eviction::All,
+            age: UnixMicros::MAX,
+            outrun: EvictionPolicy::All,
         },
-        options: Box::new(|| Options {
+        options: Box::new(|| JournalOptions {
             segment_bytes: 1,
-            ..Options::new("numbers")
+            ..JournalOptions::new("numbers")
         }),
-        snapshots: store.map(|store| Snapshots {
+        snapshots: store.map(|store| SnapshotSettings {
             is_vital: None,
             store,
             every: Duration::from_secs(3600),
         }),
-        ..settings(disk, Ack::Sink, names)
+        ..settings(disk, AckPolicy::Sink, names)
     };
-    Relay::new(Arc::new(source.clone()), settings)
+    JournalRelay::new(Arc::new(source.clone()), settings)
 }
 
 /// Reads and releases changes, as a destination that keeps up does.
-async fn follow(tail: &mut dyn Tail, mut from: u64, upto: u64) {
+async fn follow(tail: &mut dyn ChangeStream, mut from: u64, upto: u64) {
     while from < upto {
         from = take_batch(tail, from).await;
         tail.release(&at(from)).await.unwrap();
@@ -72,7 +72,7 @@ async fn follow(tail: &mut dyn Tail, mut from: u64, upto: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_only_segments_that_no_sink_needs() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     let relay = relay(&source, &disk, &["a", "b"], None);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
@@ -84,7 +84,7 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
     .await;
     for name in ["a", "b"] {
         assert!(
-            !Cursor::of(&disk, name).unwrap().unwrap().outrun,
+            !ReaderCursor::of(&disk, name).unwrap().unwrap().outrun,
             "{name} must not lose the segments that it still needs"
         );
     }
@@ -96,7 +96,7 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn too_large_snapshot_is_given_up_and_tried_again_later() {
     const FREE: usize = 24 << 20;
-    let (source, disk, read) = (Numbers::new(), Faulty::default(), Arc::default());
+    let (source, disk, read) = (Numbers::new(), FaultyDisk::default(), Arc::default());
     disk.room(Some(FREE));
     let relay = relay(
         &source,
@@ -130,7 +130,7 @@ async fn too_large_snapshot_is_given_up_and_tried_again_later() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_a_complete_snapshot() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     let relay = relay(
         &source,
         &disk,
@@ -151,7 +151,7 @@ async fn full_disk_frees_a_complete_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_keeps_data_for_a_sink_not_yet_connected() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     let relay = relay(&source, &disk, &["a", "late"], None);
     let mut a = stream(&relay, "a", 0).await;
     disk.room(Some(20_000));
@@ -167,7 +167,7 @@ async fn full_disk_keeps_data_for_a_sink_not_yet_connected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_sink_can_connect_on_a_full_disk() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     let relay = relay(&source, &disk, &["a", "new"], None);
     let mut a = stream(&relay, "a", 0).await;
     source.write(300);
@@ -177,7 +177,7 @@ async fn new_sink_can_connect_on_a_full_disk() {
     let mut new = loop {
         match relay.source("new").tail(&at(300), &pool()).await {
             Ok(new) => break new,
-            Err(error) => assert_eq!(error.fault(), Fault::Transient, "{error}"),
+            Err(error) => assert_eq!(error.fault(), ErrorKind::Transient, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     };
@@ -187,7 +187,7 @@ async fn new_sink_can_connect_on_a_full_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_an_unfinished_snapshot() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     let (read, held) = (Arc::default(), Arc::new(AtomicBool::new(true)));
     let relay = relay(&source, &disk, &["a"], Some(heap::<6>(&read, &held)));
     let mut a = stream(&relay, "a", 0).await;

@@ -17,23 +17,28 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
-use driftless_core::convert::Codec;
+use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, Micros, PartitionId, Position, Steps, Table};
-use driftless_core::pool::Pool;
+use driftless_core::model::{
+    ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
+};
+use driftless_core::pool::BatchPool;
 use driftless_core::source::Source;
-use driftless_core::store::Store;
+use driftless_core::store::RowStore;
 use driftless_core::timing::went_back;
 use tokio::sync::{mpsc, oneshot};
 
 use super::RelaySettings;
-use super::appender::{Request, Step};
-use super::hub::Hub;
-use super::left_out::LeftOut;
+use super::appender::{AppendRequest, SnapshotStep};
+use super::hub::CaptureHub;
+use super::left_out::ExcludedTables;
 use super::roll_up::{self, RollUp};
-use crate::Snapshot;
+use crate::JournalSnapshot;
 use crate::records::SNAPSHOTS_MAX;
-use crate::{Coverage, Disk, Fetched, Keys, Reader, TableDifferences, snapshots};
+use crate::{
+    JournalDisk, JournalKeyring, JournalReader, ReadOutcome, SnapshotCoverage, TableDifferences,
+    snapshots,
+};
 
 /// LIMIT: the size of a page in bytes. A large page would delay the changes that share its fsync, so a page is just
 /// large enough for efficient reading.
@@ -55,12 +60,12 @@ const ROLL_UP_PATIENCE: u32 = 6;
 /// LIMIT: a roll-up may use a third of the relay's memory, within these bytes.
 const ROLL_UP_ROOM: (usize, usize) = (1 << 20, 32 << 20);
 /// LIMIT: roll-ups that may come sooner than their pace allows.
-const ROLL_UP_BURST: Micros = 100;
+const ROLL_UP_BURST: UnixMicros = 100;
 
 /// Settings of the journal's snapshots.
-pub struct Snapshots {
+pub struct SnapshotSettings {
     /// The source's store, from which a snapshot reads the rows.
-    pub store: Arc<dyn Store>,
+    pub store: Arc<dyn RowStore>,
     /// How old the newest snapshot may become.
     pub every: Duration,
     /// Says which keys a useful snapshot has. One without any never replaces one that has some.
@@ -69,53 +74,53 @@ pub struct Snapshots {
 
 /// Settings of a cluster's roll-ups.
 pub(super) struct RollUps {
-    codec: Arc<dyn Codec>,
+    codec: Arc<dyn ItemCodec>,
     look_every: Duration,
     /// The least average time between two. At that pace, the journal remembers all that it retains.
-    pace: Micros,
+    pace: UnixMicros,
     /// See [`RollUp::room`].
     room: usize,
 }
 
 impl RollUps {
-    pub(super) fn new(codec: Arc<dyn Codec>, settings: &RelaySettings) -> Self {
+    pub(super) fn new(codec: Arc<dyn ItemCodec>, settings: &RelaySettings) -> Self {
         Self {
             codec,
             look_every: settings.periods.backup,
             room: (settings.memory / 3).clamp(ROLL_UP_ROOM.0, ROLL_UP_ROOM.1),
-            pace: settings.retention.age / (SNAPSHOTS_MAX as Micros - 3 * ROLL_UP_BURST),
+            pace: settings.retention.age / (SNAPSHOTS_MAX as UnixMicros - 3 * ROLL_UP_BURST),
         }
     }
 }
 
 /// Takes snapshots while a capture runs.
-pub(super) struct Snapshotter {
+pub(super) struct SnapshotTaker {
     pub(super) name: String,
     pub(super) source: Arc<dyn Source>,
-    pub(super) store: Arc<dyn Store>,
-    pub(super) every: Micros,
+    pub(super) store: Arc<dyn RowStore>,
+    pub(super) every: UnixMicros,
     /// How often the tables are compared with those of the newest snapshot.
     pub(super) tables_every: Duration,
     pub(super) roll_ups: Option<RollUps>,
     pub(super) is_vital: Option<fn(&[u8]) -> bool>,
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) keys: Keys,
-    pub(super) hub: Arc<Hub>,
-    pub(super) requests: Sender<Request>,
-    pub(super) left_out: Arc<LeftOut>,
-    pub(super) now: fn() -> Micros,
+    pub(super) disk: Arc<dyn JournalDisk>,
+    pub(super) keys: JournalKeyring,
+    pub(super) hub: Arc<CaptureHub>,
+    pub(super) requests: Sender<AppendRequest>,
+    pub(super) left_out: Arc<ExcludedTables>,
+    pub(super) now: fn() -> UnixMicros,
 }
 
 /// Size of a snapshot so far.
 #[derive(Clone, Copy, Default)]
-struct Taken {
+struct SnapshotSize {
     rows: u64,
     bytes: u64,
     has_vital: bool,
 }
 
-impl Taken {
-    fn add(&mut self, page: &Batch, is_vital: Option<fn(&[u8]) -> bool>) {
+impl SnapshotSize {
+    fn add(&mut self, page: &ChangeBatch, is_vital: Option<fn(&[u8]) -> bool>) {
         self.rows += page.len() as u64;
         self.bytes += page.bytes() as u64;
         self.has_vital = self.has_vital
@@ -124,7 +129,7 @@ impl Taken {
 }
 
 /// The result of reading the pages of a snapshot.
-enum Outcome {
+enum SnapshotReadOutcome {
     /// All pages are in the journal. The snapshot is consistent at this head.
     Whole(Checkpoint),
     /// A change at the source has invalidated the pages. The text says which change. The next attempt may succeed.
@@ -133,7 +138,7 @@ enum Outcome {
 
 /// The next comparison of the source's tables with those of the newest snapshot.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Look {
+enum TableComparisonSchedule {
     /// The first of a capture. If a table was dropped before that, the source could not decode its last changes.
     First,
     /// The journal has all rows of a dropped table, so a snapshot would only have less.
@@ -142,7 +147,7 @@ enum Look {
     Never,
 }
 
-impl Snapshotter {
+impl SnapshotTaker {
     /// Takes snapshots until the capture ends.
     pub(super) async fn run(self) {
         tokio::select! {
@@ -160,9 +165,9 @@ impl Snapshotter {
             0,
             0,
             if self.left_out.is_allowed {
-                Look::First
+                TableComparisonSchedule::First
             } else {
-                Look::Never
+                TableComparisonSchedule::Never
             },
         );
         let mut rows = 0;
@@ -176,7 +181,7 @@ impl Snapshotter {
             }
 
             let due = self.due(scanned_at);
-            let mut taken = Taken::default();
+            let mut taken = SnapshotSize::default();
             let attempt = match &self.roll_ups {
                 _ if due.is_zero() => self.attempt(&mut taken, needs).await,
                 Some(
@@ -195,7 +200,7 @@ impl Snapshotter {
                     };
 
                     next_roll_up += pace;
-                    let begin = Step::BeginRollUp(needs, scanned_at);
+                    let begin = SnapshotStep::BeginRollUp(needs, scanned_at);
                     match self.roll_up(begin, base, settings, &mut taken).await {
                         Err(error) => {
                             tracing::info!(source = self.name, %error, "scanning the source instead");
@@ -249,8 +254,12 @@ impl Snapshotter {
     }
 
     /// Waits for at most `limit`. Returns whether a migration has outdated the newest snapshot.
-    async fn wait_for_migration(&self, limit: Duration, look: &mut Look) -> bool {
-        if *look == Look::Never {
+    async fn wait_for_migration(
+        &self,
+        limit: Duration,
+        look: &mut TableComparisonSchedule,
+    ) -> bool {
+        if *look == TableComparisonSchedule::Never {
             tokio::time::sleep(limit).await;
             return false;
         }
@@ -262,8 +271,14 @@ impl Snapshotter {
         let has_stamps = tables
             .iter()
             .all(|table| table.is_pseudo() || self.store.stamp(table).is_some());
-        let is_first = std::mem::replace(look, if has_stamps { Look::Later } else { Look::Never })
-            == Look::First;
+        let is_first = std::mem::replace(
+            look,
+            if has_stamps {
+                TableComparisonSchedule::Later
+            } else {
+                TableComparisonSchedule::Never
+            },
+        ) == TableComparisonSchedule::First;
         let TableDifferences {
             altered, dropped, ..
         } = self.coverage(&tables).await.differences;
@@ -272,7 +287,7 @@ impl Snapshotter {
     }
 
     /// Describes a snapshot of `tables`, which the store has just listed.
-    async fn coverage(&self, tables: &[Arc<Table>]) -> Coverage {
+    async fn coverage(&self, tables: &[Arc<SourceTable>]) -> SnapshotCoverage {
         let stamps = tables
             .iter()
             .filter_map(|table| Some((table.name.clone(), self.store.stamp(table)?)))
@@ -290,11 +305,11 @@ impl Snapshotter {
                 snapshots(&disk, &keys)?.pop()
             };
             newest
-                .map(|newest| Coverage::read(&disk, &keys, &newest))
+                .map(|newest| SnapshotCoverage::read(&disk, &keys, &newest))
                 .transpose()
         });
         // A snapshot that cannot be read covers nothing.
-        Coverage::new(
+        SnapshotCoverage::new(
             stamps,
             self.source.unfollowed(),
             &newest.await.ok().flatten().unwrap_or_default(),
@@ -323,7 +338,7 @@ impl Snapshotter {
     }
 
     /// Returns when the source was last scanned for the newest snapshot, if there is one.
-    async fn scanned_at(&self) -> Option<Micros> {
+    async fn scanned_at(&self) -> Option<UnixMicros> {
         let newest = self.hub.snapshot()?;
         if self.roll_ups.is_none() {
             return Some(newest.ended_at);
@@ -339,7 +354,7 @@ impl Snapshotter {
     }
 
     /// Returns the time until the next scan is due.
-    fn due(&self, scanned_at: Option<Micros>) -> Duration {
+    fn due(&self, scanned_at: Option<UnixMicros>) -> Duration {
         let now = (self.now)();
         // The age of a snapshot from the future is unknown.
         let scanned_at =
@@ -351,10 +366,10 @@ impl Snapshotter {
     /// Writes a roll-up of `base`. If it fails, the next snapshot gives it up.
     async fn roll_up(
         &self,
-        begin: Step,
-        base: Snapshot,
+        begin: SnapshotStep,
+        base: JournalSnapshot,
         settings: &RollUps,
-        taken: &mut Taken,
+        taken: &mut SnapshotSize,
     ) -> Result<()> {
         let id = self.write_step(begin).await?;
         let roll_up = RollUp {
@@ -377,7 +392,7 @@ impl Snapshotter {
         let writing = async {
             while let Some(page) = pages.recv().await {
                 taken.add(&page, self.is_vital);
-                self.write_step(Step::Page(id, page)).await?;
+                self.write_step(SnapshotStep::Page(id, page)).await?;
                 driftless_core::failpoint::reach("journal-snapshot-page");
             }
             Ok(())
@@ -388,7 +403,7 @@ impl Snapshotter {
         // The pages may have the first part of a transaction.
         let head = self.source.head().await?;
         self.hub.reach(&head).await?;
-        self.write_step(Step::End(id, head, true)).await?;
+        self.write_step(SnapshotStep::End(id, head, true)).await?;
         tracing::info!(
             source = self.name,
             rows = taken.rows,
@@ -397,7 +412,7 @@ impl Snapshotter {
         Ok(())
     }
 
-    async fn refuse_wiped(&self, taken: &Taken) -> Result<()> {
+    async fn refuse_wiped(&self, taken: &SnapshotSize) -> Result<()> {
         if taken.has_vital || !self.newest_has_vital().await.unwrap_or(false) {
             return Ok(());
         }
@@ -407,18 +422,18 @@ impl Snapshotter {
         ))
     }
 
-    async fn attempt(&self, taken: &mut Taken, needs: u64) -> Result<()> {
+    async fn attempt(&self, taken: &mut SnapshotSize, needs: u64) -> Result<()> {
         let mut why = "";
         for _ in 0..ATTEMPTS {
             let begun = Instant::now();
-            *taken = Taken::default();
+            *taken = SnapshotSize::default();
             match self.take(taken, needs).await? {
-                Outcome::Whole(_) => {
-                    let (Taken { rows, bytes, .. }, source) = (*taken, &self.name);
+                SnapshotReadOutcome::Whole(_) => {
+                    let (SnapshotSize { rows, bytes, .. }, source) = (*taken, &self.name);
                     tracing::info!(source, rows, bytes, took = ?begun.elapsed(), "the journal has a new snapshot");
                     return Ok(());
                 }
-                Outcome::Invalid(what) => why = what,
+                SnapshotReadOutcome::Invalid(what) => why = what,
             }
             tracing::info!(
                 source = self.name,
@@ -431,20 +446,20 @@ impl Snapshotter {
         )))
     }
 
-    async fn take(&self, taken: &mut Taken, needs: u64) -> Result<Outcome> {
+    async fn take(&self, taken: &mut SnapshotSize, needs: u64) -> Result<SnapshotReadOutcome> {
         let head = self.source.head().await?;
         self.hub.set_tracking(true);
-        let snapshot = self.write_step(Step::Begin(head, needs)).await?;
+        let snapshot = self.write_step(SnapshotStep::Begin(head, needs)).await?;
         let read = self.read(snapshot, taken).await;
         self.hub.set_tracking(false);
         match &read {
-            Ok(Outcome::Whole(head)) => {
-                self.write_step(Step::End(snapshot, head.clone(), true))
+            Ok(SnapshotReadOutcome::Whole(head)) => {
+                self.write_step(SnapshotStep::End(snapshot, head.clone(), true))
                     .await?
             }
             // If this step cannot be written, the unfinished snapshot does no harm.
             _ => self
-                .write_step(Step::End(snapshot, Checkpoint::default(), false))
+                .write_step(SnapshotStep::End(snapshot, Checkpoint::default(), false))
                 .await
                 .unwrap_or(snapshot),
         };
@@ -453,7 +468,7 @@ impl Snapshotter {
 
     /// Reads all tables and sends their pages to the journal. Returns the head at which the snapshot is consistent,
     /// after the journal has reached that head.
-    async fn read(&self, snapshot: u64, taken: &mut Taken) -> Result<Outcome> {
+    async fn read(&self, snapshot: u64, taken: &mut SnapshotSize) -> Result<SnapshotReadOutcome> {
         const MOVED: &str = "the keys of some rows changed during the snapshot";
         // Make the store show everything up to this head. That includes all that the journal held when the snapshot
         // began.
@@ -462,8 +477,8 @@ impl Snapshotter {
         let tables = self.store.tables().await?;
         if self.left_out.is_allowed {
             let coverage = self.coverage(&tables).await;
-            if coverage != Coverage::default() {
-                self.write_step(Step::Cover(coverage)).await?;
+            if coverage != SnapshotCoverage::default() {
+                self.write_step(SnapshotStep::Cover(coverage)).await?;
             }
         }
         let frozen = self.store.frozen().await?;
@@ -472,7 +487,7 @@ impl Snapshotter {
             let head = self.source.head().await?;
             self.hub.reach(&head).await?;
             if self.hub.moved.get() {
-                return Ok(Outcome::Invalid(MOVED));
+                return Ok(SnapshotReadOutcome::Invalid(MOVED));
             }
             moment = Some(head);
         }
@@ -482,17 +497,19 @@ impl Snapshotter {
         drop(frozen);
         self.refuse_wiped(taken).await?;
         if self.store.tables().await? != tables {
-            return Ok(Outcome::Invalid("tables changed while driftless read them"));
+            return Ok(SnapshotReadOutcome::Invalid(
+                "tables changed while driftless read them",
+            ));
         }
         let head = self.source.head().await?;
         self.hub.reach(&head).await?;
         Ok(match moment {
             Some(_) if self.hub.cleared.get() => {
-                Outcome::Invalid("a table was emptied while driftless read it")
+                SnapshotReadOutcome::Invalid("a table was emptied while driftless read it")
             }
-            Some(moment) => Outcome::Whole(moment),
-            None if self.hub.moved.get() => Outcome::Invalid(MOVED),
-            None => Outcome::Whole(head),
+            Some(moment) => SnapshotReadOutcome::Whole(moment),
+            None if self.hub.moved.get() => SnapshotReadOutcome::Invalid(MOVED),
+            None => SnapshotReadOutcome::Whole(head),
         })
     }
 
@@ -507,10 +524,10 @@ impl Snapshotter {
                 return Ok(false);
             };
             let mut found = false;
-            Reader::at_sequence(disk, keys, newest.began)?.skip_until(
+            JournalReader::at_sequence(disk, keys, newest.began)?.skip_until(
                 newest.ended,
                 |fetched, page| {
-                    found = *fetched == Fetched::Page(newest.id)
+                    found = *fetched == ReadOutcome::Page(newest.id)
                         && page.rows().any(|row| is_vital(row.key));
                     found
                 },
@@ -520,14 +537,19 @@ impl Snapshotter {
         .await
     }
 
-    async fn pages(&self, store: &dyn Store, snapshot: u64, taken: &mut Taken) -> Result<()> {
-        let (pool, mut fill) = (Pool::new(1, PAGE_BYTES), PAGE_BYTES);
+    async fn pages(
+        &self,
+        store: &dyn RowStore,
+        snapshot: u64,
+        taken: &mut SnapshotSize,
+    ) -> Result<()> {
+        let (pool, mut fill) = (BatchPool::new(1, PAGE_BYTES), PAGE_BYTES);
         for range in store.ranges(1).await? {
             let partition = PartitionId::new(format!("!snapshot/{snapshot}/{}", range.name));
             let mut after = Position::Start;
             while after != Position::End {
                 let mut batch = pool.take().await;
-                batch.begin(&partition, after.clone(), Steps::Key);
+                batch.begin(&partition, after.clone(), PositionStepping::Key);
                 let asked = Instant::now();
                 let mut batch = store.scan(&range, &after, batch, fill).await?;
                 fill = if asked.elapsed() >= FAR.0 {
@@ -541,18 +563,18 @@ impl Snapshotter {
                 if !range.table.is_pseudo() {
                     taken.add(&batch, self.is_vital);
                 }
-                self.write_step(Step::Page(snapshot, batch)).await?;
+                self.write_step(SnapshotStep::Page(snapshot, batch)).await?;
                 driftless_core::failpoint::reach("journal-snapshot-page");
             }
         }
         Ok(())
     }
 
-    async fn write_step(&self, step: Step) -> Result<u64> {
+    async fn write_step(&self, step: SnapshotStep) -> Result<u64> {
         let gone = || Error::transient("cannot take a snapshot: the journal's writer has stopped");
         let (answer, answered) = oneshot::channel();
         self.requests
-            .send(Request::Step(step, answer))
+            .send(AppendRequest::Step(step, answer))
             .map_err(|_| gone())?;
         answered.await.map_err(|_| gone())?
     }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
-use driftless_core::model::{Batch, Position, Table};
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{ChangeBatch, Position, SourceTable};
+use driftless_core::store::{RowStore, ScanRange};
 
 use super::tests::{LONG, Numbers, at, number, partition, pool, settings, stream, take, until};
 use super::*;
-use crate::faulty::Faulty;
+use crate::faulty::FaultyDisk;
 use crate::tests::{place, put};
-use crate::{Eviction, Fetched, Note, Reader, snapshots};
+use crate::{EvictionPolicy, JournalNote, JournalReader, ReadOutcome, snapshots};
 
 /// Called before each page, with the number of pages read so far. The page arrives once this returns true.
 type Event = Box<dyn Fn(u64) -> Result<bool> + Send + Sync>;
@@ -43,7 +43,7 @@ impl Shelf {
         freezes: bool,
         before: fn(&Numbers),
         event: Event,
-    ) -> Arc<dyn Store> {
+    ) -> Arc<dyn RowStore> {
         let rows: Rows = |head, after| {
             state(head)
                 .into_iter()
@@ -63,7 +63,7 @@ impl Shelf {
 }
 
 /// Creates a store with the same `rows` at all times.
-pub(super) fn fixed(rows: Rows, event: Event) -> Arc<dyn Store> {
+pub(super) fn fixed(rows: Rows, event: Event) -> Arc<dyn RowStore> {
     let (numbers, pages, event) = (Numbers::new(), AtomicU64::new(0), Arc::new(event));
     Arc::new(Shelf(Arc::new(Board {
         numbers,
@@ -92,23 +92,23 @@ fn state(head: u64) -> BTreeMap<String, String> {
         .collect()
 }
 
-impl Store for Shelf {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for Shelf {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { Ok(vec![Arc::default()]) })
     }
 
-    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async {
-            Ok(vec![Range {
+            Ok(vec![ScanRange {
                 name: "all".into(),
                 table: Arc::default(),
             }])
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async {
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::default(),
             })
@@ -117,11 +117,11 @@ impl Store for Shelf {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         _: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let page = self.0.pages.fetch_add(1, SeqCst);
             while !(self.0.event)(page)? {
@@ -134,7 +134,7 @@ impl Store for Shelf {
             let table = batch.table(&range.table);
             let upto = (self.0.rows)(head, after).map_or(Position::End, |(key, value)| {
                 batch.push(
-                    driftless_core::model::Op::Put,
+                    driftless_core::model::ChangeOp::Put,
                     false,
                     table,
                     key.as_bytes(),
@@ -148,11 +148,16 @@ impl Store for Shelf {
         })
     }
 
-    fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        _: &'a Arc<SourceTable>,
+        _: &'a [&'a [u8]],
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async { Ok(batch) })
     }
 
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+    fn frozen(&self) -> BoxedFuture<'_, Option<Box<dyn RowStore>>> {
         Box::pin(async {
             if !self.0.freezes {
                 return Ok(None);
@@ -177,7 +182,7 @@ impl Store for Shelf {
                 before: *before,
                 event,
             };
-            Ok(Some(Box::new(Self(Arc::new(board))) as Box<dyn Store>))
+            Ok(Some(Box::new(Self(Arc::new(board))) as Box<dyn RowStore>))
         })
     }
 }
@@ -186,44 +191,50 @@ const HOUR: std::time::Duration = std::time::Duration::from_secs(3600);
 
 fn relay(
     source: &Numbers,
-    disk: &Faulty,
-    store: Arc<dyn Store>,
-    now: fn() -> Micros,
-) -> Arc<Relay> {
-    let snapshots = Some(Snapshots {
+    disk: &FaultyDisk,
+    store: Arc<dyn RowStore>,
+    now: fn() -> UnixMicros,
+) -> Arc<JournalRelay> {
+    let snapshots = Some(SnapshotSettings {
         is_vital: None,
         store,
         every: HOUR,
     });
-    Relay::new(
+    JournalRelay::new(
         Arc::new(source.clone()),
         RelaySettings {
             snapshots,
             now,
-            ..settings(disk, Ack::Sink, &["a"])
+            ..settings(disk, AckPolicy::Sink, &["a"])
         },
     )
 }
 
-pub(super) fn whole(disk: &Faulty) -> Vec<Snapshot> {
-    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    snapshots(&disk, &Keys::default()).unwrap_or_default()
+pub(super) fn whole(disk: &FaultyDisk) -> Vec<JournalSnapshot> {
+    let disk: Arc<dyn JournalDisk> = Arc::new(disk.clone());
+    snapshots(&disk, &JournalKeyring::default()).unwrap_or_default()
 }
 
 /// Restores each state since the end of the snapshot, from its pages and the changes since its beginning, and checks
 /// it. Returns the number of states.
-fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
-    let open =
-        || Reader::at_sequence(Arc::new(disk.clone()), Keys::default(), snapshot.began).unwrap();
+fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
+    let open = || {
+        JournalReader::at_sequence(
+            Arc::new(disk.clone()),
+            JournalKeyring::default(),
+            snapshot.began,
+        )
+        .unwrap()
+    };
     let (mut reader, mut map, mut ended) = (open(), BTreeMap::new(), None);
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     while ended.is_none() {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Fetched::Page(id) if id == snapshot.id => {
+            ReadOutcome::Page(id) if id == snapshot.id => {
                 map.extend(batch.rows().map(|row| (text(row.key), text(row.body))));
             }
-            Fetched::Note(Note::Ended {
+            ReadOutcome::Note(JournalNote::Ended {
                 snapshot: id,
                 head,
                 whole: true,
@@ -231,15 +242,15 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
             }) if id == snapshot.id => {
                 ended = Some(number(&head));
             }
-            Fetched::End => panic!("the snapshot must end"),
+            ReadOutcome::End => panic!("the snapshot must end"),
             _ => {}
         }
     }
     let (mut reader, mut compared) = (open(), 0);
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Fetched::Run => {
+            ReadOutcome::Run => {
                 for row in batch.rows() {
                     map.insert(text(row.key), text(row.body));
                     let at: u64 = text(row.body)
@@ -257,25 +268,28 @@ fn states(disk: &Faulty, snapshot: Snapshot) -> u64 {
                     }
                 }
             }
-            Fetched::End => return compared,
+            ReadOutcome::End => return compared,
             _ => {}
         }
     }
 }
 
 /// Returns all notes about snapshots in the journal, as words.
-pub(super) fn notes(disk: &Faulty) -> Vec<String> {
-    let mut reader = Reader::at_beginning(Arc::new(disk.clone()), Keys::default()).unwrap();
+pub(super) fn notes(disk: &FaultyDisk) -> Vec<String> {
+    let mut reader =
+        JournalReader::at_beginning(Arc::new(disk.clone()), JournalKeyring::default()).unwrap();
     let mut words = Vec::new();
     loop {
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
-            Fetched::Note(Note::Began { snapshot, .. }) => words.push(format!("began {snapshot}")),
-            Fetched::Note(Note::Ended {
+            ReadOutcome::Note(JournalNote::Began { snapshot, .. }) => {
+                words.push(format!("began {snapshot}"))
+            }
+            ReadOutcome::Note(JournalNote::Ended {
                 snapshot, whole, ..
             }) => words.push(format!("ended {snapshot} {whole}")),
-            Fetched::Note(Note::Gap { .. }) => words.push("gap".into()),
-            Fetched::End => return words,
+            ReadOutcome::Note(JournalNote::Gap { .. }) => words.push("gap".into()),
+            ReadOutcome::End => return words,
             _ => {}
         }
     }
@@ -284,7 +298,7 @@ pub(super) fn notes(disk: &Faulty) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_and_later_changes_restore_every_state() {
     for freezes in [false, true] {
-        let (source, disk) = (Numbers::new(), Faulty::default());
+        let (source, disk) = (Numbers::new(), FaultyDisk::default());
         source.write(30);
         // During the snapshot, keys before and after the current page change.
         let event = writes(&source, |page| if page < 8 { 3 } else { 0 });
@@ -304,7 +318,7 @@ async fn snapshot_and_later_changes_restore_every_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_snapshot_is_taken_only_when_the_last_is_old() {
     static NOW: AtomicI64 = AtomicI64::new(1);
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     let begin = || {
         let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
@@ -338,7 +352,7 @@ async fn next_snapshot_is_taken_only_when_the_last_is_old() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_source_ends_only_the_snapshot() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     let broken = Arc::new(AtomicBool::new(true));
     let is = Arc::clone(&broken);
@@ -366,7 +380,7 @@ async fn unreadable_source_ends_only_the_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_change_before_the_view_invalidates_the_snapshot() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     // Change 6 happens between the beginning and the first view, change 9 after the second view.
     source.with(|state| state.moves = [6, 9].into());
@@ -390,7 +404,7 @@ async fn key_change_before_the_view_invalidates_the_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncate_during_the_read_invalidates_the_snapshot() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     source.with(|state| state.clears = [6].into());
     let event = writes(&source, |page| u64::from(page == 2));
@@ -412,7 +426,7 @@ async fn truncate_during_the_read_invalidates_the_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_of_a_view_is_valid_from_its_start() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     let relay = relay(
         &source,
@@ -422,15 +436,15 @@ async fn snapshot_of_a_view_is_valid_from_its_start() {
     );
     let a = stream(&relay, "a", 5).await;
     until("a snapshot is complete", || whole(&disk).len() == 1).await;
-    let folder: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mut reader = crate::Reader::at_beginning(folder, Keys::default()).unwrap();
+    let folder: Arc<dyn JournalDisk> = Arc::new(disk.clone());
+    let mut reader = crate::JournalReader::at_beginning(folder, JournalKeyring::default()).unwrap();
     let ended = loop {
         match reader
-            .next(&mut Batch::unpooled(), usize::MAX, u64::MAX)
+            .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
             .unwrap()
         {
-            Fetched::Note(Note::Ended { head, .. }) => break number(&head),
-            Fetched::End => panic!("the journal must contain the end of the snapshot"),
+            ReadOutcome::Note(JournalNote::Ended { head, .. }) => break number(&head),
+            ReadOutcome::End => panic!("the journal must contain the end of the snapshot"),
             _ => {}
         }
     };
@@ -441,7 +455,7 @@ async fn snapshot_of_a_view_is_valid_from_its_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(20);
     let (reached, full) = (Arc::new(AtomicBool::new(false)), disk.clone());
     let told = Arc::clone(&reached);
@@ -462,7 +476,7 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
     match a.tail(&at(20), &pool()).await {
         Ok(tail) => drop(tail),
         Err(error) => assert!(
-            error.fault() == Fault::Transient && reached.load(SeqCst),
+            error.fault() == ErrorKind::Transient && reached.load(SeqCst),
             "{error}"
         ),
     }
@@ -500,7 +514,7 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gap_causes_a_new_snapshot_at_once() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     let store = |broken: bool| {
         let event: Event = Box::new(move |_| {
@@ -545,25 +559,25 @@ async fn gap_causes_a_new_snapshot_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let snapshots = Some(Snapshots {
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let snapshots = Some(SnapshotSettings {
         is_vital: None,
         store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))),
         every: HOUR,
     });
-    let retention = Retention {
+    let retention = JournalRetention {
         bytes: 5000,
         age: 1_000_000,
-        outrun: Eviction::All,
+        outrun: EvictionPolicy::All,
     };
     let settings = RelaySettings {
         snapshots,
         retention,
-        ..settings(&disk, Ack::Sink, &["a"])
+        ..settings(&disk, AckPolicy::Sink, &["a"])
     };
     // An absent destination needs most of the room that the journal may use.
-    crate::Cursor::new("a", 1, 1).write(&disk).unwrap();
-    let before = Writer::open(Arc::new(disk.clone()), Options::new("numbers"))
+    crate::ReaderCursor::new("a", 1, 1).write(&disk).unwrap();
+    let before = JournalWriter::open(Arc::new(disk.clone()), JournalOptions::new("numbers"))
         .unwrap()
         .0;
     for number in 0..100 {
@@ -581,7 +595,7 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
     }
     drop(before);
     source.write(100);
-    let relay = Relay::new(Arc::new(source.clone()), settings);
+    let relay = JournalRelay::new(Arc::new(source.clone()), settings);
     let mut a = stream(&relay, "a", 100).await;
     source.write(3);
     take(a.as_mut(), 100, 103).await;
@@ -593,28 +607,28 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
 async fn retention_keeps_only_the_snapshots_it_needs() {
     static NOW: AtomicI64 = AtomicI64::new(1);
     const PERIOD: i64 = 3_600_000_000;
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
     let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
     let settings = RelaySettings {
-        snapshots: Some(Snapshots {
+        snapshots: Some(SnapshotSettings {
             is_vital: None,
             store,
             every: HOUR,
         }),
         now: || NOW.load(SeqCst),
-        retention: Retention {
+        retention: JournalRetention {
             bytes: u64::MAX,
             age: PERIOD + PERIOD / 2,
-            outrun: Eviction::All,
+            outrun: EvictionPolicy::All,
         },
-        options: Box::new(|| Options {
+        options: Box::new(|| JournalOptions {
             segment_bytes: 1,
-            ..Options::new("numbers")
+            ..JournalOptions::new("numbers")
         }),
-        ..settings(&disk, Ack::Sink, &["a"])
+        ..settings(&disk, AckPolicy::Sink, &["a"])
     };
-    let relay = Relay::new(Arc::new(source.clone()), settings);
+    let relay = JournalRelay::new(Arc::new(source.clone()), settings);
     let mut from = 5;
     for period in 0..5 {
         NOW.store(1 + period * (PERIOD + 1), SeqCst);

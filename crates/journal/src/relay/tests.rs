@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::model::{Batch, Op, PartitionId, Position, Steps, Table};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::*;
-use crate::faulty::Faulty;
-use crate::{Cursor, Eviction};
+use crate::faulty::FaultyDisk;
+use crate::{EvictionPolicy, ReaderCursor};
 
 /// A source of numbered transactions: number `n` puts `value-n` under the key `n % 7` of one partition.
 #[derive(Clone)]
@@ -88,15 +90,19 @@ impl Numbers {
 }
 
 impl Source for Numbers {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async { Ok(at(*self.0.head.borrow())) })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         self.head()
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             let (from, head) = (number(from), *self.0.head.borrow());
             let lost = self.with(|state| state.lost.max(state.released));
@@ -110,7 +116,7 @@ impl Source for Numbers {
                 numbers: self.clone(),
                 at: from,
                 pool: pool.clone(),
-            }) as Box<dyn Tail>)
+            }) as Box<dyn ChangeStream>)
         })
     }
 
@@ -122,11 +128,11 @@ impl Source for Numbers {
 struct Counting {
     numbers: Numbers,
     at: u64,
-    pool: Pool,
+    pool: BatchPool,
 }
 
-impl Tail for Counting {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for Counting {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
             let mut head = self.numbers.0.head.subscribe();
             loop {
@@ -139,8 +145,8 @@ impl Tail for Counting {
                 head.changed().await.unwrap();
             }
             let mut batch = self.pool.take().await;
-            batch.begin(&partition(), position(self.at), Steps::Ordinal);
-            let table = batch.table(&Arc::new(Table::default()));
+            batch.begin(&partition(), position(self.at), PositionStepping::Ordinal);
+            let table = batch.table(&Arc::new(SourceTable::default()));
             self.at += 1;
             let (key, value) = (format!("{}", self.at % 7), format!("value-{}", self.at));
             let at = self.at;
@@ -149,7 +155,7 @@ impl Tail for Counting {
                 .with(|state| (state.moves.contains(&at), state.clears.contains(&at)));
             match (moves, clears) {
                 (true, _) => batch.push_moved(
-                    Op::Patch,
+                    ChangeOp::Patch,
                     false,
                     table,
                     key.as_bytes(),
@@ -157,15 +163,22 @@ impl Tail for Counting {
                     Some(b"old"),
                     1,
                 ),
-                (_, true) => batch.push(Op::Clear, false, table, b"", b"", 1),
-                _ => batch.push(Op::Put, false, table, key.as_bytes(), value.as_bytes(), 1),
+                (_, true) => batch.push(ChangeOp::Clear, false, table, b"", b"", 1),
+                _ => batch.push(
+                    ChangeOp::Put,
+                    false,
+                    table,
+                    key.as_bytes(),
+                    value.as_bytes(),
+                    1,
+                ),
             }
             batch.resume_at(position(self.at));
             Ok(batch)
         })
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         let upto = number(upto);
         self.numbers
             .with(|state| state.released = state.released.max(upto));
@@ -173,12 +186,12 @@ impl Tail for Counting {
     }
 }
 
-fn relay(source: &Numbers, disk: &Faulty, ack: Ack, names: &[&str]) -> Arc<Relay> {
-    Relay::new(Arc::new(source.clone()), settings(disk, ack, names))
+fn relay(source: &Numbers, disk: &FaultyDisk, ack: AckPolicy, names: &[&str]) -> Arc<JournalRelay> {
+    JournalRelay::new(Arc::new(source.clone()), settings(disk, ack, names))
 }
 
-pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings {
-    let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+pub(super) fn settings(disk: &FaultyDisk, ack: AckPolicy, names: &[&str]) -> RelaySettings {
+    let disk: Arc<dyn JournalDisk> = Arc::new(disk.clone());
     RelaySettings {
         isolates_tables: false,
         observations: None,
@@ -187,20 +200,20 @@ pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings
         ack,
         memory: 1 << 20,
         disk: Box::new(move || Ok(Arc::clone(&disk))),
-        options: Box::new(|| Options::new("numbers")),
-        keys: Keys::default(),
-        retention: Retention {
+        options: Box::new(|| JournalOptions::new("numbers")),
+        keys: JournalKeyring::default(),
+        retention: JournalRetention {
             bytes: u64::MAX,
             age: 1_000_000,
-            outrun: Eviction::All,
+            outrun: EvictionPolicy::All,
         },
         snapshots: None,
         now: || 1,
-        periods: Periods {
+        periods: TaskPeriods {
             tidy: TIDY,
             tick: TIDY / 2,
             retry: TIDY / 2,
-            ..Periods::default()
+            ..TaskPeriods::default()
         },
     }
 }
@@ -208,12 +221,12 @@ pub(super) fn settings(disk: &Faulty, ack: Ack, names: &[&str]) -> RelaySettings
 /// How often the relays of these tests tidy their journals.
 pub(super) const TIDY: Duration = Duration::from_millis(200);
 
-pub(super) fn pool() -> Pool {
-    Pool::new(4, 64 << 10)
+pub(super) fn pool() -> BatchPool {
+    BatchPool::new(4, 64 << 10)
 }
 
 /// Takes batches until `tail` has returned the change `upto`. Checks that each change is the next one after `from`.
-pub(super) async fn take(tail: &mut dyn Tail, mut from: u64, upto: u64) {
+pub(super) async fn take(tail: &mut dyn ChangeStream, mut from: u64, upto: u64) {
     while from < upto {
         from = take_batch(tail, from).await;
     }
@@ -221,7 +234,7 @@ pub(super) async fn take(tail: &mut dyn Tail, mut from: u64, upto: u64) {
 }
 
 /// The same for one batch, which has several changes if it was read from the disk. Returns its last change.
-pub(super) async fn take_batch(tail: &mut dyn Tail, mut from: u64) -> u64 {
+pub(super) async fn take_batch(tail: &mut dyn ChangeStream, mut from: u64) -> u64 {
     let batch = tokio::time::timeout(LONG, tail.next())
         .await
         .expect("the tail returns the next batch")
@@ -252,7 +265,7 @@ pub(super) async fn until(what: &str, mut is: impl FnMut() -> bool) {
         .unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
-pub(super) async fn fault(tail: &mut dyn Tail) -> Fault {
+pub(super) async fn fault(tail: &mut dyn ChangeStream) -> ErrorKind {
     loop {
         if let Err(error) = tokio::time::timeout(LONG, tail.next())
             .await
@@ -264,21 +277,25 @@ pub(super) async fn fault(tail: &mut dyn Tail) -> Fault {
 }
 
 /// Opens the stream `name`, whose destination has everything up to the change `from`.
-pub(super) async fn stream(relay: &Arc<Relay>, name: &str, from: u64) -> Box<dyn Tail> {
+pub(super) async fn stream(
+    relay: &Arc<JournalRelay>,
+    name: &str,
+    from: u64,
+) -> Box<dyn ChangeStream> {
     relay.source(name).tail(&at(from), &pool()).await.unwrap()
 }
 
 /// Returns why the stream `name` cannot follow `relay` after the change `from`.
-async fn refused(relay: &Arc<Relay>, name: &str, from: u64) -> Fault {
+async fn refused(relay: &Arc<JournalRelay>, name: &str, from: u64) -> ErrorKind {
     let opened = relay.source(name).tail(&at(from), &pool()).await.map(drop);
     opened.expect_err("the stream must not open").fault()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_streams_share_one_reader_of_the_source() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(3);
-    let relay = relay(&source, &disk, Ack::Sink, &["a", "b"]);
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let (a, b) = (relay.source("a"), relay.source("b"));
     assert_eq!(a.snapshot_position().await.unwrap(), at(3));
     source.write(2);
@@ -311,8 +328,8 @@ async fn two_streams_share_one_reader_of_the_source() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_stream_delays_no_other_and_resumes_from_the_journal() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a", "b"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
     source.write(10);
@@ -335,8 +352,8 @@ async fn stalled_stream_delays_no_other_and_resumes_from_the_journal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn capture_resumes_at_the_end_of_the_journal() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let first = relay(&source, &disk, Ack::Journal, &["a"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let first = relay(&source, &disk, AckPolicy::Journal, &["a"]);
     let mut a = stream(&first, "a", 0).await;
     source.write(50);
     take(a.as_mut(), 0, 50).await;
@@ -347,7 +364,7 @@ async fn capture_resumes_at_the_end_of_the_journal() {
     drop(a);
     first.stop().await.unwrap();
     source.write(10);
-    let second = relay(&source, &disk, Ack::Journal, &["a", "b"]);
+    let second = relay(&source, &disk, AckPolicy::Journal, &["a", "b"]);
     let mut a = stream(&second, "a", 20).await;
     take(a.as_mut(), 20, 60).await;
     assert_eq!(source.with(|state| state.opened.clone()), [0, 50]);
@@ -358,25 +375,25 @@ async fn capture_resumes_at_the_end_of_the_journal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sink_ahead_of_the_journal_resumes_from_its_own_position() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(5);
-    let first = relay(&source, &disk, Ack::Sink, &["a", "b"]);
+    let first = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     drop(stream(&first, "a", 5).await);
     first.stop().await.unwrap();
     source.write(5);
-    let second = relay(&source, &disk, Ack::Sink, &["a", "b"]);
+    let second = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     // Changes that the source itself has lost are lost for every destination.
-    assert_eq!(refused(&second, "a", 11).await, Fault::PositionLost);
+    assert_eq!(refused(&second, "a", 11).await, ErrorKind::PositionLost);
     let mut a = stream(&second, "a", 8).await;
     source.write(1);
     take(a.as_mut(), 8, 11).await;
-    assert_eq!(refused(&second, "b", 5).await, Fault::PositionLost);
+    assert_eq!(refused(&second, "b", 5).await, ErrorKind::PositionLost);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_that_lost_changes_after_the_journal_is_a_gap() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let first = relay(&source, &disk, Ack::Sink, &["a", "b"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let first = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let mut a = stream(&first, "a", 0).await;
     source.write(10);
     take(a.as_mut(), 0, 10).await;
@@ -384,8 +401,8 @@ async fn source_that_lost_changes_after_the_journal_is_a_gap() {
     first.stop().await.unwrap();
     source.write(10);
     source.with(|state| state.lost = 15);
-    let second = relay(&source, &disk, Ack::Sink, &["a", "b"]);
-    assert_eq!(refused(&second, "a", 10).await, Fault::PositionLost);
+    let second = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
+    assert_eq!(refused(&second, "a", 10).await, ErrorKind::PositionLost);
     let snapshot_position = second.source("a").snapshot_position().await.unwrap();
     assert_eq!(snapshot_position, at(20));
     let mut a = second
@@ -393,7 +410,7 @@ async fn source_that_lost_changes_after_the_journal_is_a_gap() {
         .tail(&snapshot_position, &pool())
         .await
         .unwrap();
-    assert_eq!(refused(&second, "b", 5).await, Fault::PositionLost);
+    assert_eq!(refused(&second, "b", 5).await, ErrorKind::PositionLost);
     source.write(5);
     take(a.as_mut(), 20, 25).await;
     let snapshot_position = second.source("b").snapshot_position().await.unwrap();
@@ -409,8 +426,8 @@ async fn source_that_lost_changes_after_the_journal_is_a_gap() {
 /// The new history soon reaches positions that a destination already had in the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_source_is_a_gap_for_every_stream() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let first = relay(&source, &disk, Ack::Journal, &["a", "b"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let first = relay(&source, &disk, AckPolicy::Journal, &["a", "b"]);
     source.write(20);
     for name in ["a", "b"] {
         let mut tail = stream(&first, name, 0).await;
@@ -421,16 +438,16 @@ async fn restored_source_is_a_gap_for_every_stream() {
     source.go_back(10);
     source.write(5);
     // The destinations have changes that the source has lost.
-    let second = relay(&source, &disk, Ack::Journal, &["a", "b"]);
-    assert_eq!(refused(&second, "a", 20).await, Fault::PositionLost);
+    let second = relay(&source, &disk, AckPolicy::Journal, &["a", "b"]);
+    assert_eq!(refused(&second, "a", 20).await, ErrorKind::PositionLost);
     let snapshot_position = second.source("a").resync_position().await.unwrap();
     assert_eq!(snapshot_position, at(15));
     // The process is killed before its destination has stored the pin.
     second.stop().await.unwrap();
     source.write(15);
-    let third = relay(&source, &disk, Ack::Journal, &["a", "b"]);
-    assert_eq!(refused(&third, "a", 20).await, Fault::PositionLost);
-    assert_eq!(refused(&third, "b", 20).await, Fault::PositionLost);
+    let third = relay(&source, &disk, AckPolicy::Journal, &["a", "b"]);
+    assert_eq!(refused(&third, "a", 20).await, ErrorKind::PositionLost);
+    assert_eq!(refused(&third, "b", 20).await, ErrorKind::PositionLost);
     third.source("a").resync_position().await.unwrap();
     until("the journal has all changes", || {
         source.with(|state| state.released == 30)
@@ -440,7 +457,7 @@ async fn restored_source_is_a_gap_for_every_stream() {
         let snapshot_position = third.source(name).resync_position().await.unwrap();
         // A stream may fail before its destination has stored the new pin. Then the destination still has its old
         // position.
-        assert_eq!(refused(&third, name, 20).await, Fault::PositionLost);
+        assert_eq!(refused(&third, name, 20).await, ErrorKind::PositionLost);
         let mut tail = third
             .source(name)
             .tail(&snapshot_position, &pool())
@@ -449,23 +466,23 @@ async fn restored_source_is_a_gap_for_every_stream() {
         take(tail.as_mut(), number(&snapshot_position), 30).await;
     }
     third.stop().await.unwrap();
-    let fourth = relay(&source, &disk, Ack::Journal, &["a", "b"]);
+    let fourth = relay(&source, &disk, AckPolicy::Journal, &["a", "b"]);
     take(stream(&fourth, "b", 20).await.as_mut(), 20, 30).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_capture_ends_its_followers_and_restarts_on_demand() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a", "b"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
     source.write(3);
     take(a.as_mut(), 0, 3).await;
     source.with(|state| state.failing = true);
-    assert_eq!(fault(a.as_mut()).await, Fault::Transient);
+    assert_eq!(fault(a.as_mut()).await, ErrorKind::Transient);
     // The follower first gets the changes from before the failure.
     take(b.as_mut(), 0, 3).await;
-    assert_eq!(fault(b.as_mut()).await, Fault::Transient);
+    assert_eq!(fault(b.as_mut()).await, ErrorKind::Transient);
     source.with(|state| state.failing = false);
     source.write(2);
     let mut a = stream(&relay, "a", 3).await;
@@ -476,8 +493,8 @@ async fn failed_capture_ends_its_followers_and_restarts_on_demand() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_pauses_reading_until_there_is_room() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let a = relay.source("a");
     let mut tail = a.tail(&at(0), &pool()).await.unwrap();
     source.write(1);
@@ -501,8 +518,8 @@ async fn full_disk_pauses_reading_until_there_is_room() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strained_source_is_released_by_the_journal() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a", "away"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "away"]);
     let mut a = stream(&relay, "a", 0).await;
     source.write(20);
     take(a.as_mut(), 0, 20).await;
@@ -521,32 +538,32 @@ async fn strained_source_is_released_by_the_journal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_fsync_ends_the_stream_without_a_retry() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let mut a = stream(&relay, "a", 0).await;
     source.write(1);
     take(a.as_mut(), 0, 1).await;
     disk.fail(true);
     source.write(1);
-    assert_eq!(fault(a.as_mut()).await, Fault::Config);
+    assert_eq!(fault(a.as_mut()).await, ErrorKind::Config);
     assert!(source.with(|state| state.released) <= 1);
     // Only a new process can find out what the disk holds.
     disk.fail(false);
     for _ in 0..3 {
-        assert_eq!(refused(&relay, "a", 1).await, Fault::Config);
+        assert_eq!(refused(&relay, "a", 1).await, ErrorKind::Config);
     }
     assert_eq!(source.with(|state| state.opened.clone()), [0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_capture_without_followers_is_retried_until_stopped() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Journal, &["a"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Journal, &["a"]);
     let a = relay.source("a");
     let snapshot_position = a.snapshot_position().await.unwrap();
     a.keep(&snapshot_position).await.unwrap();
     assert!(
-        Cursor::of(&disk, "a").unwrap().is_some(),
+        ReaderCursor::of(&disk, "a").unwrap().is_some(),
         "from now on, the journal keeps data for it, even after a kill"
     );
     source.with(|state| state.failing = true);
@@ -583,8 +600,8 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tail_can_be_reopened_while_its_position_is_saved() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let mut first = stream(&relay, "a", 0).await;
     for round in 0..3 {
         let from = round * 20;
@@ -606,8 +623,8 @@ async fn tail_can_be_reopened_while_its_position_is_saved() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_get_only_what_the_journal_holds() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = relay(&source, &disk, Ack::Sink, &["a"]);
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let mut a = stream(&relay, "a", 0).await;
     source.write(3);
     take(a.as_mut(), 0, 3).await;
@@ -624,18 +641,18 @@ async fn followers_get_only_what_the_journal_holds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_during_a_sync_are_delivered_once_and_in_order() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     // The frames are small, and little memory is left for them, so that every code path runs.
-    let options = || Options {
+    let options = || JournalOptions {
         frame_bytes: 300,
         waiting_bytes: 4000,
-        ..Options::new("numbers")
+        ..JournalOptions::new("numbers")
     };
     let settings = RelaySettings {
         options: Box::new(options),
-        ..settings(&disk, Ack::Sink, &["a", "b"])
+        ..settings(&disk, AckPolicy::Sink, &["a", "b"])
     };
-    let relay = Relay::new(Arc::new(source.clone()), settings);
+    let relay = JournalRelay::new(Arc::new(source.clone()), settings);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
     let (mut a_has, mut b_has) = (0, 0);
@@ -660,16 +677,20 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
         }
     }
     relay.stop().await.unwrap();
-    let reached = crate::reached(&(Arc::new(disk) as Arc<dyn Disk>), &Keys::default()).unwrap();
+    let reached = crate::reached(
+        &(Arc::new(disk) as Arc<dyn JournalDisk>),
+        &JournalKeyring::default(),
+    )
+    .unwrap();
     assert_eq!(number(&reached), a_has);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_reads_from_a_slow_disk_still_advance() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
-    let relay = Relay::new(
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let relay = JournalRelay::new(
         Arc::new(source.clone()),
-        settings(&disk, Ack::Sink, &["a", "b"]),
+        settings(&disk, AckPolicy::Sink, &["a", "b"]),
     );
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
@@ -704,10 +725,10 @@ async fn interrupted_reads_from_a_slow_disk_still_advance() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sink_at_an_unknown_idle_position_gets_all_later_changes() {
-    let (source, disk) = (Numbers::new(), Faulty::default());
+    let (source, disk) = (Numbers::new(), FaultyDisk::default());
     source.write(10);
     source.with(|state| state.is_near_limit = true);
-    let a = relay(&source, &disk, Ack::Sink, &["a"]);
+    let a = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     drop(a.source("a").tail(&at(2), &pool()).await.unwrap());
     until("the source is released", || {
         source.with(|state| state.released == 10)

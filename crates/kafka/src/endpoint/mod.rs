@@ -7,26 +7,29 @@ use std::time::Duration;
 
 use driftless_core::convert::columns::ItemColumns;
 use driftless_core::endpoint::{
-    Inspect, PipelineOptions, Settings, SinkEndpoint, SourceEndpoint, TopicReader, TopicWriter,
+    BackendInspector, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint, TopicReader,
+    TopicWriter,
 };
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Assignment, Finding, Layout, Micros, Slice};
-use driftless_core::source::Fut;
-use driftless_core::store::Store;
+use driftless_core::model::{
+    CheckFinding, DataLayout, PartitionAssignment, TopicPartition, UnixMicros,
+};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::RowStore;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::endpoint::settings::KafkaSettings;
-use crate::index::Index;
-use crate::partition::Partition;
+use crate::index::TopicRowIndex;
+use crate::partition::PartitionHandle;
 use crate::sink::{
-    Catalog, KafkaSink, {self},
+    CapturedSourceCatalog, KafkaSink, {self},
 };
 use crate::source::KafkaSource;
-use crate::store::{Heartbeats, KafkaStore, Role};
-use crate::topic::Topic;
-use crate::topic::group::Group;
+use crate::store::{CapturedHeartbeats, KafkaStore, TopicRole};
+use crate::topic::KafkaTopic;
+use crate::topic::group::GroupConsumer;
 use crate::{admin, convert};
 
 pub(crate) fn source(
@@ -37,13 +40,13 @@ pub(crate) fn source(
         .slice
         .ok_or_else(|| Error::bug("cannot read a topic: no partition is chosen"))?;
     let (place, topic) = open(settings, pipeline)?;
-    let index = Arc::new(Index::new(
+    let index = Arc::new(TopicRowIndex::new(
         &topic,
         Some(slice.index),
         pipeline.state_dir.clone(),
     ));
     let contents = sink::contents(topic.options.layout, destination(pipeline)?.backend());
-    let partition = Arc::new(Partition {
+    let partition = Arc::new(PartitionHandle {
         topic: Arc::clone(&topic),
         index: slice.index,
         contents,
@@ -53,7 +56,7 @@ pub(crate) fn source(
         index: Arc::clone(&index),
         prefetch: pipeline.memory / 8,
     };
-    let role = Role::Applier(Arc::clone(&partition));
+    let role = TopicRole::Applier(Arc::clone(&partition));
     let store = KafkaStore {
         topic: Arc::clone(&topic),
         index,
@@ -75,9 +78,9 @@ pub(crate) fn sink(
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SinkEndpoint> {
     let (place, topic) = open(settings, pipeline)?;
-    let index = Arc::new(Index::new(&topic, None, pipeline.state_dir.clone()));
+    let index = Arc::new(TopicRowIndex::new(&topic, None, pipeline.state_dir.clone()));
     let catalog = Arc::new(catalog(topic.options.layout, pipeline)?);
-    let role = Role::Capture(Arc::clone(&catalog));
+    let role = TopicRole::Capture(Arc::clone(&catalog));
     let store = KafkaStore {
         topic: Arc::clone(&topic),
         index: Arc::clone(&index),
@@ -96,14 +99,17 @@ pub(crate) fn sink(
     })
 }
 
-fn destination<'a>(pipeline: &PipelineOptions<'a>) -> Result<&'a dyn Settings> {
+fn destination<'a>(pipeline: &PipelineOptions<'a>) -> Result<&'a dyn EndpointSettings> {
     pipeline
         .sink
         .ok_or_else(|| Error::config("cannot read a topic without a destination; add `dst`"))
 }
 
 /// Returns the side's name in messages, and its topic.
-fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(String, Arc<Topic>)> {
+fn open(
+    settings: &KafkaSettings,
+    pipeline: &PipelineOptions<'_>,
+) -> Result<(String, Arc<KafkaTopic>)> {
     let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.
@@ -114,7 +120,7 @@ fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(Str
         .0;
     topic.open(&format!(
         "{}.{destination:08x}",
-        Slice::pipeline(pipeline.name)
+        TopicPartition::pipeline(pipeline.name)
     ))?;
     Ok((
         format!("kafka {} {}", options.connection.brokers, options.topic),
@@ -122,14 +128,14 @@ fn open(settings: &KafkaSettings, pipeline: &PipelineOptions<'_>) -> Result<(Str
     ))
 }
 
-fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
+fn catalog(layout: DataLayout, pipeline: &PipelineOptions<'_>) -> Result<CapturedSourceCatalog> {
     let backend = pipeline.source.backend();
     let no_columns = || Error::bug(format!("cannot read {backend} as columns"));
     let columns = match layout {
-        Layout::Cluster => Arc::new(ItemColumns(convert::item)),
-        Layout::Raw => pipeline.source.columns().ok_or_else(no_columns)?,
+        DataLayout::Cluster => Arc::new(ItemColumns(convert::item)),
+        DataLayout::Raw => pipeline.source.columns().ok_or_else(no_columns)?,
     };
-    Ok(Catalog {
+    Ok(CapturedSourceCatalog {
         backend,
         layout,
         heartbeat_prefix: pipeline.heartbeat_prefix,
@@ -141,15 +147,15 @@ fn catalog(layout: Layout, pipeline: &PipelineOptions<'_>) -> Result<Catalog> {
     })
 }
 
-/// Implements [`Inspect`] for a side that is a topic.
+/// Implements [`BackendInspector`] for a side that is a topic.
 struct TopicSide {
-    topic: Arc<Topic>,
-    role: Role,
+    topic: Arc<KafkaTopic>,
+    role: TopicRole,
 }
 
-impl Inspect for TopicSide {
+impl BackendInspector for TopicSide {
     /// Returns the identity that the first capture gave the topic.
-    fn identity(&self) -> Fut<'_, Option<String>> {
+    fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         let role = self.role.clone();
         self.topic.run(move |topic| {
             Ok(role
@@ -158,11 +164,11 @@ impl Inspect for TopicSide {
         })
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         let role = self.role.clone();
         self.topic.run(move |topic| {
             let mut found = Vec::from_iter(missing_key(topic));
-            let Role::Applier(partition) = role else {
+            let TopicRole::Applier(partition) = role else {
                 return topic.read().map(|_| found);
             };
             let state = partition.state()?;
@@ -170,13 +176,13 @@ impl Inspect for TopicSide {
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
             found.extend(admin::unused_partitions(topic, partitions));
             let incomplete = partition.refuse_incomplete(&state).err();
-            found.extend(incomplete.map(|error| Finding::warning(error.to_string(), "")));
+            found.extend(incomplete.map(|error| CheckFinding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {
                 let what = format!(
                     "topic {} is more than ten seconds behind its source",
                     topic.options.topic
                 );
-                found.push(Finding::warning(
+                found.push(CheckFinding::warning(
                     what,
                     "check that the topic's capture is running, and that both clocks are right",
                 ));
@@ -187,11 +193,11 @@ impl Inspect for TopicSide {
 }
 
 /// Returns a warning if the topic has no key.
-fn missing_key(topic: &Topic) -> Option<Finding> {
+fn missing_key(topic: &KafkaTopic) -> Option<CheckFinding> {
     let name = &topic.options.topic;
     let mut what =
         format!("topic {name} has no `key`, so whoever may write to it can change its replicas");
-    if topic.options.layout == Layout::Cluster {
+    if topic.options.layout == DataLayout::Cluster {
         what += ", and whoever may read it gets the cluster's private keys";
     }
     let advice = "make a key with `openssl rand -hex 32`, and set it as `key` of a new topic, in the capture and in \
@@ -200,17 +206,17 @@ fn missing_key(topic: &Topic) -> Option<Finding> {
         .options
         .key
         .is_none()
-        .then(|| Finding::warning(what, advice))
+        .then(|| CheckFinding::warning(what, advice))
 }
 
-impl TopicWriter for Catalog {
-    fn publish(&self, lag: Duration, complete: Micros) {
+impl TopicWriter for CapturedSourceCatalog {
+    fn publish(&self, lag: Duration, complete: UnixMicros) {
         self.progress.lock().replace((lag, complete));
     }
 }
 
-impl TopicReader for Partition {
-    fn delay(&self, now: Micros) -> Duration {
+impl TopicReader for PartitionHandle {
+    fn delay(&self, now: UnixMicros) -> Duration {
         self.topic
             .cached()
             .state
@@ -218,20 +224,20 @@ impl TopicReader for Partition {
             .unwrap_or_default()
     }
 
-    fn complete(&self) -> Option<Micros> {
+    fn complete(&self) -> Option<UnixMicros> {
         self.topic.cached().state?.complete
     }
 
-    fn heartbeats(&self) -> Arc<dyn Store> {
-        Arc::new(Heartbeats(Arc::clone(&self.topic)))
+    fn heartbeats(&self) -> Arc<dyn RowStore> {
+        Arc::new(CapturedHeartbeats(Arc::clone(&self.topic)))
     }
 
-    fn join(&self) -> Result<watch::Receiver<Assignment>> {
+    fn join(&self) -> Result<watch::Receiver<PartitionAssignment>> {
         let mut joined = self.topic.group.lock();
         joined.take_if(|group| group.was_left_by(self.index));
         let group = match &mut *joined {
             Some(group) => group,
-            none => none.insert(Group::join(&self.topic)?),
+            none => none.insert(GroupConsumer::join(&self.topic)?),
         };
         Ok(group.enter(self.index))
     }

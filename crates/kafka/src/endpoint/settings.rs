@@ -5,20 +5,20 @@
 use std::sync::Arc;
 
 use driftless_core::endpoint::{
-    PipelineOptions, Registration, Settings, Side, SinkEndpoint, SourceEndpoint, SourceTraits,
-    settings_of,
+    BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
+    SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
 use driftless_core::key;
-use driftless_core::model::{Dataset, Layout, Slice, is_loopback};
-use driftless_core::yaml::{Secret, Section};
+use driftless_core::model::{DataLayout, DatasetKind, TopicPartition, is_loopback};
+use driftless_core::yaml::{ConfigSection, SecretString};
 use serde_json::Value;
 
-use crate::client::Connection;
-use crate::crypt::Key;
+use crate::client::KafkaConnectionSettings;
+use crate::crypt::TopicKeys;
 use crate::endpoint;
-use crate::format::Format;
-use crate::topic::{Options, Topic};
+use crate::format::RecordFormat;
+use crate::topic::{KafkaTopic, TopicOptions};
 
 /// LIMIT: partitions of a topic. In an applier, each partition needs its own connections and a share of `memory`.
 const MAX_PARTITIONS: i64 = 64;
@@ -26,15 +26,19 @@ const MAX_PARTITIONS: i64 = 64;
 const MAX_TOPIC: usize = 239;
 
 /// The settings of one side. An applier has one `KafkaSettings` for each partition (slice) of the topic. They all
-/// share one [`Topic`] and its connections.
+/// share one [`KafkaTopic`] and its connections.
 #[derive(Debug)]
 pub(crate) struct KafkaSettings {
-    pub(crate) topic: Arc<Topic>,
+    pub(crate) topic: Arc<KafkaTopic>,
     /// The partition that this side reads; `None` for the whole topic.
-    pub(crate) slice: Option<Slice>,
+    pub(crate) slice: Option<TopicPartition>,
 }
 
-pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Arc<dyn Settings>> {
+pub(crate) fn read(
+    keys: ConfigSection<'_>,
+    side: PipelineSide,
+    dataset: DatasetKind,
+) -> Result<Arc<dyn EndpointSettings>> {
     let topic = keys.required("topic", "the name of the topic, such as teleport.backend")?;
     if !is_name(&topic) || topic.len() > MAX_TOPIC || topic.ends_with(".driftless") {
         let what = format!(
@@ -43,11 +47,11 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
         return Err(keys.wrong("topic", what));
     }
     let (misplaced, right_side): (&[_], _) = match side {
-        Side::Source => (
+        PipelineSide::Source => (
             &["format", "compression", "replication_factor"],
             "`dst` of the pipeline that fills the topic",
         ),
-        Side::Sink => (&["group"], "`src` of a pipeline that applies the topic"),
+        PipelineSide::Sink => (&["group"], "`src` of a pipeline that applies the topic"),
     };
     if let Some(key) = misplaced.iter().find(|key| keys.has(key)) {
         return Err(keys.wrong(key, format!("belongs in {right_side}")));
@@ -60,13 +64,13 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
         .text("key")?
         .map(decode)
         .transpose()?
-        .map(|bytes| Arc::new(Key::new(&bytes)));
+        .map(|bytes| Arc::new(TopicKeys::new(&bytes)));
     let format = match (
-        keys.choice("format", &Format::NAMES)?,
-        key.is_some() && dataset.layout() == Layout::Cluster,
+        keys.choice("format", &RecordFormat::NAMES)?,
+        key.is_some() && dataset.layout() == DataLayout::Cluster,
     ) {
         (format, false) => format.unwrap_or_default(),
-        (None | Some(Format::Binary), true) => Format::Binary,
+        (None | Some(RecordFormat::Binary), true) => RecordFormat::Binary,
         (Some(_), true) => {
             return Err(keys.wrong(
                 "format",
@@ -74,7 +78,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
             ));
         }
     };
-    let options = Options {
+    let options = TopicOptions {
         connection: connection(&keys)?,
         topic,
         layout: dataset.layout(),
@@ -98,7 +102,7 @@ pub(crate) fn read(keys: Section<'_>, side: Side, dataset: Dataset) -> Result<Ar
     }
     keys.finish()?;
     Ok(Arc::new(KafkaSettings {
-        topic: Arc::new(Topic::new(options)),
+        topic: Arc::new(KafkaTopic::new(options)),
         slice: None,
     }))
 }
@@ -108,7 +112,7 @@ fn is_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && name.chars().all(is_plain)
 }
 
-fn connection(keys: &Section<'_>) -> Result<Connection> {
+fn connection(keys: &ConfigSection<'_>) -> Result<KafkaConnectionSettings> {
     const BROKERS: &str = "a list of addresses such as [\"kafka-1:9093\"]";
     let brokers = keys
         .texts("brokers")?
@@ -128,7 +132,10 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
         ("tls_key_file", "ssl.key.location"),
     ];
     for (key, property) in files {
-        properties.extend(keys.text(key)?.map(|path| (property, Secret::new(path))));
+        properties.extend(
+            keys.text(key)?
+                .map(|path| (property, SecretString::new(path))),
+        );
     }
     if keys.has_value("tls_cert_file") != keys.has_value("tls_key_file") {
         let key = if keys.has_value("tls_cert_file") {
@@ -158,8 +165,8 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
         (false, true) => "sasl_ssl",
     };
     properties.extend(login);
-    properties.push(("security.protocol", Secret::new(protocol)));
-    Ok(Connection {
+    properties.push(("security.protocol", SecretString::new(protocol)));
+    Ok(KafkaConnectionSettings {
         brokers: brokers.join(","),
         properties,
         timing: keys.context.timing,
@@ -167,7 +174,7 @@ fn connection(keys: &Section<'_>) -> Result<Connection> {
 }
 
 /// Returns librdkafka's properties for a login with SASL. The list is empty if `sasl_mechanism` is not set.
-fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
+fn login(keys: &ConfigSection<'_>) -> Result<Vec<(&'static str, SecretString)>> {
     let names = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"].map(|name| (name, name));
     let Some(mechanism) = keys.choice("sasl_mechanism", &names)? else {
         return match ["username", "password", "token_url", "scope"]
@@ -178,7 +185,7 @@ fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
             None => Ok(Vec::new()),
         };
     };
-    let plain = |text: &str| Secret::new(text.to_owned());
+    let plain = |text: &str| SecretString::new(text.to_owned());
     let user = plain(&keys.required(
         "username",
         "the name of the user, or the client id for OAUTHBEARER",
@@ -222,12 +229,12 @@ fn login(keys: &Section<'_>) -> Result<Vec<(&'static str, Secret)>> {
     Ok(properties)
 }
 
-impl Settings for KafkaSettings {
-    fn registration(&self) -> &'static Registration {
+impl EndpointSettings for KafkaSettings {
+    fn registration(&self) -> &'static BackendRegistration {
         &crate::REGISTRATION
     }
 
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> DataLayout {
         self.topic.options.layout
     }
 
@@ -235,28 +242,28 @@ impl Settings for KafkaSettings {
         true
     }
 
-    fn slices(&self) -> Vec<Arc<dyn Settings>> {
+    fn slices(&self) -> Vec<Arc<dyn EndpointSettings>> {
         let count = self.topic.options.partitions;
         let one = |index| {
             Arc::new(Self {
                 topic: Arc::clone(&self.topic),
-                slice: Some(Slice { index, count }),
+                slice: Some(TopicPartition { index, count }),
             }) as _
         };
         (0..count).map(one).collect()
     }
 
-    fn slice(&self) -> Option<Slice> {
+    fn slice(&self) -> Option<TopicPartition> {
         self.slice
     }
 
     /// Returns true only if `other` is this very instance. Pipelines never share a topic's reader: each has its own
     /// consumer group.
-    fn equals(&self, other: &dyn Settings) -> bool {
+    fn equals(&self, other: &dyn EndpointSettings) -> bool {
         std::ptr::addr_eq(self, other)
     }
 
-    fn same_store(&self, other: &dyn Settings) -> Option<&'static str> {
+    fn same_store(&self, other: &dyn EndpointSettings) -> Option<&'static str> {
         // One cluster has many lists of brokers.
         (self.topic.options.topic == settings_of::<Self>(other)?.topic.options.topic)
             .then_some("topic")
@@ -272,7 +279,7 @@ impl Settings for KafkaSettings {
     }
 
     /// Returns the record format. It must not change, because compaction would keep the old format's records forever.
-    fn written_part(&self, _: &dyn Settings) -> String {
+    fn written_part(&self, _: &dyn EndpointSettings) -> String {
         format!(", as {}", self.topic.options.format.name())
     }
 

@@ -9,31 +9,31 @@ mod writer;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use driftless_core::convert::columns::Columns;
+use driftless_core::convert::columns::ColumnReader;
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::ledger::{
-    Takeover, {self},
+    LaneTakeover, {self},
 };
 use driftless_core::model::{
-    Backend, CheckpointEntry, Claim, Finding, LaneRecord, Layout, Micros, PipelineId,
-    PipelineRecord, Position, Table,
+    BackendName, CheckFinding, CheckpointEntry, DataLayout, LaneClaim, LaneRecord, PipelineId,
+    PipelineRecord, Position, SourceTable, UnixMicros,
 };
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::Fut;
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::admin::{
-    Admin, {self},
+    TopicAdmin, {self},
 };
-use crate::index::{Index, Rows};
-use crate::sink::transactions::Transactions;
+use crate::index::{IndexedRowFile, TopicRowIndex};
+use crate::sink::transactions::TransactionalProducer;
 use crate::sink::writer::KafkaWriter;
 use crate::state::{
-    CaptureState, LogPosition, Serial, TableId, TopicOwner, {self},
+    CaptureState, PartitionPosition, RecordSerial, TableId, TopicOwner, {self},
 };
-use crate::topic::{Metadata, Topic};
+use crate::topic::{CaptureMetadata, KafkaTopic};
 
 /// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
 /// round trips.
@@ -41,28 +41,28 @@ const MAX_CHANGES: usize = 65_536;
 const MAX_BYTES: usize = 32 << 20;
 
 /// What the capture knows about its source. The sink, its store and its writer share it.
-pub(crate) struct Catalog {
+pub(crate) struct CapturedSourceCatalog {
     /// The backend of the source.
-    pub(crate) backend: Backend,
-    pub(crate) layout: Layout,
+    pub(crate) backend: BackendName,
+    pub(crate) layout: DataLayout,
     pub(crate) heartbeat_prefix: &'static [u8],
-    pub(crate) columns: Arc<dyn Columns>,
+    pub(crate) columns: Arc<dyn ColumnReader>,
     /// The source's tables, as passed to `prepare`. The next commit takes them from here, and writes them to the state.
-    pub(crate) prepared: Mutex<Option<Vec<Arc<Table>>>>,
+    pub(crate) prepared: Mutex<Option<Vec<Arc<SourceTable>>>>,
     /// The same for `refit`. These tables join the others.
-    pub(crate) refitted: Mutex<Vec<Arc<Table>>>,
+    pub(crate) refitted: Mutex<Vec<Arc<SourceTable>>>,
     /// The tables of the last call of `refit`. Their resync may begin before the next commit.
-    pub(crate) resynced: Mutex<Vec<Arc<Table>>>,
+    pub(crate) resynced: Mutex<Vec<Arc<SourceTable>>>,
     /// The capture's lag, and the time up to which the topic is complete.
-    pub(crate) progress: Mutex<Option<(Duration, Micros)>>,
+    pub(crate) progress: Mutex<Option<(Duration, UnixMicros)>>,
 }
 
-impl Catalog {
+impl CapturedSourceCatalog {
     /// Returns the id of `table`.
-    pub(crate) fn id(&self, table: &Arc<Table>) -> Result<TableId> {
+    pub(crate) fn id(&self, table: &Arc<SourceTable>) -> Result<TableId> {
         match self.layout {
-            Layout::Cluster => Ok(0),
-            Layout::Raw => Ok(state::table_id(
+            DataLayout::Cluster => Ok(0),
+            DataLayout::Raw => Ok(state::table_id(
                 &table.name,
                 &self.columns.describe(table)?.signature,
             )),
@@ -71,8 +71,8 @@ impl Catalog {
 }
 
 /// Returns the value of [`CaptureState::contents`] for a topic in `layout`. `backend` is the pipeline's other side.
-pub(crate) fn contents(layout: Layout, backend: Backend) -> String {
-    if layout == Layout::Raw {
+pub(crate) fn contents(layout: DataLayout, backend: BackendName) -> String {
+    if layout == DataLayout::Raw {
         format!("{layout} {backend}")
     } else {
         layout.to_string()
@@ -82,9 +82,9 @@ pub(crate) fn contents(layout: Layout, backend: Backend) -> String {
 /// A topic that receives a pipeline.
 #[derive(Clone)]
 pub(crate) struct KafkaSink {
-    pub(crate) topic: Arc<Topic>,
-    pub(crate) index: Arc<Index>,
-    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) topic: Arc<KafkaTopic>,
+    pub(crate) index: Arc<TopicRowIndex>,
+    pub(crate) catalog: Arc<CapturedSourceCatalog>,
     /// Memory budget of the pipeline, in bytes.
     pub(crate) memory: usize,
 }
@@ -94,13 +94,13 @@ impl KafkaSink {
     fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self, Handle) -> Result<T> + Send + 'static,
-    ) -> Fut<'static, T> {
+    ) -> BoxedFuture<'static, T> {
         let (sink, runtime) = (self.clone(), Handle::current());
         self.topic.run(move |_| work(&sink, runtime))
     }
 
     /// Checks that `claim` may take the topic, but fences no producer. Returns what it has checked.
-    fn admit(&self, claim: &Claim) -> Result<Metadata> {
+    fn admit(&self, claim: &LaneClaim) -> Result<CaptureMetadata> {
         let metadata = self.topic.read()?;
         if let Some(state) = &metadata.state {
             let ours = contents(self.catalog.layout, self.catalog.backend);
@@ -123,16 +123,20 @@ impl KafkaSink {
             .filter(|record| record.owner == claim.owner)
             .flat_map(|record| &record.lanes)
             .next();
-        let claim = Claim {
+        let claim = LaneClaim {
             seen_epoch: own.map(|lane| lane.epoch).or(claim.seen_epoch),
             ..claim.clone()
         };
-        Takeover::of(&claim, "", record.as_ref(), false)?;
+        LaneTakeover::of(&claim, "", record.as_ref(), false)?;
         Ok(metadata)
     }
 
-    fn take(&self, claim: &Claim, runtime: Handle) -> Result<(LaneRecord, Box<dyn Writer>)> {
-        let admin = Admin::new(&self.topic, runtime)?;
+    fn take(
+        &self,
+        claim: &LaneClaim,
+        runtime: Handle,
+    ) -> Result<(LaneRecord, Box<dyn SinkWriter>)> {
+        let admin = TopicAdmin::new(&self.topic, runtime)?;
         let admitted = self.admit(claim)?;
         admin.check(admitted.state.as_deref())?;
         let found = admin.create()?;
@@ -145,7 +149,7 @@ impl KafkaSink {
         };
         failpoint::reach("kafka-claim-admitted");
         let (mut transactions, metadata) =
-            Transactions::begin(&self.topic, found.max_record, self.memory)?;
+            TransactionalProducer::begin(&self.topic, found.max_record, self.memory)?;
         // The previous owner is fenced now, so continue even if it has committed since `admit`.
         let mut state = metadata.state.map(Arc::unwrap_or_clone).unwrap_or_default();
         let before = state.record(&claim.pipeline);
@@ -159,16 +163,16 @@ impl KafkaSink {
             )));
         }
         let seen_epoch = before.as_ref().map(|before| before.lanes[0].epoch);
-        let admitted = Claim {
+        let admitted = LaneClaim {
             seen_epoch,
             seen_commit: None,
             ..claim.clone()
         };
-        let Takeover {
+        let LaneTakeover {
             record: manifest,
             mut lane,
             ..
-        } = Takeover::of(&admitted, "", before.as_ref(), false)?;
+        } = LaneTakeover::of(&admitted, "", before.as_ref(), false)?;
         let survey = self.index.survey(survey)?;
         let rows = survey.as_ref().map(|survey| &survey.rows);
         if self.renew_lineage(&mut state, transactions.epoch(), rows)?
@@ -219,7 +223,7 @@ impl KafkaSink {
         &self,
         state: &mut CaptureState,
         epoch: u64,
-        rows: Option<&Rows>,
+        rows: Option<&IndexedRowFile>,
     ) -> Result<bool> {
         let options = &self.topic.options;
         let offsets = (0..options.partitions)
@@ -241,14 +245,14 @@ impl KafkaSink {
                 || rows.is_some_and(|rows| !rows.is_whole(state, index))
         });
         // Skip a number, so that no applier follows from the old lineage into the new one.
-        let serial = |index| Serial {
+        let serial = |index| RecordSerial {
             epoch,
             sequence: end(index).sequence.max(last(index).sequence) + 1,
         };
         let ends = offsets
             .iter()
             .zip(0..)
-            .map(|(&(_, offset), at)| LogPosition {
+            .map(|(&(_, offset), at)| PartitionPosition {
                 serial: serial(at),
                 offset,
             })
@@ -290,7 +294,8 @@ impl KafkaSink {
         if unclaimed()?.is_none() {
             return Ok(());
         }
-        let (mut transactions, _) = Transactions::begin(&self.topic, 1_000_000, self.memory)?;
+        let (mut transactions, _) =
+            TransactionalProducer::begin(&self.topic, 1_000_000, self.memory)?;
         let Some(state) = unclaimed()? else {
             return Ok(());
         };
@@ -302,9 +307,9 @@ impl KafkaSink {
 }
 
 impl Sink for KafkaSink {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         let bytes = (self.memory / 8).clamp(64 << 10, MAX_BYTES);
-        Limits {
+        CommitLimits {
             changes: MAX_CHANGES,
             bytes,
             stage: false,
@@ -312,19 +317,22 @@ impl Sink for KafkaSink {
         }
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         Box::pin(async { Ok(self.topic.run(|topic| topic.read()).await?.record(pipeline)) })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         let claim = claim.clone();
         self.run(move |sink, runtime| sink.take(&claim, runtime))
     }
 
     /// Only remembers the tables. The next commit writes them to the topic's state.
-    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _: bool) -> Fut<'a, ()> {
+    fn prepare<'a>(&'a self, tables: &'a [Arc<SourceTable>], _: bool) -> BoxedFuture<'a, ()> {
         // Ignore an empty list: it may only mean that the source does not answer.
-        if self.catalog.layout == Layout::Raw && !tables.is_empty() {
+        if self.catalog.layout == DataLayout::Raw && !tables.is_empty() {
             self.catalog.prepared.lock().replace(tables.to_vec());
             self.catalog.refitted.lock().clear();
             self.catalog.resynced.lock().clear();
@@ -332,7 +340,7 @@ impl Sink for KafkaSink {
         Box::pin(async { Ok(()) })
     }
 
-    fn refit<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, ()> {
+    fn refit<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, ()> {
         self.catalog.refitted.lock().extend_from_slice(tables);
         tables.clone_into(&mut self.catalog.resynced.lock());
         Box::pin(async { Ok(()) })
@@ -340,13 +348,13 @@ impl Sink for KafkaSink {
 
     fn preflight<'a>(
         &'a self,
-        claim: &'a Claim,
-        _: &'a [Arc<Table>],
+        claim: &'a LaneClaim,
+        _: &'a [Arc<SourceTable>],
         _: bool,
-    ) -> Fut<'a, Vec<Finding>> {
+    ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         let claim = claim.clone();
         self.run(move |sink, runtime| {
-            let (topic, admin) = (&sink.topic, Admin::new(&sink.topic, runtime)?);
+            let (topic, admin) = (&sink.topic, TopicAdmin::new(&sink.topic, runtime)?);
             if let Some(found) = admin.check(sink.admit(&claim)?.state.as_deref())? {
                 return Ok(admin::unused_partitions(topic, found.partitions)
                     .into_iter()
@@ -357,14 +365,14 @@ impl Sink for KafkaSink {
                 topic.options.partitions,
                 topic.state_topic(),
             );
-            Ok(vec![Finding::note(format!(
+            Ok(vec![CheckFinding::note(format!(
                 "`run` creates topic {name} with {count} partitions, and topic {state}"
             ))])
         })
     }
 
     /// Returns the tables that were altered. They need a resync, because their rows in the topic have the old columns.
-    fn lost<'a>(&'a self, tables: &'a [Arc<Table>]) -> Fut<'a, Vec<String>> {
+    fn lost<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, Vec<String>> {
         Box::pin(async move {
             let Some(state) = self.topic.run(|topic| topic.read()).await?.state else {
                 return Ok(Vec::new());
@@ -384,7 +392,11 @@ impl Sink for KafkaSink {
         })
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         let (pipeline, seen) = (pipeline.clone(), seen.clone());
         self.run(move |sink, _| sink.release(&pipeline, &seen))
     }

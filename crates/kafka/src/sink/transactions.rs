@@ -12,10 +12,10 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
 
-use crate::client::Context;
+use crate::client::ClientCallbacks;
 use crate::format::HEADER;
-use crate::state::{self, CaptureState, Serial};
-use crate::topic::{Metadata, Topic};
+use crate::state::{self, CaptureState, RecordSerial};
+use crate::topic::{CaptureMetadata, KafkaTopic};
 
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -29,9 +29,9 @@ pub(crate) const GROUP: usize = 4096;
 const MAX_QUEUED: usize = 3 * GROUP;
 
 /// Kafka's acknowledgements for the open transaction: the end offset of each partition, and the first error.
-type Answers = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
+type DeliveryReports = Mutex<(HashMap<i32, i64>, Option<KafkaError>)>;
 
-impl ProducerContext for Context<Answers> {
+impl ProducerContext for ClientCallbacks<DeliveryReports> {
     type DeliveryOpaque = ();
 
     fn delivery(&self, answer: &DeliveryResult<'_>, (): ()) {
@@ -44,23 +44,23 @@ impl ProducerContext for Context<Answers> {
 }
 
 /// The producer that owns the `transactional.id` of a topic. All methods block.
-pub(crate) struct Transactions {
-    topic: Arc<Topic>,
-    producer: BaseProducer<Context<Answers>>,
+pub(crate) struct TransactionalProducer {
+    topic: Arc<KafkaTopic>,
+    producer: BaseProducer<ClientCallbacks<DeliveryReports>>,
     /// The topic's `max.message.bytes`.
     pub(crate) max_record: usize,
     /// The serial of the last record in the state topic.
-    serial: Serial,
+    serial: RecordSerial,
 }
 
-impl Transactions {
+impl TransactionalProducer {
     /// Fences the previous producer, and waits until its transaction has ended. `memory` is the pipeline's budget.
     /// Also returns what the previous producer has left in the state topic.
     pub(crate) fn begin(
-        topic: &Arc<Topic>,
+        topic: &Arc<KafkaTopic>,
         max_record: usize,
         memory: usize,
-    ) -> Result<(Self, Metadata)> {
+    ) -> Result<(Self, CaptureMetadata)> {
         let options = &topic.options;
         let properties = [
             ("transactional.id", format!("driftless.{}", options.topic)),
@@ -93,14 +93,15 @@ impl Transactions {
             .iter()
             .map(|(name, value)| (*name, value.as_str()))
             .collect();
-        let producer = options
-            .connection
-            .client(&properties, Context::new(Answers::default()))?;
+        let producer = options.connection.client(
+            &properties,
+            ClientCallbacks::new(DeliveryReports::default()),
+        )?;
         let mut begun = Self {
             topic: Arc::clone(topic),
             producer,
             max_record,
-            serial: Serial::default(),
+            serial: RecordSerial::default(),
         };
         begun
             .producer

@@ -12,27 +12,27 @@ use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::{
-    Changes, CheckpointEntry, Commit, LaneRecord, Layout, Micros, Op, Position, Row, Slice, Table,
-    shown,
+    ChangeOp, ChangeSelection, CheckpointEntry, DataLayout, LaneCommit, LaneRecord, Position,
+    RowChange, SourceTable, TopicPartition, UnixMicros, shown,
 };
-use driftless_core::sink::Writer;
-use driftless_core::source::Fut;
+use driftless_core::sink::SinkWriter;
+use driftless_core::source::BoxedFuture;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use rdkafka::message::{self, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use crate::census::Census;
-use crate::crypt::Seal;
-use crate::format::{Effect, Encoder, Format, HEADER, Header};
-use crate::index::Survey;
+use crate::census::RowStampIndex;
+use crate::crypt::RecordSealer;
+use crate::format::{HEADER, RecordEffect, RecordFormat, RecordHeader, TableRecordEncoder};
+use crate::index::TopicSurvey;
 use crate::sink::KafkaSink;
-use crate::sink::transactions::{GROUP, Transactions};
+use crate::sink::transactions::{GROUP, TransactionalProducer};
 use crate::state::{
-    CaptureState, Serial, TableId, {self},
+    CaptureState, RecordSerial, TableId, {self},
 };
 use crate::{admin, client, convert};
 
@@ -42,22 +42,22 @@ const OVERHEAD: usize = 256;
 const MAX_HEARTBEATS: usize = 32;
 
 /// The id and the encoder of a table.
-type TableEncoder = (TableId, Arc<Encoder>);
+type TableEncoder = (TableId, Arc<TableRecordEncoder>);
 
 /// Writes the commits of the capture. All methods block.
 struct TopicLane {
     sink: KafkaSink,
-    transactions: Transactions,
+    transactions: TransactionalProducer,
     state: CaptureState,
     record: LaneRecord,
-    seal: Seal,
-    census: Option<Census>,
+    seal: RecordSealer,
+    census: Option<RowStampIndex>,
     /// Where each partition ends if no other program has written since the survey. Empty without a survey.
     expected: HashMap<i32, i64>,
     /// The encoder of each table that this lane has written, by the table's name.
-    encoders: HashMap<String, (Arc<Table>, TableEncoder)>,
+    encoders: HashMap<String, (Arc<SourceTable>, TableEncoder)>,
     /// The tables that the open transaction adds to the state topic.
-    new_tables: Vec<(TableId, Arc<Table>)>,
+    new_tables: Vec<(TableId, Arc<SourceTable>)>,
     /// The tables of the state that the last call of `prepare` did not have.
     unlisted: Vec<String>,
     /// The key, the value and the header of the record that is being written.
@@ -69,16 +69,16 @@ struct TopicLane {
 }
 
 impl TopicLane {
-    fn commit(&mut self, commit: &Commit) -> Result<()> {
+    fn commit(&mut self, commit: &LaneCommit) -> Result<()> {
         if CommitState::of(self.record.number, commit.number, commit.number)? == CommitState::Landed
         {
             return Ok(());
         }
         if let Some(why) = &self.restart {
-            return Err(Error::new(Fault::StageLost, why));
+            return Err(Error::new(ErrorKind::StageLost, why));
         }
         self.write(commit).map_err(|error| {
-            if error.fault() == Fault::Rejected {
+            if error.fault() == ErrorKind::Rejected {
                 // End the transaction now. While it is open, consumers wait for it.
                 self.transactions.abort();
             }
@@ -86,14 +86,14 @@ impl TopicLane {
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
             // process has claimed the stream.
             if error.fault().is_transient() {
-                Error::new(Fault::StageLost, error.to_string())
+                Error::new(ErrorKind::StageLost, error.to_string())
             } else {
                 error
             }
         })
     }
 
-    fn write(&mut self, commit: &Commit) -> Result<()> {
+    fn write(&mut self, commit: &LaneCommit) -> Result<()> {
         self.inspect()?;
         self.record
             .checkpoint
@@ -108,7 +108,7 @@ impl TopicLane {
     }
 
     /// Continues the census of `survey`, and writes each covered row and table again before compaction removes it.
-    fn uncover(&mut self, Survey { mut rows, ends }: Survey) -> Result<()> {
+    fn uncover(&mut self, TopicSurvey { mut rows, ends }: TopicSurvey) -> Result<()> {
         (self.census, self.expected) = (rows.census.take(), ends.into_iter().collect());
         let (now, mut metadata) = (
             driftless_core::timing::wall_clock(),
@@ -120,14 +120,14 @@ impl TopicLane {
         while let Some((id, key)) = self
             .census
             .as_ref()
-            .map_or(Ok(None), Census::take_covered)?
+            .map_or(Ok(None), RowStampIndex::take_covered)?
         {
             let table = self.sink.topic.table(&mut metadata, id)?;
             let (op, (id, table, body)) = match rows.get(&table.name, &key)? {
-                Some(row) => (Op::Put, row),
-                None => (Op::Delete, (id, table, Vec::new())),
+                Some(row) => (ChangeOp::Put, row),
+                None => (ChangeOp::Delete, (id, table, Vec::new())),
             };
-            let row = Row {
+            let row = RowChange {
                 op,
                 fresh: false,
                 by_client: false,
@@ -258,14 +258,14 @@ impl TopicLane {
     }
 
     /// Opens a transaction, and sends `changes`.
-    fn write_changes(&mut self, changes: &Changes) -> Result<()> {
+    fn write_changes(&mut self, changes: &ChangeSelection) -> Result<()> {
         let (now, index) = (
             driftless_core::timing::wall_clock(),
             Arc::clone(&self.sink.index),
         );
         if changes
             .iter()
-            .all(|row| matches!(row.op, Op::Put | Op::Delete))
+            .all(|row| matches!(row.op, ChangeOp::Put | ChangeOp::Delete))
         {
             self.transactions.open()?;
             return self.write_by_partition(changes, now);
@@ -275,32 +275,34 @@ impl TopicLane {
             self.transactions.open()?;
             for row in rows_of(changes) {
                 match row.op {
-                    Op::Put | Op::Delete => self.write_row(row, now)?,
-                    Op::Clear => drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
-                        // An unnamed table cannot be altered, so the table of the clear describes all its rows.
-                        let table = if table.name.is_empty() {
-                            row.table
-                        } else {
-                            &table
-                        };
-                        self.write_row(
-                            Row {
-                                op: Op::Delete,
-                                table,
-                                key,
-                                ..row
-                            },
-                            now,
-                        )
-                        .map(|()| true)
-                    })?),
-                    Op::Patch => {
+                    ChangeOp::Put | ChangeOp::Delete => self.write_row(row, now)?,
+                    ChangeOp::Clear => {
+                        drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
+                            // An unnamed table cannot be altered, so the table of the clear describes all its rows.
+                            let table = if table.name.is_empty() {
+                                row.table
+                            } else {
+                                &table
+                            };
+                            self.write_row(
+                                RowChange {
+                                    op: ChangeOp::Delete,
+                                    table,
+                                    key,
+                                    ..row
+                                },
+                                now,
+                            )
+                            .map(|()| true)
+                        })?)
+                    }
+                    ChangeOp::Patch => {
                         rows.keep();
                         let (key, mut body) = (row.from.unwrap_or(row.key), Vec::new());
                         let is_whole = match rows.get(&row.table.name, key)? {
                             Some((_, table, older)) => {
-                                let older = Row {
-                                    op: Op::Put,
+                                let older = RowChange {
+                                    op: ChangeOp::Put,
                                     table: &table,
                                     key,
                                     body: &older,
@@ -312,8 +314,8 @@ impl TopicLane {
                         };
                         if is_whole {
                             self.write_row(
-                                Row {
-                                    op: Op::Put,
+                                RowChange {
+                                    op: ChangeOp::Put,
                                     body: &body,
                                     ..row
                                 },
@@ -338,9 +340,9 @@ impl TopicLane {
     /// Sends puts and deletes in groups: takes up to [`GROUP`] changes of one table, and sorts them by partition. The
     /// records of a partition then lie together in memory, which makes the client faster. The changes of a partition
     /// keep their order.
-    fn write_by_partition(&mut self, changes: &Changes, now: Micros) -> Result<()> {
+    fn write_by_partition(&mut self, changes: &ChangeSelection, now: UnixMicros) -> Result<()> {
         let (mut rows, mut group) = (rows_of(changes).peekable(), Vec::new());
-        while let Some(&Row { table, .. }) = rows.peek() {
+        while let Some(&RowChange { table, .. }) = rows.peek() {
             let of_table = std::iter::from_fn(|| rows.next_if(|row| Arc::ptr_eq(row.table, table)));
             group.extend(of_table.take(GROUP).map(|row| (self.partition(row), row)));
             group.sort_by_cached_key(|(partition, _)| *partition);
@@ -352,8 +354,8 @@ impl TopicLane {
         Ok(())
     }
 
-    fn partition(&self, row: Row<'_>) -> u16 {
-        Slice::of(&row.table.name, row.key, self.sink.topic.options.partitions).index
+    fn partition(&self, row: RowChange<'_>) -> u16 {
+        TopicPartition::of(&row.table.name, row.key, self.sink.topic.options.partitions).index
     }
 
     /// Has `table` resynced after this commit. `why` says what is wrong with the topic.
@@ -370,7 +372,7 @@ impl TopicLane {
         ));
     }
 
-    fn encoder(&mut self, table: &Arc<Table>) -> Result<TableEncoder> {
+    fn encoder(&mut self, table: &Arc<SourceTable>) -> Result<TableEncoder> {
         if let Some((_, encoder)) = self
             .encoders
             .get(&table.name)
@@ -379,7 +381,7 @@ impl TopicLane {
             return Ok(encoder.clone());
         }
         let id = self.sink.catalog.id(table)?;
-        if self.sink.catalog.layout == Layout::Raw
+        if self.sink.catalog.layout == DataLayout::Raw
             && self.state.tables.get(&table.name) != Some(&id)
         {
             self.new_tables.push((id, Arc::clone(table)));
@@ -398,24 +400,24 @@ impl TopicLane {
         Ok((id, encoder))
     }
 
-    fn new_encoder(&self, table: &Arc<Table>) -> Result<Arc<Encoder>> {
+    fn new_encoder(&self, table: &Arc<SourceTable>) -> Result<Arc<TableRecordEncoder>> {
         let (catalog, options) = (&self.sink.catalog, &self.sink.topic.options);
         let (columns, names) = (
             Arc::clone(&catalog.columns),
             (catalog.backend.0, options.topic.as_str()),
         );
         let described = columns.describe(table)?;
-        Ok(Arc::new(Encoder::new(
+        Ok(Arc::new(TableRecordEncoder::new(
             options.format,
             columns,
             &described,
-            catalog.layout == Layout::Cluster,
+            catalog.layout == DataLayout::Cluster,
             names,
         )))
     }
 
     /// Sends the records for a put or a delete.
-    fn write_row(&mut self, row: Row<'_>, now: Micros) -> Result<()> {
+    fn write_row(&mut self, row: RowChange<'_>, now: UnixMicros) -> Result<()> {
         let encoder = self.encoder(row.table)?;
         self.write_to(self.partition(row), &encoder, row, now)
     }
@@ -425,13 +427,13 @@ impl TopicLane {
         &mut self,
         partition: u16,
         (table, encoder): &TableEncoder,
-        row: Row<'_>,
-        now: Micros,
+        row: RowChange<'_>,
+        now: UnixMicros,
     ) -> Result<()> {
         let (table, [key, value, _]) = (*table, &mut self.buffers);
         let effect = encoder.encode(row, now, key, value)?;
         self.seal.hide(key);
-        let header = Header {
+        let header = RecordHeader {
             digest: 0,
             table,
             at: row.at,
@@ -439,21 +441,26 @@ impl TopicLane {
             key: row.key,
             effect,
         };
-        let is_binary = self.sink.topic.options.format == Format::Binary;
-        self.send(partition, row, header, row.op == Op::Put || !is_binary)?;
-        if row.op == Op::Delete && !is_binary {
+        let is_binary = self.sink.topic.options.format == RecordFormat::Binary;
+        self.send(
+            partition,
+            row,
+            header,
+            row.op == ChangeOp::Put || !is_binary,
+        )?;
+        if row.op == ChangeOp::Delete && !is_binary {
             self.send(
                 partition,
                 row,
-                Header {
-                    effect: Effect::Tombstone,
+                RecordHeader {
+                    effect: RecordEffect::Tombstone,
                     ..header
                 },
                 false,
             )?;
         }
         if table == 0
-            && row.op == Op::Put
+            && row.op == ChangeOp::Put
             && row.key.starts_with(self.sink.catalog.heartbeat_prefix)
         {
             self.note_heartbeat(row);
@@ -465,13 +472,13 @@ impl TopicLane {
     fn send(
         &mut self,
         partition: u16,
-        row: Row<'_>,
-        header: Header<'_>,
+        row: RowChange<'_>,
+        header: RecordHeader<'_>,
         has_value: bool,
     ) -> Result<()> {
         let options = &self.sink.topic.options;
         let end = &mut self.state.ends[usize::from(partition)];
-        end.serial = Serial {
+        end.serial = RecordSerial {
             epoch: self.transactions.epoch(),
             sequence: end.serial.sequence + 1,
         };
@@ -487,7 +494,7 @@ impl TopicLane {
             .census
             .as_mut()
             .map_or(Ok(0), |census| census.accept(at, end.serial, &header))?;
-        Header { digest, ..header }.encode(encoded)?;
+        RecordHeader { digest, ..header }.encode(encoded)?;
         self.seal.close(end.serial, at, encoded, value)?;
         let (size, limit) = (
             key.len() + value.len() + encoded.len() + OVERHEAD,
@@ -508,7 +515,7 @@ impl TopicLane {
             key: HEADER,
             value: Some(&encoded[..]),
         });
-        if options.format != Format::Binary {
+        if options.format != RecordFormat::Binary {
             let name = message::Header {
                 key: "__debezium.context.connectorLogicalName",
                 value: Some(&options.topic),
@@ -528,7 +535,7 @@ impl TopicLane {
 
     /// Adds an auth server's heartbeat to the state. The entry stays even after the source deletes the row, because a
     /// destination may still have that row.
-    fn note_heartbeat(&mut self, row: Row<'_>) {
+    fn note_heartbeat(&mut self, row: RowChange<'_>) {
         let all = &mut self.state.heartbeats;
         all.insert(
             String::from_utf8_lossy(row.key).into_owned(),
@@ -547,10 +554,10 @@ impl TopicLane {
 
 /// Returns the changes in order. If a row was read from a store, sets its commit time to 0. The encoder then marks the
 /// row's record as part of a snapshot.
-fn rows_of(changes: &Changes) -> impl Iterator<Item = Row<'_>> {
+fn rows_of(changes: &ChangeSelection) -> impl Iterator<Item = RowChange<'_>> {
     changes.iter().enumerate().map(|(index, row)| {
         if changes.is_from_store(index) {
-            Row { at: 0, ..row }
+            RowChange { at: 0, ..row }
         } else {
             row
         }
@@ -563,10 +570,10 @@ pub(crate) struct KafkaWriter(Arc<Mutex<TopicLane>>);
 impl KafkaWriter {
     pub(crate) fn new(
         sink: KafkaSink,
-        transactions: Transactions,
+        transactions: TransactionalProducer,
         state: CaptureState,
         record: LaneRecord,
-        survey: Option<Survey>,
+        survey: Option<TopicSurvey>,
     ) -> Result<Self> {
         let (census, expected, encoders, new_tables, unlisted, buffers, inspected, restart) =
             Default::default();
@@ -594,8 +601,8 @@ impl KafkaWriter {
     }
 }
 
-impl Writer for KafkaWriter {
-    fn stage<'a>(&'a mut self, _: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl SinkWriter for KafkaWriter {
+    fn stage<'a>(&'a mut self, _: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             Err(Error::bug(
                 "cannot stage changes: a topic takes only whole commits",
@@ -603,7 +610,7 @@ impl Writer for KafkaWriter {
         })
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         let lane = Arc::clone(&self.0);
         client::blocking(move || lane.lock().commit(&commit))
     }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::Result;
-use driftless_core::model::Assignment;
-use driftless_core::timing::Timing;
+use driftless_core::model::PartitionAssignment;
+use driftless_core::timing::TimingSettings;
 use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance};
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::watch;
 
 use crate::client::{
-    Context, {self},
+    ClientCallbacks, {self},
 };
-use crate::topic::Topic;
+use crate::topic::KafkaTopic;
 
 /// LIMIT: the group evicts a silent member after six seconds, the least that brokers allow. A member learns of a
 /// rebalance with its next heartbeat.
@@ -29,26 +29,26 @@ const PROPERTIES: &[(&str, &str)] = &[
 ];
 
 /// A member of a consumer group.
-pub(crate) struct Group {
+pub(crate) struct GroupConsumer {
     /// The assignment of each partition.
-    assignments: Vec<watch::Sender<Assignment>>,
+    assignments: Vec<watch::Sender<PartitionAssignment>>,
     /// The partitions whose streams have taken part.
     entered: Mutex<BTreeSet<u16>>,
     /// The applied offsets that the group does not know yet, by partition.
     applied: Mutex<BTreeMap<u16, i64>>,
     /// Becomes true when the group knows that this member has left.
     has_left: watch::Sender<bool>,
-    timing: Timing,
+    timing: TimingSettings,
 }
 
 /// The data for the callbacks of a rebalance.
-struct Member {
-    group: Arc<Group>,
+struct RebalanceContext {
+    group: Arc<GroupConsumer>,
     /// The text `join consumer group …`, with which error messages name the failed operation.
     attempt: String,
 }
 
-impl ConsumerContext for Context<Member> {
+impl ConsumerContext for ClientCallbacks<RebalanceContext> {
     fn pre_rebalance(&self, consumer: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         let Rebalance::Revoke(revoked) = rebalance else {
             return;
@@ -60,11 +60,11 @@ impl ConsumerContext for Context<Member> {
             );
             self.data
                 .group
-                .assign(|_, _| Some(Assignment::Unknown(why.clone())));
+                .assign(|_, _| Some(PartitionAssignment::Unknown(why.clone())));
         } else {
             self.data
                 .group
-                .assign(|index, _| has(revoked, index).then_some(Assignment::Theirs));
+                .assign(|index, _| has(revoked, index).then_some(PartitionAssignment::Theirs));
         }
     }
 
@@ -78,9 +78,9 @@ impl ConsumerContext for Context<Member> {
         tracing::info!(partitions = ?numbers, "the consumer group has assigned partitions to this process");
         self.data.group.assign(|index, _| {
             Some(if has(&ours, index) {
-                Assignment::Ours
+                PartitionAssignment::Ours
             } else {
-                Assignment::Theirs
+                PartitionAssignment::Theirs
             })
         });
     }
@@ -92,16 +92,16 @@ fn has(list: &TopicPartitionList, index: usize) -> bool {
         .any(|one| usize::try_from(one.partition()) == Ok(index))
 }
 
-impl Group {
-    /// Joins the group of `topic`, on a thread that runs until [`Group::leave`].
-    pub(crate) fn join(topic: &Topic) -> Result<Arc<Self>> {
+impl GroupConsumer {
+    /// Joins the group of `topic`, on a thread that runs until [`GroupConsumer::leave`].
+    pub(crate) fn join(topic: &KafkaTopic) -> Result<Arc<Self>> {
         let (name, options) = (topic.cluster.group(), &topic.options);
         let attempt = format!(
             "join consumer group {name} at {}",
             options.connection.brokers
         );
         let waits = || {
-            watch::Sender::new(Assignment::Unknown(format!(
+            watch::Sender::new(PartitionAssignment::Unknown(format!(
                 "waiting for consumer group {name}"
             )))
         };
@@ -113,7 +113,7 @@ impl Group {
             has_left: watch::Sender::new(false),
             timing: *topic.timing(),
         });
-        let context = Context::new(Member {
+        let context = ClientCallbacks::new(RebalanceContext {
             group: Arc::clone(&group),
             attempt: attempt.clone(),
         });
@@ -131,20 +131,21 @@ impl Group {
         Ok(group)
     }
 
-    fn serve(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
+    fn serve(&self, consumer: &BaseConsumer<ClientCallbacks<RebalanceContext>>, topic: &str) {
         let (context, mut committed, mut logged) =
             (consumer.context(), Instant::now(), String::new());
         while self
             .assignments
             .iter()
-            .all(|one| *one.borrow() != Assignment::Left)
+            .all(|one| *one.borrow() != PartitionAssignment::Left)
         {
             if let Some(Err(error)) = consumer.poll(Duration::from_millis(100))
                 && client::is_refusal(client::code(&error))
             {
                 let why = context.fault(&context.data.attempt, &error).to_string();
                 self.assign(|_, old| {
-                    matches!(old, Assignment::Unknown(_)).then(|| Assignment::Unknown(why.clone()))
+                    matches!(old, PartitionAssignment::Unknown(_))
+                        .then(|| PartitionAssignment::Unknown(why.clone()))
                 });
                 if logged != why {
                     tracing::error!("{why}");
@@ -159,7 +160,7 @@ impl Group {
     }
 
     /// Passes the applied offsets to the group. Ignores errors, because the offsets are only for monitoring.
-    fn commit(&self, consumer: &BaseConsumer<Context<Member>>, topic: &str) {
+    fn commit(&self, consumer: &BaseConsumer<ClientCallbacks<RebalanceContext>>, topic: &str) {
         let mut list = TopicPartitionList::new();
         for (index, offset) in std::mem::take(&mut *self.applied.lock()) {
             drop(list.add_partition_offset(topic, index.into(), Offset::Offset(offset)));
@@ -171,10 +172,11 @@ impl Group {
 
     /// Updates the assignments. `new` gets each partition's number and current assignment. It returns the new
     /// assignment, or `None` to keep the current one.
-    fn assign(&self, new: impl Fn(usize, &Assignment) -> Option<Assignment>) {
+    fn assign(&self, new: impl Fn(usize, &PartitionAssignment) -> Option<PartitionAssignment>) {
         for (index, assignment) in self.assignments.iter().enumerate() {
             assignment.send_if_modified(|old| {
-                let changed = new(index, old).filter(|new| new != old && *old != Assignment::Left);
+                let changed =
+                    new(index, old).filter(|new| new != old && *old != PartitionAssignment::Left);
                 changed.map(|new| *old = new).is_some()
             });
         }
@@ -183,12 +185,12 @@ impl Group {
     /// Whether the stream of a partition has been part of this membership, and that is over.
     pub(crate) fn was_left_by(&self, index: u16) -> bool {
         self.entered.lock().contains(&index)
-            && *self.assignments[usize::from(index)].borrow() == Assignment::Left
+            && *self.assignments[usize::from(index)].borrow() == PartitionAssignment::Left
     }
 
     /// Lets the stream of a partition take part, and returns its assignment. One that comes after
     /// the others have left ends with them.
-    pub(crate) fn enter(&self, index: u16) -> watch::Receiver<Assignment> {
+    pub(crate) fn enter(&self, index: u16) -> watch::Receiver<PartitionAssignment> {
         self.entered.lock().insert(index);
 
         self.assignments[usize::from(index)].subscribe()
@@ -201,7 +203,7 @@ impl Group {
 
     /// Leaves the group.
     pub(crate) async fn leave(&self) {
-        self.assign(|_, _| Some(Assignment::Left));
+        self.assign(|_, _| Some(PartitionAssignment::Left));
         drop(
             tokio::time::timeout(
                 self.timing.limits.leave,

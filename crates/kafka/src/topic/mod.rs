@@ -8,11 +8,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Layout, PipelineId, PipelineRecord, Table};
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{DataLayout, PipelineId, PipelineRecord, SourceTable};
+use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::names;
-use driftless_core::timing::Timing;
+use driftless_core::timing::TimingSettings;
 use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
@@ -20,45 +20,45 @@ use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use crate::client::{
-    Connection, Context, {self},
+    ClientCallbacks, KafkaConnectionSettings, {self},
 };
-use crate::crypt::{Key, Seal};
-use crate::format::Format;
+use crate::crypt::{RecordSealer, TopicKeys};
+use crate::format::RecordFormat;
 use crate::state::{
-    CaptureState, Serial, TableId, {self},
+    CaptureState, RecordSerial, TableId, {self},
 };
-use crate::topic::group::Group;
+use crate::topic::group::GroupConsumer;
 use crate::topic::reader::PartitionReader;
 
-/// How long [`Topic::read`] caches an error. Without the cache, each pipeline would retry the read and time out in
+/// How long [`KafkaTopic::read`] caches an error. Without the cache, each pipeline would retry the read and time out in
 /// turn.
 const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// The settings of a topic.
 #[derive(Debug)]
-pub(crate) struct Options {
-    pub(crate) connection: Connection,
+pub(crate) struct TopicOptions {
+    pub(crate) connection: KafkaConnectionSettings,
     pub(crate) topic: String,
-    pub(crate) layout: Layout,
+    pub(crate) layout: DataLayout,
     pub(crate) partitions: u16,
     /// Replicas of a new topic. If `None`: three, or the number of brokers if that is smaller.
     pub(crate) replication_factor: Option<i32>,
-    pub(crate) format: Format,
-    pub(crate) key: Option<Arc<Key>>,
+    pub(crate) format: RecordFormat,
+    pub(crate) key: Option<Arc<TopicKeys>>,
     pub(crate) compression: &'static str,
     /// The consumer group. If `None`, its name is made from the topic, the pipeline and its destination.
     pub(crate) group: Option<String>,
 }
 
 /// Asks the brokers about topics. All methods block.
-pub(crate) struct Cluster {
-    pub(crate) connection: Connection,
+pub(crate) struct BrokerClient {
+    pub(crate) connection: KafkaConnectionSettings,
     /// The name of the consumer group, and the client for metadata requests. That client never reads records; otherwise
     /// a metadata request would have to wait for a fetch.
-    probe: OnceLock<(String, BaseConsumer<Context>)>,
+    probe: OnceLock<(String, BaseConsumer<ClientCallbacks>)>,
 }
 
-impl Cluster {
+impl BrokerClient {
     /// Returns the name of the consumer group.
     pub(crate) fn group(&self) -> String {
         self.probe
@@ -75,7 +75,7 @@ impl Cluster {
     fn ask<T>(
         &self,
         topic: &str,
-        ask: impl FnOnce(&BaseConsumer<Context>) -> Result<T, KafkaError>,
+        ask: impl FnOnce(&BaseConsumer<ClientCallbacks>) -> Result<T, KafkaError>,
     ) -> Result<T> {
         let (_, probe) = self
             .probe
@@ -145,18 +145,18 @@ impl Cluster {
 
 /// The contents of `<topic>.driftless`: the capture's state and the descriptions of its tables.
 #[derive(Clone, Default)]
-pub(crate) struct Metadata {
+pub(crate) struct CaptureMetadata {
     /// The capture's state; `None` if no capture has claimed the topic.
     pub(crate) state: Option<Arc<CaptureState>>,
     /// All raw tables that records of the topic may belong to.
-    pub(crate) tables: Arc<HashMap<TableId, Arc<Table>>>,
+    pub(crate) tables: Arc<HashMap<TableId, Arc<SourceTable>>>,
     /// The tables whose record compaction will remove, because a rejected record has the same key.
-    pub(crate) covered: HashMap<TableId, Arc<Table>>,
+    pub(crate) covered: HashMap<TableId, Arc<SourceTable>>,
     /// The serial of the last record that was accepted.
-    pub(crate) serial: Serial,
+    pub(crate) serial: RecordSerial,
 }
 
-impl Metadata {
+impl CaptureMetadata {
     /// Returns the record of `pipeline`; `None` if `pipeline` does not write this topic.
     pub(crate) fn record(&self, pipeline: &PipelineId) -> Option<PipelineRecord> {
         self.state.as_ref()?.record(pipeline)
@@ -166,39 +166,39 @@ impl Metadata {
 #[derive(Default)]
 struct StateReader {
     reader: Option<PartitionReader>,
-    metadata: Metadata,
-    /// The outcome of the last read: a deadline, and the error if the read failed. If a call to [`Topic::read`] began
+    metadata: CaptureMetadata,
+    /// The outcome of the last read: a deadline, and the error if the read failed. If a call to [`KafkaTopic::read`] began
     /// by the deadline, the call reuses this outcome instead of reading again.
-    last: Option<(Instant, Option<(Fault, String)>)>,
+    last: Option<(Instant, Option<(ErrorKind, String)>)>,
 }
 
 /// A topic, with its clients and the cached state of its capture.
-pub(crate) struct Topic {
-    pub(crate) options: Options,
-    pub(crate) cluster: Arc<Cluster>,
+pub(crate) struct KafkaTopic {
+    pub(crate) options: TopicOptions,
+    pub(crate) cluster: Arc<BrokerClient>,
     /// This process's membership in the consumer group, once a pipeline has joined.
-    pub(crate) group: Mutex<Option<Arc<Group>>>,
+    pub(crate) group: Mutex<Option<Arc<GroupConsumer>>>,
     reading: Mutex<StateReader>,
-    cached: Mutex<Metadata>,
+    cached: Mutex<CaptureMetadata>,
     /// By topic and partition: the offset after the last rejected record, and the number of such records.
     rejected: Mutex<HashMap<(String, i32), (i64, u64)>>,
 }
 
-impl std::fmt::Debug for Topic {
+impl std::fmt::Debug for KafkaTopic {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.options.fmt(f)
     }
 }
 
-impl Topic {
+impl KafkaTopic {
     /// Returns the periods, and the limits for an answer.
-    pub(crate) fn timing(&self) -> &Timing {
+    pub(crate) fn timing(&self) -> &TimingSettings {
         &self.options.connection.timing
     }
 
     /// Creates the handle of a topic. Connects to nothing.
-    pub(crate) fn new(options: Options) -> Self {
-        let cluster = Arc::new(Cluster {
+    pub(crate) fn new(options: TopicOptions) -> Self {
+        let cluster = Arc::new(BrokerClient {
             connection: options.connection.clone(),
             probe: OnceLock::new(),
         });
@@ -219,7 +219,7 @@ impl Topic {
     /// Config, for example if a certificate cannot be read.
     pub(crate) fn open(&self, pipeline: &str) -> Result<()> {
         if self.cluster.probe.get().is_none() {
-            let Options {
+            let TopicOptions {
                 group,
                 topic,
                 connection,
@@ -229,8 +229,10 @@ impl Topic {
                 .clone()
                 .unwrap_or_else(|| format!("driftless.{topic}.{pipeline}"));
             // Do not set `group.id` for this client: it would look for the group's coordinator at once.
-            let probe =
-                connection.client(&[("isolation.level", "read_committed")], Context::new(()))?;
+            let probe = connection.client(
+                &[("isolation.level", "read_committed")],
+                ClientCallbacks::new(()),
+            )?;
             self.cluster.probe.get_or_init(|| (group, probe));
             self.count_rejected(0);
         }
@@ -255,21 +257,21 @@ impl Topic {
     }
 
     /// Returns the seal of the changes.
-    pub(crate) fn seal(&self, state: &CaptureState) -> Seal {
-        let Options {
+    pub(crate) fn seal(&self, state: &CaptureState) -> RecordSealer {
+        let TopicOptions {
             key, layout, topic, ..
         } = &self.options;
-        Seal::new(
+        RecordSealer::new(
             key.clone(),
-            *layout == Layout::Cluster,
+            *layout == DataLayout::Cluster,
             topic,
             &state.identity,
         )
     }
 
     /// Returns the seal of the state topic's records.
-    pub(crate) fn state_seal(&self) -> Seal {
-        Seal::new(self.options.key.clone(), true, &self.state_topic(), "")
+    pub(crate) fn state_seal(&self) -> RecordSealer {
+        RecordSealer::new(self.options.key.clone(), true, &self.state_topic(), "")
     }
 
     fn count_rejected(&self, count: u64) {
@@ -292,13 +294,13 @@ impl Topic {
         }
     }
 
-    /// Describes an operation on this topic for an error message, see [`Cluster::attempt`].
+    /// Describes an operation on this topic for an error message, see [`BrokerClient::attempt`].
     pub(crate) fn attempt(&self, verb: &str) -> String {
         self.cluster.attempt(verb, &self.options.topic)
     }
 
-    /// Returns the result of the last successful [`Topic::read`].
-    pub(crate) fn cached(&self) -> Metadata {
+    /// Returns the result of the last successful [`KafkaTopic::read`].
+    pub(crate) fn cached(&self) -> CaptureMetadata {
         self.cached.lock().clone()
     }
 
@@ -306,13 +308,13 @@ impl Topic {
     pub(crate) fn run<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Arc<Self>) -> Result<T> + Send + 'static,
-    ) -> Fut<'static, T> {
+    ) -> BoxedFuture<'static, T> {
         let topic = Arc::clone(self);
         client::blocking(move || work(&topic))
     }
 
     /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
-    pub(crate) fn read(&self) -> Result<Metadata> {
+    pub(crate) fn read(&self) -> Result<CaptureMetadata> {
         let asked = Instant::now();
         let mut reading = self.reading.lock();
         if reading
@@ -349,7 +351,7 @@ impl Topic {
             ..
         } = reading;
         if open.is_none() {
-            *metadata = Metadata::default();
+            *metadata = CaptureMetadata::default();
             if self.cluster.describe(&name)?.1.is_none() {
                 return Ok(());
             }
@@ -379,7 +381,7 @@ impl Topic {
                     .covered
                     .extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
                 // Until a record has opened, the likely cause is a wrong key, and not another program.
-                if metadata.serial != Serial::default() {
+                if metadata.serial != RecordSerial::default() {
                     self.reject(record);
                 }
                 return Ok(());
@@ -416,8 +418,12 @@ impl Topic {
 
     /// Returns the table with this id. If `metadata` lacks the table, refreshes `metadata` from the state topic.
     /// Blocks.
-    pub(crate) fn table(&self, metadata: &mut Metadata, id: TableId) -> Result<Arc<Table>> {
-        static ITEMS: OnceLock<Arc<Table>> = OnceLock::new();
+    pub(crate) fn table(
+        &self,
+        metadata: &mut CaptureMetadata,
+        id: TableId,
+    ) -> Result<Arc<SourceTable>> {
+        static ITEMS: OnceLock<Arc<SourceTable>> = OnceLock::new();
         if id == 0 {
             return Ok(Arc::clone(ITEMS.get_or_init(Arc::default)));
         }
@@ -444,21 +450,21 @@ mod tests {
     fn half_an_answer_is_not_taken_for_an_empty_partition() {
         let broker = MockCluster::new(1).unwrap();
         broker.create_topic("topic", 1, 1).unwrap();
-        let mut timing = Timing::default();
+        let mut timing = TimingSettings::default();
         timing.limits.broker = Duration::from_secs(60);
-        let connection = Connection {
+        let connection = KafkaConnectionSettings {
             brokers: broker.bootstrap_servers(),
             properties: Vec::new(),
             timing,
         };
         let probe = OnceLock::from((
             String::new(),
-            connection.client(&[], Context::new(())).unwrap(),
+            connection.client(&[], ClientCallbacks::new(())).unwrap(),
         ));
         let producer: BaseProducer = connection
             .client(&[], rdkafka::producer::DefaultProducerContext)
             .unwrap();
-        let cluster = Cluster { connection, probe };
+        let cluster = BrokerClient { connection, probe };
         assert_eq!(cluster.offsets("topic", 0).unwrap(), (0, 0));
         producer
             .send(BaseRecord::to("topic").key("key").payload("value"))
@@ -469,7 +475,7 @@ mod tests {
             broker.request_errors(ListOffsets, &[NOT_LEADER]);
             match cluster.offsets("topic", 0) {
                 Ok(offsets) => assert_eq!(offsets, (0, 1)),
-                Err(error) => assert_eq!(error.fault(), Fault::Transient),
+                Err(error) => assert_eq!(error.fault(), ErrorKind::Transient),
             }
         }
     }

@@ -19,11 +19,11 @@ use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
 use crate::client::{
-    Context, {self},
+    ClientCallbacks, {self},
 };
-use crate::crypt::{Address, Opened, Seal};
+use crate::crypt::{RecordAddress, RecordSealer, UnsealedRecord};
 use crate::format::C_HEADER;
-use crate::topic::Cluster;
+use crate::topic::BrokerClient;
 
 /// How long one step of [`PartitionReader::read_to`] waits for a record.
 const POLL_TIMEOUT: Duration = Duration::from_millis(2);
@@ -31,11 +31,11 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(2);
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 
 /// A partition, and an offset in it.
-pub(crate) type Target = (i32, i64);
+pub(crate) type PartitionOffset = (i32, i64);
 
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum PollResult {
     /// The reader has delivered a record to the callback.
     Record,
     /// No record has arrived, and the reader has passed all targets.
@@ -44,7 +44,7 @@ pub(crate) enum Step {
     Waiting,
 }
 
-struct Cursor {
+struct PartitionCursor {
     /// The next offset to read.
     next: i64,
     /// The end of the partition when the consumer opened.
@@ -54,11 +54,11 @@ struct Cursor {
 
 /// Reads some partitions of one topic.
 pub(crate) struct PartitionReader {
-    cluster: Arc<Cluster>,
+    cluster: Arc<BrokerClient>,
     topic: String,
     prefetch: usize,
-    consumer: BaseConsumer<Context>,
-    cursors: BTreeMap<i32, Cursor>,
+    consumer: BaseConsumer<ClientCallbacks>,
+    cursors: BTreeMap<i32, PartitionCursor>,
     /// When the reader began to wait for the next record. It waits only while it is behind one of its targets.
     waiting_since: Option<Instant>,
 }
@@ -67,9 +67,9 @@ impl PartitionReader {
     /// Opens the partitions of `topic` at the offsets `from`. If Kafka has deleted such an offset, the reader starts at
     /// the partition's oldest record. `prefetch` is the number of bytes to read ahead.
     pub(crate) fn open(
-        cluster: &Arc<Cluster>,
+        cluster: &Arc<BrokerClient>,
         topic: &str,
-        from: &[Target],
+        from: &[PartitionOffset],
         prefetch: usize,
     ) -> Result<Self> {
         let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
@@ -78,7 +78,7 @@ impl PartitionReader {
             let next = next.max(first);
             cursors.insert(
                 partition,
-                Cursor {
+                PartitionCursor {
                     next,
                     end_at_open,
                     is_at_end: false,
@@ -103,7 +103,7 @@ impl PartitionReader {
         let consumer =
             cluster
                 .connection
-                .consumer(&cluster.group(), &properties, Context::new(()))?;
+                .consumer(&cluster.group(), &properties, ClientCallbacks::new(()))?;
         consumer.assign(&list).map_err(|error| {
             consumer
                 .context()
@@ -121,7 +121,7 @@ impl PartitionReader {
     }
 
     /// Returns whether the reader has passed all offsets before the `targets`.
-    pub(crate) fn has_passed(&self, targets: &[Target]) -> bool {
+    pub(crate) fn has_passed(&self, targets: &[PartitionOffset]) -> bool {
         targets.iter().all(|(partition, offset)| {
             self.cursors
                 .get(partition)
@@ -132,7 +132,7 @@ impl PartitionReader {
     /// Passes records to `each` until the reader has passed the `targets`.
     pub(crate) fn read_to(
         &mut self,
-        targets: &[Target],
+        targets: &[PartitionOffset],
         mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
     ) -> Result<()> {
         while !self.has_passed(targets) {
@@ -149,9 +149,9 @@ impl PartitionReader {
     pub(crate) fn step(
         &mut self,
         wait: Duration,
-        targets: &[Target],
+        targets: &[PartitionOffset],
         mut each: impl FnMut(&BorrowedMessage<'_>) -> Result<()>,
-    ) -> Result<Step> {
+    ) -> Result<PollResult> {
         match self.consumer.poll(wait) {
             Some(Ok(record)) => {
                 let (partition, offset) = (record.partition(), record.offset());
@@ -166,7 +166,7 @@ impl PartitionReader {
                     (cursor.next, cursor.is_at_end) = (offset + 1, false);
                 }
                 self.waiting_since = None;
-                return Ok(Step::Record);
+                return Ok(PollResult::Record);
             }
             Some(Err(KafkaError::PartitionEOF(partition))) => {
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
@@ -188,7 +188,7 @@ impl PartitionReader {
         self.without_record(targets)
     }
 
-    fn without_record(&mut self, targets: &[Target]) -> Result<Step> {
+    fn without_record(&mut self, targets: &[PartitionOffset]) -> Result<PollResult> {
         if !self.has_passed(targets) {
             for position in self.consumer.position().unwrap_or_default().elements() {
                 if let Some(cursor) = self.cursors.get_mut(&position.partition())
@@ -200,7 +200,7 @@ impl PartitionReader {
         }
         if self.has_passed(targets) {
             self.waiting_since = None;
-            return Ok(Step::Passed);
+            return Ok(PollResult::Passed);
         }
         let since = *self.waiting_since.get_or_insert_with(Instant::now);
         if since.elapsed() > self.cluster.connection.timing.limits.progress {
@@ -210,7 +210,7 @@ impl PartitionReader {
                 "cannot {attempt}: timed out waiting for committed records"
             )));
         }
-        let is_stuck = |(partition, offset): &Target| {
+        let is_stuck = |(partition, offset): &PartitionOffset| {
             self.cursors
                 .get(partition)
                 .is_some_and(|at| at.is_at_end && at.next < *offset)
@@ -226,21 +226,21 @@ impl PartitionReader {
                 ..Self::open(&self.cluster, &self.topic, &from, self.prefetch)?
             };
         }
-        Ok(Step::Waiting)
+        Ok(PollResult::Waiting)
     }
 }
 
-pub(crate) fn address<'r>(record: &'r BorrowedMessage<'_>) -> Address<'r> {
+pub(crate) fn address<'r>(record: &'r BorrowedMessage<'_>) -> RecordAddress<'r> {
     (record.partition(), record.key().unwrap_or_default())
 }
 
 /// Returns the contents of `record`; `None` unless it has a valid seal. Decrypts into `plain`.
 #[allow(unsafe_code)] // The safe functions of rdkafka panic if the name of a header is not UTF-8.
 pub(crate) fn open<'r>(
-    seal: &mut Seal,
+    seal: &mut RecordSealer,
     record: &'r BorrowedMessage<'_>,
     plain: &'r mut Vec<u8>,
-) -> Option<Opened<'r>> {
+) -> Option<UnsealedRecord<'r>> {
     let (mut headers, mut value, mut size) = (ptr::null_mut(), ptr::null(), 0);
     // SAFETY: each call fills its results if it succeeds. The record owns the value, and nothing changes its headers.
     let found = unsafe {

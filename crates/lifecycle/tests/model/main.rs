@@ -15,11 +15,11 @@ mod world;
 
 use stateright::{Checker as _, HasDiscoveries, Model, Property};
 
-use crate::world::{Step, World};
+use crate::world::{ModelState, ModelStep};
 
 /// How far the search goes.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct SearchBounds {
     /// Promotions and restores.
     timelines: u8,
     /// Silent, wiped and rolled-back sites, and lost `state_dir`s. Crashes are not limited.
@@ -32,19 +32,19 @@ pub struct Bounds {
     operators: usize,
 }
 
-impl Model for Bounds {
-    type State = World;
-    type Action = Step;
+impl Model for SearchBounds {
+    type State = ModelState;
+    type Action = ModelStep;
 
-    fn init_states(&self) -> Vec<World> {
-        vec![World::default()]
+    fn init_states(&self) -> Vec<ModelState> {
+        vec![ModelState::default()]
     }
 
-    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
+    fn actions(&self, world: &ModelState, steps: &mut Vec<ModelStep>) {
         world.possible_steps(self, steps);
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
+    fn next_state(&self, world: &ModelState, step: ModelStep) -> Option<ModelState> {
         let mut next = world.clone();
         next.take(step);
         (next != *world && next.timelines_begun <= self.timelines).then_some(next)
@@ -55,7 +55,7 @@ impl Model for Bounds {
     }
 }
 
-fn check(bounds: Bounds) {
+fn check(bounds: SearchBounds) {
     let checker = bounds
         .checker()
         .finish_when(HasDiscoveries::AnyFailures)
@@ -72,7 +72,7 @@ fn check(bounds: Bounds) {
     checker.assert_properties();
 }
 
-const THREE_PROMOTIONS: Bounds = Bounds {
+const THREE_PROMOTIONS: SearchBounds = SearchBounds {
     timelines: 3,
     faults: 1,
     disasters: 0,
@@ -82,7 +82,7 @@ const THREE_PROMOTIONS: Bounds = Bounds {
 
 #[test]
 fn three_promotions() {
-    check(Bounds {
+    check(SearchBounds {
         faults: 0,
         ..THREE_PROMOTIONS
     });
@@ -90,7 +90,7 @@ fn three_promotions() {
 
 #[test]
 fn two_disasters_and_their_holds() {
-    check(Bounds {
+    check(SearchBounds {
         timelines: 1,
         faults: 0,
         disasters: 2,
@@ -101,7 +101,7 @@ fn two_disasters_and_their_holds() {
 #[test]
 #[ignore = "make test-long"]
 fn two_operators_promote_and_restore_at_once() {
-    check(Bounds {
+    check(SearchBounds {
         timelines: 2,
         faults: 0,
         has_restores: true,
@@ -118,7 +118,7 @@ fn three_promotions_and_a_fault() {
 
 #[test]
 fn a_restore_and_a_fault() {
-    check(Bounds {
+    check(SearchBounds {
         timelines: 1,
         has_restores: true,
         ..THREE_PROMOTIONS
@@ -128,7 +128,7 @@ fn a_restore_and_a_fault() {
 #[test]
 #[ignore = "make test-long"]
 fn two_disasters_and_a_fault() {
-    check(Bounds {
+    check(SearchBounds {
         timelines: 1,
         disasters: 2,
         ..THREE_PROMOTIONS

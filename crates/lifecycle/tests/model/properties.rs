@@ -1,22 +1,22 @@
 //! What must hold in every state. The machines are alike, so most properties ask only the first.
 
-use driftless_lifecycle::{Action, Advice, Command, Refusal, Site};
+use driftless_lifecycle::{AdvisedCommand, LifecycleCommand, Refusal, SiteName, TransitionAction};
 use stateright::Property;
 
-use crate::Bounds;
+use crate::SearchBounds;
 use crate::interned::Interned;
 use crate::world::{
-    Items, MACHINES, Request, Step, Violation, World, failback_with_damage, operator_requests,
-    plain, promote, restore,
+    BackendContent, MACHINES, ModelState, ModelStep, OperatorRequest, SafetyViolation,
+    failback_with_damage, operator_requests, plain, promote, restore,
 };
 
-pub fn all(bounds: &Bounds) -> Vec<Property<Bounds>> {
+pub fn all(bounds: &SearchBounds) -> Vec<Property<SearchBounds>> {
     let mut all = vec![
-        Property::<Bounds>::always("no write to a primary", |_, world| {
-            world.violation != Some(Violation::WriteToPrimary)
+        Property::<SearchBounds>::always("no write to a primary", |_, world| {
+            world.violation != Some(SafetyViolation::WriteToPrimary)
         }),
-        Property::<Bounds>::always("nothing unjudged passes a hold", |_, world| {
-            world.violation != Some(Violation::Unjudged)
+        Property::<SearchBounds>::always("nothing unjudged passes a hold", |_, world| {
+            world.violation != Some(SafetyViolation::Unjudged)
         }),
         Property::always(
             "two gates are open only if one cannot know of the other",
@@ -29,24 +29,24 @@ pub fn all(bounds: &Bounds) -> Vec<Property<Bounds>> {
         Property::always("a backup reads the primary", backup_reads_the_primary),
         Property::always("each command can be repeated", commands_can_be_repeated),
         Property::always("the advice leads to a protected cluster", has_no_dead_end),
-        Property::<Bounds>::sometimes("sometimes all timelines are used", |bounds, world| {
+        Property::<SearchBounds>::sometimes("sometimes all timelines are used", |bounds, world| {
             world.committed.len() == usize::from(bounds.timelines)
         }),
     ];
 
     // Without such states, the properties above would be empty.
     if bounds.timelines > 1 && (bounds.faults > 0 || bounds.operators > 1) {
-        all.push(Property::<Bounds>::sometimes(
+        all.push(Property::<SearchBounds>::sometimes(
             "sometimes the brain splits",
             |_, world| {
                 world
-                    .ask(0, plain(Command::Run))
+                    .ask(0, plain(LifecycleCommand::Run))
                     .is_err_and(|refusal| *refusal == Refusal::SplitBrain)
             },
         ));
     }
     if bounds.disasters > 1 {
-        all.push(Property::<Bounds>::sometimes(
+        all.push(Property::<SearchBounds>::sometimes(
             "sometimes a hold follows an acceptance",
             |_, world| {
                 world
@@ -61,41 +61,44 @@ pub fn all(bounds: &Bounds) -> Vec<Property<Bounds>> {
 }
 
 /// Each gate may or may not reach the other site.
-fn two_gates_are_explained(_: &Bounds, world: &World) -> bool {
-    let open_gates = |site: Site, machine: usize| {
+fn two_gates_are_explained(_: &SearchBounds, world: &ModelState) -> bool {
+    let open_gates = |site: SiteName, machine: usize| {
         [None, Some(site.other())]
             .into_iter()
             .filter_map(move |silent| {
                 let mut view = world.clone();
                 view.silent = silent;
-                let plan = view.ask(machine, plain(Command::Gate(site))).ok()?;
+                let plan = view
+                    .ask(machine, plain(LifecycleCommand::Gate(site)))
+                    .ok()?;
                 Some((view, plan.current))
             })
     };
 
     let [first, second] = MACHINES;
-    open_gates(Site::Src, first).all(|(at_src, of_src)| {
-        open_gates(Site::Dst, second).all(|(at_dst, of_dst)| {
+    open_gates(SiteName::Src, first).all(|(at_src, of_src)| {
+        open_gates(SiteName::Dst, second).all(|(at_dst, of_dst)| {
             !at_src.can_know(first, &of_dst.timeline) || !at_dst.can_know(second, &of_src.timeline)
         })
     })
 }
 
-fn gates_open_on_whole_items(_: &Bounds, world: &World) -> bool {
-    Site::BOTH.into_iter().all(|site| {
-        world.sites[site].items == Items::Whole || world.ask(0, plain(Command::Gate(site))).is_err()
+fn gates_open_on_whole_items(_: &SearchBounds, world: &ModelState) -> bool {
+    SiteName::BOTH.into_iter().all(|site| {
+        world.sites[site].items == BackendContent::Whole
+            || world.ask(0, plain(LifecycleCommand::Gate(site))).is_err()
     })
 }
 
-fn backup_reads_the_primary(_: &Bounds, world: &World) -> bool {
-    let Ok(plan) = world.ask(0, plain(Command::Backup)) else {
+fn backup_reads_the_primary(_: &SearchBounds, world: &ModelState) -> bool {
+    let Ok(plan) = world.ask(0, plain(LifecycleCommand::Backup)) else {
         return true;
     };
-    matches!(plan.actions[..], [(Action::Protect(site), _)] if !world.is_primary_for(0, site.other()))
+    matches!(plan.actions[..], [(TransitionAction::Protect(site), _)] if !world.is_primary_for(0, site.other()))
 }
 
 /// Runs a command to its end. Returns false if the program's own checks refuse it.
-fn run(world: &mut World, request: Request) -> Result<bool, Interned<Refusal>> {
+fn run(world: &mut ModelState, request: OperatorRequest) -> Result<bool, Interned<Refusal>> {
     let has_started = world.start(0, request)?;
     while world.machines[0].process.is_some() {
         world.act(0);
@@ -104,18 +107,19 @@ fn run(world: &mut World, request: Request) -> Result<bool, Interned<Refusal>> {
 }
 
 /// A command that died after any action, or has finished, succeeds again and leaves the same roles.
-fn commands_can_be_repeated(bounds: &Bounds, world: &World) -> bool {
+fn commands_can_be_repeated(bounds: &SearchBounds, world: &ModelState) -> bool {
     if world.processes().next().is_some() {
         return true;
     }
 
     operator_requests(bounds).into_iter().all(|request| {
-        let outcome = |world: &World| {
-            let gates = Site::BOTH.map(|site| world.ask(0, plain(Command::Gate(site))).is_ok());
-            let replicas =
-                Site::BOTH.map(|site| world.ask(0, plain(Command::Follow(site))).is_ok());
+        let outcome = |world: &ModelState| {
+            let gates = SiteName::BOTH
+                .map(|site| world.ask(0, plain(LifecycleCommand::Gate(site))).is_ok());
+            let replicas = SiteName::BOTH
+                .map(|site| world.ask(0, plain(LifecycleCommand::Follow(site))).is_ok());
             // Each restore begins a timeline.
-            let is_restore = matches!(request.0, Command::Restore { .. });
+            let is_restore = matches!(request.0, LifecycleCommand::Restore { .. });
             (
                 gates,
                 replicas,
@@ -129,12 +133,12 @@ fn commands_can_be_repeated(bounds: &Bounds, world: &World) -> bool {
         }
 
         let mut first = world.clone();
-        first.take(Step::Start(0, request));
+        first.take(ModelStep::Start(0, request));
         while first.machines[0].process.is_some() {
             first.act(0);
 
             let mut again = first.clone();
-            again.take(Step::Crash(0));
+            again.take(ModelStep::Crash(0));
             if run(&mut again, request) != Ok(true) || outcome(&again) != outcome(&undisturbed) {
                 return false;
             }
@@ -144,38 +148,38 @@ fn commands_can_be_repeated(bounds: &Bounds, world: &World) -> bool {
 }
 
 /// P17. Once both sites answer, and one has whole items, an operator needs only what we print.
-fn has_no_dead_end(_: &Bounds, world: &World) -> bool {
-    let has_good_copy = Site::BOTH
+fn has_no_dead_end(_: &SearchBounds, world: &ModelState) -> bool {
+    let has_good_copy = SiteName::BOTH
         .iter()
-        .any(|site| world.sites[*site].items == Items::Whole);
+        .any(|site| world.sites[*site].items == BackendContent::Whole);
     let is_at_rest = world.silent.is_none() && world.processes().next().is_none();
     !(has_good_copy && is_at_rest) || can_be_protected(world.clone(), 5)
 }
 
-fn can_be_protected(mut world: World, commands: u8) -> bool {
+fn can_be_protected(mut world: ModelState, commands: u8) -> bool {
     complaint(&mut world).is_none_or(|refusal| advice_helps(&world, &refusal, commands))
 }
 
-fn advice_helps(world: &World, refusal: &Refusal, commands: u8) -> bool {
+fn advice_helps(world: &ModelState, refusal: &Refusal, commands: u8) -> bool {
     let is_restoring = matches!(refusal, Refusal::Restoring(..));
     // Without `--to`, `promote` means the replica, which after a failback may be `src`.
     let replica = world
-        .ask(0, plain(Command::Capture))
-        .map_or(Site::Dst, |plan| plan.current.primary.site.other());
+        .ask(0, plain(LifecycleCommand::Capture))
+        .map_or(SiteName::Dst, |plan| plan.current.primary.site.other());
 
     commands > 0
         && refusal.advice().into_iter().any(|advice| {
             let request = match advice {
-                Advice::Promote => promote(replica, None, false),
-                Advice::PromoteSite(site) => promote(site, None, false),
-                Advice::PromoteBeforeDamage(at) => promote(replica, at, false),
-                Advice::PromoteWithDamage(at) => promote(replica, Some(at), true),
-                Advice::Failback => plain(Command::Failback),
-                Advice::FailbackWithDamage => failback_with_damage(),
-                Advice::Resume => plain(Command::Resume),
+                AdvisedCommand::Promote => promote(replica, None, false),
+                AdvisedCommand::PromoteSite(site) => promote(site, None, false),
+                AdvisedCommand::PromoteBeforeDamage(at) => promote(replica, at, false),
+                AdvisedCommand::PromoteWithDamage(at) => promote(replica, Some(at), true),
+                AdvisedCommand::Failback => plain(LifecycleCommand::Failback),
+                AdvisedCommand::FailbackWithDamage => failback_with_damage(),
+                AdvisedCommand::Resume => plain(LifecycleCommand::Resume),
                 // Only an earlier restore shows that there is a history.
-                Advice::Restore(site, _) if is_restoring => restore(site),
-                Advice::Restore(..) => return false,
+                AdvisedCommand::Restore(site, _) if is_restoring => restore(site),
+                AdvisedCommand::Restore(..) => return false,
             };
             let mut next = world.clone();
             match run(&mut next, request) {
@@ -186,12 +190,16 @@ fn advice_helps(world: &World, refusal: &Refusal, commands: u8) -> bool {
 }
 
 /// Starts `run`, and returns what keeps the cluster from being protected.
-fn complaint(world: &mut World) -> Option<Refusal> {
-    let mut primary = Site::Src;
-    let checked = run(world, plain(Command::Run)).and_then(|_| {
-        primary = world.ask(0, plain(Command::Backup))?.current.primary.site;
-        world.ask(0, plain(Command::Gate(primary)))?;
-        world.ask(0, plain(Command::Copy(primary.other())))
+fn complaint(world: &mut ModelState) -> Option<Refusal> {
+    let mut primary = SiteName::Src;
+    let checked = run(world, plain(LifecycleCommand::Run)).and_then(|_| {
+        primary = world
+            .ask(0, plain(LifecycleCommand::Backup))?
+            .current
+            .primary
+            .site;
+        world.ask(0, plain(LifecycleCommand::Gate(primary)))?;
+        world.ask(0, plain(LifecycleCommand::Copy(primary.other())))
     });
     if let Err(refusal) = checked {
         return Some(Refusal::clone(&refusal));
@@ -200,6 +208,8 @@ fn complaint(world: &mut World) -> Option<Refusal> {
     let replica = world.sites[primary.other()];
     match replica.pending_hold() {
         Some(hold) => Some(Refusal::Held(Box::new((*hold).clone()))),
-        None => (replica.items != Items::Whole).then_some(Refusal::NoReplica(primary.other())),
+        None => {
+            (replica.items != BackendContent::Whole).then_some(Refusal::NoReplica(primary.other()))
+        }
     }
 }

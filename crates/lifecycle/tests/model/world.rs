@@ -1,13 +1,16 @@
 //! Two sites, two machines and a backup, and every step that they can take.
 
-use driftless_core::model::{Backlog, Consent, Damage, Hold, PartitionId, Position};
+use driftless_core::model::{
+    BrakeHold, ConsentScope, DetectedDamage, HeldBacklog, PartitionId, Position,
+};
 use driftless_lifecycle::{
-    Action, BySite, Command, Evidence, Observation, Overrides, PrimaryClaim, Refusal, Role, Site,
-    SiteContent, SitePair, SiteReading, SiteRecord, Timeline, TimelineId, decide, resolve,
+    BySite, ClusterObservation, LifecycleCommand, PrimaryClaim, Refusal, SiteContent, SiteName,
+    SitePair, SiteReading, SiteRecord, SiteRole, Timeline, TimelineId, TransitionAction,
+    TransitionEvidence, TransitionOverrides, decide, resolve,
 };
 use jiff::Timestamp;
 
-use crate::Bounds;
+use crate::SearchBounds;
 use crate::interned::{Interned, Memo, memoized};
 
 pub const MACHINES: [usize; 2] = [0, 1];
@@ -18,38 +21,38 @@ const DISASTERS: [&str; 2] = ["users", "roles"];
 type StoredRecord = Option<Interned<SiteRecord>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct World {
-    pub sites: BySite<Backend>,
-    pub machines: [Machine; 2],
-    pub silent: Option<Site>,
+pub struct ModelState {
+    pub sites: BySite<ModelBackend>,
+    pub machines: [ModelMachine; 2],
+    pub silent: Option<SiteName>,
     /// The timeline of the backup's newest entry.
     backup: Option<Interned<PrimaryClaim>>,
     /// A dump that a fault will bring back.
-    dump: Option<(Site, Backend)>,
+    dump: Option<(SiteName, ModelBackend)>,
     faults: u8,
     pub timelines_begun: u8,
 
     // No process sees the rest.
     /// The first record of each timeline.
-    pub committed: Vec<(Site, Interned<SiteRecord>)>,
+    pub committed: Vec<(SiteName, Interned<SiteRecord>)>,
     /// The timelines of which an operator could not know, who has given their primary a new role.
     given_up: Vec<TimelineId>,
     /// How many of the disasters an operator has seen and accepted.
     accepted: u8,
-    pub violation: Option<Violation>,
+    pub violation: Option<SafetyViolation>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Backend {
+pub struct ModelBackend {
     pub record: StoredRecord,
-    pub items: Items,
+    pub items: BackendContent,
     /// How many of the disasters its items show.
     disasters: u8,
-    pub hold: Option<Interned<Hold>>,
+    pub hold: Option<Interned<BrakeHold>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Items {
+pub enum BackendContent {
     #[default]
     Whole,
     /// A restore or a rewind was interrupted. The authorities look fine.
@@ -58,30 +61,30 @@ pub enum Items {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Machine {
+pub struct ModelMachine {
     cache: Option<Interned<Vec<PrimaryClaim>>>,
-    pub process: Option<Process>,
+    pub process: Option<RunningCommand>,
 }
 
 /// A command between two of its actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Process {
-    command: Command,
-    plan: Interned<Plan>,
+pub struct RunningCommand {
+    command: LifecycleCommand,
+    plan: Interned<ActionPlan>,
     next: usize,
     /// The records that it has read or written.
     seen: BySite<StoredRecord>,
-    shown: Option<Interned<Hold>>,
+    shown: Option<Interned<BrakeHold>>,
     /// The site whose pipelines it has claimed.
-    claim: Option<Site>,
+    claim: Option<SiteName>,
 }
 
-pub type Request = (Command, Overrides);
+pub type OperatorRequest = (LifecycleCommand, TransitionOverrides);
 
 #[derive(Debug)]
-pub struct Plan {
+pub struct ActionPlan {
     /// Each with the record that it writes.
-    pub actions: Vec<(Action, StoredRecord)>,
+    pub actions: Vec<(TransitionAction, StoredRecord)>,
     pub current: Interned<PrimaryClaim>,
     /// What the process knows after its last action.
     known: Interned<Vec<PrimaryClaim>>,
@@ -89,21 +92,21 @@ pub struct Plan {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Violation {
+pub enum SafetyViolation {
     WriteToPrimary,
     Unjudged,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    Start(usize, Request),
+pub enum ModelStep {
+    Start(usize, OperatorRequest),
     Act(usize),
     Crash(usize),
-    Silence(Site),
+    Silence(SiteName),
     Reconnect,
-    Wipe(Site),
-    LoseRecord(Site),
-    TakeDump(Site),
+    Wipe(SiteName),
+    LoseRecord(SiteName),
+    TakeDump(SiteName),
     LoadDump,
     LoseStateDir(usize),
     Disaster,
@@ -111,41 +114,41 @@ pub enum Step {
 
 /// All that a decision depends on.
 #[derive(PartialEq, Eq, Hash)]
-struct Question {
-    sites: BySite<Option<Backend>>,
+struct DecisionInput {
+    sites: BySite<Option<ModelBackend>>,
     cache: Option<Interned<Vec<PrimaryClaim>>>,
     backup: Option<Interned<PrimaryClaim>>,
     fresh_id: u8,
-    request: Request,
+    request: OperatorRequest,
 }
 
-type Answer = Result<Interned<Plan>, Interned<Refusal>>;
+type DecisionOutput = Result<Interned<ActionPlan>, Interned<Refusal>>;
 
-pub fn plain(command: Command) -> Request {
-    (command, Overrides::default())
+pub fn plain(command: LifecycleCommand) -> OperatorRequest {
+    (command, TransitionOverrides::default())
 }
 
-pub fn promote(to: Site, at: Option<Timestamp>, accept_held: bool) -> Request {
+pub fn promote(to: SiteName, at: Option<Timestamp>, accept_held: bool) -> OperatorRequest {
     (
-        Command::Promote { to, at },
-        Overrides {
+        LifecycleCommand::Promote { to, at },
+        TransitionOverrides {
             source_lost: true,
             accept_held,
-            ..Overrides::default()
+            ..TransitionOverrides::default()
         },
     )
 }
 
-pub fn failback_with_damage() -> Request {
-    let overrides = Overrides {
+pub fn failback_with_damage() -> OperatorRequest {
+    let overrides = TransitionOverrides {
         accept_held: true,
-        ..Overrides::default()
+        ..TransitionOverrides::default()
     };
-    (Command::Failback, overrides)
+    (LifecycleCommand::Failback, overrides)
 }
 
-pub fn restore(to: Site) -> Request {
-    plain(Command::Restore {
+pub fn restore(to: SiteName) -> OperatorRequest {
+    plain(LifecycleCommand::Restore {
         to,
         at: None,
         from: TimelineId::INITIAL,
@@ -157,32 +160,32 @@ fn second(second: u8) -> Timestamp {
 }
 
 /// Returns the commands that an operator may type.
-pub fn operator_requests(bounds: &Bounds) -> Vec<Request> {
-    let mut all = vec![plain(Command::Failback)];
+pub fn operator_requests(bounds: &SearchBounds) -> Vec<OperatorRequest> {
+    let mut all = vec![plain(LifecycleCommand::Failback)];
     if bounds.faults > 0 {
         all.push(failback_with_damage());
     }
-    all.extend(Site::BOTH.map(|to| promote(to, None, false)));
+    all.extend(SiteName::BOTH.map(|to| promote(to, None, false)));
     if bounds.has_restores {
-        all.extend(Site::BOTH.map(restore));
+        all.extend(SiteName::BOTH.map(restore));
     }
     if bounds.disasters > 0 {
         all.extend([
-            plain(Command::Resume),
-            plain(Command::Forget),
-            promote(Site::Dst, None, true),
+            plain(LifecycleCommand::Resume),
+            plain(LifecycleCommand::Forget),
+            promote(SiteName::Dst, None, true),
         ]);
-        all.extend([5, 15].map(|at| promote(Site::Dst, Some(second(at)), false)));
+        all.extend([5, 15].map(|at| promote(SiteName::Dst, Some(second(at)), false)));
     }
     all
 }
 
-impl Question {
-    fn answer(&self) -> Answer {
+impl DecisionInput {
+    fn answer(&self) -> DecisionOutput {
         let (command, overrides) = self.request;
         let mut witnesses = self.cache.as_deref().cloned().unwrap_or_default();
         witnesses.extend(self.backup.as_deref().cloned());
-        let mut topology = resolve(Observation {
+        let mut topology = resolve(ClusterObservation {
             pair: SitePair {
                 pipeline: "state".into(),
                 addresses: BySite::from_fn(|site| site.to_string()),
@@ -195,10 +198,10 @@ impl Question {
         });
 
         let replica = match command {
-            Command::Promote { to, .. } => to,
+            LifecycleCommand::Promote { to, .. } => to,
             _ => topology.direction().source.other(),
         };
-        let evidence = Evidence {
+        let evidence = TransitionEvidence {
             content: BySite::from_fn(|site| {
                 self.sites[site].map_or(SiteContent::Unknown, |backend| backend.content())
             }),
@@ -216,7 +219,9 @@ impl Question {
         let mut actions = Vec::new();
         for action in decide(&topology, &evidence, command, overrides).map_err(Interned::new)? {
             let mut written = None;
-            if let Action::Record(site, record) | Action::Inform(site, record) = &action {
+            if let TransitionAction::Record(site, record) | TransitionAction::Inform(site, record) =
+                &action
+            {
                 topology = topology.with(*site, SiteReading::Record(record.clone()));
                 written = Some(Interned::new(SiteRecord::clone(record)));
             }
@@ -226,7 +231,7 @@ impl Question {
         let mut known = topology.known().to_vec();
         known.retain(|claim| claim.timeline.fork().is_some());
         known.sort_by_key(|claim| claim.timeline.id());
-        Ok(Interned::new(Plan {
+        Ok(Interned::new(ActionPlan {
             actions,
             current: Interned::new(topology.current().clone()),
             known: Interned::new(known),
@@ -235,33 +240,35 @@ impl Question {
     }
 }
 
-impl Backend {
+impl ModelBackend {
     fn content(&self) -> SiteContent {
-        let is_rewinding = self.hold.is_some_and(|hold| hold.damage == Damage::Rewind)
+        let is_rewinding = self
+            .hold
+            .is_some_and(|hold| hold.damage == DetectedDamage::Rewind)
             && !self.record.is_some_and(|record| record.is_primary());
-        if self.items == Items::Wiped || is_rewinding {
+        if self.items == BackendContent::Wiped || is_rewinding {
             SiteContent::Lost
         } else {
             SiteContent::Intact
         }
     }
 
-    pub fn pending_hold(&self) -> Option<Interned<Hold>> {
+    pub fn pending_hold(&self) -> Option<Interned<BrakeHold>> {
         self.hold.filter(|hold| hold.accepted.is_none())
     }
 }
 
-impl Process {
+impl RunningCommand {
     /// Drops the records that no later action compares, so that fewer states differ.
     fn forgetful(mut self) -> Self {
         let mut needed = BySite::default();
         for (action, _) in &self.plan.actions[self.next..] {
-            if let Action::Record(site, _)
-            | Action::Inform(site, _)
-            | Action::Fence(site)
-            | Action::Release(site)
-            | Action::Rewind(site, _)
-            | Action::Restore(site) = *action
+            if let TransitionAction::Record(site, _)
+            | TransitionAction::Inform(site, _)
+            | TransitionAction::Fence(site)
+            | TransitionAction::Release(site)
+            | TransitionAction::Rewind(site, _)
+            | TransitionAction::Restore(site) = *action
             {
                 needed[site] = self.seen[site];
             }
@@ -271,86 +278,89 @@ impl Process {
     }
 
     fn is_operator(&self) -> bool {
-        !matches!(self.command, Command::Run | Command::Copy(_))
+        !matches!(
+            self.command,
+            LifecycleCommand::Run | LifecycleCommand::Copy(_)
+        )
     }
 }
 
-impl World {
-    pub fn possible_steps(&self, bounds: &Bounds, steps: &mut Vec<Step>) {
-        let operators = self.processes().filter(Process::is_operator).count();
+impl ModelState {
+    pub fn possible_steps(&self, bounds: &SearchBounds, steps: &mut Vec<ModelStep>) {
+        let operators = self.processes().filter(RunningCommand::is_operator).count();
         for machine in MACHINES {
             if self.machines[machine].process.is_some() {
-                steps.extend([Step::Act(machine), Step::Crash(machine)]);
+                steps.extend([ModelStep::Act(machine), ModelStep::Crash(machine)]);
                 continue;
             }
 
-            let mut requests = vec![plain(Command::Run)];
+            let mut requests = vec![plain(LifecycleCommand::Run)];
             if operators < bounds.operators {
                 requests.extend(operator_requests(bounds));
             }
             steps.extend(
                 requests
                     .into_iter()
-                    .map(|request| Step::Start(machine, request)),
+                    .map(|request| ModelStep::Start(machine, request)),
             );
         }
 
-        steps.extend([Step::Reconnect, Step::LoadDump]);
+        steps.extend([ModelStep::Reconnect, ModelStep::LoadDump]);
         if self.faults < bounds.faults {
-            steps.extend(MACHINES.map(Step::LoseStateDir));
-            for site in Site::BOTH {
+            steps.extend(MACHINES.map(ModelStep::LoseStateDir));
+            for site in SiteName::BOTH {
                 steps.extend([
-                    Step::Silence(site),
-                    Step::Wipe(site),
-                    Step::LoseRecord(site),
-                    Step::TakeDump(site),
+                    ModelStep::Silence(site),
+                    ModelStep::Wipe(site),
+                    ModelStep::LoseRecord(site),
+                    ModelStep::TakeDump(site),
                 ]);
             }
         }
         if self.sites.src.disasters < bounds.disasters && self.timelines_begun == 0 {
-            steps.push(Step::Disaster);
+            steps.push(ModelStep::Disaster);
         }
     }
 
-    pub fn take(&mut self, step: Step) {
+    pub fn take(&mut self, step: ModelStep) {
         match step {
-            Step::Start(machine, request) => drop(self.start(machine, request)),
-            Step::Act(machine) => self.act(machine),
-            Step::Crash(machine) => self.machines[machine].process = None,
-            Step::Reconnect => self.silent = None,
-            Step::Disaster => self.sites.src.disasters += 1,
-            Step::LoadDump => {
+            ModelStep::Start(machine, request) => drop(self.start(machine, request)),
+            ModelStep::Act(machine) => self.act(machine),
+            ModelStep::Crash(machine) => self.machines[machine].process = None,
+            ModelStep::Reconnect => self.silent = None,
+            ModelStep::Disaster => self.sites.src.disasters += 1,
+            ModelStep::LoadDump => {
                 if let Some((site, dump)) = self.dump.take() {
                     self.replace(site, dump);
                 }
             }
-            Step::Silence(site) => self.fault(|world| world.silent = Some(site)),
-            Step::Wipe(site) => self.fault(|world| {
+            ModelStep::Silence(site) => self.fault(|world| world.silent = Some(site)),
+            ModelStep::Wipe(site) => self.fault(|world| {
                 world.replace(
                     site,
-                    Backend {
-                        items: Items::Wiped,
-                        ..Backend::default()
+                    ModelBackend {
+                        items: BackendContent::Wiped,
+                        ..ModelBackend::default()
                     },
                 )
             }),
-            Step::LoseRecord(site) => self.fault(|world| {
+            ModelStep::LoseRecord(site) => self.fault(|world| {
                 // Without its record, nothing could show that a site is half written.
-                if world.sites[site].items == Items::Whole {
+                if world.sites[site].items == BackendContent::Whole {
                     world.replace(
                         site,
-                        Backend {
+                        ModelBackend {
                             record: None,
                             ..world.sites[site]
                         },
                     );
                 }
             }),
-            Step::TakeDump(site) => {
+            ModelStep::TakeDump(site) => {
                 self.fault(|world| world.dump = Some((site, world.sites[site])))
             }
-            Step::LoseStateDir(machine) => {
-                self.fault(|world| world.machines[machine] = Machine::default())
+            ModelStep::LoseStateDir(machine) => {
+                self.fault(|world| world.machines[machine] = ModelMachine::default())
             }
         }
     }
@@ -362,44 +372,52 @@ impl World {
     }
 
     /// Replaces a backend, which ends the claims on it.
-    fn replace(&mut self, site: Site, backend: Backend) {
+    fn replace(&mut self, site: SiteName, backend: ModelBackend) {
         self.sites[site] = backend;
         self.fence(site);
     }
 
-    pub fn processes(&self) -> impl Iterator<Item = Process> {
+    pub fn processes(&self) -> impl Iterator<Item = RunningCommand> {
         self.machines.iter().filter_map(|machine| machine.process)
     }
 
     /// Returns what `decide` tells a process of `machine` now.
-    pub fn ask(&self, machine: usize, request: Request) -> Answer {
-        thread_local!(static ANSWERS: Memo<Question, Answer> = Memo::default());
+    pub fn ask(&self, machine: usize, request: OperatorRequest) -> DecisionOutput {
+        thread_local!(static ANSWERS: Memo<DecisionInput, DecisionOutput> = Memo::default());
 
-        let question = Question {
+        let question = DecisionInput {
             sites: BySite::from_fn(|site| (self.silent != Some(site)).then_some(self.sites[site])),
             cache: self.machines[machine].cache,
             backup: self.backup,
             fresh_id: self.timelines_begun + 1,
             request,
         };
-        ANSWERS.with(|answers| memoized(answers, question, Question::answer))
+        ANSWERS.with(|answers| memoized(answers, question, DecisionInput::answer))
     }
 
     /// Starts a command. Returns false if the program's own checks refuse it.
-    pub fn start(&mut self, machine: usize, request: Request) -> Result<bool, Interned<Refusal>> {
+    pub fn start(
+        &mut self,
+        machine: usize,
+        request: OperatorRequest,
+    ) -> Result<bool, Interned<Refusal>> {
         let plan = self.ask(machine, request)?;
-        if matches!(request.0, Command::Promote { to, .. } if self.sites[to].items == Items::Wiped)
+        if matches!(request.0, LifecycleCommand::Promote { to, .. } if self.sites[to].items == BackendContent::Wiped)
         {
             return Ok(false);
         }
 
-        for (action, _) in plan.actions.iter().filter(|_| request.0 != Command::Run) {
-            if let Action::Record(site, _) | Action::Inform(site, _) = action {
+        for (action, _) in plan
+            .actions
+            .iter()
+            .filter(|_| request.0 != LifecycleCommand::Run)
+        {
+            if let TransitionAction::Record(site, _) | TransitionAction::Inform(site, _) = action {
                 self.give_up_unknown(machine, *site, &plan.current.timeline);
             }
         }
         self.timelines_begun += u8::from(plan.begins_timeline);
-        self.machines[machine].process = Some(Process {
+        self.machines[machine].process = Some(RunningCommand {
             command: request.0,
             plan,
             next: 0,
@@ -408,7 +426,7 @@ impl World {
             claim: None,
         })
         .filter(|_| !plan.actions.is_empty())
-        .map(Process::forgetful);
+        .map(RunningCommand::forgetful);
         Ok(true)
     }
 
@@ -429,93 +447,98 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, machine: usize, process: &mut Process) -> Option<()> {
+    fn carry_out(&mut self, machine: usize, process: &mut RunningCommand) -> Option<()> {
         let plan = process.plan;
         let (action, written) = &plan.actions[process.next];
 
         match *action {
-            Action::Record(site, ref record) => {
+            TransitionAction::Record(site, ref record) => {
                 self.swap(process, site, (*written)?)?;
                 // A failback copies what the operator has promoted.
-                if matches!(record.role(), Role::Replica(_)) {
+                if matches!(record.role(), SiteRole::Replica(_)) {
                     self.sites[site].disasters = self.sites[site.other()].disasters;
                 }
             }
-            Action::Inform(site, _) => self.swap(process, site, (*written)?).unwrap_or_default(),
-            Action::Fence(site) => {
+            TransitionAction::Inform(site, _) => {
+                self.swap(process, site, (*written)?).unwrap_or_default()
+            }
+            TransitionAction::Fence(site) => {
                 self.require_unchanged(process, site)?;
                 self.fence(site);
                 process.claim = process.claim.or(Some(site));
             }
-            Action::Release(site) => {
+            TransitionAction::Release(site) => {
                 self.require_unchanged(process, site)?;
                 let waits = self.sites[site].pending_hold();
-                if process.command == Command::Forget && waits.is_some() {
+                if process.command == LifecycleCommand::Forget && waits.is_some() {
                     // A hold that has come since shows a running process, which `forget` refuses.
                     (waits == process.shown).then_some(())?;
                     if !self.is_primary_for(machine, site) {
-                        self.violation = Some(Violation::Unjudged);
+                        self.violation = Some(SafetyViolation::Unjudged);
                     }
                 }
                 self.fence(site);
                 self.sites[site].hold = None;
             }
-            Action::AcceptHold(site) => self.accept(site, process.shown?)?,
-            Action::Protect(_) => self.back_up(plan.current),
-            Action::OpenGate(_) => {}
+            TransitionAction::AcceptHold(site) => self.accept(site, process.shown?)?,
+            TransitionAction::Protect(_) => self.back_up(plan.current),
+            TransitionAction::OpenGate(_) => {}
 
             // The other actions take two steps: a claim, and then the write.
-            Action::ReplicateTo(site) | Action::CatchUp(site) if process.claim != Some(site) => {
+            TransitionAction::ReplicateTo(site) | TransitionAction::CatchUp(site)
+                if process.claim != Some(site) =>
+            {
                 let is_taken = self
                     .processes()
                     .any(|other| other.is_operator() && other.claim == Some(site));
                 (!is_taken).then_some(())?;
-                self.ask(machine, plain(Command::Follow(site))).ok()?;
+                self.ask(machine, plain(LifecycleCommand::Follow(site)))
+                    .ok()?;
                 self.fence(site);
                 process.claim = Some(site);
                 return Some(());
             }
-            Action::ReplicateTo(site) | Action::CatchUp(site) => {
+            TransitionAction::ReplicateTo(site) | TransitionAction::CatchUp(site) => {
                 self.replicate(machine, site);
             }
-            Action::Rewind(site, at) if process.claim != Some(site) => {
+            TransitionAction::Rewind(site, at) if process.claim != Some(site) => {
                 self.begin_overwrite(process, site)?;
                 self.note_write(machine, site);
-                let hold = Hold {
+                let hold = BrakeHold {
                     before: Some(at),
-                    ..Hold::new(Damage::Rewind, at)
+                    ..BrakeHold::new(DetectedDamage::Rewind, at)
                 };
                 self.sites[site].hold = Some(Interned::new(hold));
                 return Some(());
             }
-            Action::Rewind(site, at) => {
+            TransitionAction::Rewind(site, at) => {
                 let disasters = self.sites.src.disasters.min((at.as_second() / 10) as u8);
                 let was_held = process
                     .shown
-                    .is_some_and(|hold| hold.damage != Damage::Rewind);
+                    .is_some_and(|hold| hold.damage != DetectedDamage::Rewind);
                 if was_held && disasters > self.accepted {
-                    self.violation = Some(Violation::Unjudged);
+                    self.violation = Some(SafetyViolation::Unjudged);
                 }
-                self.sites[site].items = Items::Whole;
+                self.sites[site].items = BackendContent::Whole;
                 self.sites[site].disasters = disasters;
             }
-            Action::Restore(site) if process.claim != Some(site) => {
+            TransitionAction::Restore(site) if process.claim != Some(site) => {
                 return self.begin_overwrite(process, site);
             }
-            Action::Restore(site) => self.sites[site].items = Items::Whole,
+            TransitionAction::Restore(site) => self.sites[site].items = BackendContent::Whole,
         }
         process.next += 1;
         Some(())
     }
 
-    fn require_unchanged(&self, process: &Process, site: Site) -> Option<()> {
+    fn require_unchanged(&self, process: &RunningCommand, site: SiteName) -> Option<()> {
         (self.silent != Some(site) && self.sites[site].record == process.seen[site]).then_some(())
     }
 
     fn swap(
         &mut self,
-        process: &mut Process,
-        site: Site,
+        process: &mut RunningCommand,
+        site: SiteName,
         record: Interned<SiteRecord>,
     ) -> Option<()> {
         self.require_unchanged(process, site)?;
@@ -527,13 +550,13 @@ impl World {
                 .iter()
                 .all(|(_, first)| first.timeline().id() != timeline.id())
         };
-        if matches!(record.role(), Role::Primary { .. }) && is_new(record.timeline()) {
+        if matches!(record.role(), SiteRole::Primary { .. }) && is_new(record.timeline()) {
             self.committed.push((site, record));
         }
         Some(())
     }
 
-    fn give_up_unknown(&mut self, machine: usize, site: Site, followed: &Timeline) {
+    fn give_up_unknown(&mut self, machine: usize, site: SiteName, followed: &Timeline) {
         for (_, first) in self
             .committed
             .clone()
@@ -551,7 +574,7 @@ impl World {
     }
 
     /// Ends each other process that has claimed `site`.
-    fn fence(&mut self, site: Site) {
+    fn fence(&mut self, site: SiteName) {
         for machine in &mut self.machines {
             machine
                 .process
@@ -559,25 +582,25 @@ impl World {
         }
     }
 
-    fn begin_overwrite(&mut self, process: &mut Process, site: Site) -> Option<()> {
+    fn begin_overwrite(&mut self, process: &mut RunningCommand, site: SiteName) -> Option<()> {
         self.require_unchanged(process, site)?;
         self.fence(site);
         process.claim = Some(site);
-        self.sites[site].items = Items::HalfWritten;
+        self.sites[site].items = BackendContent::HalfWritten;
         Some(())
     }
 
     /// Brings the source's changes, as far as the brake lets them pass. The claim was checked when
     /// it was made; the source is asked again when its stream opens.
-    fn replicate(&mut self, machine: usize, to: Site) {
+    fn replicate(&mut self, machine: usize, to: SiteName) {
         let source = self.sites[to.other()];
         if self.silent.is_some()
-            || source.items == Items::Wiped
+            || source.items == BackendContent::Wiped
             || self.sites[to].pending_hold().is_some()
         {
             return;
         }
-        let Ok(plan) = self.ask(machine, plain(Command::Copy(to))) else {
+        let Ok(plan) = self.ask(machine, plain(LifecycleCommand::Copy(to))) else {
             return;
         };
 
@@ -588,7 +611,7 @@ impl World {
         let stream = PartitionId::new("stream");
         let replica = &mut self.sites[to];
         for index in replica.disasters..source.disasters {
-            let damage = Damage::Deletions {
+            let damage = DetectedDamage::Deletions {
                 class: DISASTERS[usize::from(index)].into(),
                 deleted: 30,
                 of: 30,
@@ -598,10 +621,10 @@ impl World {
                 .hold
                 .is_some_and(|hold| hold.covers(&damage, &stream, &position))
             {
-                let trip = Hold {
+                let trip = BrakeHold {
                     before: Some(second(10 * index + 9)),
                     through: [(stream, position)].into_iter().collect(),
-                    ..Hold::new(damage, second(10 * index + 10))
+                    ..BrakeHold::new(damage, second(10 * index + 10))
                 };
                 replica.hold = Some(Interned::new(
                     trip.succeeding(replica.hold.as_deref().cloned()),
@@ -611,20 +634,20 @@ impl World {
 
             replica.disasters += 1;
             if replica.disasters > self.accepted {
-                self.violation = Some(Violation::Unjudged);
+                self.violation = Some(SafetyViolation::Unjudged);
             }
         }
         replica.disasters = source.disasters;
         replica.hold = None;
     }
 
-    fn accept(&mut self, site: Site, shown: Interned<Hold>) -> Option<()> {
+    fn accept(&mut self, site: SiteName, shown: Interned<BrakeHold>) -> Option<()> {
         (self.silent != Some(site)).then_some(())?;
-        let acceptance = shown.acceptance(&Backlog::default(), Consent::Named);
-        let hold = Hold::clone(&*self.sites[site].hold?).accept(&shown, &acceptance);
+        let acceptance = shown.acceptance(&HeldBacklog::default(), ConsentScope::Named);
+        let hold = BrakeHold::clone(&*self.sites[site].hold?).accept(&shown, &acceptance);
         self.sites[site].hold = Some(Interned::new(hold));
 
-        if shown.damage != Damage::Rewind {
+        if shown.damage != DetectedDamage::Rewind {
             self.accepted = self.accepted.max((shown.since.as_second() / 10) as u8);
         }
         Some(())
@@ -639,14 +662,14 @@ impl World {
         }
     }
 
-    fn note_write(&mut self, machine: usize, site: Site) {
+    fn note_write(&mut self, machine: usize, site: SiteName) {
         if self.is_primary_for(machine, site) {
-            self.violation = Some(Violation::WriteToPrimary);
+            self.violation = Some(SafetyViolation::WriteToPrimary);
         }
     }
 
     /// Whether `site` is the primary of a timeline that none has superseded, and `machine` can know.
-    pub fn is_primary_for(&self, machine: usize, site: Site) -> bool {
+    pub fn is_primary_for(&self, machine: usize, site: SiteName) -> bool {
         self.committed.iter().any(|(primary, first)| {
             let timeline = first.timeline();
             let is_superseded = self
@@ -663,7 +686,7 @@ impl World {
     /// Whether anything that `machine` can read names `timeline`.
     pub fn can_know(&self, machine: usize, timeline: &Timeline) -> bool {
         let is_it = |other: &Timeline| other.id() == timeline.id();
-        let names = |site: Site| {
+        let names = |site: SiteName| {
             self.silent != Some(site)
                 && self.sites[site]
                     .record
@@ -671,7 +694,7 @@ impl World {
         };
 
         is_it(&Timeline::INITIAL)
-            || Site::BOTH.into_iter().any(names)
+            || SiteName::BOTH.into_iter().any(names)
             || self.backup.is_some_and(|claim| is_it(&claim.timeline))
             || self.machines[machine]
                 .cache

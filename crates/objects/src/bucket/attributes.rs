@@ -1,4 +1,4 @@
-//! Converts [`Attributes`] to and from the forms of each cloud.
+//! Converts [`ObjectAttributes`] to and from the forms of each cloud.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use object_store::{Attribute, HeaderMap, TagSet};
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 
-use super::requests::{Cloud, Requests};
+use super::requests::{BucketHttpClient, CloudSigner};
 use crate::layout::OVERWRITABLE;
-use crate::store::Attributes;
+use crate::store::ObjectAttributes;
 
 const HEADERS: [(&str, Attribute); 5] = [
     ("cache-control", Attribute::CacheControl),
@@ -24,19 +24,19 @@ const TAGS: &str = "driftless-tags";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Tagging {
-    tag_set: Tags,
+struct TaggingXml {
+    tag_set: TagSetXml,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Tags {
-    tag: Vec<Tag>,
+struct TagSetXml {
+    tag: Vec<TagXml>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Tag {
+struct TagXml {
     key: String,
     value: String,
 }
@@ -54,7 +54,7 @@ fn identifier(name: &str) -> String {
     )
 }
 
-impl Requests {
+impl BucketHttpClient {
     /// Returns the attributes of the object whose `GET` had these `headers`. Asks for its tags only if it has some.
     pub(super) async fn attributes(
         &self,
@@ -62,19 +62,19 @@ impl Requests {
         key: &str,
         version: Option<&str>,
         headers: &HeaderMap,
-    ) -> Result<Attributes> {
+    ) -> Result<ObjectAttributes> {
         let (prefix, tagging) = match self.cloud {
-            Cloud::S3 { .. } => (
+            CloudSigner::S3 { .. } => (
                 "x-amz-meta-",
                 Some(("x-amz-tagging-count", ("tagging", Some("")))),
             ),
-            Cloud::Azure { .. } => (
+            CloudSigner::Azure { .. } => (
                 "x-ms-meta-",
                 Some(("x-ms-tag-count", ("comp", Some("tags")))),
             ),
-            Cloud::Gcs(_) => ("x-goog-meta-", None),
+            CloudSigner::Gcs(_) => ("x-goog-meta-", None),
         };
-        let mut found = Attributes::default();
+        let mut found = ObjectAttributes::default();
         for (name, value) in headers {
             let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
             match name.as_str().strip_prefix(prefix) {
@@ -96,7 +96,7 @@ impl Requests {
         if let Some((_, query)) =
             tagging.filter(|(count, _)| headers.get(*count).is_some_and(|count| count != "0"))
         {
-            let Tagging { tag_set } = self
+            let TaggingXml { tag_set } = self
                 .xml(attempt, key, &[query, ("versionId", version)])
                 .await?;
             found
@@ -107,7 +107,7 @@ impl Requests {
     }
 }
 
-impl Cloud {
+impl CloudSigner {
     /// Returns those of `pairs` that can be headers, with values that this cloud takes.
     fn sendable(&self, pairs: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let value = |text: &String| match self {
@@ -123,7 +123,10 @@ impl Cloud {
     }
 
     /// Returns `attributes` as `object_store` takes them.
-    pub(super) fn encode(&self, attributes: &Attributes) -> (object_store::Attributes, TagSet) {
+    pub(super) fn encode(
+        &self,
+        attributes: &ObjectAttributes,
+    ) -> (object_store::Attributes, TagSet) {
         let ([mut headers, mut metadata], mut tags) = (
             [&attributes.headers, &attributes.metadata].map(|pairs| self.sendable(pairs)),
             TagSet::default(),
@@ -152,7 +155,7 @@ impl Cloud {
     }
 
     /// Returns `attributes` as the headers of Azure's `Put Block List`.
-    pub(super) fn blob_headers(&self, attributes: &Attributes) -> Vec<(String, String)> {
+    pub(super) fn blob_headers(&self, attributes: &ObjectAttributes) -> Vec<(String, String)> {
         let (attributes, tags) = self.encode(attributes);
         let name = |attribute: &Attribute| match attribute {
             Attribute::Metadata(name) => Some(format!("x-ms-meta-{name}")),

@@ -4,7 +4,7 @@
 //! status and the error code of a response, and the reason for a denial.
 
 use driftless_aws::fault::{chain, find_cause};
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 
 use crate::store::ARCHIVED;
 
@@ -58,35 +58,38 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
                 .with_code(ARCHIVED);
         }
         (501, _) => (
-            Fault::Config,
+            ErrorKind::Config,
             "the store lacks a part of S3, and driftless needs conditional PUT (`If-None-Match`), lists of versions, \
              and tags if the source has them; upgrade the store, or choose another one",
         ),
         (_, "BucketAlreadyExists") => (
-            Fault::Config,
+            ErrorKind::Config,
             "another account has a bucket of this name; choose another one",
         ),
         (301, _) | (_, "AuthorizationHeaderMalformed") => (
-            Fault::Config,
+            ErrorKind::Config,
             "the bucket is in another region; correct `uri`",
         ),
         (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AuthenticationFailed") | (401, _) => {
             (
-                Fault::Refused,
+                ErrorKind::Refused,
                 "the store refuses the credentials; check them",
             )
         }
-        (_, "RequestTimeTooSkewed") => (Fault::Transient, "this machine's clock is wrong; set it"),
-        (403, _) => (Fault::Refused, DENIED),
+        (_, "RequestTimeTooSkewed") => (
+            ErrorKind::Transient,
+            "this machine's clock is wrong; set it",
+        ),
+        (403, _) => (ErrorKind::Refused, DENIED),
         (404 | 412, _) => (
-            Fault::PositionLost,
+            ErrorKind::PositionLost,
             "the object has changed or is gone, or its upload is gone",
         ),
         (429 | 503, _) => (
-            Fault::Transient,
+            ErrorKind::Transient,
             "the store is overloaded; if that lasts, lower `parallel`",
         ),
-        _ => (Fault::Transient, "the store refuses the request"),
+        _ => (ErrorKind::Transient, "the store refuses the request"),
     };
     let mut response = format!("HTTP {status} {code}");
     if code == "AccessDenied"
@@ -118,7 +121,7 @@ mod tests {
                 source: said.into(),
             },
         );
-        assert_eq!(error.fault(), Fault::Refused);
+        assert_eq!(error.fault(), ErrorKind::Refused);
         let expected = "cannot read a: the store refuses the credentials; check them (HTTP 403 SignatureDoesNotMatch)";
         assert_eq!(error.to_string(), expected);
     }

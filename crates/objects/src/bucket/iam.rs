@@ -1,15 +1,15 @@
 //! Generates the IAM policies for a bucket, and the rule for S3's own replication. Pure.
 
 use driftless_aws::{allow_key, partition};
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use serde_json::{Value, json};
 
-use crate::layout::Layout;
-use crate::settings::{Location, S3, Settings};
+use crate::layout::ObjectLayout;
+use crate::settings::{ObjectLocation, ObjectSideSettings, S3Location};
 
 /// The program that needs access to a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum User {
+pub enum BucketPrincipal {
     /// driftless, when the bucket is its source.
     Reader,
     /// driftless, when the bucket is its destination.
@@ -36,7 +36,7 @@ const WRITE_SETTINGS: [&str; 4] = [
     "PutBucketObjectLockConfiguration",
 ];
 
-fn arn(bucket: &S3) -> String {
+fn arn(bucket: &S3Location) -> String {
     format!(
         "arn:{}:s3:::{}",
         partition(bucket.region.as_deref().unwrap_or_default()),
@@ -45,22 +45,22 @@ fn arn(bucket: &S3) -> String {
 }
 
 /// Returns the policy that `user` needs for a side; `None` if the side is not in S3. No policy allows a delete.
-pub fn policy(side: &Settings, user: User) -> Option<Value> {
-    let Location::S3(bucket) = &side.location else {
+pub fn policy(side: &ObjectSideSettings, user: BucketPrincipal) -> Option<Value> {
+    let ObjectLocation::S3(bucket) = &side.location else {
         return None;
     };
     let (of_bucket, of_objects): (&[&str], &[&str]) = match user {
-        User::Reader if side.layout == Layout::Backup => (&[], &[]),
-        User::Reader => (
+        BucketPrincipal::Reader if side.layout == ObjectLayout::Backup => (&[], &[]),
+        BucketPrincipal::Reader => (
             &READ_SETTINGS,
             &["GetObjectTagging", "GetObjectVersionTagging"],
         ),
-        User::Shipper => (&["GetBucketObjectLockConfiguration"], &["PutObject"]),
-        User::Writer => (
+        BucketPrincipal::Shipper => (&["GetBucketObjectLockConfiguration"], &["PutObject"]),
+        BucketPrincipal::Writer => (
             [READ_SETTINGS, WRITE_SETTINGS].as_flattened(),
             &["PutObject", "PutObjectTagging", "AbortMultipartUpload"],
         ),
-        User::AuthServer => (
+        BucketPrincipal::AuthServer => (
             &[
                 "ListBucket",
                 "ListBucketMultipartUploads",
@@ -93,14 +93,14 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
         ),
     ];
     if let Some(key) = &bucket.kms_key {
-        let actions = if user == User::Reader {
+        let actions = if user == BucketPrincipal::Reader {
             &["kms:Decrypt"][..]
         } else {
             &["kms:Decrypt", "kms:GenerateDataKey"]
         };
         statements.push(allow_key(key, actions));
     }
-    if user == User::Writer && bucket.owner.is_none() {
+    if user == BucketPrincipal::Writer && bucket.owner.is_none() {
         statements.push(
             json!({"Effect": "Allow", "Action": ["s3:CreateBucket"], "Resource": arn(bucket)}),
         );
@@ -108,7 +108,7 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
     if let Some(role) = bucket
         .role_arn
         .as_ref()
-        .filter(|_| user != User::AuthServer)
+        .filter(|_| user != BucketPrincipal::AuthServer)
     {
         // This statement is for the identity that assumes the role. All others are for the role itself.
         statements.push(json!({"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role}));
@@ -131,7 +131,7 @@ pub fn policy(side: &Settings, user: User) -> Option<Value> {
 }
 
 /// Returns the actions of [`policy`].
-pub(super) fn actions(side: &Settings, user: User) -> Vec<String> {
+pub(super) fn actions(side: &ObjectSideSettings, user: BucketPrincipal) -> Vec<String> {
     let policy = policy(side, user).unwrap_or_default();
     let statements = policy["Statement"].as_array().into_iter().flatten();
     statements
@@ -143,8 +143,8 @@ pub(super) fn actions(side: &Settings, user: User) -> Vec<String> {
 }
 
 /// Returns the policy with which a bucket lets in the writer of its backup and the gate, if they are in another account.
-pub fn bucket_policy(backup: &Settings) -> Option<Value> {
-    let Location::S3(S3 {
+pub fn bucket_policy(backup: &ObjectSideSettings) -> Option<Value> {
+    let ObjectLocation::S3(S3Location {
         owner: Some(_),
         role_arn: None,
         ..
@@ -155,8 +155,8 @@ pub fn bucket_policy(backup: &Settings) -> Option<Value> {
 
     let mut statements = Vec::new();
     for (user, role) in [
-        (User::Shipper, "DRIFTLESS_ROLE_ARN"),
-        (User::Reader, "AUTH_SERVERS_ROLE_ARN"),
+        (BucketPrincipal::Shipper, "DRIFTLESS_ROLE_ARN"),
+        (BucketPrincipal::Reader, "AUTH_SERVERS_ROLE_ARN"),
     ] {
         // The others are about its key.
         for statement in policy(backup, user)?["Statement"]
@@ -173,9 +173,9 @@ pub fn bucket_policy(backup: &Settings) -> Option<Value> {
 
 /// Returns the commands after which nobody can delete a new object of an S3 bucket for 30 days.
 pub(super) fn lock(
-    S3 {
+    S3Location {
         bucket, endpoint, ..
-    }: &S3,
+    }: &S3Location,
 ) -> [String; 2] {
     let bucket = endpoint.as_ref().map_or_else(
         || bucket.clone(),
@@ -193,16 +193,16 @@ pub(super) fn lock(
 }
 
 /// Returns what the writer of a backup must be allowed, and the commands that lock its bucket for 30 days.
-pub fn protection(side: &Settings) -> Option<(String, [String; 2])> {
+pub fn protection(side: &ObjectSideSettings) -> Option<(String, [String; 2])> {
     Some(match &side.location {
-        Location::Folder(_) => return None,
-        Location::S3(bucket) => (policy(side, User::Shipper)?.to_string(), lock(bucket)),
-        Location::Gcs { bucket, .. } => (
+        ObjectLocation::Folder(_) => return None,
+        ObjectLocation::S3(bucket) => (policy(side, BucketPrincipal::Shipper)?.to_string(), lock(bucket)),
+        ObjectLocation::Gcs { bucket, .. } => (
             "roles/storage.objectCreator and roles/storage.objectViewer".to_owned(),
             ["--retention-period=30d", "--lock-retention-period"]
                 .map(|option| format!("gcloud storage buckets update gs://{bucket} {option}")),
         ),
-        Location::Azure { account, container, .. } => (
+        ObjectLocation::Azure { account, container, .. } => (
             "a role with the data actions blobs/read and blobs/write".to_owned(),
             ["create --period 30", "lock --if-match ETAG"].map(|verb| {
                 format!("az storage container immutability-policy {verb} --account-name {account} -c {container}")
@@ -213,8 +213,9 @@ pub fn protection(side: &Settings) -> Option<(String, [String; 2])> {
 
 /// Returns a note that suggests S3's own replication instead of driftless, with the command that sets it up. Returns
 /// `None` unless `source` and `sink` are both AWS buckets and have the same prefix.
-pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
-    let (Location::S3(from), Location::S3(to)) = (&source.location, &sink.location) else {
+pub fn replication(source: &ObjectSideSettings, sink: &ObjectSideSettings) -> Option<CheckFinding> {
+    let (ObjectLocation::S3(from), ObjectLocation::S3(to)) = (&source.location, &sink.location)
+    else {
         return None;
     };
     if from.endpoint.is_some() || to.endpoint.is_some() || source.prefix != sink.prefix {
@@ -234,8 +235,8 @@ pub fn replication(source: &Settings, sink: &Settings) -> Option<Finding> {
         "aws s3api put-bucket-replication --bucket {} --replication-configuration '{rule}'",
         from.bucket
     );
-    Some(Finding {
+    Some(CheckFinding {
         advice,
-        ..Finding::note(what)
+        ..CheckFinding::note(what)
     })
 }

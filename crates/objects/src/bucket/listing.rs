@@ -10,9 +10,9 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::requests::{Cloud, Request, Requests, unexpected};
-use crate::layout::Layout;
-use crate::store::{Object, Obstacle};
+use super::requests::{BucketHttpClient, BucketRequest, CloudSigner, unexpected};
+use crate::layout::ObjectLayout;
+use crate::store::{ListedObject, ObjectSkipReason};
 
 /// The id of a version that was written while the bucket kept no versions.
 const UNVERSIONED: &str = "null";
@@ -20,7 +20,7 @@ const UNVERSIONED: &str = "null";
 /// One page of a listing, with the fields of all three clouds.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Page {
+struct ListingPage {
     is_truncated: Option<bool>,
     encoding_type: String,
     next_key_marker: String,
@@ -29,13 +29,13 @@ struct Page {
     next_marker: String,
     /// The newest version of a key comes first.
     #[serde(alias = "Contents")]
-    version: Vec<Version>,
-    blobs: Option<Blobs>,
+    version: Vec<ListedVersion>,
+    blobs: Option<AzureBlobList>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Version {
+struct ListedVersion {
     key: String,
     version_id: String,
     is_latest: bool,
@@ -59,31 +59,31 @@ struct RestoreStatus {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Blobs {
-    blob: Vec<Blob>,
+struct AzureBlobList {
+    blob: Vec<AzureBlob>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Blob {
+struct AzureBlob {
     name: String,
-    properties: Version,
+    properties: ListedVersion,
 }
 
 /// Where the next page begins: a key or a token, and a version.
-type Marker = (String, String);
+type ListingMarker = (String, String);
 
-impl Page {
+impl ListingPage {
     /// Returns the page's entries, and the marker of the next page; `None` if this is no listing.
-    fn read(self) -> Option<(Vec<Version>, Option<Marker>)> {
-        if let Some(Blobs { blob }) = self.blobs {
+    fn read(self) -> Option<(Vec<ListedVersion>, Option<ListingMarker>)> {
+        if let Some(AzureBlobList { blob }) = self.blobs {
             let files = blob
                 .into_iter()
                 .filter(|blob| blob.properties.resource_type != "directory");
             let next = (!self.next_marker.is_empty()).then(|| (self.next_marker, String::new()));
             return Some((
                 files
-                    .map(|blob| Version {
+                    .map(|blob| ListedVersion {
                         key: blob.name,
                         ..blob.properties
                     })
@@ -101,7 +101,7 @@ impl Page {
             decoded(self.next_key_marker) + &self.next_continuation_token,
             self.next_version_id_marker,
         );
-        let versions = self.version.into_iter().map(|version| Version {
+        let versions = self.version.into_iter().map(|version| ListedVersion {
             key: decoded(version.key),
             ..version
         });
@@ -111,9 +111,13 @@ impl Page {
 
 /// Returns the version of each key that counts. The page's last key may have older versions on the next page, so that
 /// key is held back in `held` until the next call. Pure.
-fn counting(layout: Layout, versions: Vec<Version>, held: &mut Option<Object>) -> Vec<Object> {
+fn counting(
+    layout: ObjectLayout,
+    versions: Vec<ListedVersion>,
+    held: &mut Option<ListedObject>,
+) -> Vec<ListedObject> {
     let mut objects = Vec::new();
-    for Version {
+    for ListedVersion {
         key,
         version_id,
         is_latest,
@@ -133,7 +137,7 @@ fn counting(layout: Layout, versions: Vec<Version>, held: &mut Option<Object>) -
         let is_archived = ["GLACIER", "DEEP_ARCHIVE", "Archive"].contains(&storage_class.as_str())
             && restore_status.is_none_or(|status| status.restore_expiry_date.is_empty());
         objects.extend(
-            held.replace(Object {
+            held.replace(ListedObject {
                 has_later_versions: later
                     .is_some_and(|later| later.has_later_versions || later.tag != tag),
                 version: Some(version_id)
@@ -142,7 +146,7 @@ fn counting(layout: Layout, versions: Vec<Version>, held: &mut Option<Object>) -
                     .parse()
                     .or_else(|_| DateTimeParser::new().parse_timestamp(&last_modified))
                     .ok(),
-                obstacle: is_archived.then_some(Obstacle::Archived),
+                obstacle: is_archived.then_some(ObjectSkipReason::Archived),
                 name: key,
                 size,
                 tag,
@@ -153,9 +157,9 @@ fn counting(layout: Layout, versions: Vec<Version>, held: &mut Option<Object>) -
 }
 
 /// What to list: at least the keys that begin with `prefix` and come after `after`.
-pub(super) struct Listing {
+pub(super) struct ListingRequest {
     pub(super) attempt: String,
-    pub(super) layout: Layout,
+    pub(super) layout: ObjectLayout,
     pub(super) prefix: String,
     pub(super) after: String,
 }
@@ -164,10 +168,14 @@ fn given(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-impl Listing {
+impl ListingRequest {
     /// Returns the objects under their whole keys. A delete marker does not hide one.
-    pub(super) fn of(self, requests: &Requests) -> BoxStream<'_, Result<Object>> {
-        let next = move |(listing, marker, mut held): (Self, Option<Marker>, Option<Object>)| async move {
+    pub(super) fn of(self, requests: &BucketHttpClient) -> BoxStream<'_, Result<ListedObject>> {
+        let next = move |(listing, marker, mut held): (
+            Self,
+            Option<ListingMarker>,
+            Option<ListedObject>,
+        )| async move {
             let Some(marker) = marker else {
                 return Result::Ok(None);
             };
@@ -176,19 +184,19 @@ impl Listing {
             objects.extend(held.take_if(|_| next.is_none()));
             Ok(Some((stream::iter(objects).map(Ok), (listing, next, held))))
         };
-        stream::try_unfold((self, Some(Marker::default()), None), next)
+        stream::try_unfold((self, Some(ListingMarker::default()), None), next)
             .try_flatten()
             .boxed()
     }
 
     async fn page(
         &self,
-        requests: &Requests,
-        marker: &Marker,
-    ) -> Result<(Vec<Version>, Option<Marker>)> {
+        requests: &BucketHttpClient,
+        marker: &ListingMarker,
+    ) -> Result<(Vec<ListedVersion>, Option<ListingMarker>)> {
         let (from, after, mut headers) = (given(&marker.0), given(&self.after), Vec::new());
         let mut query = match requests.cloud {
-            Cloud::S3 { .. } => {
+            CloudSigner::S3 { .. } => {
                 headers.push((
                     "x-amz-optional-object-attributes".into(),
                     "RestoreStatus".into(),
@@ -203,12 +211,12 @@ impl Listing {
                 ]
                 .concat()
             }
-            Cloud::Gcs(_) => vec![
+            CloudSigner::Gcs(_) => vec![
                 ("list-type", Some("2")),
                 ("continuation-token", from),
                 ("start-after", after),
             ],
-            Cloud::Azure { .. } => vec![
+            CloudSigner::Azure { .. } => vec![
                 ("restype", Some("container")),
                 ("comp", Some("list")),
                 ("marker", from),
@@ -218,23 +226,23 @@ impl Listing {
             ("prefix", given(&self.prefix)),
             (
                 "delimiter",
-                (self.layout == Layout::Recordings).then_some("/"),
+                (self.layout == ObjectLayout::Recordings).then_some("/"),
             ),
         ]);
         let (_, body) = requests
             .send(
                 &self.attempt,
-                Request {
+                BucketRequest {
                     query: &query,
                     headers,
-                    ..Request::default()
+                    ..BucketRequest::default()
                 },
             )
             .await?;
         let page = quick_xml::de::from_str(&String::from_utf8_lossy(&body))
             .ok()
-            .and_then(Page::read);
-        let goes_on = |next: &Marker| !next.0.is_empty() && next != marker;
+            .and_then(ListingPage::read);
+        let goes_on = |next: &ListingMarker| !next.0.is_empty() && next != marker;
         page.filter(|(_, next)| next.as_ref().is_none_or(goes_on))
             .ok_or_else(|| unexpected(&self.attempt))
     }
@@ -258,11 +266,15 @@ mod tests {
         ];
         let (mut pending, mut objects) = (None, Vec::new());
         for page in pages {
-            let page: Page = quick_xml::de::from_str(&format!(
+            let page: ListingPage = quick_xml::de::from_str(&format!(
                 "<ListVersionsResult>{page}</ListVersionsResult>"
             ))
             .unwrap();
-            objects.extend(counting(Layout::Recordings, page.version, &mut pending));
+            objects.extend(counting(
+                ObjectLayout::Recordings,
+                page.version,
+                &mut pending,
+            ));
         }
         objects.extend(pending);
         let found: Vec<_> = objects
@@ -290,7 +302,7 @@ mod tests {
                  <EncodingType>{encoding}</EncodingType></R>"
             );
             assert_eq!(
-                quick_xml::de::from_str::<Page>(&page)
+                quick_xml::de::from_str::<ListingPage>(&page)
                     .unwrap()
                     .read()
                     .unwrap()

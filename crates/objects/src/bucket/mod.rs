@@ -20,8 +20,8 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
-use driftless_core::source::Fut;
+use driftless_core::model::CheckFinding;
+use driftless_core::source::BoxedFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use hyper::Method;
@@ -37,35 +37,35 @@ use object_store::{
 use tokio::sync::OnceCell;
 
 use self::fault::{NO_BUCKET, translated};
-use self::iam::User;
-use self::listing::Listing;
-use self::requests::{Cloud, Request, Requests};
-use crate::layout::{Layout, from_azure, in_azure};
-use crate::settings::{Location, Settings};
-use crate::store::{Attributes, Object, Objects, Protection, Upload};
+use self::iam::BucketPrincipal;
+use self::listing::ListingRequest;
+use self::requests::{BucketHttpClient, BucketRequest, CloudSigner};
+use crate::layout::{ObjectLayout, from_azure, in_azure};
+use crate::settings::{ObjectLocation, ObjectSideSettings};
+use crate::store::{BucketProtection, ListedObject, ObjectAttributes, ObjectStorage, PartedUpload};
 
 /// LIMIT: how long a request may take. To transfer a part of 8 MiB in this time, the network must carry 70 KiB a
 /// second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Everything that driftless needs of a client of `object_store`.
-trait Client: ObjectStore + MultipartStore {}
+trait ObjectStoreClient: ObjectStore + MultipartStore {}
 
-impl<T: ObjectStore + MultipartStore> Client for T {}
+impl<T: ObjectStore + MultipartStore> ObjectStoreClient for T {}
 
 /// The clients of one bucket.
-struct Clients {
-    client: Arc<dyn Client>,
-    requests: Arc<Requests>,
-    s3: Option<s3::Extras>,
+struct BucketClients {
+    client: Arc<dyn ObjectStoreClient>,
+    requests: Arc<BucketHttpClient>,
+    s3: Option<s3::S3Extensions>,
 }
 
-impl Clients {
+impl BucketClients {
     async fn put(
         &self,
         path: Path,
         bytes: Bytes,
-        attributes: &Attributes,
+        attributes: &ObjectAttributes,
         mode: PutMode,
     ) -> object_store::Result<()> {
         let (attributes, tags) = self.requests.cloud.encode(attributes);
@@ -86,9 +86,9 @@ impl Clients {
 }
 
 /// One side of a pipeline that is a bucket.
-pub struct Bucket {
-    settings: Settings,
-    clients: OnceCell<Clients>,
+pub struct BucketStore {
+    settings: ObjectSideSettings,
+    clients: OnceCell<BucketClients>,
 }
 
 fn options() -> ClientOptions {
@@ -108,23 +108,23 @@ fn retries() -> RetryConfig {
     }
 }
 
-impl Bucket {
+impl BucketStore {
     /// Returns the bucket that `settings` name. Connects to nothing yet.
-    pub fn new(settings: &Settings) -> Self {
+    pub fn new(settings: &ObjectSideSettings) -> Self {
         Self {
             settings: settings.clone(),
             clients: OnceCell::new(),
         }
     }
 
-    async fn clients(&self) -> Result<&Clients> {
+    async fn clients(&self) -> Result<&BucketClients> {
         // Boxed, because the future that finds credentials is large.
         self.clients
             .get_or_try_init(|| Box::pin(self.connect()))
             .await
     }
 
-    async fn connect(&self) -> Result<Clients> {
+    async fn connect(&self) -> Result<BucketClients> {
         // Drop the library's error, because it may quote a file with a private key.
         let unusable = |_| {
             Error::config(format!(
@@ -132,11 +132,12 @@ impl Bucket {
                 self.settings
             ))
         };
-        let (client, cloud, url): (Arc<dyn Client>, _, _) = match &self.settings.location {
-            Location::S3(bucket) => {
+        let (client, cloud, url): (Arc<dyn ObjectStoreClient>, _, _) = match &self.settings.location
+        {
+            ObjectLocation::S3(bucket) => {
                 return s3::connect(bucket, self.settings.timing.periods.fresh_login).await;
             }
-            Location::Gcs {
+            ObjectLocation::Gcs {
                 bucket,
                 credentials,
                 endpoint,
@@ -157,7 +158,7 @@ impl Bucket {
                     .build()
                     .map_err(unusable)?;
                 let cloud =
-                    Cloud::Gcs(endpoint.is_none().then(|| Arc::clone(client.credentials())));
+                    CloudSigner::Gcs(endpoint.is_none().then(|| Arc::clone(client.credentials())));
                 (
                     Arc::new(client),
                     cloud,
@@ -169,7 +170,7 @@ impl Bucket {
                     ),
                 )
             }
-            Location::Azure {
+            ObjectLocation::Azure {
                 account,
                 endpoint,
                 container,
@@ -181,32 +182,32 @@ impl Bucket {
                     .with_container_name(container)
                     .with_client_options(options());
                 let client = builder.with_retry(retries()).build().map_err(unusable)?;
-                let cloud = Cloud::Azure {
+                let cloud = CloudSigner::Azure {
                     credentials: Arc::clone(client.credentials()),
                     account: account.clone(),
                 };
                 (Arc::new(client), cloud, format!("{endpoint}/{container}"))
             }
-            Location::Folder(_) => {
+            ObjectLocation::Folder(_) => {
                 return Err(Error::bug("cannot open a bucket: the location is a folder"));
             }
         };
         let http = ReqwestConnector::default()
             .connect(&options())
             .map_err(unusable)?;
-        Ok(Clients {
+        Ok(BucketClients {
             client,
-            requests: Arc::new(Requests::new(cloud, url, http)),
+            requests: Arc::new(BucketHttpClient::new(cloud, url, http)),
             s3: None,
         })
     }
 
     fn has_azure_names(&self) -> bool {
-        self.is_azure() && self.settings.layout == Layout::Recordings
+        self.is_azure() && self.settings.layout == ObjectLayout::Recordings
     }
 
     fn is_azure(&self) -> bool {
-        matches!(self.settings.location, Location::Azure { .. })
+        matches!(self.settings.location, ObjectLocation::Azure { .. })
     }
 
     /// Returns the key that an object has in the bucket.
@@ -227,7 +228,7 @@ impl Bucket {
         &'a self,
         verb: &str,
         name: &str,
-        request: impl FnOnce(&'a Clients, Path) -> F,
+        request: impl FnOnce(&'a BucketClients, Path) -> F,
     ) -> Result<T>
     where
         F: Future<Output = object_store::Result<T>>,
@@ -241,7 +242,7 @@ impl Bucket {
     }
 
     /// Reads a range of an object. Only that of an empty object may be empty.
-    async fn get(&self, object: &Object, range: Range<u64>) -> Result<(HeaderMap, Bytes)> {
+    async fn get(&self, object: &ListedObject, range: Range<u64>) -> Result<(HeaderMap, Bytes)> {
         let (attempt, key) = (
             format!("read {}/{}", self.settings, object.name),
             self.key(&object.name),
@@ -258,18 +259,18 @@ impl Bucket {
             // Otherwise GCS unpacks an object that was stored with this encoding.
             (
                 "accept-encoding",
-                matches!(self.settings.location, Location::Gcs { .. }).then(|| "gzip".into()),
+                matches!(self.settings.location, ObjectLocation::Gcs { .. }).then(|| "gzip".into()),
             ),
         ];
         let headers = headers
             .into_iter()
             .filter_map(|(name, value)| Some((name.to_owned(), value?)))
             .collect();
-        let request = Request {
+        let request = BucketRequest {
             key: &key,
             query: &[("versionId", object.version.as_deref())],
             headers,
-            ..Request::default()
+            ..BucketRequest::default()
         };
         let (headers, bytes) = self
             .clients()
@@ -286,7 +287,7 @@ impl Bucket {
     }
 
     /// Tries the reads of `user` at AWS, and names the rest of its rights. The caller has tried to list and to write.
-    async fn try_rights(&self, user: User, exists: bool) -> Result<Vec<Finding>> {
+    async fn try_rights(&self, user: BucketPrincipal, exists: bool) -> Result<Vec<CheckFinding>> {
         let Some(s3) = self.clients().await?.s3.as_ref().filter(|s3| s3.is_aws) else {
             return Ok(Vec::new());
         };
@@ -295,8 +296,8 @@ impl Bucket {
         let mut tried = Vec::new();
         if exists {
             tried.extend(["ListBucketVersions", "PutObject"]);
-            if user != User::Shipper {
-                found.extend(s3.protections().await?.1.iter().map(Finding::of_error));
+            if user != BucketPrincipal::Shipper {
+                found.extend(s3.protections().await?.1.iter().map(CheckFinding::of_error));
                 tried.extend(iam::READ_SETTINGS);
             }
             if let Some(object) = self
@@ -321,7 +322,7 @@ impl Bucket {
                 .is_some_and(|name| !tried.contains(&name))
                 || action.starts_with("kms:")
         });
-        found.push(Finding::info(format!(
+        found.push(CheckFinding::info(format!(
             "rights not tried: {}",
             untried.join(", ")
         )));
@@ -329,7 +330,7 @@ impl Bucket {
     }
 
     /// Completes an upload in Azure. `object_store` would send neither the attributes nor a condition.
-    async fn put_block_list(&self, upload: &Upload, blocks: Vec<String>) -> Result<bool> {
+    async fn put_block_list(&self, upload: &PartedUpload, blocks: Vec<String>) -> Result<bool> {
         let (requests, key) = (&self.clients().await?.requests, &self.key(&upload.name));
         let blocks = blocks
             .iter()
@@ -340,7 +341,7 @@ impl Bucket {
         );
         let mut headers = requests.cloud.blob_headers(&upload.attributes);
         headers.push(("if-none-match".into(), "*".into()));
-        let request = Request {
+        let request = BucketRequest {
             method: Method::PUT,
             key,
             query: &[("comp", Some("blocklist"))],
@@ -372,15 +373,15 @@ fn is_created<T>(answer: object_store::Result<T>) -> object_store::Result<bool> 
     }
 }
 
-impl Objects for Bucket {
-    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<Object>> {
+impl ObjectStorage for BucketStore {
+    fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> BoxStream<'a, Result<ListedObject>> {
         // List the whole group of `after` again: the other side may order the objects of that group differently.
         let after = self.settings.layout.group(after).trim_end_matches('.');
         let from = after
             .char_indices()
             .last()
             .map(|(last, _)| self.key(&after[..last]));
-        let named = move |object: Object| {
+        let named = move |object: ListedObject| {
             // Consoles show such an object as an empty folder.
             let is_marker = object.size == 0 && object.name.ends_with('/');
             let name = object
@@ -396,10 +397,10 @@ impl Objects for Bucket {
             });
             std::future::ready(Ok(name
                 .filter(|name| **name >= *after)
-                .map(|name| Object { name, ..object })))
+                .map(|name| ListedObject { name, ..object })))
         };
         let (attempt, layout) = (format!("list {}", self.settings), self.settings.layout);
-        let listing = Listing {
+        let listing = ListingRequest {
             attempt,
             layout,
             prefix: self.key(prefix),
@@ -412,7 +413,7 @@ impl Objects for Bucket {
             .boxed()
     }
 
-    fn read<'a>(&'a self, object: &'a Object, range: Range<u64>) -> Fut<'a, Bytes> {
+    fn read<'a>(&'a self, object: &'a ListedObject, range: Range<u64>) -> BoxedFuture<'a, Bytes> {
         Box::pin(async {
             Ok(if range.is_empty() {
                 Bytes::new()
@@ -422,7 +423,11 @@ impl Objects for Bucket {
         })
     }
 
-    fn open<'a>(&'a self, object: &'a Object, length: u64) -> Fut<'a, (Bytes, Attributes)> {
+    fn open<'a>(
+        &'a self,
+        object: &'a ListedObject,
+        length: u64,
+    ) -> BoxedFuture<'a, (Bytes, ObjectAttributes)> {
         Box::pin(async move {
             let ((headers, bytes), requests) = (
                 self.get(object, 0..length).await?,
@@ -445,8 +450,8 @@ impl Objects for Bucket {
         &'a self,
         name: &'a str,
         bytes: Bytes,
-        attributes: &'a Attributes,
-    ) -> Fut<'a, bool> {
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, bool> {
         Box::pin(self.send("create", name, move |clients, path| async move {
             is_created(clients.put(path, bytes, attributes, PutMode::Create).await)
         }))
@@ -458,13 +463,13 @@ impl Objects for Bucket {
 
     fn replace<'a>(
         &'a self,
-        old: &'a Object,
+        old: &'a ListedObject,
         bytes: Bytes,
-        attributes: &'a Attributes,
-    ) -> Fut<'a, ()> {
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, ()> {
         let mode = match self.settings.location {
             // GCS compares no ETag in a write.
-            Location::Gcs { .. } => PutMode::Overwrite,
+            ObjectLocation::Gcs { .. } => PutMode::Overwrite,
             _ => PutMode::Update(UpdateVersion {
                 e_tag: Some(old.tag.clone()),
                 version: None,
@@ -475,7 +480,11 @@ impl Objects for Bucket {
         }))
     }
 
-    fn begin<'a>(&'a self, name: &'a str, attributes: &'a Attributes) -> Fut<'a, String> {
+    fn begin<'a>(
+        &'a self,
+        name: &'a str,
+        attributes: &'a ObjectAttributes,
+    ) -> BoxedFuture<'a, String> {
         Box::pin(self.send("create", name, move |clients, path| async move {
             let (attributes, tags) = if self.is_azure() {
                 Default::default()
@@ -493,11 +502,11 @@ impl Objects for Bucket {
 
     fn put_part<'a>(
         &'a self,
-        upload: &'a Upload,
+        upload: &'a PartedUpload,
         index: usize,
         _: u64,
         bytes: Bytes,
-    ) -> Fut<'a, String> {
+    ) -> BoxedFuture<'a, String> {
         Box::pin(self.send(
             "write a part of",
             &upload.name,
@@ -511,7 +520,11 @@ impl Objects for Bucket {
         ))
     }
 
-    fn complete<'a>(&'a self, upload: &'a Upload, parts: Vec<String>) -> Fut<'a, bool> {
+    fn complete<'a>(
+        &'a self,
+        upload: &'a PartedUpload,
+        parts: Vec<String>,
+    ) -> BoxedFuture<'a, bool> {
         if self.is_azure() {
             return Box::pin(self.put_block_list(upload, parts));
         }
@@ -542,7 +555,7 @@ impl Objects for Bucket {
         )
     }
 
-    fn abort<'a>(&'a self, upload: &'a Upload) -> Fut<'a, ()> {
+    fn abort<'a>(&'a self, upload: &'a PartedUpload) -> BoxedFuture<'a, ()> {
         Box::pin(
             self.send(
                 "remove the parts of",
@@ -556,10 +569,10 @@ impl Objects for Bucket {
 
     /// True only for S3, which compares each request's bytes with the SHA-256 in the request's signature.
     fn verifies_uploads(&self) -> bool {
-        matches!(self.settings.location, Location::S3(_))
+        matches!(self.settings.location, ObjectLocation::S3(_))
     }
 
-    fn remove<'a>(&'a self, object: &'a Object) -> Fut<'a, ()> {
+    fn remove<'a>(&'a self, object: &'a ListedObject) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let Some(version) = &object.version else {
                 return self
@@ -570,11 +583,11 @@ impl Objects for Bucket {
             };
 
             let attempt = format!("remove {}/{}", self.settings, object.name);
-            let request = Request {
+            let request = BucketRequest {
                 method: Method::DELETE,
                 key: &self.key(&object.name),
                 query: &[("versionId", Some(version))],
-                ..Request::default()
+                ..BucketRequest::default()
             };
             self.clients()
                 .await?
@@ -585,7 +598,7 @@ impl Objects for Bucket {
         })
     }
 
-    fn exists(&self) -> Fut<'_, bool> {
+    fn exists(&self) -> BoxedFuture<'_, bool> {
         Box::pin(async {
             // No object has this prefix, so the answer is short.
             match self.list(crate::layout::UNFINISHED, "").try_next().await {
@@ -595,7 +608,7 @@ impl Objects for Bucket {
         })
     }
 
-    fn make(&self) -> Fut<'_, ()> {
+    fn make(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             let name = self.settings.to_string();
             match (self.exists().await?, &self.clients().await?.s3) {
@@ -608,7 +621,7 @@ impl Objects for Bucket {
         })
     }
 
-    fn findings(&self) -> Fut<'_, Vec<Finding>> {
+    fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
             let name = self.settings.to_string();
             let (exists, s3) = (self.exists().await?, &self.clients().await?.s3);
@@ -618,39 +631,39 @@ impl Objects for Bucket {
                 return Ok(vec![error]);
             }
             let mut found = match (exists, s3) {
-                (false, Some(_)) => vec![Finding::note(format!(
+                (false, Some(_)) => vec![CheckFinding::note(format!(
                     "`run` creates the bucket of {name}, with versioning"
                 ))],
-                (false, None) => vec![Finding::error(
+                (false, None) => vec![CheckFinding::error(
                     format!("{name} does not exist"),
                     "create it",
                 )],
-                (true, Some(s3)) if self.settings.layout == Layout::Recordings => {
+                (true, Some(s3)) if self.settings.layout == ObjectLayout::Recordings => {
                     Vec::from_iter(s3.unversioned().await)
                 }
                 (true, Some(s3))
-                    if self.settings.layout == Layout::Backup
-                        && let Location::S3(bucket) = &self.settings.location =>
+                    if self.settings.layout == ObjectLayout::Backup
+                        && let ObjectLocation::S3(bucket) = &self.settings.location =>
                 {
                     Vec::from_iter(s3.unlocked(bucket).await)
                 }
                 (true, _) => Vec::new(),
             };
-            let user = if self.settings.layout == Layout::Backup {
-                User::Shipper
+            let user = if self.settings.layout == ObjectLayout::Backup {
+                BucketPrincipal::Shipper
             } else {
-                User::Writer
+                BucketPrincipal::Writer
             };
             found.extend(self.try_rights(user, exists).await?);
             Ok(found)
         })
     }
 
-    fn source_findings(&self) -> Fut<'_, Vec<Finding>> {
-        Box::pin(self.try_rights(User::Reader, true))
+    fn source_findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
+        Box::pin(self.try_rights(BucketPrincipal::Reader, true))
     }
 
-    fn protections(&self) -> Fut<'_, BTreeSet<Protection>> {
+    fn protections(&self) -> BoxedFuture<'_, BTreeSet<BucketProtection>> {
         Box::pin(async {
             match &self.clients().await?.s3 {
                 Some(s3) => Ok(s3.protections().await?.0),
@@ -659,7 +672,7 @@ impl Objects for Bucket {
         })
     }
 
-    fn lacking<'a>(&'a self, source: &'a dyn Objects) -> Fut<'a, Vec<Finding>> {
+    fn lacking<'a>(&'a self, source: &'a dyn ObjectStorage) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
             let Some(s3) = &self.clients().await?.s3 else {
                 return Ok(Vec::new());
@@ -672,7 +685,7 @@ impl Objects for Bucket {
         })
     }
 
-    fn protect_like<'a>(&'a self, source: &'a dyn Objects) -> Fut<'a, ()> {
+    fn protect_like<'a>(&'a self, source: &'a dyn ObjectStorage) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             let Some(s3) = &self.clients().await?.s3 else {
                 return Ok(());
@@ -682,7 +695,7 @@ impl Objects for Bucket {
             }
 
             let mut wanted = source.protections().await?;
-            wanted.insert(Protection::Versioning);
+            wanted.insert(BucketProtection::Versioning);
             for protection in s3.lacking(wanted).await? {
                 match s3.protect(&protection).await {
                     Err(error) if !s3.is_aws && error.code().is_some() => {

@@ -1,18 +1,18 @@
-//! Reads and sets the [`Protection`]s of an S3 bucket. Source of the documents: the Amazon S3 API Reference.
+//! Reads and sets the [`BucketProtection`]s of an S3 bucket. Source of the documents: the Amazon S3 API Reference.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use driftless_core::backoff::Backoff;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::fault::{NO_BUCKET, element};
-use super::s3::{Extras, SCHEMA};
-use crate::settings::S3;
-use crate::store::Protection;
+use super::s3::{S3Extensions, SCHEMA};
+use crate::settings::S3Location;
+use crate::store::BucketProtection;
 
 const BLOCKS: [&str; 4] = [
     "BlockPublicAcls",
@@ -22,8 +22,9 @@ const BLOCKS: [&str; 4] = [
 ];
 
 /// LIMIT: a bucket that was just created may seem missing, or busy, for some seconds.
-const WHILE_NEW: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2))
-    .within(Duration::from_secs(60));
+const WHILE_NEW: RetryBackoff =
+    RetryBackoff::new(Duration::from_millis(100), Duration::from_secs(2))
+        .within(Duration::from_secs(60));
 
 /// A protection in the words of S3.
 struct BucketSetting {
@@ -38,23 +39,23 @@ struct BucketSetting {
 }
 
 impl BucketSetting {
-    fn of(protection: &Protection, bucket: &S3) -> Self {
+    fn of(protection: &BucketProtection, bucket: &S3Location) -> Self {
         match protection {
-            Protection::Versioning => Self {
+            BucketProtection::Versioning => Self {
                 name: "versioning",
                 query: "versioning",
                 root: "VersioningConfiguration",
                 command: ["put-bucket-versioning", "versioning"],
                 value: json!({"Status": "Enabled"}),
             },
-            Protection::PublicAccessBlock => Self {
+            BucketProtection::PublicAccessBlock => Self {
                 name: "a block of public access",
                 query: "publicAccessBlock",
                 root: "PublicAccessBlockConfiguration",
                 command: ["put-public-access-block", "public-access-block"],
                 value: BLOCKS.into_iter().map(|block| (block, true)).collect(),
             },
-            Protection::Kms => {
+            BucketProtection::Kms => {
                 let mut default = json!({"SSEAlgorithm": "aws:kms"});
                 if let Some(key) = &bucket.kms_key {
                     default["KMSMasterKeyID"] = key.as_str().into();
@@ -67,7 +68,7 @@ impl BucketSetting {
                     value: json!({"Rules": [{"ApplyServerSideEncryptionByDefault": default}]}),
                 }
             }
-            Protection::Retention { mode, days } => {
+            BucketProtection::Retention { mode, days } => {
                 let rule = json!({"DefaultRetention": {"Mode": mode, "Days": days}});
                 Self {
                     name: "a default retention",
@@ -97,9 +98,9 @@ fn xml(value: &Value) -> String {
     }
 }
 
-impl Extras {
+impl S3Extensions {
     /// Returns the bucket's protections, and the denials that have hidden some.
-    pub(super) async fn protections(&self) -> Result<(BTreeSet<Protection>, Vec<Error>)> {
+    pub(super) async fn protections(&self) -> Result<(BTreeSet<BucketProtection>, Vec<Error>)> {
         let attempt = format!("read the settings of bucket {}", self.bucket.bucket);
         let asked = [
             "versioning",
@@ -129,15 +130,15 @@ impl Extras {
         let days = number("Days").or_else(|| number("Years")?.checked_mul(365));
         let has_kms = element(&all, "SSEAlgorithm").is_some_and(|name| name.starts_with("aws:kms"));
         let found = [
-            (element(&all, "Status") == Some("Enabled")).then_some(Protection::Versioning),
+            (element(&all, "Status") == Some("Enabled")).then_some(BucketProtection::Versioning),
             BLOCKS
                 .iter()
                 .all(|block| element(&all, block) == Some("true"))
-                .then_some(Protection::PublicAccessBlock),
-            (has_kms || self.bucket.kms_key.is_some()).then_some(Protection::Kms),
+                .then_some(BucketProtection::PublicAccessBlock),
+            (has_kms || self.bucket.kms_key.is_some()).then_some(BucketProtection::Kms),
             element(&all, "Mode")
                 .zip(days)
-                .map(|(mode, days)| Protection::Retention {
+                .map(|(mode, days)| BucketProtection::Retention {
                     mode: mode.to_owned(),
                     days,
                 }),
@@ -148,15 +149,15 @@ impl Extras {
     /// Returns those of the `wanted` protections that the bucket is known to lack. Its own retention is never replaced.
     pub(super) async fn lacking(
         &self,
-        mut wanted: BTreeSet<Protection>,
-    ) -> Result<BTreeSet<Protection>> {
+        mut wanted: BTreeSet<BucketProtection>,
+    ) -> Result<BTreeSet<BucketProtection>> {
         let (found, denials) = self.protections().await?;
-        let kind = std::mem::discriminant::<Protection>;
+        let kind = std::mem::discriminant::<BucketProtection>;
         wanted.retain(|one| denials.is_empty() && found.iter().all(|own| kind(own) != kind(one)));
         Ok(wanted)
     }
 
-    pub(super) async fn protect(&self, protection: &Protection) -> Result<()> {
+    pub(super) async fn protect(&self, protection: &BucketProtection) -> Result<()> {
         let BucketSetting {
             name,
             query,
@@ -182,7 +183,7 @@ impl Extras {
             .map(drop)
     }
 
-    pub(super) fn warning(&self, lacking: &Protection) -> Finding {
+    pub(super) fn warning(&self, lacking: &BucketProtection) -> CheckFinding {
         let BucketSetting {
             name,
             command: [verb, option],
@@ -190,7 +191,7 @@ impl Extras {
             ..
         } = BucketSetting::of(lacking, &self.bucket);
         let bucket = &self.bucket.bucket;
-        Finding::warning(
+        CheckFinding::warning(
             format!("bucket {bucket} lacks {name}, unlike its source"),
             format!("aws s3api {verb} --bucket {bucket} --{option}-configuration '{value}'"),
         )

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use driftless_aws::rds::QUERY;
-use driftless_core::backoff::Backoff;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::{Error, Result, root_cause};
 use hyper::Method;
 use object_store::HeaderMap;
@@ -22,7 +22,7 @@ use super::retries;
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// A cloud, and what signs its requests.
-pub(super) enum Cloud {
+pub(super) enum CloudSigner {
     S3 {
         credentials: AwsCredentialProvider,
         region: String,
@@ -37,7 +37,7 @@ pub(super) enum Cloud {
 
 /// A request. The default is a `GET` of the bucket.
 #[derive(Default)]
-pub(super) struct Request<'a> {
+pub(super) struct BucketRequest<'a> {
     pub(super) method: Method,
     pub(super) key: &'a str,
     /// Parameters without a value are left out.
@@ -47,8 +47,8 @@ pub(super) struct Request<'a> {
 }
 
 /// Sends requests to one bucket.
-pub(super) struct Requests {
-    pub(super) cloud: Cloud,
+pub(super) struct BucketHttpClient {
+    pub(super) cloud: CloudSigner,
     http: HttpClient,
     /// The bucket's address, without a slash at its end.
     url: String,
@@ -63,8 +63,8 @@ pub(super) struct ExpectedOwner {
 
 pub(super) const OWNER: &str = "x-amz-expected-bucket-owner";
 
-impl Requests {
-    pub(super) fn new(cloud: Cloud, url: String, http: HttpClient) -> Self {
+impl BucketHttpClient {
+    pub(super) fn new(cloud: CloudSigner, url: String, http: HttpClient) -> Self {
         Self {
             cloud,
             http,
@@ -77,9 +77,9 @@ impl Requests {
     pub(super) async fn send(
         &self,
         attempt: &str,
-        request: Request<'_>,
+        request: BucketRequest<'_>,
     ) -> Result<(HeaderMap, Bytes)> {
-        let backoff = Backoff::new(Duration::from_millis(100), retries().retry_timeout)
+        let backoff = RetryBackoff::new(Duration::from_millis(100), retries().retry_timeout)
             .tries(retries().max_retries as u32 + 1)
             .within(retries().retry_timeout);
         let send = || self.send_once(attempt, &request);
@@ -102,10 +102,10 @@ impl Requests {
         let (_, body) = self
             .send(
                 attempt,
-                Request {
+                BucketRequest {
                     key,
                     query,
-                    ..Request::default()
+                    ..BucketRequest::default()
                 },
             )
             .await?;
@@ -115,10 +115,10 @@ impl Requests {
     pub(super) async fn send_once(
         &self,
         attempt: &str,
-        request: &Request<'_>,
+        request: &BucketRequest<'_>,
     ) -> Result<(HeaderMap, Bytes)> {
         let (
-            Request {
+            BucketRequest {
                 method,
                 key,
                 query,
@@ -150,7 +150,7 @@ impl Requests {
         if method == Method::PUT {
             request = request.header("content-length", body.len());
         }
-        if let Cloud::Gcs(Some(credentials)) = &self.cloud {
+        if let CloudSigner::Gcs(Some(credentials)) = &self.cloud {
             request = request.header(
                 "authorization",
                 format!(
@@ -164,20 +164,20 @@ impl Requests {
             Error::rejected(format!("cannot {attempt}: HTTP cannot carry the request"))
         })?;
         let signed = match &self.cloud {
-            Cloud::S3 {
+            CloudSigner::S3 {
                 credentials,
                 region,
             } => credentials.get_credential().await.and_then(|key| {
                 AwsAuthorizer::new(&key, "s3", region).try_authorize(&mut request, None)
             }),
-            Cloud::Azure {
+            CloudSigner::Azure {
                 credentials,
                 account,
             } => credentials
                 .get_credential()
                 .await
                 .and_then(|key| AzureAuthorizer::new(&key, account).try_authorize(&mut request)),
-            Cloud::Gcs(_) => Ok(()),
+            CloudSigner::Gcs(_) => Ok(()),
         };
         signed.map_err(failed)?;
         let no_answer = |error| {

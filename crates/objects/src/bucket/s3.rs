@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_aws::fault::of_credentials;
-use driftless_aws::{self as aws, Account, CredentialCache};
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Finding;
+use driftless_aws::{self as aws, AwsSettings, CredentialCache};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::CheckFinding;
 use hyper::Method;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
 use object_store::client::HttpConnector as _;
@@ -15,28 +15,31 @@ use object_store::{Certificate, ClientOptions, CredentialProvider, HeaderMap, He
 
 use super::connections::RenewingConnector;
 use super::fault::NO_BUCKET;
-use super::requests::{Cloud, ExpectedOwner, OWNER, Request, Requests};
-use super::{Clients, options, retries};
+use super::requests::{BucketHttpClient, BucketRequest, CloudSigner, ExpectedOwner, OWNER};
+use super::{BucketClients, options, retries};
 use crate::layout::UNFINISHED;
-use crate::settings::S3;
-use crate::store::Protection;
+use crate::settings::S3Location;
+use crate::store::BucketProtection;
 
 pub(super) const SCHEMA: &str = r#"xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#;
 
 /// What only S3 has.
-pub(super) struct Extras {
+pub(super) struct S3Extensions {
     /// A client that never overwrites: it completes an upload only if no object of that name exists.
     pub(super) create_only: AmazonS3,
-    requests: Arc<Requests>,
-    pub(super) bucket: S3,
+    requests: Arc<BucketHttpClient>,
+    pub(super) bucket: S3Location,
     region: String,
     /// Whether the store is Amazon's own.
     pub(super) is_aws: bool,
 }
 
 /// Finds region and credentials, and creates the clients of a bucket.
-pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Clients> {
-    let S3 {
+pub(super) async fn connect(
+    bucket: &S3Location,
+    connection_life: Duration,
+) -> Result<BucketClients> {
+    let S3Location {
         bucket: name,
         region,
         profile,
@@ -46,7 +49,7 @@ pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Cl
         ..
     } = bucket.clone();
 
-    let account = Account {
+    let account = AwsSettings {
         resource: format!("bucket {name}"),
         region,
         profile,
@@ -63,7 +66,7 @@ pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Cl
         .is_none_or(|url| url.contains(".amazonaws.com"));
     let is_fips = session.config.use_fips() == Some(true);
     let url = address(
-        &S3 {
+        &S3Location {
             is_fips,
             ..bucket.clone()
         },
@@ -110,7 +113,7 @@ pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Cl
         .with_region(&region)
         .with_endpoint(&url)
         .with_virtual_hosted_style_request(true)
-        .with_credentials(Arc::new(Credentials(session.credentials)))
+        .with_credentials(Arc::new(S3CredentialProvider(session.credentials)))
         .with_http_connector(connector.clone())
         // S3 keeps this checksum with the object, and a bucket with Object Lock requires it.
         .with_checksum_algorithm(Checksum::SHA256)
@@ -129,11 +132,11 @@ pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Cl
     headers.insert(hyper::header::IF_NONE_MATCH, HeaderValue::from_static("*"));
     let create_only = build(headers)?;
 
-    let cloud = Cloud::S3 {
+    let cloud = CloudSigner::S3 {
         credentials: Arc::clone(client.credentials()),
         region: region.clone(),
     };
-    let mut requests = Requests::new(
+    let mut requests = BucketHttpClient::new(
         cloud,
         url,
         connector.connect(&options).map_err(|_| unusable())?,
@@ -143,14 +146,14 @@ pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Cl
         is_for_reads: !bucket.is_backup,
     });
     let requests = Arc::new(requests);
-    let s3 = Some(Extras {
+    let s3 = Some(S3Extensions {
         create_only,
         requests: Arc::clone(&requests),
         bucket: bucket.clone(),
         region,
         is_aws,
     });
-    Ok(Clients {
+    Ok(BucketClients {
         client: Arc::new(client),
         requests,
         s3,
@@ -158,7 +161,7 @@ pub(super) async fn connect(bucket: &S3, connection_life: Duration) -> Result<Cl
 }
 
 /// Returns the address of a bucket.
-fn address(bucket: &S3, region: &str, endpoint: Option<String>) -> String {
+fn address(bucket: &S3Location, region: &str, endpoint: Option<String>) -> String {
     let name = &bucket.bucket;
     // If the bucket's name has a dot, put it in the path: the TLS certificates of AWS do not cover such a host name.
     let is_in_host = if endpoint.is_some() {
@@ -183,10 +186,10 @@ fn address(bucket: &S3, region: &str, endpoint: Option<String>) -> String {
 
 /// Gives `object_store` the credentials that the AWS library finds.
 #[derive(Debug)]
-struct Credentials(Arc<CredentialCache>);
+struct S3CredentialProvider(Arc<CredentialCache>);
 
 #[async_trait::async_trait]
-impl CredentialProvider for Credentials {
+impl CredentialProvider for S3CredentialProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
@@ -217,7 +220,7 @@ fn checksum_headers(body: &str) -> Vec<(String, String)> {
     ]
 }
 
-impl Extras {
+impl S3Extensions {
     /// Sends a request about the bucket or one of its settings, and returns the body of the answer.
     pub(super) async fn send(
         &self,
@@ -232,7 +235,7 @@ impl Extras {
             Vec::new()
         };
         let query = setting.map(|name| (name, Some("")));
-        let request = Request {
+        let request = BucketRequest {
             method,
             key: "",
             query: query.as_slice(),
@@ -244,7 +247,7 @@ impl Extras {
 
     /// Returns an error if the store denies a conditional `PUT`, or has none. Sends one that can have no effect: at AWS
     /// its condition cannot hold, and everywhere its checksums are wrong.
-    pub(super) async fn try_write(&self, name: &str, prefix: &str) -> Option<Finding> {
+    pub(super) async fn try_write(&self, name: &str, prefix: &str) -> Option<CheckFinding> {
         let (key, mut headers) = (format!("{prefix}{UNFINISHED}"), checksum_headers(""));
         let (condition, tag) = if self.is_aws {
             ("if-match", "\"0\"")
@@ -264,7 +267,7 @@ impl Extras {
             (condition.into(), tag.into()),
             ("content-md5".into(), BASE64_STANDARD.encode([0; 16])),
         ]);
-        let request = Request {
+        let request = BucketRequest {
             method: Method::PUT,
             key: &key,
             query: &[],
@@ -276,8 +279,8 @@ impl Extras {
             .send_once(&format!("write to {name}"), &request)
             .await
             .err()?;
-        (refusal.fault() == Fault::Config || refusal.code() == Some("AccessDenied"))
-            .then(|| Finding::of_error(&refusal))
+        (refusal.fault() == ErrorKind::Config || refusal.code() == Some("AccessDenied"))
+            .then(|| CheckFinding::of_error(&refusal))
     }
 
     /// Creates the bucket with versioning, as Teleport does. `name` is the side's name in messages.
@@ -296,7 +299,7 @@ impl Extras {
             Err(error) if error.code() == Some("BucketAlreadyOwnedByYou") => {}
             created => drop(created?),
         }
-        self.protect(&Protection::Versioning).await?;
+        self.protect(&BucketProtection::Versioning).await?;
         tracing::info!(
             bucket = self.bucket.bucket,
             region = self.region,
@@ -307,9 +310,9 @@ impl Extras {
 
     /// Whether the whole bucket has no object, as after its creation.
     pub(super) async fn is_empty(&self) -> Result<bool> {
-        let request = Request {
+        let request = BucketRequest {
             query: &[("max-keys", Some("1")), ("versions", Some(""))],
-            ..Request::default()
+            ..BucketRequest::default()
         };
         match self
             .requests
@@ -325,7 +328,7 @@ impl Extras {
     }
 
     /// Returns a warning unless the bucket is known to lock new objects.
-    pub(super) async fn unlocked(&self, bucket: &S3) -> Option<Finding> {
+    pub(super) async fn unlocked(&self, bucket: &S3Location) -> Option<CheckFinding> {
         let answer = self
             .send("read the object lock", Method::GET, Some("object-lock"), "")
             .await;
@@ -334,18 +337,18 @@ impl Extras {
             bucket.bucket
         );
         let is_locked = answer.is_ok_and(|answer| answer.contains("<Mode>"));
-        (!is_locked).then(|| Finding::warning(what, super::iam::lock(bucket).join(" && ")))
+        (!is_locked).then(|| CheckFinding::warning(what, super::iam::lock(bucket).join(" && ")))
     }
 
     /// Returns a warning if versioning is off. Returns `None` if it is on, or if the request fails.
-    pub(super) async fn unversioned(&self) -> Option<Finding> {
+    pub(super) async fn unversioned(&self) -> Option<CheckFinding> {
         let answer = self
             .send("read the versioning", Method::GET, Some("versioning"), "")
             .await
             .ok()?;
         let bucket = &self.bucket.bucket;
         (!answer.contains("<Status>Enabled</Status>")).then(|| {
-            Finding::warning(
+            CheckFinding::warning(
                 format!("bucket {bucket} keeps no versions, so a later upload can replace a recording"),
                 format!("aws s3api put-bucket-versioning --bucket {bucket} --versioning-configuration Status=Enabled"),
             )
@@ -361,9 +364,9 @@ mod tests {
     fn bucket_is_in_the_host_name_only_where_that_works() {
         let of = |name: &str, region, endpoint: Option<&str>| {
             address(
-                &S3 {
+                &S3Location {
                     bucket: name.into(),
-                    ..S3::default()
+                    ..S3Location::default()
                 },
                 region,
                 endpoint.map(str::to_owned),

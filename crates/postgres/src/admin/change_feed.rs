@@ -7,33 +7,33 @@
 use std::time::Duration;
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::admin::check_settings::Facts;
+use crate::admin::check_settings::ServerSettings;
 use crate::admin::{quoted, server_role};
-use crate::conn::{Endpoint, Query as _, Session, translate};
+use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
 
 /// LIMIT: a new slot waits for all open transactions, but only after the server has checked all that is asked here. So
 /// the wait can be cut short, and a hanging transaction does not hold up a promotion.
-const PROBE: Session = Session {
+const PROBE: SessionSettings = SessionSettings {
     lock: Some(Duration::from_millis(200)),
-    ..Session::ADMIN
+    ..SessionSettings::ADMIN
 };
 
 /// Returns why auth servers would have no change feed at `endpoint`, or why that cannot be tried. Never fails, because
 /// an operator can override a finding, but not an error.
-pub(crate) async fn obstacle(endpoint: &Endpoint) -> Option<Finding> {
+pub(crate) async fn obstacle(endpoint: &PostgresConnector) -> Option<CheckFinding> {
     try_slot(endpoint).await.unwrap_or_else(|error| {
-        Some(Finding::error(
+        Some(CheckFinding::error(
             format!("cannot try Teleport's change feed: {error}"),
             "without one, Teleport ignores locks",
         ))
     })
 }
 
-async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
+async fn try_slot(endpoint: &PostgresConnector) -> Result<Option<CheckFinding>> {
     // The server also drops a temporary slot after an error, and at the end of its session.
     const SQL: &str = "select pg_catalog.pg_drop_replication_slot(slot_name) \
         from pg_catalog.pg_create_logical_replication_slot($1::pg_catalog.name, 'wal2json', true)";
@@ -41,7 +41,7 @@ async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
     let client = endpoint.borrow_as(PROBE).await?;
     let probe = async { client.rows(SQL, &[&name]).await };
     let (tried, facts, servers) =
-        tokio::join!(biased; probe, Facts::read(&client, &name), auth_servers(&client));
+        tokio::join!(biased; probe, ServerSettings::read(&client, &name), auth_servers(&client));
     let facts = facts?;
     let error = match tried {
         Err(error) if error.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) => error,
@@ -52,7 +52,9 @@ async fn try_slot(endpoint: &Endpoint) -> Result<Option<Finding>> {
             let what = format!(
                 "the destination has replication slots for {room} of {servers} auth servers, so the others would ignore locks"
             );
-            return Ok((room < servers).then(|| Finding::error(what, facts.how_to_add_slots())));
+            return Ok(
+                (room < servers).then(|| CheckFinding::error(what, facts.how_to_add_slots()))
+            );
         }
     };
 
@@ -78,9 +80,9 @@ async fn auth_servers(client: &Client) -> Result<i64> {
 }
 
 /// Says why the server has refused the slot with `code`, if that is known.
-fn explain(code: &SqlState, facts: &Facts, may_replicate: bool) -> Option<Finding> {
+fn explain(code: &SqlState, facts: &ServerSettings, may_replicate: bool) -> Option<CheckFinding> {
     let lacks = |what: &str, advice: String| {
-        Some(Finding::error(
+        Some(CheckFinding::error(
             format!("{what}, so Teleport would have no change feed, and ignore locks"),
             advice,
         ))
@@ -103,7 +105,7 @@ fn explain(code: &SqlState, facts: &Facts, may_replicate: bool) -> Option<Findin
     }
 
     match *code {
-        SqlState::INSUFFICIENT_PRIVILEGE if !may_replicate => Some(Finding::error(
+        SqlState::INSUFFICIENT_PRIVILEGE if !may_replicate => Some(CheckFinding::error(
             format!(
                 "role {} may not create a replication slot at the destination, so driftless cannot try the change \
                  feed without which Teleport ignores locks",
@@ -127,7 +129,7 @@ fn explain(code: &SqlState, facts: &Facts, may_replicate: bool) -> Option<Findin
 }
 
 /// Returns the sign that no auth server follows the database of `endpoint`; `None` if one does.
-pub(crate) async fn missing(endpoint: &Endpoint) -> Result<Option<String>> {
+pub(crate) async fn missing(endpoint: &PostgresConnector) -> Result<Option<String>> {
     // A slot has no confirmed position while it waits for open transactions.
     const SQL: &str = "select exists(select from pg_catalog.pg_replication_slots \
         where pg_catalog.starts_with(slot_name, 'teleport_') and database = pg_catalog.current_database() \

@@ -5,29 +5,29 @@
 //! A check logs in anew, because an idle session would not show a changed password or the role's new settings.
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 
 use crate::admin::{check_settings, check_sink, check_source, database, quoted, switchover};
 use crate::conn::conninfo::SslMode;
-use crate::conn::{Endpoint, Pooler};
-use crate::options::Options;
+use crate::conn::{PoolerKind, PostgresConnector};
+use crate::options::PostgresOptions;
 
 /// Checks a source. An error that ends the check becomes the last finding.
-pub async fn source(options: &Options) -> Vec<Finding> {
+pub async fn source(options: &PostgresOptions) -> Vec<CheckFinding> {
     options.pool.clear();
     let mut findings = Vec::new();
     let ended = try_source(options, &mut findings).await;
-    finish_findings(findings, ended, Endpoint::feed(options))
+    finish_findings(findings, ended, PostgresConnector::feed(options))
 }
 
 /// Appends the error that ended the check, if any. In the suggested fixes, replaces `<role>` by the name of driftless'
 /// role, because the operator runs the fixes under another role.
 fn finish_findings(
-    mut findings: Vec<Finding>,
+    mut findings: Vec<CheckFinding>,
     ended: Result<()>,
-    endpoint: Result<Endpoint>,
-) -> Vec<Finding> {
-    findings.extend(ended.err().map(|error| Finding::of_error(&error)));
+    endpoint: Result<PostgresConnector>,
+) -> Vec<CheckFinding> {
+    findings.extend(ended.err().map(|error| CheckFinding::of_error(&error)));
     if let Ok(endpoint) = endpoint {
         let role = quoted(&endpoint.info().user);
         for finding in &mut findings {
@@ -37,12 +37,12 @@ fn finish_findings(
     findings
 }
 
-async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
-    let endpoint = Endpoint::feed(options)?;
+async fn try_source(options: &PostgresOptions, findings: &mut Vec<CheckFinding>) -> Result<()> {
+    let endpoint = PostgresConnector::feed(options)?;
     findings.extend(transport(&endpoint));
     let (client, pooler) = tokio::join!(endpoint.borrow(), endpoint.pooler());
     let client = client?;
-    let facts = check_settings::Facts::read(&client, &options.slot()).await?;
+    let facts = check_settings::ServerSettings::read(&client, &options.slot()).await?;
     findings.push(check_settings::version(&facts));
     findings.extend(check_settings::logical(&facts));
     findings.extend(check_settings::last_slot(&facts, options.layout));
@@ -63,10 +63,10 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
     findings.extend(standbys);
     client.give_back();
     if options.change_feed_conn_string.is_some() {
-        let reading = Endpoint::new(options)?;
+        let reading = PostgresConnector::new(options)?;
         findings.extend(transport(&reading));
         findings.extend(pooler_finding(reading.pooler().await?));
-        findings.push(Finding::note(
+        findings.push(CheckFinding::note(
             "driftless can connect with conn_string, and with change_feed_conn_string",
         ));
     }
@@ -74,15 +74,18 @@ async fn try_source(options: &Options, findings: &mut Vec<Finding>) -> Result<()
 }
 
 /// Checks a destination. An error that ends the check becomes the last finding.
-pub async fn destination(options: &Options) -> Vec<Finding> {
+pub async fn destination(options: &PostgresOptions) -> Vec<CheckFinding> {
     options.pool.clear();
     let mut findings = Vec::new();
     let ended = try_destination(options, &mut findings).await;
-    finish_findings(findings, ended, Endpoint::new(options))
+    finish_findings(findings, ended, PostgresConnector::new(options))
 }
 
-async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Result<()> {
-    let endpoint = Endpoint::new(options)?;
+async fn try_destination(
+    options: &PostgresOptions,
+    findings: &mut Vec<CheckFinding>,
+) -> Result<()> {
+    let endpoint = PostgresConnector::new(options)?;
     findings.extend(transport(&endpoint));
     let (missing, pooler) = tokio::join!(
         database::missing(&endpoint, options.database_layout()),
@@ -94,7 +97,7 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
     }
     let (client, slot) = (endpoint.borrow().await?, options.slot());
     let (facts, writable) = tokio::try_join!(
-        check_settings::Facts::read(&client, &slot),
+        check_settings::ServerSettings::read(&client, &slot),
         check_sink::writable(&client)
     )?;
     findings.extend([check_settings::version(&facts), writable]);
@@ -117,27 +120,27 @@ async fn try_destination(options: &Options, findings: &mut Vec<Finding>) -> Resu
 }
 
 /// Checks whether others on the network can read the traffic or pose as the server. `None` if all servers are local.
-fn transport(endpoint: &Endpoint) -> Option<Finding> {
+fn transport(endpoint: &PostgresConnector) -> Option<CheckFinding> {
     let info = endpoint.info();
     let target = info.targets.iter().find(|target| !target.is_local())?;
     let verify = "in the connection string, set sslmode=verify-full";
     let with_roots = format!("{verify}, and sslrootcert=<file> or sslrootcert=system");
     let connection = format!("the connection to {target}");
     Some(match info.tls.mode {
-        SslMode::VerifyFull => Finding::note(format!(
+        SslMode::VerifyFull => CheckFinding::note(format!(
             "{connection} is set to require encryption, and to verify the server"
         )),
-        SslMode::VerifyCa => Finding::warning(
+        SslMode::VerifyCa => CheckFinding::warning(
             format!(
                 "{connection} is set to require encryption, but the server's name is not verified"
             ),
             verify,
         ),
-        SslMode::Require => Finding::warning(
+        SslMode::Require => CheckFinding::warning(
             format!("{connection} is set to require encryption, but the server is not verified"),
             with_roots,
         ),
-        SslMode::Disable | SslMode::Allow | SslMode::Prefer => Finding::warning(
+        SslMode::Disable | SslMode::Allow | SslMode::Prefer => CheckFinding::warning(
             format!("{connection} may cross the network unencrypted"),
             with_roots,
         ),
@@ -145,14 +148,14 @@ fn transport(endpoint: &Endpoint) -> Option<Finding> {
 }
 
 /// Describes a pooler that driftless can work with. With any other, each login fails.
-fn pooler_finding(pooler: Pooler) -> Option<Finding> {
+fn pooler_finding(pooler: PoolerKind) -> Option<CheckFinding> {
     match pooler {
-        Pooler::Absent => None,
-        Pooler::SessionMode => Some(Finding::warning(
+        PoolerKind::Absent => None,
+        PoolerKind::SessionMode => Some(CheckFinding::warning(
             "a connection pooler in session mode is between driftless and the server",
             "connect to the server itself",
         )),
-        Pooler::Bypassed => Some(Finding::note(
+        PoolerKind::Bypassed => Some(CheckFinding::note(
             "conn_string leads to a connection pooler, so driftless uses change_feed_conn_string instead",
         )),
     }

@@ -1,20 +1,20 @@
 //! Checks a server's settings.
 //!
-//! [`Facts::read`] asks the server; the rest is pure. Each fix is written for the server's provider: a managed server
+//! [`ServerSettings::read`] asks the server; the rest is pure. Each fix is written for the server's provider: a managed server
 //! has no `alter system`.
 
 use std::collections::BTreeMap;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Finding, Layout, Level};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use tokio_postgres::Client;
 
 use crate::admin::quoted;
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 
 /// A server's settings by name, and how many slots and replication connections are in use.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Facts {
+pub(crate) struct ServerSettings {
     settings: BTreeMap<String, String>,
     slots: i64,
     /// Those of `slots` that auth servers have.
@@ -27,7 +27,7 @@ pub(crate) struct Facts {
 
 /// The hosting provider of a server, detected from provider-specific settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Provider {
+pub(crate) enum HostingProvider {
     /// A self-hosted server, whose settings can be changed with `alter system`.
     SelfHosted,
     /// Amazon RDS or Aurora.
@@ -38,7 +38,7 @@ pub(crate) enum Provider {
     Google,
 }
 
-impl Facts {
+impl ServerSettings {
     /// Reads the facts from the server. The stream's own `slot` does not count as used.
     pub(crate) async fn read(client: &Client, slot: &str) -> Result<Self> {
         let read = async {
@@ -49,7 +49,7 @@ impl Facts {
             let of_slots = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
                  (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery(), \
                  (select count(*) from pg_catalog.pg_replication_slots where pg_catalog.starts_with(slot_name, 'teleport_'))";
-            let own_slot: crate::conn::Parameters<'_> = &[&slot];
+            let own_slot: crate::conn::QueryParameters<'_> = &[&slot];
             let (rows, row) =
                 tokio::try_join!(client.rows(of_server, &[]), client.row(of_slots, own_slot))?;
 
@@ -80,16 +80,16 @@ impl Facts {
         self.text(name).parse().unwrap_or(0)
     }
 
-    pub(crate) fn provider(&self) -> Provider {
+    pub(crate) fn provider(&self) -> HostingProvider {
         let has = |prefix: &str| self.settings.keys().any(|name| name.starts_with(prefix));
         if has("rds.") {
-            Provider::Rds
+            HostingProvider::Rds
         } else if has("azure.") {
-            Provider::Azure
+            HostingProvider::Azure
         } else if has("cloudsql.") || has("alloydb.") {
-            Provider::Google
+            HostingProvider::Google
         } else {
-            Provider::SelfHosted
+            HostingProvider::SelfHosted
         }
     }
 
@@ -103,14 +103,16 @@ impl Facts {
             "run: select pg_reload_conf();"
         };
         match self.provider() {
-            Provider::SelfHosted => format!("alter system set {name} = {value}; -- then {then}"),
-            Provider::Rds => {
+            HostingProvider::SelfHosted => {
+                format!("alter system set {name} = {value}; -- then {then}")
+            }
+            HostingProvider::Rds => {
                 format!("set {name} = {value} in the DB parameter group, then reboot the instance")
             }
-            Provider::Azure => {
+            HostingProvider::Azure => {
                 format!("set the server parameter {name} = {value}, then restart the server")
             }
-            Provider::Google => {
+            HostingProvider::Google => {
                 format!("set the database flag {name} = {value}, then restart the instance")
             }
         }
@@ -130,10 +132,10 @@ impl Facts {
     /// Returns instructions for setting `wal_level` to `logical`.
     pub(crate) fn how_to_enable_decoding(&self) -> String {
         match self.provider() {
-            Provider::Rds => "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance".to_owned(),
-            Provider::Google => "set the database flag cloudsql.logical_decoding = on (AlloyDB: \
+            HostingProvider::Rds => "set rds.logical_replication = 1 in the DB parameter group, then reboot the instance".to_owned(),
+            HostingProvider::Google => "set the database flag cloudsql.logical_decoding = on (AlloyDB: \
                 alloydb.logical_decoding), then restart the instance".to_owned(),
-            Provider::SelfHosted | Provider::Azure => self.how_to_set("wal_level", "logical", true),
+            HostingProvider::SelfHosted | HostingProvider::Azure => self.how_to_set("wal_level", "logical", true),
         }
     }
 
@@ -141,8 +143,8 @@ impl Facts {
     pub(crate) fn how_to_allow_replication(&self) -> String {
         let role = quoted(&self.role);
         match self.provider() {
-            Provider::Rds => format!("grant rds_replication to {role};"),
-            Provider::SelfHosted | Provider::Azure | Provider::Google => {
+            HostingProvider::Rds => format!("grant rds_replication to {role};"),
+            HostingProvider::SelfHosted | HostingProvider::Azure | HostingProvider::Google => {
                 format!("alter role {role} replication;")
             }
         }
@@ -174,13 +176,13 @@ impl Facts {
 }
 
 /// Checks whether driftless supports the server's version.
-pub(crate) fn version(facts: &Facts) -> Finding {
+pub(crate) fn version(facts: &ServerSettings) -> CheckFinding {
     let number = facts.number("server_version_num");
     let (major, minor) = (number / 10_000, number % 10_000);
     if major >= 13 {
-        Finding::note(format!("the server is PostgreSQL {major}.{minor}"))
+        CheckFinding::note(format!("the server is PostgreSQL {major}.{minor}"))
     } else {
-        Finding::error(
+        CheckFinding::error(
             format!("PostgreSQL {major}.{minor} is too old"),
             "use PostgreSQL 13 or later",
         )
@@ -188,33 +190,33 @@ pub(crate) fn version(facts: &Facts) -> Finding {
 }
 
 /// Checks whether driftless can follow changes with these settings.
-pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
+pub(crate) fn logical(facts: &ServerSettings) -> Vec<CheckFinding> {
     let mut findings = Vec::new();
     let level = facts.text("wal_level");
     findings.push(match level {
-        "logical" => Finding::note("wal_level is logical"),
-        _ => Finding::error(
+        "logical" => CheckFinding::note("wal_level is logical"),
+        _ => CheckFinding::error(
             format!("wal_level is {level}: driftless cannot follow changes"),
             facts.how_to_enable_decoding(),
         ),
     });
     if facts.standby && facts.number("server_version_num") < 160_000 {
-        findings.push(Finding::error(
+        findings.push(CheckFinding::error(
             "the server is a standby older than PostgreSQL 16: driftless can `clone` it, but cannot follow its changes",
             "name the primary in `src`, or promote this server",
         ));
     }
     // The stream's own slot does not count as used. So if all slots are in use, the stream's slot cannot be created.
     for (name, used, level) in [
-        ("max_replication_slots", facts.slots, Level::Error),
-        ("max_wal_senders", facts.senders, Level::Warning),
+        ("max_replication_slots", facts.slots, FindingSeverity::Error),
+        ("max_wal_senders", facts.senders, FindingSeverity::Warning),
     ] {
         let most = facts.number(name);
         findings.push(if used < most {
-            Finding::note(format!("{name} is {most}, and {used} are in use"))
+            CheckFinding::note(format!("{name} is {most}, and {used} are in use"))
         } else {
             let fix = facts.how_to_set(name, &(most + 10).to_string(), true);
-            Finding::new(level, format!("{name} is {most}, and all are in use"), fix)
+            CheckFinding::new(level, format!("{name} is {most}, and all are in use"), fix)
         });
     }
     if let Some(plugins) = facts.settings.get("output_plugin_libraries")
@@ -222,7 +224,7 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
             .split(',')
             .any(|name| matches!(name.trim().trim_matches(['"', '\'']), "pgoutput" | "*"))
     {
-        findings.push(Finding::error(
+        findings.push(CheckFinding::error(
             "output_plugin_libraries lacks pgoutput, the only output plugin that driftless can read",
             facts.how_to_allow_plugin("pgoutput"),
         ));
@@ -236,7 +238,7 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
                 "wal_sender_timeout is {timeout} ms: a short interruption of the network ends the stream"
             ),
         };
-        findings.push(Finding::warning(
+        findings.push(CheckFinding::warning(
             what,
             facts.how_to_set("wal_sender_timeout", "'60s'", false),
         ));
@@ -245,19 +247,19 @@ pub(crate) fn logical(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Fails if the server would refuse to create or to read a slot. Each attempt would be an error in its log.
-pub(crate) fn require_decoding(facts: &Facts) -> Result<()> {
+pub(crate) fn require_decoding(facts: &ServerSettings) -> Result<()> {
     let Some(finding) = logical(facts)
         .into_iter()
-        .find(|finding| finding.level == Level::Error)
+        .find(|finding| finding.level == FindingSeverity::Error)
     else {
         return Ok(());
     };
     // Another program may free a slot at any time.
     let is_full = facts.slots >= facts.number("max_replication_slots");
     let fault = if is_full {
-        Fault::Transient
+        ErrorKind::Transient
     } else {
-        Fault::Refused
+        ErrorKind::Refused
     };
     Err(Error::new(
         fault,
@@ -270,8 +272,8 @@ pub(crate) fn require_decoding(facts: &Facts) -> Result<()> {
 
 /// Reports an error if the stream's slot leaves none for the next auth server. One starts before another has stopped, and
 /// two start together after an outage.
-pub(crate) fn last_slot(facts: &Facts, layout: Layout) -> Option<Finding> {
-    let has_servers = layout == Layout::Cluster || facts.teleport_slots > 0;
+pub(crate) fn last_slot(facts: &ServerSettings, layout: DataLayout) -> Option<CheckFinding> {
+    let has_servers = layout == DataLayout::Cluster || facts.teleport_slots > 0;
     let needed = (facts.teleport_slots + 1).max(2);
     let is_short = has_servers && facts.slots_for_servers() - 1 < needed;
 
@@ -279,7 +281,7 @@ pub(crate) fn last_slot(facts: &Facts, layout: Layout) -> Option<Finding> {
         "max_replication_slots is {}: beside the slot of driftless, the next auth server would get none, and ignore locks",
         facts.number("max_replication_slots")
     );
-    is_short.then(|| Finding::error(what, facts.how_to_add_slots()))
+    is_short.then(|| CheckFinding::error(what, facts.how_to_add_slots()))
 }
 
 /// Whether commits at a server may wait until the client `application_name` confirms them. `standbys` is the server's
@@ -298,9 +300,9 @@ pub(crate) fn waits_for(standbys: &str, application_name: &str) -> bool {
 }
 
 /// Reports an error if the source treats driftless as a synchronous standby, so that commits wait for the destination.
-pub(crate) fn synchronous(facts: &Facts, application_name: &str) -> Option<Finding> {
+pub(crate) fn synchronous(facts: &ServerSettings, application_name: &str) -> Option<CheckFinding> {
     waits_for(facts.text("synchronous_standby_names"), application_name).then(|| {
-        Finding::error(
+        CheckFinding::error(
             "synchronous_standby_names includes driftless: commits at the source may wait for the destination, and \
              hang while the destination is unreachable",
             facts.how_to_set("synchronous_standby_names", "'FIRST 1 (<names of the standbys>)'", false),
@@ -309,18 +311,18 @@ pub(crate) fn synchronous(facts: &Facts, application_name: &str) -> Option<Findi
 }
 
 /// Checks the limits for the WAL of a slot. Without a limit, a stopped stream can fill the source's disk.
-pub(crate) fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
+pub(crate) fn retention(facts: &ServerSettings, max_retained: u64) -> Vec<CheckFinding> {
     let mut findings = Vec::new();
     // The server's limit, in MB. driftless has a limit too, but only while it runs.
     let limit = facts.number("max_slot_wal_keep_size");
     let needed = (max_retained >> 20).max(1);
     if limit < 0 {
-        findings.push(Finding::warning(
+        findings.push(CheckFinding::warning(
             "max_slot_wal_keep_size is -1: while driftless does not run, WAL can fill the server's disk",
             facts.how_to_set("max_slot_wal_keep_size", &format!("'{}MB'", needed.saturating_mul(2)), false),
         ));
     } else if u64::try_from(limit).unwrap_or(0) < needed {
-        findings.push(Finding::warning(
+        findings.push(CheckFinding::warning(
             format!(
                 "max_slot_wal_keep_size is {limit} MB, less than max_retained: the server invalidates the slot before \
                  its WAL reaches max_retained"
@@ -328,13 +330,13 @@ pub(crate) fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
             facts.how_to_set("max_slot_wal_keep_size", &format!("'{needed}MB'"), false),
         ));
     } else {
-        findings.push(Finding::note(format!(
+        findings.push(CheckFinding::note(format!(
             "the server keeps at most {limit} MB of WAL for a slot"
         )));
     }
     let idle = facts.number("idle_replication_slot_timeout");
     if idle > 0 {
-        findings.push(Finding::warning(
+        findings.push(CheckFinding::warning(
             format!(
                 "idle_replication_slot_timeout is {idle} s: if driftless stops for longer, the server invalidates the \
                  slot, which causes a gap"
@@ -349,7 +351,7 @@ pub(crate) fn retention(facts: &Facts, max_retained: u64) -> Vec<Finding> {
 mod tests {
     use super::*;
 
-    fn facts(settings: &[(&str, &str)]) -> Facts {
+    fn facts(settings: &[(&str, &str)]) -> ServerSettings {
         let fine = [
             ("server_version_num", "150020"),
             ("wal_level", "logical"),
@@ -363,18 +365,18 @@ mod tests {
             .chain(settings)
             .map(|&(n, v)| (n.to_owned(), v.to_owned()))
             .collect();
-        Facts {
+        ServerSettings {
             settings,
-            ..Facts::default()
+            ..ServerSettings::default()
         }
     }
 
-    fn worst(findings: &[Finding]) -> (Level, String) {
+    fn worst(findings: &[CheckFinding]) -> (FindingSeverity, String) {
         let worst = findings.iter().max_by_key(|finding| finding.level).unwrap();
         (worst.level, worst.advice.clone())
     }
 
-    fn all(facts: &Facts) -> Vec<Finding> {
+    fn all(facts: &ServerSettings) -> Vec<CheckFinding> {
         [
             vec![version(facts)],
             logical(facts),
@@ -385,71 +387,74 @@ mod tests {
 
     #[test]
     fn bad_setting_is_reported_with_the_providers_fix() {
-        assert_eq!(worst(&all(&facts(&[]))), (Level::Note, String::new()));
+        assert_eq!(
+            worst(&all(&facts(&[]))),
+            (FindingSeverity::Note, String::new())
+        );
         for (settings, level, fix) in [
             (
                 &[("server_version_num", "120004")][..],
-                Level::Error,
+                FindingSeverity::Error,
                 "PostgreSQL 13",
             ),
             (
                 &[("wal_level", "replica")],
-                Level::Error,
+                FindingSeverity::Error,
                 "alter system set wal_level = logical",
             ),
             (
                 &[("wal_level", "replica"), ("rds.logical_replication", "off")],
-                Level::Error,
+                FindingSeverity::Error,
                 "rds.logical_replication = 1",
             ),
             (
                 &[("wal_level", "replica"), ("cloudsql.x", "")],
-                Level::Error,
+                FindingSeverity::Error,
                 "cloudsql.logical_decoding = on",
             ),
             (
                 &[("wal_level", "replica"), ("azure.extensions", "")],
-                Level::Error,
+                FindingSeverity::Error,
                 "server parameter wal_level",
             ),
             (
                 &[("max_replication_slots", "0")],
-                Level::Error,
+                FindingSeverity::Error,
                 "max_replication_slots = 10",
             ),
             (
                 &[("max_wal_senders", "0")],
-                Level::Warning,
+                FindingSeverity::Warning,
                 "max_wal_senders = 10",
             ),
             (
                 &[("output_plugin_libraries", "test_decoding, wal2json")],
-                Level::Error,
+                FindingSeverity::Error,
                 "= test_decoding, wal2json, pgoutput;",
             ),
             (
                 &[("max_slot_wal_keep_size", "-1")],
-                Level::Warning,
+                FindingSeverity::Warning,
                 "max_slot_wal_keep_size = '40960MB'",
             ),
             (
                 &[("max_slot_wal_keep_size", "1024")],
-                Level::Warning,
+                FindingSeverity::Warning,
                 "max_slot_wal_keep_size = '20480MB'",
             ),
             (
                 &[("wal_sender_timeout", "0")],
-                Level::Warning,
+                FindingSeverity::Warning,
                 "wal_sender_timeout",
             ),
             (
                 &[("wal_sender_timeout", "1000")],
-                Level::Warning,
+                FindingSeverity::Warning,
                 "wal_sender_timeout",
             ),
             (
                 &[("idle_replication_slot_timeout", "600")],
-                Level::Warning,
+                FindingSeverity::Warning,
                 "idle_replication_slot_timeout",
             ),
         ] {
@@ -473,7 +478,7 @@ mod tests {
                 "driftless s",
             );
             assert_eq!(
-                finding.is_some_and(|finding| finding.level == Level::Error),
+                finding.is_some_and(|finding| finding.level == FindingSeverity::Error),
                 waits,
                 "{standbys}"
             );
@@ -481,7 +486,7 @@ mod tests {
         for fine in ["pgoutput", "test_decoding, pgoutput", "*"] {
             assert_eq!(
                 worst(&all(&facts(&[("output_plugin_libraries", fine)]))).0,
-                Level::Note,
+                FindingSeverity::Note,
                 "{fine}"
             );
         }

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Layout};
+use driftless_core::model::{CheckFinding, DataLayout};
 use tokio_postgres::Client;
 
-use crate::admin::check_settings::{Facts, Provider};
+use crate::admin::check_settings::{HostingProvider, ServerSettings};
 use crate::admin::{TableName, quoted};
-use crate::catalog::{Scope, covers};
-use crate::conn::{Query as _, translate};
-use crate::options::Options;
+use crate::catalog::{TableScope, covers};
+use crate::conn::{TypedQueries as _, translate};
+use crate::options::PostgresOptions;
 use crate::writer::session::guard;
 
 fn failed(error: tokio_postgres::Error) -> Error {
@@ -22,21 +22,24 @@ async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
 }
 
 /// Checks whether the server accepts writes.
-pub(crate) async fn writable(client: &Client) -> Result<Finding> {
+pub(crate) async fn writable(client: &Client) -> Result<CheckFinding> {
     Ok(
         match query_bool(client, "select pg_catalog.pg_is_in_recovery()").await? {
-            true => Finding::error(
+            true => CheckFinding::error(
                 "the server is a standby and takes no writes",
                 "name the primary in `dst`",
             ),
-            false => Finding::note("the server takes writes"),
+            false => CheckFinding::note("the server takes writes"),
         },
     )
 }
 
 /// Checks whether schema `driftless` exists or can be created, and whether the role may use its tables. Another role
 /// may have created them.
-pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<Finding> {
+pub(crate) async fn checkpoint_schema(
+    client: &Client,
+    facts: &ServerSettings,
+) -> Result<CheckFinding> {
     let role = quoted(&facts.role);
     let use_it = format!("grant usage, create on schema driftless to {role};");
     if query_bool(
@@ -48,8 +51,8 @@ pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<
         let may =
             "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'create')";
         return Ok(match query_bool(client, may).await? {
-            true => Finding::note("schema driftless will be created for the checkpoints"),
-            false => Finding::error(
+            true => CheckFinding::note("schema driftless will be created for the checkpoints"),
+            false => CheckFinding::error(
                 format!("role {role} may not create schema driftless, which holds the checkpoints"),
                 format!("create schema driftless; {use_it}"),
             ),
@@ -62,8 +65,8 @@ pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<
              and pg_catalog.has_table_privilege(c.oid, 'update') and pg_catalog.has_table_privilege(c.oid, 'delete'))) \
          from pg_catalog.pg_namespace n where n.nspname = 'driftless'";
     Ok(match query_bool(client, may).await? {
-        true => Finding::note("schema driftless exists, and the role may use it"),
-        false => Finding::error(
+        true => CheckFinding::note("schema driftless exists, and the role may use it"),
+        false => CheckFinding::error(
             format!("role {role} may not use schema driftless, which holds the checkpoints"),
             format!(
                 "{use_it}; grant select, insert, update, delete on all tables in schema driftless to {role}"
@@ -73,9 +76,9 @@ pub(crate) async fn checkpoint_schema(client: &Client, facts: &Facts) -> Result<
 }
 
 /// Warns if the role is a superuser. A table's definition can call any function, and these run as the role that writes.
-pub(crate) async fn superuser(client: &Client) -> Result<Option<Finding>> {
+pub(crate) async fn superuser(client: &Client) -> Result<Option<CheckFinding>> {
     Ok(query_bool(client, "select pg_catalog.current_setting('is_superuser')::bool").await?.then(|| {
-        Finding::warning(
+        CheckFinding::warning(
             "the role is a superuser: whoever owns a table at the source can run code with its rights, through a check \
              constraint, an index or a generated column",
             "unless you trust them all, name an ordinary role in `dst`, and grant it `set on parameter \
@@ -86,16 +89,16 @@ pub(crate) async fn superuser(client: &Client) -> Result<Option<Finding>> {
 
 /// Checks whether the role may change the log settings. By default the server logs failed statements, which can expose
 /// rows.
-pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Finding> {
+pub(crate) async fn log_settings(client: &Client, facts: &ServerSettings) -> Result<CheckFinding> {
     let tried = "begin; set local log_min_messages = fatal; set local log_min_error_statement = panic; \
          set local log_error_verbosity = terse";
     let tried = client.batch_execute(tried).await;
     client.send("rollback");
     Ok(match tried {
-        Ok(()) => Finding::note(
+        Ok(()) => CheckFinding::note(
             "the role may change the log settings: the server's log will show no replicated rows",
         ),
-        Err(_) => Finding::warning(
+        Err(_) => CheckFinding::warning(
             "the role may not change the log settings: a row that the destination refuses can appear in its server's \
              log",
             facts.how_to_allow("log_min_messages, log_min_error_statement, log_error_verbosity"),
@@ -104,21 +107,25 @@ pub(crate) async fn log_settings(client: &Client, facts: &Facts) -> Result<Findi
 }
 
 /// Checks whether the server logs the parameters of statements. If it does, its log shows rows with all their values.
-pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -> Result<Finding> {
+pub(crate) async fn parameters(
+    client: &Client,
+    facts: &ServerSettings,
+    layout: DataLayout,
+) -> Result<CheckFinding> {
     client.send("begin");
     let logs_parameters = guard(client, true).await;
     client.send("rollback");
     if !logs_parameters.map_err(failed)? {
-        return Ok(Finding::note(
+        return Ok(CheckFinding::note(
             "the server's log shows no parameters of driftless's statements",
         ));
     }
     let fix = match facts.provider() {
-        Provider::SelfHosted => format!(
+        HostingProvider::SelfHosted => format!(
             "alter role {} set log_parameter_max_length = 0;",
             quoted(&facts.role)
         ),
-        Provider::Rds | Provider::Azure | Provider::Google => {
+        HostingProvider::Rds | HostingProvider::Azure | HostingProvider::Google => {
             facts.how_to_set("log_parameter_max_length", "0", false)
         }
     };
@@ -126,15 +133,15 @@ pub(crate) async fn parameters(client: &Client, facts: &Facts, layout: Layout) -
     let hidden =
         "select pg_catalog.has_database_privilege(pg_catalog.current_database(), 'temporary')";
     Ok(
-        if layout == Layout::Cluster && query_bool(client, hidden).await? {
-            Finding::warning(
+        if layout == DataLayout::Cluster && query_bool(client, hidden).await? {
+            CheckFinding::warning(
                 format!(
                     "{why}: driftless writes items by COPY, which is slower, but keeps the items out of the log"
                 ),
                 fix,
             )
         } else {
-            Finding::error(
+            CheckFinding::error(
                 format!("{why}: the server's log will contain all replicated rows"),
                 fix,
             )
@@ -155,11 +162,11 @@ const REPLICA_TRIGGERS: &str = "\
     from pg_catalog.pg_rewrite r join pg_catalog.pg_class c on c.oid = r.ev_class \
     where r.ev_enabled in ('A', 'R') and c.relkind in ('r', 'p') order by 1";
 
-async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
+async fn replica_triggers(client: &Client) -> Result<Vec<CheckFinding>> {
     let rows = client.rows(REPLICA_TRIGGERS, &[]).await.map_err(failed)?;
     let finding = |row: &tokio_postgres::Row| {
         let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
-        Ok(Finding::warning(
+        Ok(CheckFinding::warning(
             format!(
                 "{what} acts on the rows that driftless writes: it may change them, or refuse them"
             ),
@@ -173,7 +180,10 @@ async fn replica_triggers(client: &Client) -> Result<Vec<Finding>> {
 
 /// Checks whether driftless can turn off triggers and foreign keys for the rows that it writes. If not, lists the
 /// tables that have triggers or foreign keys.
-pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<Finding>> {
+pub(crate) async fn replica_role(
+    client: &Client,
+    facts: &ServerSettings,
+) -> Result<Vec<CheckFinding>> {
     let tried = client
         .batch_execute("begin; set local session_replication_role = replica")
         .await;
@@ -181,15 +191,15 @@ pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<F
     if tried.is_ok() {
         let mut findings = replica_triggers(client).await?;
         if findings.is_empty() {
-            findings.push(Finding::note(
+            findings.push(CheckFinding::note(
                 "driftless keeps triggers and foreign keys from acting on replicated rows",
             ));
         }
         return Ok(findings);
     }
     let fix = match facts.provider() {
-        Provider::Rds => format!("grant rds_superuser to {};", quoted(&facts.role)),
-        Provider::SelfHosted | Provider::Azure | Provider::Google => {
+        HostingProvider::Rds => format!("grant rds_superuser to {};", quoted(&facts.role)),
+        HostingProvider::SelfHosted | HostingProvider::Azure | HostingProvider::Google => {
             facts.how_to_allow("session_replication_role")
         }
     };
@@ -202,7 +212,7 @@ pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<F
     tables.dedup();
     let denied = "the role may not set session_replication_role";
     if tables.is_empty() {
-        return Ok(vec![Finding::note(format!(
+        return Ok(vec![CheckFinding::note(format!(
             "{denied}, but there are no triggers and no foreign keys"
         ))]);
     }
@@ -210,17 +220,17 @@ pub(crate) async fn replica_role(client: &Client, facts: &Facts) -> Result<Vec<F
         "{denied}, so triggers and foreign keys will act on replicated rows: {}",
         tables.join(", ")
     );
-    Ok(vec![Finding::warning(what, fix)])
+    Ok(vec![CheckFinding::warning(what, fix)])
 }
 
 /// Checks whether the role may write the existing tables and, in the Teleport layout, create a missing `kv`.
 pub(crate) async fn rights(
     client: &Client,
-    options: &Options,
-    facts: &Facts,
-) -> Result<Vec<Finding>> {
+    options: &PostgresOptions,
+    facts: &ServerSettings,
+) -> Result<Vec<CheckFinding>> {
     let role = quoted(&facts.role);
-    let scope = Scope::of(options)?;
+    let scope = TableScope::of(options)?;
     // Teleport finds its table through the search path.
     let sql = "select n.nspname::text, c.relname::text, \
            pg_catalog.has_table_privilege(c.oid, 'select') and pg_catalog.has_table_privilege(c.oid, 'insert') \
@@ -241,13 +251,13 @@ pub(crate) async fn rights(
         };
         let owner: Option<String> = row.try_get(5).map_err(failed)?;
         let is_replicated = match &scope {
-            Scope::Teleport => teleport,
-            Scope::Raw(patterns) => {
+            TableScope::Teleport => teleport,
+            TableScope::Raw(patterns) => {
                 patterns.is_empty() || covers(patterns, &table.schema, &table.name)
             }
         };
         if is_replicated && !(may && usage) {
-            findings.push(Finding::error(
+            findings.push(CheckFinding::error(
                 format!("table {table}: the role may not write it"),
                 format!(
                     "grant usage on schema {} to {role}; grant select, insert, update, delete, truncate on {table} to \
@@ -256,26 +266,28 @@ pub(crate) async fn rights(
                 ),
             ));
         }
-        if let Some(owner) = owner.filter(|_| is_replicated && options.layout == Layout::Raw) {
+        if let Some(owner) = owner.filter(|_| is_replicated && options.layout == DataLayout::Raw) {
             owners.insert(owner);
         }
     }
     let schema = "select coalesce(pg_catalog.has_schema_privilege(pg_catalog.current_schema(), 'create'), false)";
     let kv = "select pg_catalog.to_regclass('kv') is not null";
-    if options.layout == Layout::Cluster
+    if options.layout == DataLayout::Cluster
         && !query_bool(client, kv).await?
         && !query_bool(client, schema).await?
     {
-        findings.push(Finding::error(
+        findings.push(CheckFinding::error(
             "the role may not create table kv in the first schema of the search path",
             format!("grant create on schema public to {role};"),
         ));
     }
     if findings.is_empty() {
-        findings.push(Finding::note("the role may write the tables that exist"));
+        findings.push(CheckFinding::note(
+            "the role may write the tables that exist",
+        ));
     }
     findings.extend(owners.iter().map(|owner| {
-        Finding::warning(
+        CheckFinding::warning(
             format!("role {owner:?} owns some tables, so driftless cannot add the source's new columns to them"),
             format!("grant {} to {role};", quoted(owner)),
         )

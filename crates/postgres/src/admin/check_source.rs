@@ -2,34 +2,37 @@
 
 use std::collections::BTreeSet;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Finding;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::CheckFinding;
 use tokio_postgres::Client;
 
-use crate::admin::check_settings::{Facts, Provider};
-use crate::admin::slot::{self, Retention};
+use crate::admin::check_settings::{HostingProvider, ServerSettings};
+use crate::admin::slot::{self, WalRetentionLevel};
 use crate::admin::{TableName, publication, quoted, snapshot_position};
-use crate::catalog::{self, Need, Scope};
-use crate::conn::{Endpoint, Query as _, translate};
-use crate::options::Options;
-use crate::shape::Shape;
+use crate::catalog::{self, CatalogPurpose, TableScope};
+use crate::conn::{PostgresConnector, TypedQueries as _, translate};
+use crate::options::PostgresOptions;
+use crate::shape::TableShape;
 
 /// Checks whether the role may open a replication connection, by trying it.
-pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Finding {
+pub(crate) async fn replication_right(
+    endpoint: &PostgresConnector,
+    facts: &ServerSettings,
+) -> CheckFinding {
     let role = quoted(&facts.role);
     let fix = facts.how_to_allow_replication();
     let pooled = |error: &Error| error.code() == Some("08P01");
     match endpoint.replication().await {
-        Ok(_) => Finding::note(format!("role {role} may replicate")),
-        Err(error) if pooled(&error) => Finding::error(
+        Ok(_) => CheckFinding::note(format!("role {role} may replicate")),
+        Err(error) if pooled(&error) => CheckFinding::error(
             error.to_string(),
             "connect directly to the server, not through a connection pooler",
         ),
-        Err(error) if error.fault() == Fault::Refused => Finding::error(
+        Err(error) if error.fault() == ErrorKind::Refused => CheckFinding::error(
             format!("role {role} cannot open a replication connection: {error}"),
             fix,
         ),
-        Err(error) => Finding::error(
+        Err(error) => CheckFinding::error(
             format!("cannot connect in replication mode: {error}"),
             "check max_wal_senders",
         ),
@@ -39,17 +42,17 @@ pub(crate) async fn replication_right(endpoint: &Endpoint, facts: &Facts) -> Fin
 /// Checks the stream's replication slot. If there is none, checks whether driftless may create it.
 pub(crate) async fn slot(
     client: &Client,
-    options: &Options,
-    endpoint: &Endpoint,
-    facts: &Facts,
-) -> Result<Vec<Finding>> {
+    options: &PostgresOptions,
+    endpoint: &PostgresConnector,
+    facts: &ServerSettings,
+) -> Result<Vec<CheckFinding>> {
     let name = options.slot();
     let Some(state) = slot::inspect(client, &name).await? else {
         return Ok(vec![match options.manage_slot {
-            true => Finding::note(format!(
+            true => CheckFinding::note(format!(
                 "replication slot {name} does not exist yet and will be created"
             )),
-            false => Finding::error(
+            false => CheckFinding::error(
                 format!("replication slot {name} does not exist, and manage.slot is off"),
                 slot::statement(&name) + ";",
             ),
@@ -60,30 +63,35 @@ pub(crate) async fn slot(
         snapshot_position::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
     let mut findings = vec![match (refusal, state.why_unreadable()) {
         // Never advise to drop this slot: another pipeline may use it, or this pipeline may still need it.
-        (Err(error), _) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
-            Finding::of_error(&error)
+        (Err(error), _) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => {
+            CheckFinding::of_error(&error)
         }
-        (_, Some(why)) => Finding::warning(
+        (_, Some(why)) => CheckFinding::warning(
             format!("replication slot {name}: {why}, which causes a gap"),
             drop,
         ),
-        _ => Finding::note(format!("replication slot {name} is usable")),
+        _ => CheckFinding::note(format!("replication slot {name} is usable")),
     }];
     if let Some(retained) = state.retained {
         let size = format!(
             "the server keeps {} MiB of WAL for slot {name}",
             retained >> 20
         );
-        findings.push(match Retention::of(retained, options.max_retained) {
-            Retention::Fine => Finding::note(size),
-            Retention::Alarm | Retention::Full => Finding::warning(
-                format!("{size}, which is at least half of max_retained"),
-                "run driftless to catch up, or drop the slot",
-            ),
-        });
+        findings.push(
+            match WalRetentionLevel::of(retained, options.max_retained) {
+                WalRetentionLevel::Fine => CheckFinding::note(size),
+                WalRetentionLevel::Alarm | WalRetentionLevel::Full => CheckFinding::warning(
+                    format!("{size}, which is at least half of max_retained"),
+                    "run driftless to catch up, or drop the slot",
+                ),
+            },
+        );
     }
-    if !state.failover && facts.provider() == Provider::SelfHosted && has_standbys(client).await? {
-        findings.push(Finding::warning(
+    if !state.failover
+        && facts.provider() == HostingProvider::SelfHosted
+        && has_standbys(client).await?
+    {
+        findings.push(CheckFinding::warning(
             format!("slot {name} is not copied to standbys, so a failover causes a gap"),
             "with PostgreSQL 17 or later, drop the slot and let driftless create it again; the next run then resyncs \
              the replica",
@@ -102,25 +110,28 @@ async fn has_standbys(client: &Client) -> Result<bool> {
 }
 
 /// Checks the replicated tables: keys, replica identities, the right to read, and the publication.
-pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
-    let scope = Scope::of(options)?;
+pub(crate) async fn tables(
+    client: &Client,
+    options: &PostgresOptions,
+) -> Result<Vec<CheckFinding>> {
+    let scope = TableScope::of(options)?;
     let mut findings = keyless_tables(client, options).await?;
-    let found = catalog::find(client, &scope, Need::Tail).await?;
+    let found = catalog::find(client, &scope, CatalogPurpose::Tail).await?;
     findings.extend(found.refused.iter().map(|refusal| {
         let leave_out = format!(
             "change the table, or leave it out: add \"!{}\" to `tables`",
             refusal.table
         );
-        Finding::error(
+        CheckFinding::error(
             format!("table {}: {}", refusal.table, refusal.why),
             leave_out,
         )
     }));
-    let wanted: BTreeSet<_> = found.tables.iter().map(Shape::table_name).collect();
+    let wanted: BTreeSet<_> = found.tables.iter().map(TableShape::table_name).collect();
     if wanted.is_empty() {
         return Ok(findings);
     }
-    findings.push(Finding::note(format!(
+    findings.push(CheckFinding::note(format!(
         "tables with a usable key and replica identity: {}",
         wanted.len()
     )));
@@ -130,7 +141,7 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
             .iter()
             .filter(|shape| !shape.invalid.is_empty())
             .map(|shape| {
-                Finding::warning(
+                CheckFinding::warning(
                     format!(
                         "table {}: invalid indexes are not copied: {}",
                         shape.full_name(),
@@ -144,20 +155,17 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
         findings.extend(crate::schema::script::finding(client).await?);
     }
     let rights = rights(client, &wanted).await?;
-    findings.extend(
-        rights
-            .iter()
-            .filter(|r| !r.select)
-            .map(|Rights { table, .. }| {
-                let schema = quoted(&table.schema);
-                let fix = format!(
-                    "grant usage on schema {schema} to <role>; grant select on {table} to <role>;"
-                );
-                Finding::error(format!("table {table}: the role may not read it"), fix)
-            }),
-    );
+    findings.extend(rights.iter().filter(|r| !r.select).map(
+        |TablePrivileges { table, .. }| {
+            let schema = quoted(&table.schema);
+            let fix = format!(
+                "grant usage on schema {schema} to <role>; grant select on {table} to <role>;"
+            );
+            CheckFinding::error(format!("table {table}: the role may not read it"), fix)
+        },
+    ));
     findings.extend(rights.iter().filter(|r| r.hides_rows).map(|r| {
-        Finding::error(
+        CheckFinding::error(
             format!(
                 "table {}: row level security hides rows from the role",
                 r.table
@@ -165,10 +173,10 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
             "alter role <role> bypassrls; -- or read as the table's owner",
         )
     }));
-    if let Scope::Raw(patterns) = &scope {
+    if let TableScope::Raw(patterns) = &scope {
         let tables: Vec<u32> = found.tables.iter().map(|shape| shape.oid).collect();
         findings.extend(catalog::sequences(client, &tables, patterns).await?.refused.into_iter().map(|sequence| {
-            Finding::warning(
+            CheckFinding::warning(
                 format!(
                     "sequence {sequence}: the role may not read it; after a failover the destination would reuse \
                      sequence values"
@@ -182,14 +190,14 @@ pub(crate) async fn tables(client: &Client, options: &Options) -> Result<Vec<Fin
 }
 
 /// Finds published tables whose updates the server refuses, because they have lost their key.
-async fn keyless_tables(client: &Client, options: &Options) -> Result<Vec<Finding>> {
+async fn keyless_tables(client: &Client, options: &PostgresOptions) -> Result<Vec<CheckFinding>> {
     let name = options.publication();
     let finding = |table: TableName| {
         let why = format!(
             "its updates and deletes fail now, because it has lost its key and is in publication {name}"
         );
         let what = format!("table {}: {why}", table.text());
-        Finding::error(what, publication::removal_statement(&name, &[table]) + ";")
+        CheckFinding::error(what, publication::removal_statement(&name, &[table]) + ";")
     };
     Ok(publication::keyless_tables(client, &name)
         .await?
@@ -198,14 +206,14 @@ async fn keyless_tables(client: &Client, options: &Options) -> Result<Vec<Findin
         .collect())
 }
 
-struct Rights {
+struct TablePrivileges {
     table: TableName,
     select: bool,
     hides_rows: bool,
     owned: bool,
 }
 
-async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rights>> {
+async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<TablePrivileges>> {
     let (schemas, names): (Vec<_>, Vec<_>) = wanted
         .iter()
         .map(|t| (t.schema.as_str(), t.name.as_str()))
@@ -218,7 +226,7 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
     let read = async {
         let mut rights = Vec::new();
         for row in client.rows(sql, &[&schemas, &names]).await? {
-            rights.push(Rights {
+            rights.push(TablePrivileges {
                 table: TableName {
                     schema: row.try_get(0)?,
                     name: row.try_get(1)?,
@@ -237,22 +245,22 @@ async fn rights(client: &Client, wanted: &BTreeSet<TableName>) -> Result<Vec<Rig
 
 async fn check_publication(
     client: &Client,
-    options: &Options,
+    options: &PostgresOptions,
     wanted: &BTreeSet<TableName>,
-    rights: &[Rights],
-) -> Result<Finding> {
+    rights: &[TablePrivileges],
+) -> Result<CheckFinding> {
     let name = options.publication();
     let state = publication::inspect(client, &name).await?;
     let statements = publication::plan(&name, state.as_ref(), wanted)?;
     if statements.is_empty() {
-        return Ok(Finding::note(format!(
+        return Ok(CheckFinding::note(format!(
             "publication {name} publishes exactly the replicated tables"
         )));
     }
     let by_hand = statements.join("; ") + ";";
     let outdated = format!("publication {name} is missing or needs a change");
     if !options.manage_publication {
-        return Ok(Finding::error(
+        return Ok(CheckFinding::error(
             format!("{outdated}, and manage.publication is off"),
             by_hand,
         ));
@@ -268,7 +276,7 @@ async fn check_publication(
     if standby {
         let what =
             format!("{outdated}, and this server is a standby: only `clone` can read from it");
-        return Ok(Finding::error(
+        return Ok(CheckFinding::error(
             what,
             format!("{by_hand} -- run it on the primary, or point `src` at the primary"),
         ));
@@ -287,21 +295,21 @@ async fn check_publication(
     // If the slot exists, the stream has begun, and the publication should already have these tables.
     let begun = !lacks.is_empty() && slot::inspect(client, &options.slot()).await?.is_some();
     Ok(match (create, foreign) {
-        (true, None) if begun => Finding::warning(
+        (true, None) if begun => CheckFinding::warning(
             format!(
                 "publication {name} does not publish {}, which causes a gap",
                 lacks.join(", ")
             ),
             "run driftless: it corrects the publication and compares all tables",
         ),
-        (true, None) => Finding::note(format!(
+        (true, None) => CheckFinding::note(format!(
             "driftless will create or correct publication {name}"
         )),
-        (false, _) => Finding::error(
+        (false, _) => CheckFinding::error(
             format!("the role may not create publication {name} in the database"),
             by_hand,
         ),
-        (true, Some(r)) => Finding::error(
+        (true, Some(r)) => CheckFinding::error(
             format!(
                 "the role may not set up publication {name}, because it does not own table {}",
                 r.table
@@ -312,7 +320,7 @@ async fn check_publication(
 }
 
 /// Finds transactions that would delay the creation of a slot.
-pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
+pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<CheckFinding>> {
     let sql = "select count(*) from pg_catalog.pg_stat_activity where backend_xid is not null \
          and xact_start < pg_catalog.now() - interval '1 minute'";
     let old: Result<i64, _> = client.value(sql, &[]).await;
@@ -323,7 +331,7 @@ pub(crate) async fn open_transactions(client: &Client) -> Result<Vec<Finding>> {
     let who = snapshot_position::open_transactions(client)
         .await?
         .join(", ");
-    Ok(vec![Finding::warning(
+    Ok(vec![CheckFinding::warning(
         format!(
             "{old} transactions have been open for more than a minute ({who}); a new slot waits for them"
         ),

@@ -5,25 +5,27 @@
 //! know which encoding and collation the application needs.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Layout};
+use driftless_core::model::{CheckFinding, DataLayout};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::admin::quoted;
-use crate::conn::{Borrowed, Endpoint, Query as _, Session, translate};
+use crate::conn::{
+    PooledSession, PostgresConnector, SessionSettings, TypedQueries as _, translate,
+};
 
 /// A database that every server has. driftless connects to it to create another one, as Teleport does.
 const MAINTENANCE_DATABASE: &str = "postgres";
 
-pub(super) fn statement(endpoint: &Endpoint, layout: Layout) -> String {
+pub(super) fn statement(endpoint: &PostgresConnector, layout: DataLayout) -> String {
     let name = quoted(&endpoint.info().dbname);
     match layout {
-        Layout::Cluster => {
+        DataLayout::Cluster => {
             format!(
                 "create database {name} template template0 encoding UTF8 lc_collate 'C' lc_ctype 'C'"
             )
         }
-        Layout::Raw => format!("create database {name}"),
+        DataLayout::Raw => format!("create database {name}"),
     }
 }
 
@@ -32,24 +34,26 @@ pub(super) fn statement(endpoint: &Endpoint, layout: Layout) -> String {
 ///
 /// # Errors
 /// If a connection fails. It is not an error if the endpoint's database is missing.
-async fn maintenance_session_if_missing(endpoint: &Endpoint) -> Result<Option<Client>> {
+async fn maintenance_session_if_missing(endpoint: &PostgresConnector) -> Result<Option<Client>> {
     match endpoint.borrow().await {
         Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => endpoint
             .to_database(MAINTENANCE_DATABASE)
-            .session(&Session::ADMIN)
+            .session(&SessionSettings::ADMIN)
             .await
             .map(Some),
-        session => session.map(Borrowed::give_back).map(|()| None),
+        session => session.map(PooledSession::give_back).map(|()| None),
     }
 }
 
 /// Returns `endpoint`, or database `postgres` of the same server while its own does not exist.
-pub(crate) async fn or_maintenance(endpoint: &Endpoint) -> Result<Endpoint> {
+pub(crate) async fn or_maintenance(endpoint: &PostgresConnector) -> Result<PostgresConnector> {
     match endpoint.borrow().await {
         Err(error) if error.code() == Some(SqlState::UNDEFINED_DATABASE.code()) => {
             Ok(endpoint.to_database(MAINTENANCE_DATABASE))
         }
-        session => session.map(Borrowed::give_back).map(|()| endpoint.clone()),
+        session => session
+            .map(PooledSession::give_back)
+            .map(|()| endpoint.clone()),
     }
 }
 
@@ -57,13 +61,16 @@ pub(crate) async fn or_maintenance(endpoint: &Endpoint) -> Result<Endpoint> {
 ///
 /// # Errors
 /// Config, with the statement to run, if the role may not create it or the layout is raw.
-pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Result<()> {
+pub(crate) async fn create_if_missing(
+    endpoint: &PostgresConnector,
+    layout: DataLayout,
+) -> Result<()> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else {
         return Ok(());
     };
     let (name, statement) = (&endpoint.info().dbname, statement(endpoint, layout));
     let missing = format!("cannot open database {name:?} at the destination: it does not exist");
-    if layout == Layout::Raw {
+    if layout == DataLayout::Raw {
         let advice = "create it with the source's encoding and collation";
         return Err(Error::config(format!("{missing}; {advice}: {statement}")));
     }
@@ -94,7 +101,10 @@ pub(crate) async fn create_if_missing(endpoint: &Endpoint, layout: Layout) -> Re
 ///
 /// # Errors
 /// If the connection fails for any reason other than the missing database.
-pub(crate) async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Option<Finding>> {
+pub(crate) async fn missing(
+    endpoint: &PostgresConnector,
+    layout: DataLayout,
+) -> Result<Option<CheckFinding>> {
     let Some(client) = maintenance_session_if_missing(endpoint).await? else {
         return Ok(None);
     };
@@ -105,7 +115,11 @@ pub(crate) async fn missing(endpoint: &Endpoint, layout: Layout) -> Result<Optio
         may.map_err(|error| translate(&error, "ask whether the role may create databases"))?;
     let what = format!("the server has no database {:?}", endpoint.info().dbname);
     Ok(Some(match layout {
-        Layout::Cluster if may => Finding::note(format!("{what}; `run` and `clone` create it")),
-        Layout::Cluster | Layout::Raw => Finding::error(what, statement(endpoint, layout)),
+        DataLayout::Cluster if may => {
+            CheckFinding::note(format!("{what}; `run` and `clone` create it"))
+        }
+        DataLayout::Cluster | DataLayout::Raw => {
+            CheckFinding::error(what, statement(endpoint, layout))
+        }
     }))
 }

@@ -8,13 +8,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId};
 use tokio_postgres::Client;
 
-use crate::admin::history::{self, Fork};
-use crate::conn::{Query as _, ReplicationConn, TextRow, translate};
+use crate::admin::history::{self, WalTimelineFork};
+use crate::conn::{ReplicationConn, TextRow, TypedQueries as _, translate};
 use crate::wire::lsn::Lsn;
 
 /// What identifies a server and the connected database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct ServerIdentity {
     /// System identifier. `initdb` creates it, and all standbys share it.
     pub system: String,
     /// The server's current timeline. A failover or a restore starts a new one.
@@ -25,7 +25,7 @@ pub struct Identity {
     pub database_oid: u32,
 }
 
-impl Identity {
+impl ServerIdentity {
     /// Returns the id under which a checkpoint stores the position of `slot` in this database.
     pub fn partition(&self, slot: &str) -> PartitionId {
         PartitionId::new(format!("pg/{}/{}/{slot}", self.system, self.database_oid))
@@ -44,7 +44,7 @@ pub(super) const FLUSHED: &str = "case when pg_catalog.pg_is_in_recovery() then 
      else pg_catalog.pg_current_wal_flush_lsn() end";
 
 /// Asks a server for its identity.
-pub async fn identify(conn: &mut ReplicationConn) -> Result<Identity> {
+pub async fn identify(conn: &mut ReplicationConn) -> Result<ServerIdentity> {
     let attempt = "ask a PostgreSQL server for its identity";
     let rows = conn
         .simple_query("IDENTIFY_SYSTEM")
@@ -62,7 +62,7 @@ pub async fn identify(conn: &mut ReplicationConn) -> Result<Identity> {
         column(&rows, 3),
         number(column(&oid, 0)),
     ) {
-        (Some(system), Some(timeline), Some(database), Some(database_oid)) => Ok(Identity {
+        (Some(system), Some(timeline), Some(database), Some(database_oid)) => Ok(ServerIdentity {
             system: system.to_owned(),
             timeline,
             database: database.to_owned(),
@@ -101,7 +101,7 @@ pub(super) fn column(rows: &[TextRow], at: usize) -> Option<&str> {
 }
 
 /// Returns the timeline switches that led to `timeline`, oldest first. Timeline 1 has none.
-pub async fn ancestors(conn: &mut ReplicationConn, timeline: u32) -> Result<Vec<Fork>> {
+pub async fn ancestors(conn: &mut ReplicationConn, timeline: u32) -> Result<Vec<WalTimelineFork>> {
     if timeline <= 1 {
         return Ok(Vec::new());
     }

@@ -9,7 +9,7 @@ use crate::wire::lsn::Lsn;
 
 /// The point where a server branched off an older timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Fork {
+pub struct WalTimelineFork {
     /// Number of the older timeline.
     pub timeline: u32,
     /// The position of the branch. Later records of the older timeline are not part of the server's history.
@@ -17,7 +17,7 @@ pub struct Fork {
 }
 
 /// Reads the text of a history file. Returns the forks, oldest first.
-pub(crate) fn parse(text: &str) -> Result<Vec<Fork>> {
+pub(crate) fn parse(text: &str) -> Result<Vec<WalTimelineFork>> {
     let broken = || {
         Error::corrupt(
             "cannot read the timeline history of a PostgreSQL server: a line is malformed",
@@ -36,7 +36,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Fork>> {
                 .next()
                 .and_then(|word| word.parse().ok())
                 .ok_or_else(broken)?;
-            Ok(Fork { timeline, at })
+            Ok(WalTimelineFork { timeline, at })
         })
         .collect()
 }
@@ -55,11 +55,11 @@ mod tests {
         assert_eq!(
             forks,
             [
-                Fork {
+                WalTimelineFork {
                     timeline: 1,
                     at: Lsn(0x300_0000)
                 },
-                Fork {
+                WalTimelineFork {
                     timeline: 2,
                     at: Lsn(0x1_0000_00A0)
                 }

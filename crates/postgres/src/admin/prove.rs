@@ -11,26 +11,26 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, Position};
 
-use crate::admin::head::Identity;
-use crate::admin::history::Fork;
+use crate::admin::head::ServerIdentity;
+use crate::admin::history::WalTimelineFork;
 use crate::admin::slot::SlotState;
 use crate::wire::lsn::Lsn;
 
 /// The state of a server at the time when a stream is opened.
 #[derive(Clone, Debug)]
-pub struct Server<'a> {
+pub struct ServerResumeState<'a> {
     /// The server's identity.
-    pub identity: &'a Identity,
+    pub identity: &'a ServerIdentity,
     /// The end of the server's flushed log.
     pub flushed: Lsn,
     /// Ancestors of the server's timeline, oldest first.
-    pub ancestors: &'a [Fork],
+    pub ancestors: &'a [WalTimelineFork],
 }
 
 /// Returns the position to start from, if the stream can continue from the checkpoint `from`. Otherwise fails with
 /// `PositionLost` and the reason. `slot` is the state of the slot `name`, or `None` if that slot does not exist.
 pub fn prove(
-    server: &Server<'_>,
+    server: &ServerResumeState<'_>,
     name: &str,
     slot: Option<&SlotState>,
     from: &Checkpoint,
@@ -96,13 +96,13 @@ pub fn prove(
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
     use driftless_core::model::PartitionId;
 
     use super::*;
 
-    fn identity() -> Identity {
-        Identity {
+    fn identity() -> ServerIdentity {
+        ServerIdentity {
             system: "7".into(),
             timeline: 3,
             database: "d".into(),
@@ -235,12 +235,12 @@ mod tests {
             let ancestors: Vec<_> = case
                 .forks
                 .iter()
-                .map(|&(timeline, at)| Fork {
+                .map(|&(timeline, at)| WalTimelineFork {
                     timeline,
                     at: Lsn(at),
                 })
                 .collect();
-            let server = Server {
+            let server = ServerResumeState {
                 identity: &identity,
                 flushed: Lsn(case.flushed),
                 ancestors: &ancestors,
@@ -253,7 +253,7 @@ mod tests {
                 Ok(at) => assert!(case.resumes && at == Lsn(case.from), "{}", case.what),
                 Err(error) => {
                     assert!(!case.resumes, "{}: {error}", case.what);
-                    assert_eq!(error.fault(), Fault::PositionLost, "{}", case.what);
+                    assert_eq!(error.fault(), ErrorKind::PositionLost, "{}", case.what);
                 }
             }
         }
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn position_of_another_server_database_or_slot_is_lost() {
         let identity = identity();
-        let server = Server {
+        let server = ServerResumeState {
             identity: &identity,
             flushed: Lsn(200),
             ancestors: &[],
@@ -272,14 +272,14 @@ mod tests {
                 .into_iter()
                 .collect();
             let error = prove(&server, "s", Some(&slot(80)), &from).unwrap_err();
-            assert_eq!(error.fault(), Fault::PositionLost, "{other}");
+            assert_eq!(error.fault(), ErrorKind::PositionLost, "{other}");
         }
     }
 
     #[test]
     fn unreadable_position_is_corrupt() {
         let identity = identity();
-        let server = Server {
+        let server = ServerResumeState {
             identity: &identity,
             flushed: Lsn(200),
             ancestors: &[],
@@ -291,7 +291,7 @@ mod tests {
             prove(&server, "s", Some(&slot(80)), &from)
                 .unwrap_err()
                 .fault(),
-            Fault::Corrupt
+            ErrorKind::Corrupt
         );
     }
 }

@@ -13,7 +13,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
 use crate::admin::{TableName, quoted};
-use crate::conn::{Parameters, Query as _, translate};
+use crate::conn::{QueryParameters, TypedQueries as _, translate};
 
 /// The state of a publication, as the catalog shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,7 +73,7 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<PublicationSt
              from pg_catalog.pg_publication_rel r join pg_catalog.pg_class c on c.oid = r.prrelid \
                join pg_catalog.pg_namespace n on n.oid = c.relnamespace, lateral pg_catalog.to_jsonb(r) j \
              where r.prpubid = (select oid from pg_catalog.pg_publication where pubname = $1)";
-        let name: Parameters<'_> = &[&name];
+        let name: QueryParameters<'_> = &[&name];
         let (row, published) = tokio::join!(client.first_row(own, name), client.rows(sql, name));
         let Some(row) = row? else { return Ok(None) };
         let (mut tables, mut entries) = (BTreeMap::new(), BTreeMap::new());
@@ -428,7 +428,7 @@ async fn require_replica_identity(
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
 
     use super::*;
 
@@ -507,7 +507,7 @@ mod tests {
         };
         assert_eq!(
             plan("p", Some(&all), &tables(&["a"])).unwrap_err().fault(),
-            Fault::Config
+            ErrorKind::Config
         );
         assert!(plan("p", None, &tables(&[])).is_err());
     }

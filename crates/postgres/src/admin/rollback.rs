@@ -6,17 +6,17 @@
 use std::fmt;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Layout};
+use driftless_core::model::{Checkpoint, DataLayout};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::{head, slot};
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 use crate::wire::Lsn;
-use crate::{Endpoint, Options};
+use crate::{PostgresConnector, PostgresOptions};
 
 /// What tells a database from its copies: `<objects>@<timeline>`, and after a recovery `+<position>`.
-struct Lineage<'t> {
+struct DatabaseLineage<'t> {
     objects: &'t str,
     /// Eight hexadecimal digits; empty if unknown.
     timeline: &'t str,
@@ -24,7 +24,7 @@ struct Lineage<'t> {
     recovered: Option<Lsn>,
 }
 
-impl<'t> Lineage<'t> {
+impl<'t> DatabaseLineage<'t> {
     fn parse(text: &'t str) -> Self {
         let (objects, history) = text.split_once('@').unwrap_or((text, ""));
         let (timeline, recovered) = history.split_once('+').unwrap_or((history, ""));
@@ -41,7 +41,7 @@ impl<'t> Lineage<'t> {
     }
 }
 
-impl fmt::Display for Lineage<'_> {
+impl fmt::Display for DatabaseLineage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.objects, self.timeline)?;
         self.recovered.iter().try_for_each(|at| write!(f, "+{at}"))
@@ -85,8 +85,8 @@ impl ServerHistory {
         }
     }
 
-    fn lineage<'t>(&'t self, objects: &'t str) -> Lineage<'t> {
-        Lineage {
+    fn lineage<'t>(&'t self, objects: &'t str) -> DatabaseLineage<'t> {
+        DatabaseLineage {
             objects,
             timeline: &self.timeline,
             recovered: self.recovered,
@@ -95,7 +95,10 @@ impl ServerHistory {
 }
 
 /// Returns the lineage of the database, as far as the role may read it. A standby does not say its timeline.
-pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options) -> Result<String> {
+pub(crate) async fn lineage(
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
+) -> Result<String> {
     let client = endpoint.borrow().await?;
     let (identity, history) =
         tokio::try_join!(head::database_id(&client), ServerHistory::read(&client))?;
@@ -103,7 +106,7 @@ pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options) -> Result<St
 
     let identity = identity.unwrap_or_default();
     // Raw tables come and go.
-    let table = if options.layout == Layout::Cluster {
+    let table = if options.layout == DataLayout::Cluster {
         history.table
     } else {
         0
@@ -115,11 +118,11 @@ pub(crate) async fn lineage(endpoint: &Endpoint, options: &Options) -> Result<St
 /// beyond that point. Returns the new lineage and the slot's position. Only the slot shows that nothing was lost there,
 /// and it may get lost itself.
 pub(crate) async fn next_lineage(
-    endpoint: &Endpoint,
-    options: &Options,
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
     known: &str,
 ) -> Result<Option<(String, Checkpoint)>> {
-    let known = Lineage::parse(known);
+    let known = DatabaseLineage::parse(known);
     let client = endpoint.borrow().await?;
     let history = ServerHistory::read(&client).await?;
     client.give_back();
@@ -160,13 +163,13 @@ pub(crate) async fn next_lineage(
 
 /// Returns the sign that the database lacks changes up to `reached`. Its lineage was `known` then, and is `now`.
 pub(crate) async fn sign(
-    endpoint: &Endpoint,
-    options: &Options,
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
     known: &str,
     now: &str,
     reached: &Checkpoint,
 ) -> Result<Option<String>> {
-    let [known, now] = [known, now].map(Lineage::parse);
+    let [known, now] = [known, now].map(DatabaseLineage::parse);
     if known.objects != now.objects {
         return Ok(Some(
             "its database or its table is a new one, as after `pg_restore`".to_owned(),

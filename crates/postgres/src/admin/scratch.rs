@@ -3,32 +3,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::backoff::Backoff;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::endpoint::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
-use driftless_core::source::Fut;
+use driftless_core::model::DataLayout;
+use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 use tokio_postgres::error::SqlState;
 
 use crate::admin::database;
-use crate::conn::{Pool, Query as _, text, translate};
+use crate::conn::{SessionPool, TypedQueries as _, text, translate};
 use crate::name::{literal, quoted};
-use crate::{Endpoint, Options, Session};
+use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 
 /// The keys of a connection string that choose a server.
 const ADDRESS: [&str; 4] = ["host", "hostaddr", "port", "service"];
 /// LIMIT: how long the sessions and the slot of a stopped auth server may last.
-const WHILE_IN_USE: Backoff =
-    Backoff::new(Duration::from_millis(50), Duration::from_secs(1)).within(Duration::from_secs(30));
+const WHILE_IN_USE: RetryBackoff =
+    RetryBackoff::new(Duration::from_millis(50), Duration::from_secs(1))
+        .within(Duration::from_secs(30));
 
 /// The scratch databases on the server of the destination with these options.
-pub(crate) struct ScratchDatabases(pub Options);
+pub(crate) struct ScratchDatabases(pub PostgresOptions);
 
 impl ScratchDatabases {
     /// Returns the connection string of the database `name`, with the login of the string `login`. A pooler would not
     /// know that database, so it has the address of the change feed.
-    fn conn_string(&self, name: &str, login: Option<&str>) -> Result<text::Pairs> {
+    fn conn_string(&self, name: &str, login: Option<&str>) -> Result<text::DsnPairs> {
         let own = self
             .0
             .change_feed_conn_string
@@ -46,11 +47,13 @@ impl ScratchDatabases {
         Ok(pairs)
     }
 
-    async fn create_database(&self, scratch: &Endpoint, mark: &str) -> Result<()> {
+    async fn create_database(&self, scratch: &PostgresConnector, mark: &str) -> Result<()> {
         let failed = |error| translate(&error, "create a scratch database");
-        let client = Endpoint::feed(&self.0)?.session(&Session::ADMIN).await?;
+        let client = PostgresConnector::feed(&self.0)?
+            .session(&SessionSettings::ADMIN)
+            .await?;
         match client
-            .batch_execute(&database::statement(scratch, Layout::Cluster))
+            .batch_execute(&database::statement(scratch, DataLayout::Cluster))
             .await
         {
             Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
@@ -77,16 +80,16 @@ impl ScratchSpace for ScratchDatabases {
         name: &'a str,
         mark: &'a str,
         standby: &'a Value,
-    ) -> Fut<'a, ScratchStore> {
+    ) -> BoxedFuture<'a, ScratchStore> {
         Box::pin(async move {
-            let options = Options {
+            let options = PostgresOptions {
                 conn_string: text::write(&self.conn_string(name, None)?),
                 change_feed_conn_string: None,
                 secrets: Vec::new(),
-                pool: Pool::default(),
+                pool: SessionPool::default(),
                 ..self.0.clone()
             };
-            let scratch = Endpoint::new(&options)?;
+            let scratch = PostgresConnector::new(&options)?;
             self.create_database(&scratch, mark).await?;
 
             let mut store = ScratchStore::new(Arc::new(options));
@@ -107,7 +110,7 @@ impl ScratchSpace for ScratchDatabases {
                 );
             }
 
-            let client = scratch.session(&Session::ADMIN).await?;
+            let client = scratch.session(&SessionSettings::ADMIN).await?;
             for key in ["conn_string", "change_feed_conn_string"] {
                 let pairs = self.conn_string(
                     name,
@@ -132,13 +135,15 @@ impl ScratchSpace for ScratchDatabases {
         })
     }
 
-    fn marked(&self) -> Fut<'_, Vec<(String, String)>> {
+    fn marked(&self) -> BoxedFuture<'_, Vec<(String, String)>> {
         const SQL: &str = "select datname::pg_catalog.text, mark \
             from pg_catalog.pg_database d, pg_catalog.shobj_description(d.oid, 'pg_database') mark \
             where pg_catalog.starts_with(datname, $1) and mark is not null and pg_catalog.pg_has_role(datdba, 'usage')";
 
         Box::pin(async {
-            let client = Endpoint::feed(&self.0)?.session(&Session::ADMIN).await?;
+            let client = PostgresConnector::feed(&self.0)?
+                .session(&SessionSettings::ADMIN)
+                .await?;
             let rows = client.rows(SQL, &[&SCRATCH_PREFIX]).await;
             rows.and_then(|rows| {
                 rows.iter()
@@ -149,9 +154,11 @@ impl ScratchSpace for ScratchDatabases {
         })
     }
 
-    fn remove<'a>(&'a self, name: &'a str) -> Fut<'a, ()> {
+    fn remove<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
-            let client = Endpoint::feed(&self.0)?.session(&Session::ADMIN).await?;
+            let client = PostgresConnector::feed(&self.0)?
+                .session(&SessionSettings::ADMIN)
+                .await?;
             let statement = format!("drop database if exists {} with (force)", quoted(name));
             let dropping = WHILE_IN_USE.retry(
                 || client.batch_execute(&statement),

@@ -1,24 +1,24 @@
 //! Checks whether the roles of the auth servers may use a destination.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
-use driftless_core::yaml::Secret;
+use driftless_core::model::CheckFinding;
+use driftless_core::yaml::SecretString;
 use serde_json::Value;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::conn::conninfo::ConnInfo;
-use crate::conn::{Query as _, text, translate};
+use crate::conn::{TypedQueries as _, text, translate};
 use crate::name::quoted;
 use crate::options::AuthMode;
-use crate::{Endpoint, Options, Session};
+use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 
 /// Returns what the roles in `storage` lack to write Teleport's table, and to follow its changes.
 pub(crate) async fn findings(
-    endpoint: &Endpoint,
-    options: &Options,
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
     storage: &Value,
-) -> Result<Vec<Finding>> {
+) -> Result<Vec<CheckFinding>> {
     let mut writer = value_in(&storage["conn_string"], "user");
     let follower = match &storage["change_feed_conn_string"] {
         _ if options.is_audit => None,
@@ -66,7 +66,7 @@ pub(crate) async fn findings(
 }
 
 /// With the default `search_path`, an auth server with the role `driftless` would create a new cluster in our schema.
-async fn check_namesake(client: &Client, is_their_role: bool) -> Result<Option<Finding>> {
+async fn check_namesake(client: &Client, is_their_role: bool) -> Result<Option<CheckFinding>> {
     const SQL: &str = "select exists (select from pg_catalog.pg_db_role_setting, pg_catalog.unnest(setconfig) setting \
         where setrole = pg_catalog.to_regrole('driftless') and setting like 'search_path=%')";
     const WHAT: &str = "an auth server with the role driftless would not see the replica, because of the schema of that name";
@@ -78,8 +78,8 @@ async fn check_namesake(client: &Client, is_their_role: bool) -> Result<Option<F
         .map_err(|error| unreadable(&error))?;
     Ok(match (has_own_path, is_their_role) {
         (true, _) => None,
-        (false, true) => Some(Finding::error(WHAT, ADVICE)),
-        (false, false) => Some(Finding::warning(WHAT, ADVICE)),
+        (false, true) => Some(CheckFinding::error(WHAT, ADVICE)),
+        (false, false) => Some(CheckFinding::warning(WHAT, ADVICE)),
     })
 }
 
@@ -100,7 +100,7 @@ async fn check_writer(
     client: &Client,
     user: &str,
     [table, versions]: [&str; 2],
-) -> Result<Vec<Finding>> {
+) -> Result<Vec<CheckFinding>> {
     const SQL: &str = "select r.rolcanlogin and r.rolvaliduntil > pg_catalog.now() is not false, \
           pg_catalog.has_database_privilege(r.oid, pg_catalog.current_database(), 'connect'), \
           pg_catalog.has_schema_privilege(r.oid, pg_catalog.current_schema(), 'usage') is not false, \
@@ -167,19 +167,25 @@ async fn check_writer(
 }
 
 /// Logs in as `user`, if `conn_string` has a password. Any other refusal may hold for this machine alone.
-async fn try_password(endpoint: &Endpoint, user: &str, conn_string: &Value) -> Option<Finding> {
+async fn try_password(
+    endpoint: &PostgresConnector,
+    user: &str,
+    conn_string: &Value,
+) -> Option<CheckFinding> {
     let password = value_in(conn_string, "password")?;
     let info = ConnInfo {
         user: user.to_owned(),
-        password: Some(Secret::new(password)),
+        password: Some(SecretString::new(password)),
         ..endpoint.info().clone()
     };
     if (&info.user, &info.password) == (&endpoint.info().user, &endpoint.info().password) {
         return None;
     }
 
-    let login = Endpoint::from_info(info, AuthMode::Password, "check");
-    let error = Box::pin(login.session(&Session::ADMIN)).await.err()?;
+    let login = PostgresConnector::from_info(info, AuthMode::Password, "check");
+    let error = Box::pin(login.session(&SessionSettings::ADMIN))
+        .await
+        .err()?;
     (error.code() == Some(SqlState::INVALID_PASSWORD.code())).then(|| {
         unfit_role(
             user,
@@ -200,7 +206,7 @@ fn value_in(conn_string: &Value, wanted: &str) -> Option<String> {
         .map(|(_, value)| value)
 }
 
-fn missing_role(user: &str) -> Finding {
+fn missing_role(user: &str) -> CheckFinding {
     unfit_role(
         user,
         "does not exist",
@@ -208,8 +214,8 @@ fn missing_role(user: &str) -> Finding {
     )
 }
 
-fn unfit_role(user: &str, what: &str, advice: String) -> Finding {
-    Finding::error(
+fn unfit_role(user: &str, what: &str, advice: String) -> CheckFinding {
+    CheckFinding::error(
         format!("role {} of the auth servers {what}", quoted(user)),
         advice,
     )

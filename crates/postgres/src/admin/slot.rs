@@ -8,12 +8,12 @@
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::telemetry::waits::WaitGuard;
 use tokio_postgres::{Client, Row};
 
 use crate::admin::head::{FLUSHED, column};
 use crate::admin::quoted;
-use crate::conn::{Query as _, QueryError, ReplicationConn, translate};
+use crate::conn::{QueryError, ReplicationConn, TypedQueries as _, translate};
 use crate::name::literal;
 use crate::wire::lsn::Lsn;
 
@@ -73,7 +73,7 @@ impl SlotState {
             .0
             .saturating_add(retained)
             .saturating_sub(confirmed.0);
-        Retention::of(retained, limit) != Retention::Fine && unread < limit / 4
+        WalRetentionLevel::of(retained, limit) != WalRetentionLevel::Fine && unread < limit / 4
     }
 
     /// Fails if the slot `name` is not a permanent pgoutput slot, or if another process reads it. If this check fails,
@@ -274,7 +274,7 @@ async fn wait_and_log_blockers<T>(
     (attempt, every): (&str, Duration),
 ) -> T {
     let mut work = std::pin::pin!(work);
-    let waits = Waiting::logged_by_caller("the source's server to create the replication slot");
+    let waits = WaitGuard::logged_by_caller("the source's server to create the replication slot");
     loop {
         if let Ok(done) = tokio::time::timeout(every, work.as_mut()).await {
             return done;
@@ -331,7 +331,7 @@ pub async fn drop(client: &Client, name: &str) -> Result<bool> {
 
 /// How close the WAL that the slot retains is to `max_retained`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Retention {
+pub enum WalRetentionLevel {
     /// The slot retains less than half of `max_retained`.
     Fine,
     /// The slot retains at least half of `max_retained`.
@@ -340,7 +340,7 @@ pub enum Retention {
     Full,
 }
 
-impl Retention {
+impl WalRetentionLevel {
     /// Compares `retained` bytes with the configured limit.
     pub fn of(retained: u64, limit: u64) -> Self {
         if retained >= limit {
@@ -366,7 +366,7 @@ mod tests {
 
     #[test]
     fn unusable_slot_is_refused() {
-        use driftless_core::error::Fault;
+        use driftless_core::error::ErrorKind;
         assert!(ours().usable_by("s", "driftless s").is_ok());
         for (slot, fault) in [
             (
@@ -374,42 +374,42 @@ mod tests {
                     plugin: None,
                     ..ours()
                 },
-                Fault::Config,
+                ErrorKind::Config,
             ),
             (
                 SlotState {
                     plugin: Some("wal2json".into()),
                     ..ours()
                 },
-                Fault::Config,
+                ErrorKind::Config,
             ),
             (
                 SlotState {
                     temporary: true,
                     ..ours()
                 },
-                Fault::Config,
+                ErrorKind::Config,
             ),
             (
                 SlotState {
                     reader: Some((7, Some("driftless t".into()))),
                     ..ours()
                 },
-                Fault::Config,
+                ErrorKind::Config,
             ),
             (
                 SlotState {
                     reader: Some((7, None)),
                     ..ours()
                 },
-                Fault::Config,
+                ErrorKind::Config,
             ),
             (
                 SlotState {
                     reader: Some((7, Some("driftless s".into()))),
                     ..ours()
                 },
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
         ] {
             assert_eq!(
@@ -442,9 +442,9 @@ mod tests {
 
     #[test]
     fn half_of_the_retention_limit_is_an_alarm() {
-        assert_eq!(Retention::of(0, 1), Retention::Fine);
-        assert_eq!(Retention::of(9, 20), Retention::Fine);
-        assert_eq!(Retention::of(10, 20), Retention::Alarm);
-        assert_eq!(Retention::of(20, 20), Retention::Full);
+        assert_eq!(WalRetentionLevel::of(0, 1), WalRetentionLevel::Fine);
+        assert_eq!(WalRetentionLevel::of(9, 20), WalRetentionLevel::Fine);
+        assert_eq!(WalRetentionLevel::of(10, 20), WalRetentionLevel::Alarm);
+        assert_eq!(WalRetentionLevel::of(20, 20), WalRetentionLevel::Full);
     }
 }

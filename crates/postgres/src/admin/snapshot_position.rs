@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::telemetry::waits::WaitGuard;
 use tokio_postgres::Client;
 
-use crate::admin::check_settings::{Facts, last_slot, require_decoding};
-use crate::admin::head::{self, Identity};
+use crate::admin::check_settings::{ServerSettings, last_slot, require_decoding};
+use crate::admin::head::{self, ServerIdentity};
 use crate::admin::slot::{self, SlotState};
 use crate::admin::{TableName, publication};
 use crate::conn::feed::FeedConnections;
-use crate::conn::{Endpoint, Query as _, translate};
-use crate::options::Options;
+use crate::conn::{PostgresConnector, TypedQueries as _, translate};
+use crate::options::PostgresOptions;
 use crate::wire::lsn::Lsn;
 
 /// LIMIT: time between two log lines about the same wait.
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPosition {
     /// Identity of the server.
-    pub identity: Identity,
+    pub identity: ServerIdentity,
     /// The pinned position. Every change up to it is visible to readers; every change after it comes from the slot.
     pub at: Lsn,
     /// Whether the slot was created for this pin.
@@ -54,7 +54,7 @@ impl SnapshotPosition {
 /// not wait for the slot to become free.
 pub async fn snapshot_position(
     connections: &mut FeedConnections,
-    options: &Options,
+    options: &PostgresOptions,
     tables: &[TableName],
     followed: bool,
 ) -> Result<SnapshotPosition> {
@@ -66,7 +66,7 @@ pub async fn snapshot_position(
     let publication = options.publication();
     let name = options.slot();
     let slot = async {
-        let facts = Facts::read(client, &name).await?;
+        let facts = ServerSettings::read(client, &name).await?;
         require_decoding(&facts)?;
         if !followed {
             let state = slot::wait_until_free(client, &name, endpoint.application_name()).await?;
@@ -155,8 +155,8 @@ pub async fn snapshot_position(
 
 /// Returns the confirmed position of the stream's slot; `None` if the slot is missing or unusable.
 pub(crate) async fn confirmed_checkpoint(
-    endpoint: &Endpoint,
-    options: &Options,
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
 ) -> Result<Option<Checkpoint>> {
     let client = endpoint.borrow().await?;
     let identity = head::identify(&mut endpoint.replication().await?).await?;
@@ -174,8 +174,8 @@ pub(crate) async fn confirmed_checkpoint(
 fn usable(
     state: Option<&SlotState>,
     name: &str,
-    identity: &Identity,
-    endpoint: &Endpoint,
+    identity: &ServerIdentity,
+    endpoint: &PostgresConnector,
 ) -> Result<bool> {
     let Some(state) = state else { return Ok(false) };
     refuse_foreign(state, name, &identity.database, endpoint)?;
@@ -191,7 +191,7 @@ pub(crate) fn refuse_foreign(
     state: &SlotState,
     name: &str,
     ours: &str,
-    endpoint: &Endpoint,
+    endpoint: &PostgresConnector,
 ) -> Result<()> {
     if let Some(database) = state
         .database
@@ -270,7 +270,7 @@ async fn wait_until_visible(client: &Client) -> Result<()> {
     };
     let (mut logged_at, waits) = (
         Instant::now(),
-        Waiting::logged_by_caller("open transactions of the source to end"),
+        WaitGuard::logged_by_caller("open transactions of the source to end"),
     );
     while !have_ended(client, next).await? {
         if logged_at.elapsed() >= LOG_INTERVAL {

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use driftless_core::endpoint::FreshLogin;
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::Finding;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::CheckFinding;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::admin::{head, slot};
-use crate::conn::{Query as _, start_time, translate};
+use crate::conn::{TypedQueries as _, start_time, translate};
 use crate::wire::Lsn;
-use crate::{Endpoint, Options, Session};
+use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 
 /// LIMIT: at how many logins in a row a slot must stand still before it is dropped. Patroni advances its copies of a
 /// permanent slot every few seconds.
@@ -40,11 +40,11 @@ impl ServerWatch {
         }
     }
 
-    /// See [`driftless_core::endpoint::Inspect::log_in`]. `source` is set at the side that has a slot.
+    /// See [`driftless_core::endpoint::BackendInspector::log_in`]. `source` is set at the side that has a slot.
     pub(crate) async fn log_in(
         &self,
-        endpoint: &Endpoint,
-        source: Option<&Options>,
+        endpoint: &PostgresConnector,
+        source: Option<&PostgresOptions>,
     ) -> Result<FreshLogin> {
         let has_moved = || endpoint.has_moved(self.opened);
         let report = |problem| FreshLogin {
@@ -64,10 +64,10 @@ impl ServerWatch {
             return Ok(report(None));
         }
 
-        let client = match endpoint.session(&Session::ADMIN).await {
+        let client = match endpoint.session(&SessionSettings::ADMIN).await {
             Ok(client) => client,
             // A pooler that has moved without the change feed is refused.
-            Err(error) if error.fault() == Fault::Refused && endpoint.has_own_change_feed() => {
+            Err(error) if error.fault() == ErrorKind::Refused && endpoint.has_own_change_feed() => {
                 return match endpoint.identify_server().await {
                     Ok(()) if has_moved() => Ok(report(None)),
                     _ => Err(error),
@@ -81,7 +81,7 @@ impl ServerWatch {
 
         let feed = endpoint.for_change_feed();
         if endpoint.has_own_change_feed() {
-            feed.session(&Session::ADMIN).await?;
+            feed.session(&SessionSettings::ADMIN).await?;
         }
         let kept = self.drop_abandoned(feed, &client, options).await;
         let finding = awaited_standbys(&client, options).await?.or(kept);
@@ -93,10 +93,10 @@ impl ServerWatch {
     /// Drops our slot on demoted servers. Returns one that is left to the operator.
     async fn drop_abandoned(
         &self,
-        feed: &Endpoint,
+        feed: &PostgresConnector,
         source: &Client,
-        options: &Options,
-    ) -> Option<Finding> {
+        options: &PostgresOptions,
+    ) -> Option<CheckFinding> {
         let found = abandoned_slots(feed, source, options).await;
         let before = std::mem::take(&mut *self.abandoned.lock());
 
@@ -125,10 +125,10 @@ impl ServerWatch {
 
 /// Returns what `check` must say about the standbys of a `source`.
 pub(crate) async fn findings(
-    feed: &Endpoint,
+    feed: &PostgresConnector,
     source: &Client,
-    options: &Options,
-) -> Result<Vec<Finding>> {
+    options: &PostgresOptions,
+) -> Result<Vec<CheckFinding>> {
     // In a later timeline than the first, any standby may be a former primary.
     const MAY_HAVE_DEMOTED: &str = "select case when not pg_catalog.pg_is_in_recovery() then \
         pg_catalog.substr(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 1, 8) > '00000001' \
@@ -148,7 +148,7 @@ pub(crate) async fn findings(
     );
     // A managed service may lack these functions, and has no former primary.
     if feed.info().targets.len() == 1 && may_have_demoted.unwrap_or_default() {
-        all.push(Finding::warning(
+        all.push(CheckFinding::warning(
             format!(
                 "a former primary may still keep WAL for slot {}, and driftless cannot see it",
                 options.slot()
@@ -160,7 +160,10 @@ pub(crate) async fn findings(
 }
 
 /// Names the standbys without which the server sends nothing through our failover slot.
-async fn awaited_standbys(client: &Client, options: &Options) -> Result<Option<Finding>> {
+async fn awaited_standbys(
+    client: &Client,
+    options: &PostgresOptions,
+) -> Result<Option<CheckFinding>> {
     const SQL: &str = "select name from pg_catalog.regexp_split_to_table( \
           pg_catalog.current_setting('synchronized_standby_slots', true), '[\", ]+') name \
         where name <> '' \
@@ -178,7 +181,7 @@ async fn awaited_standbys(client: &Client, options: &Options) -> Result<Option<F
         absent.join(", ")
     );
     let advice = "start that standby, or remove its slot from the setting";
-    Ok((!absent.is_empty()).then(|| Finding::error(what, advice)))
+    Ok((!absent.is_empty()).then(|| CheckFinding::error(what, advice)))
 }
 
 /// Our slot on a standby of the source, as it was left in an earlier timeline.
@@ -190,9 +193,9 @@ struct AbandonedSlot {
 }
 
 impl AbandonedSlot {
-    fn finding(&self, options: &Options) -> Finding {
+    fn finding(&self, options: &PostgresOptions) -> CheckFinding {
         let name = options.slot();
-        Finding::warning(
+        CheckFinding::warning(
             format!(
                 "the former primary {} keeps {} MiB of WAL for slot {name}",
                 self.server,
@@ -205,9 +208,9 @@ impl AbandonedSlot {
 
 /// Looks at the other servers of the connection string. One that is down gets no WAL, and is skipped.
 async fn abandoned_slots(
-    feed: &Endpoint,
+    feed: &PostgresConnector,
     source: &Client,
-    options: &Options,
+    options: &PostgresOptions,
 ) -> Vec<AbandonedSlot> {
     let servers = feed.each_server();
     if servers.len() < 2 {
@@ -228,11 +231,11 @@ async fn abandoned_slots(
 }
 
 async fn abandoned_slot(
-    server: Endpoint,
+    server: PostgresConnector,
     source: &Client,
-    options: &Options,
+    options: &PostgresOptions,
 ) -> Result<Option<AbandonedSlot>> {
-    let client = server.session(&Session::ADMIN).await?;
+    let client = server.session(&SessionSettings::ADMIN).await?;
     let state = slot::inspect(&client, &options.slot())
         .await?
         .unwrap_or_default();

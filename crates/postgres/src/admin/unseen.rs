@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 
 use driftless_core::error::Result;
-use driftless_core::model::Unseen;
+use driftless_core::model::UncomparedData;
 use tokio_postgres::Client;
 
 use crate::admin::TableName;
-use crate::catalog::{self, Need, Pattern, Scope};
-use crate::conn::{Query as _, translate};
-use crate::shape::{Column, Generated, Shape};
+use crate::catalog::{self, CatalogPurpose, TablePattern, TableScope};
+use crate::conn::{TypedQueries as _, translate};
+use crate::shape::{ColumnShape, GeneratedColumn, TableShape};
 use crate::{name, sequence};
 
 const ATTEMPT: &str = "look for data that is not copied";
@@ -32,9 +32,9 @@ const RELATIONS: &str = "select n.nspname::text, c.relname::text, case c.relpers
 /// that the role may not read. (`driftless check` reports both kinds separately.)
 pub(crate) async fn of_source(
     client: &Client,
-    patterns: &[Pattern],
+    patterns: &[TablePattern],
     everything: bool,
-) -> Result<Vec<Unseen>> {
+) -> Result<Vec<UncomparedData>> {
     let mut all = Vec::new();
     let rows = client
         .rows(RELATIONS, &[])
@@ -74,18 +74,23 @@ pub(crate) async fn of_source(
                 "copy it with TimescaleDB's own tools: its rows are in chunks",
             ),
         };
-        all.push(Unseen::new(
+        all.push(UncomparedData::new(
             format!("{what} {} is not copied", name.text()),
             fix,
         ));
     }
     if everything {
-        let found = catalog::find(client, &Scope::Raw(patterns.to_vec()), Need::Scan).await?;
+        let found = catalog::find(
+            client,
+            &TableScope::Raw(patterns.to_vec()),
+            CatalogPurpose::Scan,
+        )
+        .await?;
         for refusal in found.refused {
             let what = format!("table {} is not copied: {}", refusal.table, refusal.why);
-            all.push(Unseen {
+            all.push(UncomparedData {
                 is_requested: true,
-                ..Unseen::new(what, "")
+                ..UncomparedData::new(what, "")
             });
         }
         let tables: Vec<u32> = found.tables.iter().map(|table| table.oid).collect();
@@ -93,9 +98,9 @@ pub(crate) async fn of_source(
             let what = format!(
                 "the role may not read sequence {sequence}; `driftless check` prints the grant"
             );
-            all.push(Unseen {
+            all.push(UncomparedData {
                 is_requested: true,
-                ..Unseen::new(what, "")
+                ..UncomparedData::new(what, "")
             });
         }
     }
@@ -108,7 +113,7 @@ pub(crate) async fn of_source(
              destination"
         );
         let fix = "copy them yourself (`pg_dump --large-objects`), or keep the data in a column of type bytea";
-        all.push(Unseen::new(what, fix));
+        all.push(UncomparedData::new(what, fix));
     }
     Ok(all)
 }
@@ -118,10 +123,12 @@ pub(crate) async fn of_source(
 pub(crate) async fn of_destination(
     source: &Client,
     sink: &Client,
-    scope: &Scope,
+    scope: &TableScope,
     count: bool,
-) -> Result<Vec<Unseen>> {
-    let shapes = catalog::find(source, scope, Need::Scan).await?.tables;
+) -> Result<Vec<UncomparedData>> {
+    let shapes = catalog::find(source, scope, CatalogPurpose::Scan)
+        .await?
+        .tables;
     let theirs = catalog::counterparts(sink, &shapes).await?;
     let mut all = Vec::new();
     let mut sequences = BTreeSet::new();
@@ -133,7 +140,7 @@ pub(crate) async fn of_destination(
         else {
             // Without `count`, this is no finding: the first copy, which creates the tables, may not have run yet.
             all.extend(count.then(|| {
-                Unseen::new(
+                UncomparedData::new(
                     format!("table {table} does not exist at the destination"),
                     "",
                 )
@@ -143,14 +150,14 @@ pub(crate) async fn of_destination(
         for computed in &ours.generated {
             all.extend(check_generated_column(sink, theirs, computed, count).await?);
         }
-        for Column { name, .. } in theirs
+        for ColumnShape { name, .. } in theirs
             .all_columns()
             .filter(|one| ours.all_columns().all(|c| c.name != one.name))
         {
             let what = format!(
                 "column {name:?} of table {table} exists only at the destination, and is not compared"
             );
-            all.push(Unseen::new(what, ""));
+            all.push(UncomparedData::new(what, ""));
         }
         sequences.extend(
             ours.sequences
@@ -158,7 +165,7 @@ pub(crate) async fn of_destination(
                 .map(|one| TableName::new(&*one.schema, &*one.name)),
         );
     }
-    let (Scope::Raw(patterns), true) = (scope, count) else {
+    let (TableScope::Raw(patterns), true) = (scope, count) else {
         return Ok(all);
     };
     all.extend(orphaned_tables(source, sink, patterns).await?);
@@ -177,7 +184,7 @@ pub(crate) async fn of_destination(
             "sequence {} does not exist at the destination, or the role may not read it",
             name.text()
         );
-        all.push(Unseen::new(what, ""));
+        all.push(UncomparedData::new(what, ""));
     }
     Ok(all)
 }
@@ -186,8 +193,8 @@ pub(crate) async fn of_destination(
 async fn orphaned_tables(
     source: &Client,
     sink: &Client,
-    patterns: &[Pattern],
-) -> Result<Vec<Unseen>> {
+    patterns: &[TablePattern],
+) -> Result<Vec<UncomparedData>> {
     let is_there = async |client: &Client, table: &TableName| {
         let sql = "select exists(select from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
              where n.nspname = $1 and c.relname = $2)";
@@ -209,7 +216,7 @@ async fn orphaned_tables(
                 "table {} exists only at the destination: the source no longer has it",
                 table.text()
             );
-            all.push(Unseen::new(what, format!("drop table {table}")));
+            all.push(UncomparedData::new(what, format!("drop table {table}")));
         }
     }
     Ok(all)
@@ -220,10 +227,10 @@ async fn orphaned_tables(
 /// `count` is set, also counts the destination's rows in which the column has a wrong value.
 async fn check_generated_column(
     sink: &Client,
-    theirs: &Shape,
-    ours: &Generated,
+    theirs: &TableShape,
+    ours: &GeneratedColumn,
     count: bool,
-) -> Result<Option<Unseen>> {
+) -> Result<Option<UncomparedData>> {
     let (name, table) = (&ours.column.name, theirs.full_name());
     let quoted = theirs.table_name();
     let is_ordinary = theirs.column(name).is_some();
@@ -237,7 +244,7 @@ async fn check_generated_column(
         let what = format!(
             "the destination's table {table} lacks column {name:?}, which the source computes"
         );
-        return Ok(Some(Unseen::new(what, "")));
+        return Ok(Some(UncomparedData::new(what, "")));
     }
     let column = name::quoted(name);
     let mut differ = 0;
@@ -273,8 +280,8 @@ async fn check_generated_column(
         "alter table {quoted} drop column {column}, add column {column} {kind} generated always as ({expression}) \
          stored"
     );
-    Ok((is_ordinary || differ > 0).then(|| Unseen {
+    Ok((is_ordinary || differ > 0).then(|| UncomparedData {
         rows: differ.unsigned_abs(),
-        ..Unseen::new(what, fix)
+        ..UncomparedData::new(what, fix)
     }))
 }

@@ -8,11 +8,11 @@
 //! changes one after the other, one row would overwrite the other.
 
 use super::super::name::quoted;
-use super::super::shape::{Column, Identity, Shape};
+use super::super::shape::{ColumnShape, ReplicaIdentity, TableShape};
 
 /// The properties of an index that decide whether it is a usable key.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Candidate {
+pub(crate) struct KeyIndexCandidate {
     pub name: String,
     pub primary: bool,
     pub identity: bool,
@@ -24,10 +24,10 @@ pub(crate) struct Candidate {
     pub columns: Vec<i16>,
 }
 
-impl Candidate {
+impl KeyIndexCandidate {
     /// Returns why this index of the table `shape` is not a usable key; `None` if it is one.
-    fn flaw(&self, shape: &Shape) -> Option<&'static str> {
-        let all = |test: fn(&Column) -> bool| {
+    fn flaw(&self, shape: &TableShape) -> Option<&'static str> {
+        let all = |test: fn(&ColumnShape) -> bool| {
             self.columns.iter().all(|&number| {
                 shape
                     .all_columns()
@@ -64,17 +64,17 @@ impl Candidate {
 /// # Errors
 /// The reason why the table has no usable key, and how to fix that.
 pub(crate) fn choose<'c>(
-    shape: &Shape,
-    candidates: &'c [Candidate],
+    shape: &TableShape,
+    candidates: &'c [KeyIndexCandidate],
     partition_fixes: &[String],
     tail: bool,
-) -> Result<&'c Candidate, String> {
+) -> Result<&'c KeyIndexCandidate, String> {
     let named = candidates
         .iter()
         .find(|index| index.identity)
-        .filter(|_| shape.identity == Identity::Index);
+        .filter(|_| shape.identity == ReplicaIdentity::Index);
     let primary = candidates.iter().find(|index| index.primary);
-    let usable = |index: &&Candidate| index.flaw(shape).is_none();
+    let usable = |index: &&KeyIndexCandidate| index.flaw(shape).is_none();
     let first_other = candidates
         .iter()
         .filter(usable)
@@ -104,8 +104,8 @@ pub(crate) fn choose<'c>(
 
 /// Fails unless the server logs this key with every change.
 fn require_logged_key(
-    shape: &Shape,
-    key: &Candidate,
+    shape: &TableShape,
+    key: &KeyIndexCandidate,
     partition_fixes: &[String],
 ) -> Result<(), String> {
     let table = shape.table_name();
@@ -115,10 +115,10 @@ fn require_logged_key(
         ));
     }
     let enough = match shape.identity {
-        Identity::Full => true,
-        Identity::Default => key.primary,
-        Identity::Index => key.identity,
-        Identity::Nothing => false,
+        ReplicaIdentity::Full => true,
+        ReplicaIdentity::Default => key.primary,
+        ReplicaIdentity::Index => key.identity,
+        ReplicaIdentity::Nothing => false,
     };
     if !enough {
         let index = if key.primary {
@@ -144,32 +144,32 @@ fn require_logged_key(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::Generated;
+    use crate::shape::GeneratedColumn;
 
-    fn index(name: &str) -> Candidate {
-        Candidate {
+    fn index(name: &str) -> KeyIndexCandidate {
+        KeyIndexCandidate {
             name: name.into(),
             unique: true,
             immediate: true,
             valid: true,
             columns: vec![1],
-            ..Candidate::default()
+            ..KeyIndexCandidate::default()
         }
     }
 
-    fn table() -> Shape {
-        let column = |number| Column {
+    fn table() -> TableShape {
+        let column = |number| ColumnShape {
             number,
             not_null: number != 2,
-            ..Column::default()
+            ..ColumnShape::default()
         };
-        Shape {
+        TableShape {
             columns: [1, 2, 4].map(column).into(),
-            generated: vec![Generated {
+            generated: vec![GeneratedColumn {
                 column: column(3),
                 is_virtual: false,
             }],
-            ..Shape::default()
+            ..TableShape::default()
         }
     }
 
@@ -177,18 +177,18 @@ mod tests {
     fn primary_key_is_used_unless_replica_identity_names_an_index() {
         let candidates = [
             index("a"),
-            Candidate {
+            KeyIndexCandidate {
                 identity: true,
                 ..index("i")
             },
-            Candidate {
+            KeyIndexCandidate {
                 primary: true,
                 ..index("p")
             },
         ];
         assert_eq!(choose(&table(), &candidates, &[], true).unwrap().name, "p");
-        let named = Shape {
-            identity: Identity::Index,
+        let named = TableShape {
+            identity: ReplicaIdentity::Index,
             ..table()
         };
         assert_eq!(choose(&named, &candidates, &[], true).unwrap().name, "i");
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn index_that_does_not_identify_rows_is_no_key() {
-        let flaws: [fn(&mut Candidate); 7] = [
+        let flaws: [fn(&mut KeyIndexCandidate); 7] = [
             |index| index.unique = false,
             |index| index.immediate = false,
             |index| index.partial = true,
@@ -206,7 +206,7 @@ mod tests {
             |index| index.columns = vec![3],
         ];
         for flaw in flaws {
-            let mut candidate = Candidate {
+            let mut candidate = KeyIndexCandidate {
                 primary: true,
                 ..index("p")
             };
@@ -232,25 +232,25 @@ mod tests {
 
     #[test]
     fn a_table_is_followed_only_if_its_log_carries_the_key() {
-        let primary = [Candidate {
+        let primary = [KeyIndexCandidate {
             primary: true,
             ..index("p")
         }];
-        let follow = |shape: Shape, partition_fixes: &[String]| {
+        let follow = |shape: TableShape, partition_fixes: &[String]| {
             choose(&shape, &primary, partition_fixes, false).unwrap();
             choose(&shape, &primary, partition_fixes, true).map(|_| ())
         };
         follow(table(), &[]).unwrap();
         follow(
-            Shape {
-                identity: Identity::Full,
+            TableShape {
+                identity: ReplicaIdentity::Full,
                 ..table()
             },
             &[],
         )
         .unwrap();
-        let unidentified = Shape {
-            identity: Identity::Nothing,
+        let unidentified = TableShape {
+            identity: ReplicaIdentity::Nothing,
             ..table()
         };
         assert!(
@@ -260,7 +260,7 @@ mod tests {
         );
         assert!(
             follow(
-                Shape {
+                TableShape {
                     unlogged: true,
                     ..table()
                 },

@@ -15,16 +15,16 @@ mod types;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Layout;
-pub use pattern::{Pattern, covers};
+use driftless_core::model::DataLayout;
+pub use pattern::{TablePattern, covers};
 pub(crate) use read::version;
 use tokio_postgres::Client;
 
-use crate::conn::Query as _;
+use crate::conn::TypedQueries as _;
 use crate::conn::errors::LOCKED;
 use crate::name::TableName;
-use crate::options::Options;
-use crate::shape::Shape;
+use crate::options::PostgresOptions;
+use crate::shape::TableShape;
 use crate::{kvrow, sequence};
 
 /// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
@@ -46,22 +46,22 @@ pub(crate) use equality;
 
 /// Which tables of a database driftless replicates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum TableScope {
     /// Teleport's `kv`, in the first schema of the search path that has it.
     Teleport,
     /// The tables that these patterns cover, see [`covers`].
-    Raw(Vec<Pattern>),
+    Raw(Vec<TablePattern>),
 }
 
-impl Scope {
+impl TableScope {
     /// Returns the tables that the configuration names.
     ///
     /// # Errors
     /// Config for an invalid pattern.
-    pub fn of(options: &Options) -> Result<Self> {
+    pub fn of(options: &PostgresOptions) -> Result<Self> {
         match options.layout {
-            Layout::Cluster => Ok(Self::Teleport),
-            Layout::Raw => options
+            DataLayout::Cluster => Ok(Self::Teleport),
+            DataLayout::Raw => options
                 .tables
                 .iter()
                 .map(|pattern| pattern.parse())
@@ -73,19 +73,19 @@ impl Scope {
 
 /// What the caller needs the tables for. This decides which tables are refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum CatalogPurpose {
     /// The caller reads the existing rows.
     Scan,
     /// The caller reads the rows and follows their changes. The server must log the key of every change.
     Tail,
     /// The caller writes rows to a destination's table. It needs only the columns, because it uses the key of the
-    /// source's table. So no table is refused; a table without a usable key gets an empty `Shape::key`.
+    /// source's table. So no table is refused; a table without a usable key gets an empty `TableShape::key`.
     Columns,
 }
 
 /// A table that cannot be replicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct UnsupportedTable {
     /// Full name of the table.
     pub table: String,
     /// The reason, with the statement that fixes it, if there is one.
@@ -96,19 +96,19 @@ pub struct Refusal {
 
 /// The tables that were found: those that can be replicated, and those that cannot.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct FoundTables {
     /// The tables that can be replicated, sorted by name.
-    pub tables: Vec<Shape>,
+    pub tables: Vec<TableShape>,
     /// The tables that cannot be replicated.
-    pub refused: Vec<Refusal>,
+    pub refused: Vec<UnsupportedTable>,
 }
 
-impl Found {
+impl FoundTables {
     /// Returns the tables, or fails if any table cannot be replicated.
     ///
     /// # Errors
     /// Config, naming all refused tables at once.
-    pub fn all(self) -> Result<Vec<Shape>> {
+    pub fn all(self) -> Result<Vec<TableShape>> {
         if self.refused.is_empty() {
             return Ok(self.tables);
         }
@@ -131,10 +131,14 @@ impl Found {
 /// # Errors
 /// Refused if no pattern matches a table that the role can see, or if Teleport's table is missing. Config if Teleport's
 /// table differs from what Teleport creates.
-pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
+pub async fn find(
+    client: &Client,
+    scope: &TableScope,
+    need: CatalogPurpose,
+) -> Result<FoundTables> {
     in_transaction(client, || async move {
         let patterns = match scope {
-            Scope::Teleport => {
+            TableScope::Teleport => {
                 let found = teleport(client, need).await?;
                 let is_missing = found.tables.is_empty() && found.refused.is_empty();
                 return if is_missing {
@@ -143,10 +147,10 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
                     Ok(found)
                 };
             }
-            Scope::Raw(patterns) => patterns,
+            TableScope::Raw(patterns) => patterns,
         };
         let (oids, mut refused) = read::matching(client, patterns).await?;
-        let mut found = read::tables(client, read::Selection::Oids(&oids), need).await?;
+        let mut found = read::tables(client, read::TableSelection::Oids(&oids), need).await?;
         refused.append(&mut found.refused);
         found.refused = refused;
         let binary = binary_is_portable(&found.tables) && read::version(client).await? >= 140_000;
@@ -162,10 +166,18 @@ pub async fn find(client: &Client, scope: &Scope, need: Need) -> Result<Found> {
 /// Reads the definitions of the sink's tables that have the same names as `sources`. Each definition takes its key and
 /// row format (text or binary) from the source's table, matching columns by name. The key is empty if a column of it is
 /// missing. Do not call it within a transaction.
-pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<Vec<Shape>> {
+pub(crate) async fn counterparts(
+    client: &Client,
+    sources: &[TableShape],
+) -> Result<Vec<TableShape>> {
     in_transaction(client, || async move {
         let oids = read::named(client, sources).await?;
-        let mut found = read::tables(client, read::Selection::Oids(&oids), Need::Columns).await?;
+        let mut found = read::tables(
+            client,
+            read::TableSelection::Oids(&oids),
+            CatalogPurpose::Columns,
+        )
+        .await?;
         for shape in &mut found.tables {
             let source = sources
                 .iter()
@@ -185,19 +197,21 @@ pub(crate) async fn counterparts(client: &Client, sources: &[Shape]) -> Result<V
 ///
 /// # Errors
 /// Config if the table differs from what Teleport creates.
-pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Shape>> {
-    Ok(in_transaction(client, || teleport(client, Need::Scan))
-        .await?
-        .all()?
-        .pop())
+pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<TableShape>> {
+    Ok(
+        in_transaction(client, || teleport(client, CatalogPurpose::Scan))
+            .await?
+            .all()?
+            .pop(),
+    )
 }
 
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
-/// binary form. If a server streams rows as text, [`kvrow::Kv::to_binary`] converts them.
-async fn teleport(client: &Client, need: Need) -> Result<Found> {
-    let mut found = read::tables(client, read::Selection::Teleport, need).await?;
+/// binary form. If a server streams rows as text, [`kvrow::KvColumnIndexes::to_binary`] converts them.
+async fn teleport(client: &Client, need: CatalogPurpose) -> Result<FoundTables> {
+    let mut found = read::tables(client, read::TableSelection::Teleport, need).await?;
     for shape in &mut found.tables {
-        kvrow::Kv::of(shape)?;
+        kvrow::KvColumnIndexes::of(shape)?;
         shape.flat_key = true;
         set_form(shape, true);
         if shape.key.len() != 1
@@ -216,7 +230,7 @@ async fn teleport(client: &Client, need: Need) -> Result<Found> {
 }
 
 /// Gives the sink's table `shape` the same key and row format (text or binary) as the source's table.
-fn adopt_key_and_format(shape: &mut Shape, source: &Shape) {
+fn adopt_key_and_format(shape: &mut TableShape, source: &TableShape) {
     shape.flat_key = source.flat_key;
     shape.binary = source.binary;
     let key = source
@@ -235,11 +249,11 @@ fn adopt_key_and_format(shape: &mut Shape, source: &Shape) {
 pub(crate) async fn by_oid(
     client: &Client,
     oids: &[u32],
-    need: Need,
+    need: CatalogPurpose,
     binary: bool,
-) -> Result<Found> {
+) -> Result<FoundTables> {
     in_transaction(client, || async move {
-        let mut found = read::tables(client, read::Selection::Oids(oids), need).await?;
+        let mut found = read::tables(client, read::TableSelection::Oids(oids), need).await?;
         found
             .tables
             .iter_mut()
@@ -249,14 +263,14 @@ pub(crate) async fn by_oid(
     .await
 }
 
-/// Whether another server can read the binary form of every column, see [`Shape::portable`]. Does not check that the
+/// Whether another server can read the binary form of every column, see [`TableShape::portable`]. Does not check that the
 /// source can stream binary, which needs PostgreSQL 14.
-pub fn binary_is_portable(tables: &[Shape]) -> bool {
+pub fn binary_is_portable(tables: &[TableShape]) -> bool {
     tables.iter().all(|shape| shape.portable)
 }
 
 /// Sets whether a table's rows are encoded as binary or as text. A column whose type has no binary form stays text.
-pub(crate) fn set_form(shape: &mut Shape, binary: bool) {
+pub(crate) fn set_form(shape: &mut TableShape, binary: bool) {
     shape.binary = binary;
     shape
         .columns
@@ -285,7 +299,7 @@ pub struct SequenceValue {
 
 /// The sequences that were found: those that this role may read, and the others.
 #[derive(Clone, Debug, Default)]
-pub struct Sequences {
+pub struct FoundSequences {
     /// The state of each sequence that could be read.
     pub values: Vec<SequenceValue>,
     /// Names of the sequences that this role may not read, quoted.
@@ -293,9 +307,13 @@ pub struct Sequences {
 }
 
 /// Reads the state of each sequence that one of `tables` (object ids) uses, and of each standalone sequence that
-/// matches `patterns`. If the role may not read a sequence, its name goes into [`Sequences::refused`].
-pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) -> Result<Sequences> {
-    let (mut found, mut readable) = (Sequences::default(), Vec::new());
+/// matches `patterns`. If the role may not read a sequence, its name goes into [`FoundSequences::refused`].
+pub async fn sequences(
+    client: &Client,
+    tables: &[u32],
+    patterns: &[TablePattern],
+) -> Result<FoundSequences> {
+    let (mut found, mut readable) = (FoundSequences::default(), Vec::new());
     let mut all = read::sequences(client, tables).await?;
     all.extend(read::free_sequences(client, patterns).await?);
     for (sequence, may_read) in all {
@@ -327,8 +345,8 @@ pub async fn sequences(client: &Client, tables: &[u32], patterns: &[Pattern]) ->
 }
 
 /// Whether a scope includes sequences that belong to no column.
-pub(crate) async fn has_free_sequences(client: &Client, scope: &Scope) -> Result<bool> {
-    let Scope::Raw(patterns) = scope else {
+pub(crate) async fn has_free_sequences(client: &Client, scope: &TableScope) -> Result<bool> {
+    let TableScope::Raw(patterns) = scope else {
         return Ok(false);
     };
     Ok(!read::free_sequences(client, patterns).await?.is_empty())

@@ -14,13 +14,13 @@ use super::super::name::TableName;
 
 /// A pattern of table names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pattern {
+pub struct TablePattern {
     name: TableName,
     excludes: bool,
 }
 
 /// Whether a list of patterns covers the table `schema`.`table`: one pattern matches it, and none excludes it.
-pub fn covers(patterns: &[Pattern], schema: &str, table: &str) -> bool {
+pub fn covers(patterns: &[TablePattern], schema: &str, table: &str) -> bool {
     let any = |excludes| {
         patterns
             .iter()
@@ -29,14 +29,14 @@ pub fn covers(patterns: &[Pattern], schema: &str, table: &str) -> bool {
     any(false) && !any(true)
 }
 
-impl Pattern {
+impl TablePattern {
     /// Whether it leaves out the table `schema`.`table`.
     pub(crate) fn leaves_out(&self, schema: &str, table: &str) -> bool {
         self.excludes && self.matches(schema, table)
     }
 }
 
-impl FromStr for Pattern {
+impl FromStr for TablePattern {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
@@ -52,7 +52,7 @@ impl FromStr for Pattern {
     }
 }
 
-impl Pattern {
+impl TablePattern {
     /// Whether the pattern matches the table `schema`.`table`. `*` matches any characters, `?` one.
     pub fn matches(&self, schema: &str, table: &str) -> bool {
         glob(&self.name.schema, schema) && glob(&self.name.name, table)
@@ -69,7 +69,7 @@ impl Pattern {
     }
 }
 
-impl std::fmt::Display for Pattern {
+impl std::fmt::Display for TablePattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -129,7 +129,7 @@ mod tests {
             ("public.Users", "public", "users", false),
             ("\"we.ird\".\"a\"\"b\"", "we.ird", "a\"b", true),
         ] {
-            let pattern: Pattern = pattern.parse().unwrap();
+            let pattern: TablePattern = pattern.parse().unwrap();
             assert_eq!(
                 pattern.matches(schema, table),
                 expected,
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn exclamation_mark_excludes_tables() {
-        let patterns: Vec<Pattern> = ["!public.audit_*", "public.*"]
+        let patterns: Vec<TablePattern> = ["!public.audit_*", "public.*"]
             .map(|text| text.parse().unwrap())
             .into();
         assert!(covers(&patterns, "public", "accounts"));
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn invalid_pattern_error_shows_an_example() {
         for text in ["", "accounts", "a.b.c", ".b", "a.", "\"a.b", "a\"b.c"] {
-            let error = text.parse::<Pattern>().unwrap_err().to_string();
+            let error = text.parse::<TablePattern>().unwrap_err().to_string();
             assert!(error.contains("public.*"), "{text:?}: {error}");
         }
     }

@@ -7,12 +7,15 @@ use tokio_postgres::types::FromSql;
 use tokio_postgres::{Client, Row};
 
 use super::super::name;
-use super::super::shape::{Column, Constraint, Generated, Identity, Index, Sequence, Shape};
-use super::key::{self, Candidate};
-use super::pattern::{Pattern, covers};
-use super::types::Types;
-use super::{Found, Need, Refusal};
-use crate::conn::{Parameters, Query as _, translate};
+use super::super::shape::{
+    ColumnSequence, ColumnShape, GeneratedColumn, IndexShape, ReplicaIdentity, TableConstraint,
+    TableShape,
+};
+use super::key::{self, KeyIndexCandidate};
+use super::pattern::{TablePattern, covers};
+use super::types::TypeCatalog;
+use super::{CatalogPurpose, FoundTables, UnsupportedTable};
+use crate::conn::{QueryParameters, TypedQueries as _, translate};
 
 /// `ATTACH PARTITION` updates the catalog's rows of a table's columns. So a table was created as a partition if one of
 /// these is as old as that of a system column.
@@ -127,7 +130,7 @@ pub(super) fn letter(row: &Row, index: usize) -> Result<char> {
 pub(super) async fn query(
     client: &Client,
     sql: &str,
-    parameters: Parameters<'_>,
+    parameters: QueryParameters<'_>,
 ) -> Result<Vec<Row>> {
     client
         .rows(sql, parameters)
@@ -150,13 +153,13 @@ pub(crate) async fn version(client: &Client) -> Result<u32> {
 
 /// The tables that a query of the catalog is about. The query calls their object ids `$1`.
 #[derive(Clone, Copy)]
-pub(super) enum Selection<'a> {
+pub(super) enum TableSelection<'a> {
     Oids(&'a [u32]),
     /// The table `kv` in the search path, if there is one. The server keeps its id, which saves a round trip.
     Teleport,
 }
 
-impl Selection<'_> {
+impl TableSelection<'_> {
     /// Runs `sql`, in which `$2` stands for `more`.
     pub(super) async fn query(self, client: &Client, sql: &str, more: &[u32]) -> Result<Vec<Row>> {
         let (sql, oids) = match self {
@@ -187,8 +190,8 @@ pub(super) async fn no_kv(client: &Client) -> Result<Error> {
 /// nothing.
 pub(super) async fn matching(
     client: &Client,
-    patterns: &[Pattern],
-) -> Result<(Vec<u32>, Vec<Refusal>)> {
+    patterns: &[TablePattern],
+) -> Result<(Vec<u32>, Vec<UnsupportedTable>)> {
     let rows = query(client, NAMES, &[]).await?;
     let (mut oids, mut refused) = (Vec::new(), Vec::new());
     let mut used = vec![false; patterns.len()];
@@ -219,7 +222,7 @@ pub(super) async fn matching(
         };
         match why {
             "" => oids.push(get(row, 0)?),
-            why if exact => refused.push(Refusal {
+            why if exact => refused.push(UnsupportedTable {
                 table: name::text(schema, name),
                 why: why.into(),
                 exists: true,
@@ -245,7 +248,7 @@ pub(super) async fn matching(
         for row in query(client, OTHER_NAMES, &[]).await? {
             is_meant |= pattern.matches(get(&row, 0)?, get(&row, 1)?);
         }
-        refused.extend((!is_meant).then(|| Refusal {
+        refused.extend((!is_meant).then(|| UnsupportedTable {
             table,
             why: format!("it {NO_MATCH}"),
             exists: false,
@@ -267,7 +270,7 @@ pub(super) async fn matching(
         let lacks_root =
             partition && !covered && !excluded.contains(&oid) && covers(patterns, schema, name);
         if lacks_root && !refused.iter().any(|known| known.table == table) {
-            refused.push(Refusal {
+            refused.push(UnsupportedTable {
                 table,
                 why: PARTITION.into(),
                 exists: true,
@@ -287,7 +290,7 @@ const PARTITION: &str = "it is a partition; name its partitioned table instead";
 
 /// Adds to `oids` all partitions and inheriting tables of the tables in `oids`, because a query of a table also returns
 /// their rows. Skips tables that a pattern excludes.
-fn add_children(rows: &[Row], patterns: &[Pattern], oids: &mut Vec<u32>) -> Result<()> {
+fn add_children(rows: &[Row], patterns: &[TablePattern], oids: &mut Vec<u32>) -> Result<()> {
     loop {
         let before = oids.len();
         for row in rows {
@@ -310,7 +313,7 @@ fn add_children(rows: &[Row], patterns: &[Pattern], oids: &mut Vec<u32>) -> Resu
 }
 
 /// Returns the object ids of the existing tables that have the same names as `shapes`.
-pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>> {
+pub(super) async fn named(client: &Client, shapes: &[TableShape]) -> Result<Vec<u32>> {
     let rows = query(client, NAMES, &[]).await?;
     let mut oids = Vec::new();
     for row in &rows {
@@ -326,7 +329,11 @@ pub(super) async fn named(client: &Client, shapes: &[Shape]) -> Result<Vec<u32>>
 }
 
 /// Reads the definitions of `tables`, sorted by name. Empties the search path for the rest of the transaction.
-pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -> Result<Found> {
+pub(super) async fn tables(
+    client: &Client,
+    tables: TableSelection<'_>,
+    need: CatalogPurpose,
+) -> Result<FoundTables> {
     client.send(
         "select set_config('driftless.kv', format('{%s}', to_regclass('kv')::oid), true); set local search_path to ''",
     );
@@ -337,7 +344,7 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
         ask(CONSTRAINTS),
         ask(SEQUENCES),
         ask(TABLES),
-        Types::read(client, tables)
+        TypeCatalog::read(client, tables)
     );
     let (columns, indexes, constraints, sequences, tables, types) = (
         columns?,
@@ -347,7 +354,7 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
         tables?,
         types?,
     );
-    let mut parts: BTreeMap<u32, Parts> = BTreeMap::new();
+    let mut parts: BTreeMap<u32, PartialTableShape> = BTreeMap::new();
     let of = |row: &Row| get::<u32>(row, 0);
     for row in &columns {
         parts.entry(of(row)?).or_default().column(row, &types)?;
@@ -356,7 +363,7 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
         parts.entry(of(row)?).or_default().index(row)?;
     }
     for row in &constraints {
-        let constraint = Constraint {
+        let constraint = TableConstraint {
             name: get(row, 1)?,
             kind: letter(row, 2)?,
             definition: get(row, 3)?,
@@ -376,7 +383,7 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
             .sequences
             .push(sequence(row)?);
     }
-    let mut found = Found::default();
+    let mut found = FoundTables::default();
     for row in &tables {
         match parts
             .remove(&of(row)?)
@@ -391,7 +398,10 @@ pub(super) async fn tables(client: &Client, tables: Selection<'_>, need: Need) -
 }
 
 /// Reads the sequences that the tables `oids` use, and whether this role may read each.
-pub(super) async fn sequences(client: &Client, oids: &[u32]) -> Result<Vec<(Sequence, bool)>> {
+pub(super) async fn sequences(
+    client: &Client,
+    oids: &[u32],
+) -> Result<Vec<(ColumnSequence, bool)>> {
     let rows = query(client, SEQUENCES, &[&oids]).await?;
     rows.iter()
         .map(|row| Ok((sequence(row)?, get(row, 8)?)))
@@ -401,8 +411,8 @@ pub(super) async fn sequences(client: &Client, oids: &[u32]) -> Result<Vec<(Sequ
 /// Reads the sequences that the patterns cover and that belong to no column, and whether this role may read each.
 pub(super) async fn free_sequences(
     client: &Client,
-    patterns: &[Pattern],
-) -> Result<Vec<(Sequence, bool)>> {
+    patterns: &[TablePattern],
+) -> Result<Vec<(ColumnSequence, bool)>> {
     if patterns.is_empty() {
         return Ok(Vec::new());
     }
@@ -417,15 +427,15 @@ pub(super) async fn free_sequences(
 
 /// The parts of a table's definition that are collected before its key is chosen.
 #[derive(Default)]
-struct Parts {
-    shape: Shape,
+struct PartialTableShape {
+    shape: TableShape,
     /// The table's indexes, one of which may become its key.
-    candidates: Vec<Candidate>,
+    candidates: Vec<KeyIndexCandidate>,
     not_portable: bool,
 }
 
-impl Parts {
-    fn column(&mut self, row: &Row, types: &Types) -> Result<()> {
+impl PartialTableShape {
+    fn column(&mut self, row: &Row, types: &TypeCatalog) -> Result<()> {
         let type_oid: u32 = get(row, 3)?;
         let (base_oid, base) = types.base(type_oid);
         let base = base.ok_or_else(|| {
@@ -433,7 +443,7 @@ impl Parts {
         })?;
         let identity: Option<&str> = get(row, 7)?;
         let generated: Option<&str> = get(row, 8)?;
-        let column = Column {
+        let column = ColumnShape {
             name: get(row, 2)?,
             number: get(row, 1)?,
             type_oid,
@@ -458,7 +468,7 @@ impl Parts {
         };
         types.add_needed(type_oid, &mut self.shape.types);
         if let Some(generated) = generated {
-            self.shape.generated.push(Generated {
+            self.shape.generated.push(GeneratedColumn {
                 column,
                 is_virtual: generated == "v",
             });
@@ -472,7 +482,7 @@ impl Parts {
     fn index(&mut self, row: &Row) -> Result<()> {
         let mut columns: Vec<i16> = get(row, 8)?;
         columns.truncate(usize::try_from(get::<i32>(row, 9)?).unwrap_or_default());
-        let candidate = Candidate {
+        let candidate = KeyIndexCandidate {
             name: get(row, 1)?,
             primary: get(row, 2)?,
             identity: get(row, 3)?,
@@ -487,7 +497,7 @@ impl Parts {
             // The build of this index has failed or is still running, so the index may not cover all rows.
             self.shape.invalid.push(candidate.name.clone());
         } else if !belongs_to_constraint {
-            let index = Index {
+            let index = IndexShape {
                 name: candidate.name.clone(),
                 unique: candidate.unique,
                 definition: get(row, 10)?,
@@ -501,7 +511,11 @@ impl Parts {
         Ok(())
     }
 
-    fn finish(self, row: &Row, need: Need) -> Result<Result<Shape, Refusal>> {
+    fn finish(
+        self,
+        row: &Row,
+        need: CatalogPurpose,
+    ) -> Result<Result<TableShape, UnsupportedTable>> {
         let Self {
             mut shape,
             candidates,
@@ -511,10 +525,10 @@ impl Parts {
         shape.schema = get(row, 1)?;
         shape.name = get(row, 2)?;
         shape.identity = match letter(row, 4)? {
-            'f' => Identity::Full,
-            'i' => Identity::Index,
-            'n' => Identity::Nothing,
-            _ => Identity::Default,
+            'f' => ReplicaIdentity::Full,
+            'i' => ReplicaIdentity::Index,
+            'n' => ReplicaIdentity::Nothing,
+            _ => ReplicaIdentity::Default,
         };
         shape.unlogged = get(row, 5)?;
         shape.partition_key = get(row, 6)?;
@@ -523,11 +537,16 @@ impl Parts {
         shape.heap = get::<Vec<u32>>(row, 10)?.try_into().unwrap_or_default();
         shape.portable = !not_portable;
         let partition_fixes: Vec<String> = get(row, 8)?;
-        let key = match key::choose(&shape, &candidates, &partition_fixes, need == Need::Tail) {
+        let key = match key::choose(
+            &shape,
+            &candidates,
+            &partition_fixes,
+            need == CatalogPurpose::Tail,
+        ) {
             Ok(key) => key,
-            Err(_) if need == Need::Columns => return Ok(Ok(shape)),
+            Err(_) if need == CatalogPurpose::Columns => return Ok(Ok(shape)),
             Err(why) => {
-                return Ok(Err(Refusal {
+                return Ok(Err(UnsupportedTable {
                     table: shape.full_name(),
                     why,
                     exists: true,
@@ -546,8 +565,8 @@ impl Parts {
     }
 }
 
-fn sequence(row: &Row) -> Result<Sequence> {
-    Ok(Sequence {
+fn sequence(row: &Row) -> Result<ColumnSequence> {
+    Ok(ColumnSequence {
         column: get(row, 1)?,
         schema: get(row, 2)?,
         name: get(row, 3)?,

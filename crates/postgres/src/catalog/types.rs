@@ -6,7 +6,7 @@ use driftless_core::error::Result;
 use tokio_postgres::Client;
 
 use super::super::shape::{UserType, UserTypeKind};
-use super::read::{Selection, get, letter};
+use super::read::{TableSelection, get, letter};
 
 /// Object ids below this value are the same on every server; higher ones may differ.
 const FIRST_UNSTABLE_OID: u32 = 10_000;
@@ -50,7 +50,7 @@ where t.oid = any($2 || array(select atttypid from pg_attribute where attrelid =
 
 /// A type, as the catalog describes it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Type {
+pub(crate) struct CatalogType {
     pub schema: String,
     pub name: String,
     /// `pg_type.typtype`.
@@ -77,18 +77,18 @@ pub(crate) struct Type {
 
 /// Types by their oid, including the types that they consist of.
 #[derive(Debug, Default)]
-pub(crate) struct Types(BTreeMap<u32, Type>);
+pub(crate) struct TypeCatalog(BTreeMap<u32, CatalogType>);
 
-impl Types {
+impl TypeCatalog {
     /// Reads the types of the columns of `tables`, and the types that they consist of.
-    pub(super) async fn read(client: &Client, mut tables: Selection<'_>) -> Result<Self> {
+    pub(super) async fn read(client: &Client, mut tables: TableSelection<'_>) -> Result<Self> {
         let (mut types, mut unread) = (BTreeMap::new(), Vec::<u32>::new());
         for _ in 0..MAX_DEPTH {
             unread.retain(|oid| *oid != 0 && !types.contains_key(oid));
-            if unread.is_empty() && matches!(tables, Selection::Oids([])) {
+            if unread.is_empty() && matches!(tables, TableSelection::Oids([])) {
                 break;
             }
-            let rows = std::mem::replace(&mut tables, Selection::Oids(&[]))
+            let rows = std::mem::replace(&mut tables, TableSelection::Oids(&[]))
                 .query(client, SQL, &unread)
                 .await?;
             unread.clear();
@@ -103,8 +103,8 @@ impl Types {
     }
 
     /// Returns the object id and the description of the type `oid`. If `oid` is a domain, returns its base type
-    /// instead. The description is `None` if [`Types::read`] has not read the type.
-    pub(crate) fn base(&self, mut oid: u32) -> (u32, Option<&Type>) {
+    /// instead. The description is `None` if [`TypeCatalog::read`] has not read the type.
+    pub(crate) fn base(&self, mut oid: u32) -> (u32, Option<&CatalogType>) {
         for _ in 0..MAX_DEPTH {
             match self.0.get(&oid) {
                 Some(domain) if domain.kind == 'd' => oid = domain.base,
@@ -159,7 +159,7 @@ impl Types {
     }
 }
 
-fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
+fn of_row(row: &tokio_postgres::Row) -> Result<CatalogType> {
     let (kind, is_of_extension, is_standalone) = (letter(row, 3)?, get(row, 10)?, get(row, 15)?);
     let definition = match kind {
         _ if is_of_extension => None,
@@ -176,7 +176,7 @@ fn of_row(row: &tokio_postgres::Row) -> Result<Type> {
         }
         _ => None,
     };
-    Ok(Type {
+    Ok(CatalogType {
         schema: get(row, 1)?,
         name: get(row, 2)?,
         kind,

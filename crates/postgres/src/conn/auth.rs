@@ -7,7 +7,7 @@
 
 use bytes::BytesMut;
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 use fallible_iterator::FallibleIterator;
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{self, ScramSha256};
@@ -15,22 +15,22 @@ use postgres_protocol::message::backend::{AuthenticationSaslBody, Message};
 use postgres_protocol::message::frontend;
 
 use crate::conn::conninfo::{ChannelBinding, ConnInfo};
-use crate::conn::errors::{NO_PASSWORD, ServerError};
+use crate::conn::errors::{NO_PASSWORD, SafeErrorFields};
 use crate::conn::replication::{QueryError, ReplicationConn, protocol_violation};
 
 /// The credentials of a login.
-pub(crate) struct Credentials<'a> {
+pub(crate) struct LoginCredentials<'a> {
     pub info: &'a ConnInfo,
     pub application_name: &'a str,
     /// Password or token, if there is one.
-    pub password: Option<&'a Secret>,
+    pub password: Option<&'a SecretString>,
 }
 
 /// Sends the start-up message and logs in. Returns when the server is ready for a query.
 pub(crate) async fn start(
     conn: &mut ReplicationConn,
     parameters: &[(&str, &str)],
-    credentials: &Credentials<'_>,
+    credentials: &LoginCredentials<'_>,
 ) -> Result<(), QueryError> {
     let mut message = BytesMut::new();
     frontend::startup_message(parameters.iter().copied(), &mut message).map_err(|_| {
@@ -49,7 +49,7 @@ pub(crate) async fn start(
 
 async fn authenticate(
     conn: &mut ReplicationConn,
-    credentials: &Credentials<'_>,
+    credentials: &LoginCredentials<'_>,
 ) -> Result<(), QueryError> {
     let allow_unbound = |why: &str| match credentials.info.channel_binding {
         ChannelBinding::Require => Err(no_channel_binding(why)),
@@ -87,14 +87,14 @@ async fn authenticate(
 
 async fn next(conn: &mut ReplicationConn) -> Result<Message, QueryError> {
     match conn.receive().await? {
-        Message::ErrorResponse(body) => {
-            Err(QueryError::Server(ServerError::from_fields(body.fields())))
-        }
+        Message::ErrorResponse(body) => Err(QueryError::Server(SafeErrorFields::from_fields(
+            body.fields(),
+        ))),
         message => Ok(message),
     }
 }
 
-fn password<'a>(credentials: &Credentials<'a>) -> Result<&'a [u8]> {
+fn password<'a>(credentials: &LoginCredentials<'a>) -> Result<&'a [u8]> {
     credentials
         .password
         .map(|password| password.reveal().as_bytes())
@@ -111,7 +111,7 @@ async fn send_password(conn: &mut ReplicationConn, password: &[u8]) -> Result<()
 async fn scram(
     conn: &mut ReplicationConn,
     offered: &AuthenticationSaslBody,
-    credentials: &Credentials<'_>,
+    credentials: &LoginCredentials<'_>,
 ) -> Result<(), QueryError> {
     let (mut plain, mut plus) = (false, false);
     let mut mechanisms = offered.mechanisms();

@@ -12,46 +12,46 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use driftless_aws::rds;
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::timing::Limits;
-use driftless_core::yaml::Secret;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::timing::PeerTimeouts;
+use driftless_core::yaml::SecretString;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::conn::auth::Credentials;
-use crate::conn::conninfo::{ConnInfo, Host, SslMode, Target, TargetSession};
-use crate::conn::dial::{self, Encryption, Failure};
-use crate::conn::login::{DriverLogin, Login, Role, WireLogin, announced_pid};
-use crate::conn::pool::{Borrowed, Pool, PreparedSession};
-use crate::conn::pooler::{self, Pooler};
-use crate::conn::query::Query as _;
+use crate::conn::auth::LoginCredentials;
+use crate::conn::conninfo::{ConnInfo, Host, HostTarget, SslMode, TargetSession};
+use crate::conn::dial::{self, ConnectFailure, TlsAttempt};
+use crate::conn::login::{DriverLogin, LoginHandshake, ServerWriteMode, WireLogin, announced_pid};
+use crate::conn::pool::{PooledSession, PreparedSession, SessionPool};
+use crate::conn::pooler::{self, PoolerKind};
+use crate::conn::query::TypedQueries as _;
 use crate::conn::replication::{QueryError, ReplicationConn};
-use crate::conn::session::{Session, assign, assign_in_process};
+use crate::conn::session::{SessionSettings, assign, assign_in_process};
 use crate::conn::tls::TlsSetup;
 use crate::conn::{errors, passfile, service, text, token, translate};
-use crate::options::{AuthMode, Options};
+use crate::options::{AuthMode, PostgresOptions};
 
 /// A PostgreSQL database to connect to: the parsed connection string, and how to log in. Cheap to clone.
 #[derive(Clone)]
-pub struct Endpoint(Arc<Inner>);
+pub struct PostgresConnector(Arc<ConnectorInner>);
 
 #[derive(Clone)]
-struct Inner {
+struct ConnectorInner {
     info: ConnInfo,
     auth: AuthMode,
     application_name: String,
     /// The connection string as configured. driftless rereads its `${file:…}` references to get a rotated password.
-    configured: Option<Secret>,
-    pool: Pool,
+    configured: Option<SecretString>,
+    pool: SessionPool,
     /// Tells the sessions of this endpoint from others in the pool.
     login: Arc<str>,
-    limits: Limits,
+    limits: PeerTimeouts,
     /// The endpoint of `change_feed_conn_string`, if that is set and this is the one of `conn_string`.
-    feed: Option<Endpoint>,
+    feed: Option<PostgresConnector>,
     /// For [`AuthMode::AwsRds`].
-    aws: Arc<OnceCell<driftless_aws::Session>>,
+    aws: Arc<OnceCell<driftless_aws::AwsSession>>,
 }
 
 const PREPARE: &str = "prepare a session with PostgreSQL";
@@ -64,9 +64,9 @@ pub(crate) async fn start_time(client: &Client) -> Result<SystemTime> {
     started.map_err(|error| translate(&error, "ask when the PostgreSQL server has started"))
 }
 
-impl Endpoint {
+impl PostgresConnector {
     /// Creates the endpoint from the connection string. The process environment supplies what the string leaves out.
-    pub fn new(options: &Options) -> Result<Self> {
+    pub fn new(options: &PostgresOptions) -> Result<Self> {
         let feed = options
             .change_feed_conn_string
             .as_ref()
@@ -78,7 +78,7 @@ impl Endpoint {
     }
 
     /// Creates the endpoint for reading changes. Uses `change_feed_conn_string` if it is set, otherwise `conn_string`.
-    pub(crate) fn feed(options: &Options) -> Result<Self> {
+    pub(crate) fn feed(options: &PostgresOptions) -> Result<Self> {
         Self::of(
             options,
             options
@@ -89,7 +89,7 @@ impl Endpoint {
         )
     }
 
-    fn of(options: &Options, conn_string: &str, feed: Option<Self>) -> Result<Self> {
+    fn of(options: &PostgresOptions, conn_string: &str, feed: Option<Self>) -> Result<Self> {
         let configured = options
             .secrets
             .iter()
@@ -100,7 +100,7 @@ impl Endpoint {
             options.pool.clone(),
             format!("{} {conn_string}", options.pipeline).into(),
         );
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(ConnectorInner {
             configured,
             pool,
             login,
@@ -117,7 +117,7 @@ impl Endpoint {
             .clone()
             .unwrap_or_else(|| format!("driftless {pipeline}"));
         let (limits, configured, pool, login) = Default::default();
-        Self(Arc::new(Inner {
+        Self(Arc::new(ConnectorInner {
             info,
             auth,
             application_name,
@@ -131,7 +131,7 @@ impl Endpoint {
     }
 
     /// Returns how long the server may take to answer.
-    pub fn limits(&self) -> &Limits {
+    pub fn limits(&self) -> &PeerTimeouts {
         &self.0.limits
     }
 
@@ -142,26 +142,26 @@ impl Endpoint {
             ..self.0.info.clone()
         };
         let feed = self.0.feed.as_ref().map(|feed| feed.to_database(name));
-        Self(Arc::new(Inner {
+        Self(Arc::new(ConnectorInner {
             info,
             feed,
-            pool: Pool::default(),
+            pool: SessionPool::default(),
             ..(*self.0).clone()
         }))
     }
 
     /// Returns an endpoint for each server that the connection string names, whatever its role is now.
     pub(crate) fn each_server(&self) -> Vec<Self> {
-        let alone = |target: &Target| {
+        let alone = |target: &HostTarget| {
             let info = ConnInfo {
                 targets: vec![target.clone()],
                 session: TargetSession::Any,
                 ..self.0.info.clone()
             };
-            Self(Arc::new(Inner {
+            Self(Arc::new(ConnectorInner {
                 info,
                 feed: None,
-                pool: Pool::default(),
+                pool: SessionPool::default(),
                 ..(*self.0).clone()
             }))
         };
@@ -179,15 +179,15 @@ impl Endpoint {
     }
 
     /// Connects with the driver, and applies the settings of `session`. The driver's task runs on the current runtime
-    /// until the client is dropped. Errors of certificates, tokens and logins are [`Fault::Refused`], because they
+    /// until the client is dropped. Errors of certificates, tokens and logins are [`ErrorKind::Refused`], because they
     /// can be temporary while credentials are rotated.
-    pub async fn session(&self, session: &Session) -> Result<Client> {
+    pub async fn session(&self, session: &SessionSettings) -> Result<Client> {
         Ok(self.log_in(session).await?.client)
     }
 
     /// Logs in, and tells whether that has met a pooler.
-    pub(crate) async fn pooler(&self) -> Result<Pooler> {
-        Ok(self.log_in(&Session::ADMIN).await?.pooler)
+    pub(crate) async fn pooler(&self) -> Result<PoolerKind> {
+        Ok(self.log_in(&SessionSettings::ADMIN).await?.pooler)
     }
 
     /// Logs in only for [`Self::has_moved`]. Works through any pooler, and leaves nothing there.
@@ -218,19 +218,19 @@ impl Endpoint {
     /// Returns the endpoint at which another program gets a server process to itself.
     pub(super) async fn unshared(&self) -> Result<&Self> {
         Ok(match self.pooler().await? {
-            Pooler::Absent | Pooler::SessionMode => self,
-            Pooler::Bypassed => self.for_change_feed(),
+            PoolerKind::Absent | PoolerKind::SessionMode => self,
+            PoolerKind::Bypassed => self.for_change_feed(),
         })
     }
 
-    async fn log_in(&self, session: &Session) -> Result<PreparedSession> {
+    async fn log_in(&self, session: &SessionSettings) -> Result<PreparedSession> {
         let prepared = self.prepare_session(session).await?;
         self.0.pool.note_server(&self.0.login, prepared.started);
         Ok(prepared)
     }
 
     /// Each step has its own limit of time, because a further login between them may have to try several servers.
-    async fn prepare_session(&self, session: &Session) -> Result<PreparedSession> {
+    async fn prepare_session(&self, session: &SessionSettings) -> Result<PreparedSession> {
         let (client, mut settings) = self.connect(&DriverLogin).await?;
         settings.extend(session.assignments());
         let failed = |error| translate(&error, PREPARE);
@@ -245,7 +245,7 @@ impl Endpoint {
                 client,
                 pid,
                 started: row.try_get("started").map_err(failed)?,
-                pooler: Pooler::Absent,
+                pooler: PoolerKind::Absent,
             });
         }
 
@@ -254,7 +254,7 @@ impl Endpoint {
             let is_same = Box::pin(pooler::is_same_database(&client, &direct.client));
             if self.in_login_time(is_same).await? {
                 return Ok(PreparedSession {
-                    pooler: Pooler::Bypassed,
+                    pooler: PoolerKind::Bypassed,
                     ..direct
                 });
             }
@@ -263,7 +263,7 @@ impl Endpoint {
         let verdict = Box::pin(self.require_session_mode(&client)).await;
         verdict.map_err(|error| {
             let error = match &self.0.feed {
-                Some(_) if error.fault() == Fault::Refused => Error::refused(
+                Some(_) if error.fault() == ErrorKind::Refused => Error::refused(
                     "its connection pooler leads to another server or database than `change_feed_conn_string`; \
                      let both lead to the one that the auth servers use",
                 ),
@@ -284,7 +284,7 @@ impl Endpoint {
             client,
             pid,
             started,
-            pooler: Pooler::SessionMode,
+            pooler: PoolerKind::SessionMode,
         })
     }
 
@@ -300,14 +300,14 @@ impl Endpoint {
         })?
     }
 
-    /// Returns an idle session, or else a new one, with the settings [`Session::ADMIN`].
-    pub async fn borrow(&self) -> Result<Borrowed> {
-        self.borrow_as(Session::ADMIN).await
+    /// Returns an idle session, or else a new one, with the settings [`SessionSettings::ADMIN`].
+    pub async fn borrow(&self) -> Result<PooledSession> {
+        self.borrow_as(SessionSettings::ADMIN).await
     }
 
     /// The same with other `settings`.
-    pub(crate) async fn borrow_as(&self, settings: Session) -> Result<Borrowed> {
-        let Inner { pool, login, .. } = &*self.0;
+    pub(crate) async fn borrow_as(&self, settings: SessionSettings) -> Result<PooledSession> {
+        let ConnectorInner { pool, login, .. } = &*self.0;
         let Some(mut session) = pool.take(login) else {
             return self.log_in_for_pool(settings).await;
         };
@@ -321,14 +321,14 @@ impl Endpoint {
     pub(crate) fn open_ahead(&self, count: usize) {
         for endpoint in std::iter::repeat_n(self.clone(), count) {
             tokio::spawn(async move {
-                if let Ok(session) = endpoint.log_in_for_pool(Session::ADMIN).await {
+                if let Ok(session) = endpoint.log_in_for_pool(SessionSettings::ADMIN).await {
                     session.give_back();
                 }
             });
         }
     }
 
-    async fn log_in_for_pool(&self, settings: Session) -> Result<Borrowed> {
+    async fn log_in_for_pool(&self, settings: SessionSettings) -> Result<PooledSession> {
         let prepared = self.log_in(&settings).await?;
         Ok(self.0.pool.adopt(&self.0.login, settings, prepared))
     }
@@ -364,7 +364,8 @@ impl Endpoint {
     async fn prepare_replication(mut conn: ReplicationConn) -> Result<ReplicationConn> {
         const ATTEMPT: &str = "prepare a replication connection to PostgreSQL";
         let failed = |error: QueryError| error.during(ATTEMPT);
-        let settings = Session::text_settings(|name| conn.parameters.get(name).map(String::as_str));
+        let settings =
+            SessionSettings::text_settings(|name| conn.parameters.get(name).map(String::as_str));
 
         let assigned = conn
             .simple_query(&assign_in_process(&settings, conn.backend_pid))
@@ -390,7 +391,7 @@ impl Endpoint {
         Ok(conn)
     }
 
-    async fn connect<L: Login>(&self, login: &L) -> Result<L::Conn> {
+    async fn connect<L: LoginHandshake>(&self, login: &L) -> Result<L::Conn> {
         loop {
             match Box::pin(self.try_servers(login)).await {
                 // Our own idle sessions may have taken the last places.
@@ -402,10 +403,10 @@ impl Endpoint {
         }
     }
 
-    async fn try_servers<L: Login>(&self, login: &L) -> Result<L::Conn> {
+    async fn try_servers<L: LoginHandshake>(&self, login: &L) -> Result<L::Conn> {
         let info = &self.0.info;
         let tls = self.tls()?;
-        let mut order: Vec<&Target> = info.targets.iter().collect();
+        let mut order: Vec<&HostTarget> = info.targets.iter().collect();
         if info.balance {
             order.sort_by_cached_key(|_| uuid::Uuid::new_v4());
         }
@@ -421,10 +422,11 @@ impl Endpoint {
                     .await
                 {
                     Ok(conn) => return Ok(conn),
-                    Err(Failure::Final(error)) => return Err(error),
-                    Err(Failure::Unreachable(error) | Failure::EncryptionRefused(error)) => {
-                        failures.push(error)
-                    }
+                    Err(ConnectFailure::Final(error)) => return Err(error),
+                    Err(
+                        ConnectFailure::Unreachable(error)
+                        | ConnectFailure::EncryptionRefused(error),
+                    ) => failures.push(error),
                 }
             }
         }
@@ -446,13 +448,13 @@ impl Endpoint {
 
     /// Connects to one server: tries all its addresses, each within the timeout. Fails unless the server matches
     /// `wanted_kind`.
-    async fn try_server<L: Login>(
+    async fn try_server<L: LoginHandshake>(
         &self,
         login: &L,
-        target: &Target,
+        target: &HostTarget,
         wanted_kind: TargetSession,
         tls: Option<&TlsSetup>,
-    ) -> Result<L::Conn, Failure> {
+    ) -> Result<L::Conn, ConnectFailure> {
         let limit = self.connect_timeout();
         let late = || dial::unreachable(target, format!("no answer within {} s", limit.as_secs()));
         let found = tokio::time::timeout(limit, dial::addresses(target))
@@ -471,27 +473,27 @@ impl Endpoint {
                     Err(failure) => failure,
                 };
                 match last {
-                    Failure::Final(_) => return Err(last),
-                    Failure::Unreachable(_) => break,
-                    Failure::EncryptionRefused(_) => {}
+                    ConnectFailure::Final(_) => return Err(last),
+                    ConnectFailure::Unreachable(_) => break,
+                    ConnectFailure::EncryptionRefused(_) => {}
                 }
             }
         }
         // If the server refused every encryption mode, the refusal is final.
         Err(match last {
-            Failure::EncryptionRefused(error) => Failure::Final(error),
+            ConnectFailure::EncryptionRefused(error) => ConnectFailure::Final(error),
             failure => failure,
         })
     }
 
-    async fn try_address<L: Login>(
+    async fn try_address<L: LoginHandshake>(
         &self,
         login: &L,
-        (target, wanted_kind): (&Target, TargetSession),
+        (target, wanted_kind): (&HostTarget, TargetSession),
         address: Option<std::net::SocketAddr>,
-        (encryption, tls): (Encryption, Option<&TlsSetup>),
-    ) -> Result<L::Conn, Failure> {
-        let info = &self.current_info().map_err(Failure::Final)?;
+        (encryption, tls): (TlsAttempt, Option<&TlsSetup>),
+    ) -> Result<L::Conn, ConnectFailure> {
+        let info = &self.current_info().map_err(ConnectFailure::Final)?;
         let stream = dial::open(
             target,
             address,
@@ -503,17 +505,20 @@ impl Endpoint {
         let password = self
             .password(info, target, stream.is_encrypted())
             .await
-            .map_err(Failure::Final)?;
-        let credentials = Credentials {
+            .map_err(ConnectFailure::Final)?;
+        let credentials = LoginCredentials {
             info,
             application_name: &self.0.application_name,
             password: password.as_ref(),
         };
         let mut conn = login.login(stream, &credentials, target).await?;
         if info.session != TargetSession::Any {
-            let role = login.role(&mut conn).await.map_err(Failure::Unreachable)?;
+            let role = login
+                .role(&mut conn)
+                .await
+                .map_err(ConnectFailure::Unreachable)?;
             if !matches_kind(role, wanted_kind) {
-                return Err(Failure::Unreachable(wrong_kind(target, role)));
+                return Err(ConnectFailure::Unreachable(wrong_kind(target, role)));
             }
         }
         Ok(conn)
@@ -533,11 +538,11 @@ impl Endpoint {
         Ok(info)
     }
 
-    async fn rds_token(&self, target: &Target, user: &str) -> Result<Secret> {
+    async fn rds_token(&self, target: &HostTarget, user: &str) -> Result<SecretString> {
         let Host::Tcp(host) = &target.host else {
             return Err(Error::config("cannot sign a token for RDS: name a host"));
         };
-        let account = driftless_aws::Account {
+        let account = driftless_aws::AwsSettings {
             resource: format!("PostgreSQL at {target}"),
             region: rds::region_of(host).map(str::to_owned),
             ..Default::default()
@@ -553,9 +558,9 @@ impl Endpoint {
     pub(super) async fn password(
         &self,
         info: &ConnInfo,
-        target: &Target,
+        target: &HostTarget,
         is_encrypted: bool,
-    ) -> Result<Option<Secret>> {
+    ) -> Result<Option<SecretString>> {
         if self.0.auth != AuthMode::Password {
             if !is_encrypted {
                 return Err(Error::config(format!(
@@ -592,7 +597,7 @@ fn parse(conn_string: &str) -> Result<ConnInfo> {
 }
 
 /// Whether a server in this `role` matches `wanted_kind`, a value of `target_session_attrs`.
-fn matches_kind(role: Role, wanted_kind: TargetSession) -> bool {
+fn matches_kind(role: ServerWriteMode, wanted_kind: TargetSession) -> bool {
     match wanted_kind {
         TargetSession::Any => true,
         TargetSession::ReadWrite => !role.read_only && !role.standby,
@@ -602,7 +607,7 @@ fn matches_kind(role: Role, wanted_kind: TargetSession) -> bool {
     }
 }
 
-fn wrong_kind(target: &Target, role: Role) -> Error {
+fn wrong_kind(target: &HostTarget, role: ServerWriteMode) -> Error {
     let kind = match (role.standby, role.read_only) {
         (true, _) => "a standby",
         (false, true) => "read-only",
@@ -620,9 +625,9 @@ fn combine_errors(mut failures: Vec<Error>) -> Error {
         return failures.remove(0);
     }
     let fault = if failures.iter().all(|e| e.fault().is_transient()) {
-        Fault::Transient
+        ErrorKind::Transient
     } else {
-        Fault::Refused
+        ErrorKind::Refused
     };
     let all: Vec<_> = failures.iter().map(ToString::to_string).collect();
     Error::new(

@@ -13,15 +13,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 pub(crate) use tokio_postgres::config::{ChannelBinding, Host};
 
-use crate::conn::keys::{self, Rule};
-use crate::conn::text::{self, Pairs};
+use crate::conn::keys::{self, DsnKeyRule};
+use crate::conn::text::{self, DsnPairs};
 
 /// One server to try.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct HostTarget {
     /// The server's name, used for the certificate check, the passfile and messages.
     pub host: Host,
     /// The address to connect to; `None` to look up the name.
@@ -30,7 +30,7 @@ pub struct Target {
     pub port: u16,
 }
 
-impl Target {
+impl HostTarget {
     /// Whether the server is on this machine, as far as the name or address shows without a lookup.
     pub fn is_local(&self) -> bool {
         let loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
@@ -43,7 +43,7 @@ impl Target {
 }
 
 /// `host:port`, for messages.
-impl std::fmt::Display for Target {
+impl std::fmt::Display for HostTarget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.host {
             Host::Tcp(name) if name.contains(':') => write!(f, "[{name}]:{}", self.port),
@@ -66,7 +66,7 @@ pub enum SslMode {
 
 /// Which root certificates are trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Roots {
+pub enum TrustedRoots {
     /// The certificates in this file, which must exist.
     File(PathBuf),
     /// The operating system's store (`sslrootcert=system`).
@@ -86,7 +86,7 @@ pub struct TlsOptions {
     /// Whether the TLS handshake starts at once, without asking the server first (`sslnegotiation=direct`).
     pub direct: bool,
     /// Which root certificates are trusted.
-    pub roots: Roots,
+    pub roots: TrustedRoots,
     /// File with the certificate revocation list, in PEM.
     pub crl: Option<PathBuf>,
     /// File with the client certificate, and whether it must exist.
@@ -126,7 +126,7 @@ pub struct TcpOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnInfo {
     /// The servers to try, in the order of the connection string; never empty.
-    pub targets: Vec<Target>,
+    pub targets: Vec<HostTarget>,
     /// Whether the servers are tried in random order.
     pub balance: bool,
     /// Which kind of server to accept.
@@ -134,7 +134,7 @@ pub struct ConnInfo {
     /// The role that logs in.
     pub user: String,
     /// Password from the connection string or the environment.
-    pub password: Option<Secret>,
+    pub password: Option<SecretString>,
     /// The password file, used if `password` is `None`.
     pub passfile: Option<PathBuf>,
     /// Name of the database.
@@ -153,7 +153,7 @@ pub struct ConnInfo {
     pub tcp: TcpOptions,
 }
 
-type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+type DefaultsLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Debian's directory for sockets, used if no host is named.
 const SOCKETS: &str = "/var/run/postgresql";
@@ -166,10 +166,10 @@ impl ConnInfo {
     /// file.
     pub fn parse(
         conn_string: &str,
-        env: Lookup<'_>,
-        service: &dyn Fn(&str) -> Result<Pairs>,
+        env: DefaultsLookup<'_>,
+        service: &dyn Fn(&str) -> Result<DsnPairs>,
     ) -> Result<Self> {
-        let mut parameters = Parameters::default();
+        let mut parameters = ConnectionParameters::default();
         for (key, value) in text::read(conn_string)? {
             parameters.put(key, value)?;
         }
@@ -195,21 +195,22 @@ fn wrong(key: &str, why: &str) -> Error {
 }
 
 #[derive(Default)]
-struct Parameters(BTreeMap<String, String>);
+struct ConnectionParameters(BTreeMap<String, String>);
 
-impl Parameters {
+impl ConnectionParameters {
     fn put(&mut self, key: String, value: String) -> Result<()> {
         match keys::rule(&key) {
-            Rule::Used | Rule::Setting => drop(self.0.insert(key, value)),
-            Rule::Ignored => {}
-            Rule::OnlyValues(allowed) if allowed.contains(&value.as_str()) || value.is_empty() => {}
-            Rule::OnlyValues(allowed) => {
+            DsnKeyRule::Used | DsnKeyRule::Setting => drop(self.0.insert(key, value)),
+            DsnKeyRule::Ignored => {}
+            DsnKeyRule::OnlyValues(allowed)
+                if allowed.contains(&value.as_str()) || value.is_empty() => {}
+            DsnKeyRule::OnlyValues(allowed) => {
                 return Err(wrong(&key, &format!("must be {}", allowed.join(" or "))));
             }
-            Rule::Refused(instead) => {
+            DsnKeyRule::Refused(instead) => {
                 return Err(wrong(&key, &format!("is not supported: {instead}")));
             }
-            Rule::Unknown => {
+            DsnKeyRule::Unknown => {
                 return Err(wrong(
                     text::shown(&key),
                     "is not a key that libpq or pgx knows; a setting of the server goes into options='-c name=value'",
@@ -234,7 +235,7 @@ impl Parameters {
         let settings = self
             .0
             .iter()
-            .filter(|(key, _)| matches!(keys::rule(key), Rule::Setting));
+            .filter(|(key, _)| matches!(keys::rule(key), DsnKeyRule::Setting));
         let settings = settings.map(|(key, value)| {
             format!(
                 "-c {key}={}",
@@ -292,7 +293,7 @@ impl Parameters {
             })
     }
 
-    fn into_conn_info(mut self, env: Lookup<'_>) -> Result<ConnInfo> {
+    fn into_conn_info(mut self, env: DefaultsLookup<'_>) -> Result<ConnInfo> {
         let home = env("HOME").filter(|h| !h.is_empty()).map(PathBuf::from);
         let user = self
             .take("user")
@@ -319,7 +320,7 @@ impl Parameters {
             ("require", ChannelBinding::Require),
         ];
         let targets = self.targets()?;
-        let tls = self.tls(home, targets.iter().all(Target::is_local))?;
+        let tls = self.tls(home, targets.iter().all(HostTarget::is_local))?;
         Ok(ConnInfo {
             targets,
             balance: self.choice(
@@ -330,7 +331,7 @@ impl Parameters {
             session: self.choice("target_session_attrs", TargetSession::Any, &attrs)?,
             dbname: self.take("dbname").unwrap_or_else(|| user.clone()),
             user,
-            password: self.take("password").map(Secret::new),
+            password: self.take("password").map(SecretString::new),
             passfile,
             options: self.options(),
             application_name: self
@@ -374,11 +375,11 @@ impl Parameters {
             ("verify-full", SslMode::VerifyFull),
         ];
         let roots = match self.take("sslrootcert") {
-            Some(word) if word == "system" => Roots::System,
-            Some(path) => Roots::File(path.into()),
-            None => Roots::DefaultFile(default_file("root.crt")),
+            Some(word) if word == "system" => TrustedRoots::System,
+            Some(path) => TrustedRoots::File(path.into()),
+            None => TrustedRoots::DefaultFile(default_file("root.crt")),
         };
-        let system = roots == Roots::System;
+        let system = roots == TrustedRoots::System;
         let default_mode = if local && !system {
             SslMode::Prefer
         } else {
@@ -440,7 +441,7 @@ impl Parameters {
         })
     }
 
-    fn targets(&mut self) -> Result<Vec<Target>> {
+    fn targets(&mut self) -> Result<Vec<HostTarget>> {
         let list = |value: Option<String>| -> Vec<String> {
             value
                 .map(|v| v.split(',').map(|one| one.trim().to_owned()).collect())
@@ -501,7 +502,7 @@ impl Parameters {
                     }
                     name => Host::Tcp(name.to_owned()),
                 };
-                Ok(Target {
+                Ok(HostTarget {
                     host,
                     address,
                     port,
@@ -517,7 +518,7 @@ mod tests {
 
     use super::*;
 
-    fn no_service(name: &str) -> Result<Pairs> {
+    fn no_service(name: &str) -> Result<DsnPairs> {
         match name {
             "known" => Ok(vec![
                 ("host".into(), "from-service".into()),
@@ -662,7 +663,7 @@ mod tests {
         );
         assert_eq!(
             info.tls.roots,
-            Roots::DefaultFile(Some("/users/me/.postgresql/root.crt".into()))
+            TrustedRoots::DefaultFile(Some("/users/me/.postgresql/root.crt".into()))
         );
         assert_eq!(
             info.passfile.as_deref(),
@@ -680,7 +681,7 @@ mod tests {
         ] {
             assert_eq!(
                 parse_in(text, &[("USER", "me")]).unwrap_err().fault(),
-                driftless_core::error::Fault::Config,
+                driftless_core::error::ErrorKind::Config,
                 "{text}"
             );
         }
@@ -692,7 +693,7 @@ mod tests {
                     &sslrootcert=/ca.pem&sslcert=/c.pem&sslkey=/k.pem&search_path=tele%20port";
         let info = parse(text);
         assert_eq!(info.options.as_deref(), Some(r"-c search_path=tele\ port"));
-        assert_eq!(info.tls.roots, Roots::File("/ca.pem".into()));
+        assert_eq!(info.tls.roots, TrustedRoots::File("/ca.pem".into()));
         assert_eq!(info.tls.cert, Some(("/c.pem".into(), true)));
     }
 

@@ -8,19 +8,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use postgres_protocol::message::frontend;
 use rustix::net::sockopt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::conn::conninfo::{Host, SslMode, Target, TcpOptions};
-use crate::conn::stream::Stream;
+use crate::conn::conninfo::{Host, HostTarget, SslMode, TcpOptions};
+use crate::conn::stream::ServerStream;
 use crate::conn::tls::TlsSetup;
 
 /// Whether a connection attempt uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encryption {
+pub(crate) enum TlsAttempt {
     /// Do not ask for TLS.
     Clear,
     /// TLS if the server offers it, otherwise no encryption.
@@ -31,7 +31,7 @@ pub(crate) enum Encryption {
 
 /// Why an attempt to connect failed. This decides what is tried next.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum ConnectFailure {
     /// The server does not answer, or is not ready: try the next server.
     Unreachable(Error),
     /// The server refuses this encryption mode: try the other mode on the same server.
@@ -41,25 +41,27 @@ pub(crate) enum Failure {
 }
 
 /// Returns the failure for a server that cannot be reached.
-pub(crate) fn unreachable(target: &Target, why: impl std::fmt::Display) -> Failure {
-    Failure::Unreachable(Error::transient(format!(
+pub(crate) fn unreachable(target: &HostTarget, why: impl std::fmt::Display) -> ConnectFailure {
+    ConnectFailure::Unreachable(Error::transient(format!(
         "cannot reach the PostgreSQL server at {target}: {why}"
     )))
 }
 
 /// Returns the encryption modes to try for an `sslmode`, in order.
-pub(crate) fn encryption_modes(mode: SslMode, host: &Host) -> &'static [Encryption] {
+pub(crate) fn encryption_modes(mode: SslMode, host: &Host) -> &'static [TlsAttempt] {
     match (host, mode) {
         // libpq never encrypts a Unix-domain socket.
-        (Host::Unix(_), _) | (_, SslMode::Disable) => &[Encryption::Clear],
-        (_, SslMode::Allow) => &[Encryption::Clear, Encryption::Tls],
-        (_, SslMode::Prefer) => &[Encryption::TlsIfOffered, Encryption::Clear],
-        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[Encryption::Tls],
+        (Host::Unix(_), _) | (_, SslMode::Disable) => &[TlsAttempt::Clear],
+        (_, SslMode::Allow) => &[TlsAttempt::Clear, TlsAttempt::Tls],
+        (_, SslMode::Prefer) => &[TlsAttempt::TlsIfOffered, TlsAttempt::Clear],
+        (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[TlsAttempt::Tls],
     }
 }
 
 /// Looks up the IP addresses of a server. A Unix-domain socket has no address, so its list is `[None]`.
-pub(crate) async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>, Failure> {
+pub(crate) async fn addresses(
+    target: &HostTarget,
+) -> Result<Vec<Option<SocketAddr>>, ConnectFailure> {
     if let Some(ip) = target.address {
         return Ok(vec![Some(SocketAddr::new(ip, target.port))]);
     }
@@ -75,39 +77,39 @@ pub(crate) async fn addresses(target: &Target) -> Result<Vec<Option<SocketAddr>>
 
 /// Opens a stream to one of the [`addresses`] of `target`. `direct` starts TLS without asking the server first.
 pub(crate) async fn open(
-    target: &Target,
+    target: &HostTarget,
     address: Option<SocketAddr>,
-    encryption: Encryption,
+    encryption: TlsAttempt,
     tls: Option<&TlsSetup>,
     (tcp, direct): (&TcpOptions, bool),
-) -> Result<Stream, Failure> {
+) -> Result<ServerStream, ConnectFailure> {
     let failed = |error: std::io::Error| unreachable(target, error);
     let refused = |why: &str| {
-        Failure::Final(Error::config(format!(
+        ConnectFailure::Final(Error::config(format!(
             "cannot connect to PostgreSQL at {target}: {why}"
         )))
     };
     let Some(address) = address else {
         let Host::Unix(dir) = &target.host else {
-            return Err(Failure::Final(Error::bug(format!(
+            return Err(ConnectFailure::Final(Error::bug(format!(
                 "cannot reach {target}: it has no address and no socket"
             ))));
         };
         let path = dir.join(format!(".s.PGSQL.{}", target.port));
         return UnixStream::connect(path)
             .await
-            .map(Stream::Unix)
+            .map(ServerStream::Unix)
             .map_err(failed);
     };
     let mut stream = TcpStream::connect(address).await.map_err(failed)?;
     configure(&stream, tcp).map_err(failed)?;
-    let (Some(tls), false) = (tls, encryption == Encryption::Clear) else {
-        return Ok(Stream::Tcp(stream));
+    let (Some(tls), false) = (tls, encryption == TlsAttempt::Clear) else {
+        return Ok(ServerStream::Tcp(stream));
     };
     if !direct && !ask_for_tls(&mut stream, target).await? {
         return match encryption {
-            Encryption::TlsIfOffered | Encryption::Clear => Ok(Stream::Tcp(stream)),
-            Encryption::Tls => Err(refused(tls.no_tls_reason())),
+            TlsAttempt::TlsIfOffered | TlsAttempt::Clear => Ok(ServerStream::Tcp(stream)),
+            TlsAttempt::Tls => Err(refused(tls.no_tls_reason())),
         };
     }
     let name = match &target.host {
@@ -118,24 +120,26 @@ pub(crate) async fn open(
         tls.handshake(stream, name)
             .await
             .map_err(|error| match (encryption, error.fault()) {
-                (Encryption::TlsIfOffered, _) => Failure::EncryptionRefused(error),
-                (_, Fault::Transient) if direct => Failure::Unreachable(Error::transient(format!(
-                    "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
-                ))),
-                (_, Fault::Transient) => Failure::Unreachable(error),
-                _ => Failure::Final(error),
+                (TlsAttempt::TlsIfOffered, _) => ConnectFailure::EncryptionRefused(error),
+                (_, ErrorKind::Transient) if direct => {
+                    ConnectFailure::Unreachable(Error::transient(format!(
+                        "{error}; sslnegotiation=direct needs PostgreSQL 17 or later"
+                    )))
+                }
+                (_, ErrorKind::Transient) => ConnectFailure::Unreachable(error),
+                _ => ConnectFailure::Final(error),
             })?;
     if direct && !TlsSetup::agreed_on_protocol(&tls) {
         return Err(refused(
             "the server did not agree to sslnegotiation=direct, which needs PostgreSQL 17 or later",
         ));
     }
-    Ok(Stream::Tls(Box::new(tls)))
+    Ok(ServerStream::Tls(Box::new(tls)))
 }
 
-async fn ask_for_tls(stream: &mut TcpStream, target: &Target) -> Result<bool, Failure> {
+async fn ask_for_tls(stream: &mut TcpStream, target: &HostTarget) -> Result<bool, ConnectFailure> {
     let broken = |why: String| {
-        Failure::Unreachable(Error::transient(format!(
+        ConnectFailure::Unreachable(Error::transient(format!(
             "cannot ask the PostgreSQL server at {target} for TLS: {why}"
         )))
     };

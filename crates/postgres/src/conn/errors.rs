@@ -2,12 +2,12 @@
 //!
 //! Invariant: an error keeps only the severity, SQLSTATE, primary message, and names of objects such as the table.
 //! driftless drops DETAIL, HINT, WHERE and QUERY, which can hold values of rows. For SQLSTATE classes 22, 23, 44 and P0
-//! it also drops the primary message, which can quote a value. `fault_of` maps each SQLSTATE to a [`Fault`]. Appendix A
+//! it also drops the primary message, which can quote a value. `fault_of` maps each SQLSTATE to an [`ErrorKind`]. Appendix A
 //! of PostgreSQL's manual lists the codes.
 
 use std::io;
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use fallible_iterator::FallibleIterator;
 use postgres_protocol::message::backend::ErrorFields;
 use tokio_postgres::error::{DbError, Severity, SqlState};
@@ -19,10 +19,10 @@ pub(super) const NO_PASSWORD: &str =
 
 /// The fields of a server's error response that driftless may show. The other fields can hold values of rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServerError {
+pub struct SafeErrorFields {
     /// The SQLSTATE: five characters, see Appendix A of PostgreSQL's manual.
     pub code: String,
-    /// The error's main text. [`ServerError::during`] leaves it out if it could quote a value of a row.
+    /// The error's main text. [`SafeErrorFields::during`] leaves it out if it could quote a value of a row.
     pub message: String,
     /// The schema, table, column, constraint and type that the error names.
     pub about: Vec<(&'static str, String)>,
@@ -32,7 +32,7 @@ pub struct ServerError {
     pub fatal: bool,
 }
 
-impl ServerError {
+impl SafeErrorFields {
     /// Reads the fields of an error response. Stops at a broken field and keeps those before it.
     pub(crate) fn from_fields(mut fields: ErrorFields<'_>) -> Self {
         let mut this = Self::default();
@@ -79,9 +79,9 @@ impl ServerError {
     }
 
     /// Returns the error's fault, which says how to react.
-    pub fn fault(&self) -> Fault {
+    pub fn fault(&self) -> ErrorKind {
         if self.lacks_partition() {
-            Fault::Refused
+            ErrorKind::Refused
         } else {
             fault_of(&self.code)
         }
@@ -138,27 +138,27 @@ impl ServerError {
 }
 
 /// Returns the fault of the SQLSTATE `code`, which says how to react.
-fn fault_of(code: &str) -> Fault {
+fn fault_of(code: &str) -> ErrorKind {
     match code {
         // driftless sent invalid SQL, or used a transaction that had already failed.
-        "42601" | "25P02" => Fault::Bug,
-        "XX001" | "XX002" => Fault::Corrupt,
+        "42601" | "25P02" => ErrorKind::Bug,
+        "XX001" | "XX002" => ErrorKind::Corrupt,
         // A slot in use, and a lock timeout.
-        "55006" | "55P03" => Fault::Transient,
+        "55006" | "55P03" => ErrorKind::Transient,
         // 57P04: the database was dropped during the session. 08P01: a protocol violation, which a connection pooler
         // reports if it has no server. The others: a privilege or an object is missing, or the server is not
         // configured yet.
-        "57P04" | "08P01" | "42501" | "42P01" | "42704" | "55000" => Fault::Refused,
+        "57P04" | "08P01" | "42501" | "42P01" | "42704" | "55000" => ErrorKind::Refused,
         _ => match code.get(..2) {
             // The connection is lost, the server is read-only, transactions collide, a resource runs out, an operator
             // ends the session, or the server has an internal error.
-            Some("08" | "25" | "40" | "53" | "57" | "58" | "XX") => Fault::Transient,
+            Some("08" | "25" | "40" | "53" | "57" | "58" | "XX") => ErrorKind::Transient,
             // Invalid values, violated constraints and check options, exceeded limits, and errors that triggers raise.
-            Some("22" | "23" | "44" | "54" | "P0") => Fault::Rejected,
+            Some("22" | "23" | "44" | "54" | "P0") => ErrorKind::Rejected,
             // The login failed, or the database or the schema does not exist.
-            Some("28" | "3D" | "3F") => Fault::Refused,
+            Some("28" | "3D" | "3F") => ErrorKind::Refused,
             // Features that the server lacks, and statements that do not fit the existing objects.
-            _ => Fault::Config,
+            _ => ErrorKind::Config,
         },
     }
 }
@@ -190,13 +190,13 @@ fn advice(code: &str, routine: &str) -> Option<&'static str> {
 
 /// Whether `error` says that a table has no partition for a row.
 pub(crate) fn lacks_partition(error: &Error) -> bool {
-    error.fault() == Fault::Refused && error.code() == Some(SqlState::CHECK_VIOLATION.code())
+    error.fault() == ErrorKind::Refused && error.code() == Some(SqlState::CHECK_VIOLATION.code())
 }
 
 /// Translates an error of the driver. `attempt` says what failed, such as "read the catalog".
 pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display) -> Error {
     if let Some(db) = error.as_db_error() {
-        return ServerError::from_driver(db).during(attempt);
+        return SafeErrorFields::from_driver(db).during(attempt);
     }
     // The driver's error kinds can be told apart only by their text. Show the cause only for socket errors.
     match error.to_string().as_str() {
@@ -233,9 +233,9 @@ pub fn translate(error: &tokio_postgres::Error, attempt: impl std::fmt::Display)
 pub fn translate_of_rows(error: &tokio_postgres::Error, attempt: impl std::fmt::Display) -> Error {
     match error.as_db_error() {
         // PostgreSQL adds a context to the errors of triggers and functions.
-        Some(db) if db.where_().is_some() => ServerError {
+        Some(db) if db.where_().is_some() => SafeErrorFields {
             message: String::new(),
-            ..ServerError::from_driver(db)
+            ..SafeErrorFields::from_driver(db)
         }
         .during(attempt),
         _ => translate(error, attempt),
@@ -251,12 +251,12 @@ pub(crate) fn lost(error: &io::Error, attempt: impl std::fmt::Display) -> Error 
 mod tests {
     use super::*;
 
-    fn refusal(code: &str) -> ServerError {
-        ServerError {
+    fn refusal(code: &str) -> SafeErrorFields {
+        SafeErrorFields {
             code: code.into(),
             message: "invalid input syntax for type uuid: \"planted\"".into(),
             about: vec![("constraint", "kv_pkey".into())],
-            ..ServerError::default()
+            ..SafeErrorFields::default()
         }
     }
 
@@ -267,21 +267,21 @@ mod tests {
                 &[
                     "57P01", "57P02", "57P03", "53300", "40001", "40P01", "08006", "55006", "25006",
                 ][..],
-                Fault::Transient,
+                ErrorKind::Transient,
             ),
             (
                 &[
                     "28P01", "28000", "42501", "3D000", "42P01", "55000", "57P04", "08P01",
                 ][..],
-                Fault::Refused,
+                ErrorKind::Refused,
             ),
-            (&["0A000", "42804"][..], Fault::Config),
+            (&["0A000", "42804"][..], ErrorKind::Config),
             (
                 &["23505", "23503", "22P02", "22021", "54000", "P0001"][..],
-                Fault::Rejected,
+                ErrorKind::Rejected,
             ),
-            (&["42601"][..], Fault::Bug),
-            (&["XX001"][..], Fault::Corrupt),
+            (&["42601"][..], ErrorKind::Bug),
+            (&["XX001"][..], ErrorKind::Corrupt),
         ] {
             for code in codes {
                 assert_eq!(fault_of(code), fault, "{code}");
@@ -292,12 +292,12 @@ mod tests {
     #[test]
     fn missing_partition_differs_from_other_check_violations() {
         for (about, fault) in [
-            (&["schema", "table"][..], Fault::Refused),
-            (&["schema", "table", "constraint"][..], Fault::Rejected),
-            (&[][..], Fault::Rejected),
+            (&["schema", "table"][..], ErrorKind::Refused),
+            (&["schema", "table", "constraint"][..], ErrorKind::Rejected),
+            (&[][..], ErrorKind::Rejected),
         ] {
             let about = about.iter().map(|what| (*what, "t".to_owned())).collect();
-            let error = ServerError {
+            let error = SafeErrorFields {
                 about,
                 ..refusal("23514")
             };

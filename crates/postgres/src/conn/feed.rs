@@ -9,14 +9,14 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
-use crate::conn::{Endpoint, ReplicationConn, Session};
+use crate::conn::{PostgresConnector, ReplicationConn, SessionSettings};
 
 /// LIMIT: how long unused connections stay open. One of them takes a WAL sender of the server.
 const SPARE_LIFE: Duration = Duration::from_secs(5);
 
 /// A replication connection, and a session for the catalog. They have logged in together, and so at the same server.
 pub struct FeedConnections {
-    pub(crate) endpoint: Endpoint,
+    pub(crate) endpoint: PostgresConnector,
     pub(crate) client: Client,
     pub(crate) replication: ReplicationConn,
 }
@@ -25,10 +25,12 @@ impl FeedConnections {
     /// Logs in.
     ///
     /// # Errors
-    /// As [`Endpoint::session`].
-    pub async fn open(endpoint: &Endpoint) -> Result<Self> {
-        let (replication, client) =
-            tokio::join!(endpoint.replication(), endpoint.session(&Session::ADMIN));
+    /// As [`PostgresConnector::session`].
+    pub async fn open(endpoint: &PostgresConnector) -> Result<Self> {
+        let (replication, client) = tokio::join!(
+            endpoint.replication(),
+            endpoint.session(&SessionSettings::ADMIN)
+        );
         Ok(Self {
             endpoint: endpoint.clone(),
             replication: replication?,
@@ -74,7 +76,7 @@ impl SpareConnections {
     }
 
     /// Returns the spare connections, or else new ones.
-    pub(crate) async fn take(&self, endpoint: &Endpoint) -> Result<FeedConnections> {
+    pub(crate) async fn take(&self, endpoint: &PostgresConnector) -> Result<FeedConnections> {
         let pending = self.0.lock().take();
         if let Some(mut login) = pending {
             let is_old = login.task.is_finished();

@@ -3,7 +3,7 @@
 //! The keys are those of libpq (PostgreSQL 18, `PQconninfoOptions`) and of pgx and pgxpool 5 (`ParseConfig`).
 
 /// How driftless treats a key.
-pub(crate) enum Rule {
+pub(crate) enum DsnKeyRule {
     /// driftless uses the key.
     Used,
     /// A session setting, such as `search_path`. driftless adds it to `options`. pgx accepts such keys, libpq does not.
@@ -51,7 +51,7 @@ pub(crate) const ENVIRONMENT: &[(&str, &str)] = &[
 ];
 
 /// Returns how driftless treats `key`.
-pub(crate) fn rule(key: &str) -> Rule {
+pub(crate) fn rule(key: &str) -> DsnKeyRule {
     match key {
         "host"
         | "hostaddr"
@@ -82,8 +82,8 @@ pub(crate) fn rule(key: &str) -> Rule {
         | "keepalives_idle"
         | "keepalives_interval"
         | "keepalives_count"
-        | "tcp_user_timeout" => Rule::Used,
-        "search_path" | "role" | "timezone" | "TimeZone" => Rule::Setting,
+        | "tcp_user_timeout" => DsnKeyRule::Used,
+        "search_path" | "role" | "timezone" | "TimeZone" => DsnKeyRule::Setting,
         "pool_max_conns"
         | "pool_min_conns"
         | "pool_min_idle_conns"
@@ -104,14 +104,14 @@ pub(crate) fn rule(key: &str) -> Rule {
         | "gssdelegation"
         | "tty"
         | "servicefile"
-        | "sslkeylogfile" => Rule::Ignored,
-        "client_encoding" => Rule::OnlyValues(&["UTF8", "utf8", "UTF-8", "utf-8", "auto"]),
-        "replication" => Rule::OnlyValues(&["false", "off", "no", "0"]),
-        "gssencmode" => Rule::OnlyValues(&["disable", "prefer"]),
-        "requiressl" => Rule::OnlyValues(&["0"]),
-        "min_protocol_version" => Rule::OnlyValues(&["3.0"]),
-        "max_protocol_version" => Rule::OnlyValues(&["3.0", "3.2", "latest"]),
-        _ => refusal(key).map_or(Rule::Unknown, Rule::Refused),
+        | "sslkeylogfile" => DsnKeyRule::Ignored,
+        "client_encoding" => DsnKeyRule::OnlyValues(&["UTF8", "utf8", "UTF-8", "utf-8", "auto"]),
+        "replication" => DsnKeyRule::OnlyValues(&["false", "off", "no", "0"]),
+        "gssencmode" => DsnKeyRule::OnlyValues(&["disable", "prefer"]),
+        "requiressl" => DsnKeyRule::OnlyValues(&["0"]),
+        "min_protocol_version" => DsnKeyRule::OnlyValues(&["3.0"]),
+        "max_protocol_version" => DsnKeyRule::OnlyValues(&["3.0", "3.2", "latest"]),
+        _ => refusal(key).map_or(DsnKeyRule::Unknown, DsnKeyRule::Refused),
     }
 }
 

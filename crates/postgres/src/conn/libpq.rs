@@ -7,8 +7,8 @@ use std::path::Path;
 use driftless_core::error::Result;
 use tokio::process::Command;
 
-use super::Endpoint;
-use super::conninfo::{ChannelBinding, Host, Roots, SslMode, Target};
+use super::PostgresConnector;
+use super::conninfo::{ChannelBinding, Host, HostTarget, SslMode, TrustedRoots};
 
 /// Where systems keep their authorities. libpq knows `system` only since version 16.
 const BUNDLES: [&str; 3] = [
@@ -17,7 +17,7 @@ const BUNDLES: [&str; 3] = [
     "/etc/ssl/cert.pem",
 ];
 
-impl Endpoint {
+impl PostgresConnector {
     /// Makes `command` connect to this database, in a server process that no pooler shares.
     pub(crate) async fn configure(&self, command: &mut Command) -> Result<()> {
         Box::pin(self.unshared())
@@ -28,7 +28,7 @@ impl Endpoint {
 
     async fn pass_settings_to(&self, command: &mut Command) -> Result<()> {
         let (info, tls) = (self.info(), &self.info().tls);
-        let list = |part: fn(&Target) -> String| {
+        let list = |part: fn(&HostTarget) -> String| {
             Some(info.targets.iter().map(part).collect::<Vec<_>>().join(","))
         };
         let (path, text) = (
@@ -36,8 +36,8 @@ impl Endpoint {
             |text: &str| Some(text.to_owned()),
         );
         let roots = match &tls.roots {
-            Roots::File(file) => Some(path(file)),
-            Roots::DefaultFile(Some(file)) if file.exists() => Some(path(file)),
+            TrustedRoots::File(file) => Some(path(file)),
+            TrustedRoots::DefaultFile(Some(file)) if file.exists() => Some(path(file)),
             _ if tls.mode < SslMode::VerifyCa => None,
             _ => std::env::var("SSL_CERT_FILE").ok().or_else(|| {
                 text(
@@ -48,7 +48,7 @@ impl Endpoint {
                 )
             }),
         };
-        let host = |target: &Target| match &target.host {
+        let host = |target: &HostTarget| match &target.host {
             Host::Tcp(name) => name.clone(),
             Host::Unix(dir) => dir.display().to_string(),
         };

@@ -6,24 +6,24 @@
 use std::future::{Ready, ready};
 use std::io;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio_postgres::config::{self, SslNegotiation};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use crate::conn::auth::{self, Credentials};
-use crate::conn::conninfo::Target;
-use crate::conn::dial::Failure;
+use crate::conn::auth::{self, LoginCredentials};
+use crate::conn::conninfo::HostTarget;
+use crate::conn::dial::ConnectFailure;
 use crate::conn::errors;
 use crate::conn::replication::ReplicationConn;
-use crate::conn::session::{Assignments, Session};
-use crate::conn::stream::Stream;
+use crate::conn::session::{ParameterAssignments, SessionSettings};
+use crate::conn::stream::ServerStream;
 
 /// Whether a server accepts writes, for matching `target_session_attrs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Role {
+pub(crate) struct ServerWriteMode {
     /// Whether transactions are read-only by default.
     pub read_only: bool,
     /// Whether the server is a standby.
@@ -34,50 +34,50 @@ const ASK_ROLE: &str = "ask a PostgreSQL server whether it takes writes";
 const ROLE: &str = "select pg_catalog.current_setting('transaction_read_only'), pg_catalog.pg_is_in_recovery()::pg_catalog.text";
 
 /// Turns an open stream into an authenticated connection.
-pub(crate) trait Login: Sync {
+pub(crate) trait LoginHandshake: Sync {
     /// The type of the authenticated connection.
     type Conn: Send;
 
     /// Sends the start-up message and logs in. Returns when the server is ready for a query.
     fn login(
         &self,
-        stream: Stream,
-        credentials: &Credentials<'_>,
-        target: &Target,
-    ) -> impl Future<Output = Result<Self::Conn, Failure>> + Send;
+        stream: ServerStream,
+        credentials: &LoginCredentials<'_>,
+        target: &HostTarget,
+    ) -> impl Future<Output = Result<Self::Conn, ConnectFailure>> + Send;
 
     /// Asks whether the server is read-only or a standby.
-    fn role(&self, conn: &mut Self::Conn) -> impl Future<Output = Result<Role>> + Send;
+    fn role(&self, conn: &mut Self::Conn) -> impl Future<Output = Result<ServerWriteMode>> + Send;
 }
 
 /// Decides what to try after a refused login: another encryption mode, another server, or nothing.
-fn refused(error: Error) -> Failure {
+fn refused(error: Error) -> ConnectFailure {
     match error.code() {
-        Some("28000") => Failure::EncryptionRefused(error),
-        _ if error.fault() == Fault::Transient => Failure::Unreachable(error),
-        _ => Failure::Final(error),
+        Some("28000") => ConnectFailure::EncryptionRefused(error),
+        _ if error.fault() == ErrorKind::Transient => ConnectFailure::Unreachable(error),
+        _ => ConnectFailure::Final(error),
     }
 }
 
-fn role_of(read_only: Option<&str>, standby: Option<&str>) -> Role {
-    Role {
+fn role_of(read_only: Option<&str>, standby: Option<&str>) -> ServerWriteMode {
+    ServerWriteMode {
         read_only: read_only == Some("on"),
         standby: standby == Some("true"),
     }
 }
 
-/// Logs in through the driver. Returns the driver's client, and the [`Session::text_settings`] for this server.
+/// Logs in through the driver. Returns the driver's client, and the [`SessionSettings::text_settings`] for this server.
 pub(crate) struct DriverLogin;
 
-impl Login for DriverLogin {
-    type Conn = (Client, Assignments);
+impl LoginHandshake for DriverLogin {
+    type Conn = (Client, ParameterAssignments);
 
     async fn login(
         &self,
-        stream: Stream,
-        credentials: &Credentials<'_>,
-        target: &Target,
-    ) -> Result<Self::Conn, Failure> {
+        stream: ServerStream,
+        credentials: &LoginCredentials<'_>,
+        target: &HostTarget,
+    ) -> Result<Self::Conn, ConnectFailure> {
         let mut config = tokio_postgres::Config::new();
         let info = credentials.info;
         config
@@ -102,7 +102,7 @@ impl Login for DriverLogin {
         let connected = config.connect_raw(stream, AlreadyEncrypted).await;
         let (client, connection) =
             connected.map_err(|error| refused(errors::translate(&error, attempt)))?;
-        let settings = Session::text_settings(|name| connection.parameter(name));
+        let settings = SessionSettings::text_settings(|name| connection.parameter(name));
         tokio::spawn(async move {
             // The client's owner sees only that the connection has closed. So log the server's last error.
             if let Err(error) = connection.await {
@@ -113,7 +113,7 @@ impl Login for DriverLogin {
         Ok((client, settings))
     }
 
-    async fn role(&self, (client, _): &mut Self::Conn) -> Result<Role> {
+    async fn role(&self, (client, _): &mut Self::Conn) -> Result<ServerWriteMode> {
         let rows = client
             .simple_query(ROLE)
             .await
@@ -132,7 +132,7 @@ pub(super) async fn announced_pid(client: &Client) -> io::Result<i32> {
     let (writer, mut request) = UnixStream::pair()?;
     let token = client.cancel_token();
     token
-        .cancel_query_raw(Stream::Unix(writer), AlreadyEncrypted)
+        .cancel_query_raw(ServerStream::Unix(writer), AlreadyEncrypted)
         .await
         .map_err(io::Error::other)?;
 
@@ -144,15 +144,15 @@ pub(super) async fn announced_pid(client: &Client) -> io::Result<i32> {
 /// Logs in for replication, without the driver, by speaking the wire protocol directly.
 pub(crate) struct WireLogin;
 
-impl Login for WireLogin {
+impl LoginHandshake for WireLogin {
     type Conn = ReplicationConn;
 
     async fn login(
         &self,
-        stream: Stream,
-        credentials: &Credentials<'_>,
-        target: &Target,
-    ) -> Result<Self::Conn, Failure> {
+        stream: ServerStream,
+        credentials: &LoginCredentials<'_>,
+        target: &HostTarget,
+    ) -> Result<Self::Conn, ConnectFailure> {
         let mut conn = ReplicationConn::new(stream);
         let mut parameters = vec![
             ("user", credentials.info.user.as_str()),
@@ -170,7 +170,7 @@ impl Login for WireLogin {
         Ok(conn)
     }
 
-    async fn role(&self, conn: &mut Self::Conn) -> Result<Role> {
+    async fn role(&self, conn: &mut Self::Conn) -> Result<ServerWriteMode> {
         let rows = conn
             .simple_query(ROLE)
             .await
@@ -187,17 +187,17 @@ impl Login for WireLogin {
 /// Tells the driver that there is no TLS handshake left to do.
 struct AlreadyEncrypted;
 
-impl TlsConnect<Stream> for AlreadyEncrypted {
-    type Stream = Stream;
+impl TlsConnect<ServerStream> for AlreadyEncrypted {
+    type Stream = ServerStream;
     type Error = io::Error;
-    type Future = Ready<io::Result<Stream>>;
+    type Future = Ready<io::Result<ServerStream>>;
 
-    fn connect(self, stream: Stream) -> Self::Future {
+    fn connect(self, stream: ServerStream) -> Self::Future {
         ready(Ok(stream))
     }
 }
 
-impl TlsStream for Stream {
+impl TlsStream for ServerStream {
     fn channel_binding(&self) -> ChannelBinding {
         self.end_point().map_or_else(ChannelBinding::none, |hash| {
             ChannelBinding::tls_server_end_point(hash.to_vec())

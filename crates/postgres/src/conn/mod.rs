@@ -1,7 +1,7 @@
 //! Connects to PostgreSQL: from a connection string to an authenticated stream, with errors that say what went wrong.
 //!
-//! [`Endpoint`] is the only entry point. It opens two kinds of connection, which share the code up to the login: driver
-//! sessions ([`Endpoint::session`]), and replication connections that bypass the driver ([`Endpoint::replication`]).
+//! [`PostgresConnector`] is the only entry point. It opens two kinds of connection, which share the code up to the login: driver
+//! sessions ([`PostgresConnector::session`]), and replication connections that bypass the driver ([`PostgresConnector::replication`]).
 //! `errors` translates the errors of the driver and the server.
 
 mod auth;
@@ -26,12 +26,12 @@ pub mod text;
 mod tls;
 mod token;
 
-pub use connect::Endpoint;
+pub use connect::PostgresConnector;
 pub(crate) use connect::start_time;
 pub use conninfo::ConnInfo;
 pub use errors::{translate, translate_of_rows};
-pub use pool::{Borrowed, Pool};
-pub(crate) use pooler::Pooler;
-pub(crate) use query::{Parameters, Query};
+pub use pool::{PooledSession, SessionPool};
+pub(crate) use pooler::PoolerKind;
+pub(crate) use query::{QueryParameters, TypedQueries};
 pub use replication::{QueryError, ReplicationConn, TextRow};
-pub use session::Session;
+pub use session::SessionSettings;

@@ -7,14 +7,14 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 
 /// LIMIT: bytes in a password file. Real files have a few KiB.
 const SIZE_MAX: u64 = 1 << 20;
 
 /// Returns the password from the first line of the file `path` that matches `connection`: host, port, database and
 /// user. `None` if the file does not exist or other users may read it. Reads a small file, so it blocks briefly.
-pub(crate) fn look_up(path: &Path, connection: [&str; 4]) -> Option<Secret> {
+pub(crate) fn look_up(path: &Path, connection: [&str; 4]) -> Option<SecretString> {
     let meta = std::fs::metadata(path).ok()?;
     let refusal = if !meta.is_file() {
         Some("it is not a plain file")
@@ -32,7 +32,7 @@ pub(crate) fn look_up(path: &Path, connection: [&str; 4]) -> Option<Secret> {
     find(&std::fs::read_to_string(path).ok()?, connection)
 }
 
-fn find(text: &str, connection: [&str; 4]) -> Option<Secret> {
+fn find(text: &str, connection: [&str; 4]) -> Option<SecretString> {
     text.lines()
         .filter(|line| !line.starts_with('#'))
         .find_map(|line| {
@@ -46,7 +46,7 @@ fn find(text: &str, connection: [&str; 4]) -> Option<Secret> {
             }
             // As in libpq, the password ends at the next colon or at the end of the line.
             let password = unescape(split_field(rest).map_or(rest, |(field, _)| field));
-            (!password.is_empty()).then(|| Secret::new(password))
+            (!password.is_empty()).then(|| SecretString::new(password))
         })
 }
 
@@ -101,7 +101,7 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(
-                find(text, CONNECTION).as_ref().map(Secret::reveal),
+                find(text, CONNECTION).as_ref().map(SecretString::reveal),
                 expected,
                 "{text}"
             );

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
-use crate::conn::Session;
-use crate::conn::pooler::Pooler;
+use crate::conn::SessionSettings;
+use crate::conn::pooler::PoolerKind;
 
 /// LIMIT: how long after its login a session may be reused. After that, driftless notices that a host name leads to
 /// another server.
@@ -21,8 +21,8 @@ const LIFE: Duration = Duration::from_secs(30);
 
 /// Idle sessions. Clones share them, and only clones are equal.
 #[derive(Clone, Default)]
-pub struct Pool {
-    idle: Arc<Mutex<Vec<Borrowed>>>,
+pub struct SessionPool {
+    idle: Arc<Mutex<Vec<PooledSession>>>,
     /// By login, and also of sessions that never return here.
     servers: Arc<Mutex<BTreeMap<Arc<str>, ReachedServer>>>,
 }
@@ -43,15 +43,15 @@ pub(super) struct PreparedSession {
     pub(super) pid: i32,
     /// When its server was started.
     pub(super) started: SystemTime,
-    pub(super) pooler: Pooler,
+    pub(super) pooler: PoolerKind,
 }
 
 /// A session in use. Dropping it closes the session, because a query or a transaction may still be open.
-pub struct Borrowed {
+pub struct PooledSession {
     client: Client,
     /// The id of the session's server process.
     pub(crate) pid: i32,
-    pub(super) settings: Session,
+    pub(super) settings: SessionSettings,
     /// What it has logged in to, and as whom.
     login: Arc<str>,
     /// When its server was started.
@@ -60,14 +60,14 @@ pub struct Borrowed {
     pool: Weak<Mutex<Vec<Self>>>,
 }
 
-impl Pool {
+impl SessionPool {
     /// Takes the open session of this `login` that was used last, if the login still leads to its server.
-    pub(super) fn take(&self, login: &str) -> Option<Borrowed> {
+    pub(super) fn take(&self, login: &str) -> Option<PooledSession> {
         let mut servers = self.servers.lock();
         let server = servers.get_mut(login)?;
 
         let mut idle = self.idle.lock();
-        idle.retain(Borrowed::is_usable);
+        idle.retain(PooledSession::is_usable);
         let index = idle
             .iter()
             .rposition(|session| *session.login == *login && session.started == server.started)?;
@@ -80,11 +80,11 @@ impl Pool {
     pub(super) fn adopt(
         &self,
         login: &Arc<str>,
-        settings: Session,
+        settings: SessionSettings,
         prepared: PreparedSession,
-    ) -> Borrowed {
+    ) -> PooledSession {
         let (pool, expires) = (Arc::downgrade(&self.idle), Instant::now() + LIFE);
-        let session = Borrowed {
+        let session = PooledSession {
             client: prepared.client,
             pid: prepared.pid,
             started: prepared.started,
@@ -96,7 +96,7 @@ impl Pool {
         tokio::spawn(async move {
             tokio::time::sleep_until(expires).await;
             pool.upgrade()
-                .inspect(|idle| idle.lock().retain(Borrowed::is_usable));
+                .inspect(|idle| idle.lock().retain(PooledSession::is_usable));
         });
         session
     }
@@ -131,15 +131,15 @@ impl Pool {
     }
 }
 
-impl PartialEq for Pool {
+impl PartialEq for SessionPool {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.idle, &other.idle)
     }
 }
 
-impl Eq for Pool {}
+impl Eq for SessionPool {}
 
-impl Borrowed {
+impl PooledSession {
     /// Offers the session for reuse. The caller must have ended its transactions, and changed no setting.
     pub(crate) fn give_back(self) {
         if let Some(idle) = self.pool.upgrade().filter(|_| self.is_usable()) {
@@ -157,7 +157,7 @@ impl Borrowed {
     }
 }
 
-impl Deref for Borrowed {
+impl Deref for PooledSession {
     type Target = Client;
 
     fn deref(&self) -> &Client {

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use driftless_core::error::{Error, Result};
 use tokio_postgres::Client;
 
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 
 /// LIMIT: how often two sessions must each find their own server process again. An idle pool that shares its processes
 /// shows that in the first round. A busy one may pass a round by chance.
@@ -19,7 +19,7 @@ const DETECT: &str = "look for a connection pooler";
 
 /// What stands between driftless and the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pooler {
+pub(crate) enum PoolerKind {
     /// Nothing.
     Absent,
     /// A pooler that gives each client its own server process.

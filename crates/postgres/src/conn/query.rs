@@ -9,13 +9,13 @@ use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
 /// A value that knows its SQL type.
-pub(crate) trait Parameter: ToSql + Sync {
+pub(crate) trait TypedParameter: ToSql + Sync {
     fn sql_type(&self) -> Type;
 }
 
 macro_rules! parameters {
     ($($sql:ident: $($rust:ty),+;)+) => {$($(
-        impl Parameter for $rust {
+        impl TypedParameter for $rust {
             fn sql_type(&self) -> Type {
                 Type::$sql
             }
@@ -34,9 +34,9 @@ parameters! {
     TEXT_ARRAY: Vec<&str>, Vec<String>, Vec<Option<String>>;
 }
 
-pub(crate) type Parameters<'a> = &'a [&'a dyn Parameter];
+pub(crate) type QueryParameters<'a> = &'a [&'a dyn TypedParameter];
 
-fn typed<'a>(parameters: Parameters<'a>) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
+fn typed<'a>(parameters: QueryParameters<'a>) -> Vec<(&'a (dyn ToSql + Sync), Type)> {
     parameters
         .iter()
         .map(|parameter| (*parameter as _, parameter.sql_type()))
@@ -44,11 +44,11 @@ fn typed<'a>(parameters: Parameters<'a>) -> Vec<(&'a (dyn ToSql + Sync), Type)> 
 }
 
 /// The queries of a session.
-pub(crate) trait Query {
-    async fn rows(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error>;
+pub(crate) trait TypedQueries {
+    async fn rows(&self, sql: &str, parameters: QueryParameters<'_>) -> Result<Vec<Row>, Error>;
 
     /// Fails unless there is exactly one row.
-    async fn row(&self, sql: &str, parameters: Parameters<'_>) -> Result<Row, Error>;
+    async fn row(&self, sql: &str, parameters: QueryParameters<'_>) -> Result<Row, Error>;
 
     /// Sends statements that cannot fail on an open connection, and does not wait for their answer.
     fn send(&self, sql: &str);
@@ -56,14 +56,18 @@ pub(crate) trait Query {
     /// Runs statements in their order, in one round trip. Returns the first error.
     async fn run_all<const N: usize>(
         &self,
-        statements: &[(&str, Parameters<'_>); N],
+        statements: &[(&str, QueryParameters<'_>); N],
     ) -> Result<(), Error> {
         let answers =
             join_all(statements.map(|(sql, parameters)| self.rows(sql, parameters))).await;
         answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
-    async fn first_row(&self, sql: &str, parameters: Parameters<'_>) -> Result<Option<Row>, Error> {
+    async fn first_row(
+        &self,
+        sql: &str,
+        parameters: QueryParameters<'_>,
+    ) -> Result<Option<Row>, Error> {
         Ok(self.rows(sql, parameters).await?.into_iter().next())
     }
 
@@ -71,7 +75,7 @@ pub(crate) trait Query {
     async fn value<T: FromSqlOwned>(
         &self,
         sql: &str,
-        parameters: Parameters<'_>,
+        parameters: QueryParameters<'_>,
     ) -> Result<T, Error> {
         self.row(sql, parameters).await?.try_get(0)
     }
@@ -80,7 +84,7 @@ pub(crate) trait Query {
     async fn values<T: FromSqlOwned>(
         &self,
         sql: &str,
-        parameters: Parameters<'_>,
+        parameters: QueryParameters<'_>,
     ) -> Result<Vec<T>, Error> {
         self.rows(sql, parameters)
             .await?
@@ -90,12 +94,12 @@ pub(crate) trait Query {
     }
 }
 
-impl Query for Client {
-    async fn rows(&self, sql: &str, parameters: Parameters<'_>) -> Result<Vec<Row>, Error> {
+impl TypedQueries for Client {
+    async fn rows(&self, sql: &str, parameters: QueryParameters<'_>) -> Result<Vec<Row>, Error> {
         self.query_typed(sql, &typed(parameters)).await
     }
 
-    async fn row(&self, sql: &str, parameters: Parameters<'_>) -> Result<Row, Error> {
+    async fn row(&self, sql: &str, parameters: QueryParameters<'_>) -> Result<Row, Error> {
         self.query_typed_one(sql, &typed(parameters)).await
     }
 

@@ -17,8 +17,8 @@ use postgres_protocol::message::backend::{DataRowBody, Header, Message};
 use postgres_protocol::message::frontend;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::conn::errors::{ServerError, lost};
-use crate::conn::stream::Stream;
+use crate::conn::errors::{SafeErrorFields, lost};
+use crate::conn::stream::ServerStream;
 
 /// LIMIT: bytes in one message. No answer to a command or a start-up comes near this length. A peer that announces more
 /// is not a PostgreSQL server.
@@ -30,8 +30,8 @@ pub type TextRow = Vec<Option<String>>;
 /// Why a command failed.
 #[derive(Debug)]
 pub enum QueryError {
-    /// The server refused the command. The connection can be reused, unless the error is `ServerError::fatal`.
-    Server(ServerError),
+    /// The server refused the command. The connection can be reused, unless the error is `SafeErrorFields::fatal`.
+    Server(SafeErrorFields),
     /// The connection failed and cannot be used again.
     Lost(Error),
 }
@@ -63,7 +63,7 @@ impl From<Error> for QueryError {
 /// A connection on which driftless speaks the wire protocol directly, without the driver.
 pub struct ReplicationConn {
     /// The socket, with or without TLS. [`ReplicationConn::send`] flushes it after every write.
-    pub stream: Stream,
+    pub stream: ServerStream,
     /// Bytes that were read from the stream and not used yet.
     pub buf: BytesMut,
     /// The server's version as one number, as in `server_version_num`: 150020 means 15.20.
@@ -76,7 +76,7 @@ pub struct ReplicationConn {
 
 impl ReplicationConn {
     /// Wraps a new stream, before any start-up message.
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: ServerStream) -> Self {
         Self {
             stream,
             buf: BytesMut::with_capacity(16 << 10),
@@ -141,7 +141,7 @@ impl ReplicationConn {
                 | Message::CommandComplete(_)
                 | Message::EmptyQueryResponse => {}
                 Message::ErrorResponse(body) => {
-                    let error = ServerError::from_fields(body.fields());
+                    let error = SafeErrorFields::from_fields(body.fields());
                     // The server sends nothing after FATAL, not even ReadyForQuery.
                     if error.fatal {
                         return Err(QueryError::Server(error));

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use driftless_core::error::Result;
 
-use crate::conn::text::{Pairs, wrong};
+use crate::conn::text::{DsnPairs, wrong};
 
 /// Returns the connection parameters of the service `name` in `pg_service.conf`. Reads files, so it blocks briefly.
-pub(crate) fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<Pairs> {
+pub(crate) fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Result<DsnPairs> {
     let own = env("PGSERVICEFILE")
         .map(PathBuf::from)
         .or_else(|| env("HOME").map(|home| PathBuf::from(home).join(".pg_service.conf")));
@@ -26,7 +26,7 @@ pub(crate) fn section(name: &str, env: &dyn Fn(&str) -> Option<String>) -> Resul
 
 /// Returns the parameters in section `name` of `text`, the contents of a service file. `None` if it has no such
 /// section.
-fn find(text: &str, name: &str) -> Option<Pairs> {
+fn find(text: &str, name: &str) -> Option<DsnPairs> {
     let mut found = None;
     for line in text
         .lines()
@@ -40,7 +40,7 @@ fn find(text: &str, name: &str) -> Option<Pairs> {
             if found.is_some() {
                 break;
             }
-            found = (section == name).then(Pairs::new);
+            found = (section == name).then(DsnPairs::new);
         } else if let (Some(pairs), Some((key, value))) = (&mut found, line.split_once('=')) {
             pairs.push((key.trim().to_owned(), value.trim().to_owned()));
         }

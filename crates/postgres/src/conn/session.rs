@@ -9,10 +9,10 @@ use std::time::Duration;
 use crate::conn::replication::version_num;
 
 /// Names and values of a server's parameters. Neither comes from outside, so they need no quoting.
-pub(super) type Assignments = Vec<(&'static str, String)>;
+pub(super) type ParameterAssignments = Vec<(&'static str, String)>;
 
 /// Returns the query that makes `assignments` for the rest of the session.
-pub(super) fn assign(assignments: &Assignments) -> String {
+pub(super) fn assign(assignments: &ParameterAssignments) -> String {
     // For a role with the name of our schema, `kv` would mean another table as soon as that schema exists.
     const SKIP_OUR_SCHEMA: &str = "case when current_user = 'driftless' then pg_catalog.set_config('search_path', \
         pg_catalog.replace(pg_catalog.current_setting('search_path'), '\"$user\"', '\"\"'), false) end";
@@ -26,7 +26,7 @@ pub(super) fn assign(assignments: &Assignments) -> String {
 
 /// Like [`assign`], but only in the server process `pid`. In any other, the query changes nothing and has no row.
 /// Its column `started` tells the server from its copies.
-pub(super) fn assign_in_process(assignments: &Assignments, pid: i32) -> String {
+pub(super) fn assign_in_process(assignments: &ParameterAssignments, pid: i32) -> String {
     format!(
         "{}, pg_catalog.pg_postmaster_start_time() as started where pg_catalog.pg_backend_pid() = {pid}",
         assign(assignments)
@@ -35,7 +35,7 @@ pub(super) fn assign_in_process(assignments: &Assignments, pid: i32) -> String {
 
 /// Settings of one session. `None` means no timeout, whatever the server's default is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Session {
+pub struct SessionSettings {
     /// Longest time that a statement may take.
     pub statement: Option<Duration>,
     /// Longest time to wait for a lock.
@@ -46,7 +46,7 @@ pub struct Session {
     pub read_only: bool,
 }
 
-impl Session {
+impl SessionSettings {
     /// Settings for catalog queries and small changes of the catalog.
     // LIMIT: a catalog query that takes longer is blocked by another session. Report that instead of waiting.
     pub const ADMIN: Self = Self {
@@ -80,7 +80,9 @@ impl Session {
     ///
     /// A database with encoding SQL_ASCII can hold bytes that are not valid UTF-8, so its sessions get and send bytes
     /// unchanged. JIT is off: for queries over many tables, compiling takes longer than running them.
-    pub(super) fn text_settings<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Assignments {
+    pub(super) fn text_settings<'a>(
+        parameter: impl Fn(&str) -> Option<&'a str>,
+    ) -> ParameterAssignments {
         let version = version_num(parameter("server_version").unwrap_or_default());
         let mut settings = vec![
             ("datestyle", "ISO, YMD"),
@@ -110,7 +112,7 @@ impl Session {
     }
 
     /// Returns these settings as the server names them.
-    pub(super) fn assignments(&self) -> Assignments {
+    pub(super) fn assignments(&self) -> ParameterAssignments {
         let ms = |limit: Option<Duration>| limit.map_or(0, |limit| limit.as_millis()).to_string();
         vec![
             ("statement_timeout", ms(self.statement)),

@@ -11,25 +11,25 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
 /// A connected stream, encrypted if required.
-pub enum Stream {
+pub enum ServerStream {
     Tcp(TcpStream),
     Unix(UnixStream),
-    Tls(Box<Tls>),
+    Tls(Box<TlsConnection>),
 }
 
-pub struct Tls {
+pub struct TlsConnection {
     pub stream: TlsStream<TcpStream>,
     /// The hash of the server's certificate, `tls-server-end-point` of RFC 5929. `None` if the certificate's signature
     /// has no hash function.
     pub end_point: Option<Vec<u8>>,
 }
 
-impl Stream {
+impl ServerStream {
     pub(crate) fn is_encrypted(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
-    /// Returns [`Tls::end_point`], which SCRAM-SHA-256-PLUS needs. `None` without TLS.
+    /// Returns [`TlsConnection::end_point`], which SCRAM-SHA-256-PLUS needs. `None` without TLS.
     pub(crate) fn end_point(&self) -> Option<&[u8]> {
         match self {
             Self::Tls(tls) => tls.end_point.as_deref(),
@@ -41,9 +41,9 @@ impl Stream {
 macro_rules! each {
     ($self:ident, $stream:ident => $call:expr) => {
         match $self.get_mut() {
-            Stream::Tcp($stream) => $call,
-            Stream::Unix($stream) => $call,
-            Stream::Tls(tls) => {
+            ServerStream::Tcp($stream) => $call,
+            ServerStream::Unix($stream) => $call,
+            ServerStream::Tls(tls) => {
                 let $stream = &mut tls.stream;
                 $call
             }
@@ -51,7 +51,7 @@ macro_rules! each {
     };
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for ServerStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -61,7 +61,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for ServerStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -10,14 +10,14 @@ use driftless_core::error::{Error, Result};
 use driftless_core::yaml::expand::ExpandedText;
 use percent_encoding::utf8_percent_encode;
 
-use crate::conn::keys::{Rule, rule};
+use crate::conn::keys::{DsnKeyRule, rule};
 
 /// LIMIT: bytes in a connection string, far more than any real one has. A longer string probably comes from a
 /// `${file:…}` reference to the wrong file.
 const LENGTH_MAX: usize = 64 << 10;
 
 /// Keys and values in their order in the string. If a key occurs twice, the later value counts.
-pub type Pairs = Vec<(String, String)>;
+pub type DsnPairs = Vec<(String, String)>;
 
 /// Returns a configured connection string in which each reference that stands for a user or a password is escaped, so
 /// that it is read as it is. Any other may hold syntax, up to the whole string.
@@ -70,7 +70,7 @@ fn ends_in_login(pairs: &str) -> bool {
 }
 
 /// Reads a connection string in either form.
-pub fn read(text: &str) -> Result<Pairs> {
+pub fn read(text: &str) -> Result<DsnPairs> {
     if text.len() > LENGTH_MAX {
         return Err(wrong("it is longer than 64 KiB"));
     }
@@ -109,7 +109,7 @@ fn refuse_split_password(pairs: &[(String, String)]) -> Result<()> {
         .iter()
         .skip_while(|(key, _)| !key.ends_with("password"))
         .skip(1);
-    if after.any(|(key, _)| matches!(rule(key), Rule::Unknown)) {
+    if after.any(|(key, _)| matches!(rule(key), DsnKeyRule::Unknown)) {
         return Err(wrong(
             "a key `(not shown)` after the password is unknown; correct it, or put a password with spaces into single \
              quotes; in a URL, write `&` as %26",
@@ -198,8 +198,8 @@ pub fn shown(key: &str) -> &str {
     if named { key } else { "(not shown)" }
 }
 
-fn read_url(rest: &str) -> Result<Pairs> {
-    let mut pairs = Pairs::new();
+fn read_url(rest: &str) -> Result<DsnPairs> {
+    let mut pairs = DsnPairs::new();
     // The authority ends as in RFC 3986. Its last `@` ends the user information. So a password may contain an unescaped
     // `@`, as in the drivers of Go and Java; libpq would read the rest of the password as a host.
     let (authority, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
@@ -241,7 +241,7 @@ fn is_cut_within_password(path: &str, query: &str) -> bool {
     let is_known = |parameter: &str| {
         parameter
             .split_once('=')
-            .is_some_and(|(key, _)| !matches!(rule(key), Rule::Unknown))
+            .is_some_and(|(key, _)| !matches!(rule(key), DsnKeyRule::Unknown))
     };
     path.contains('@')
         || query
@@ -249,7 +249,7 @@ fn is_cut_within_password(path: &str, query: &str) -> bool {
             .any(|parameter| parameter.contains('@') && !is_known(parameter))
 }
 
-fn read_hosts(text: &str, pairs: &mut Pairs) -> Result<()> {
+fn read_hosts(text: &str, pairs: &mut DsnPairs) -> Result<()> {
     let (mut hosts, mut ports) = (Vec::new(), Vec::new());
     for one in text.split(',') {
         let (host, port) = if let Some(rest) = one.strip_prefix('[') {
@@ -280,7 +280,7 @@ fn read_hosts(text: &str, pairs: &mut Pairs) -> Result<()> {
     Ok(())
 }
 
-fn push_decoded(pairs: &mut Pairs, key: &str, value: &str) -> Result<()> {
+fn push_decoded(pairs: &mut DsnPairs, key: &str, value: &str) -> Result<()> {
     if !value.is_empty() {
         pairs.push((key.into(), decode(value)?));
     }
@@ -316,8 +316,8 @@ fn decode(text: &str) -> Result<String> {
     })
 }
 
-fn read_words(text: &str) -> Result<Pairs> {
-    let mut pairs = Pairs::new();
+fn read_words(text: &str) -> Result<DsnPairs> {
+    let mut pairs = DsnPairs::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let end = rest
@@ -444,7 +444,7 @@ mod tests {
         ] {
             let error = read(text).unwrap_err();
             assert!(!error.to_string().contains("planted"), "{error}");
-            assert_eq!(error.fault(), driftless_core::error::Fault::Config);
+            assert_eq!(error.fault(), driftless_core::error::ErrorKind::Config);
         }
     }
 
@@ -518,8 +518,8 @@ mod tests {
 
     #[test]
     fn a_password_from_a_file_is_a_value_in_every_form() {
-        use driftless_core::yaml::Secret;
-        use driftless_core::yaml::expand::Process;
+        use driftless_core::yaml::SecretString;
+        use driftless_core::yaml::expand::ProcessEnvironment;
 
         let file = tempfile::NamedTempFile::new().unwrap();
         let reference = format!("${{file:{}}}", file.path().display());
@@ -529,7 +529,9 @@ mod tests {
             "host=h password=SECRET port=1",
             "password = 'SECRET' host=h",
         ] {
-            let secret = Secret::expand(&form.replace("SECRET", &reference), &Process).unwrap();
+            let secret =
+                SecretString::expand(&form.replace("SECRET", &reference), &ProcessEnvironment)
+                    .unwrap();
             for password in ["k9?x#Q", "a%41/@:&host=evil", r" it's \ host=evil", "ä${x}"] {
                 // An empty file is one that is being written.
                 for written in [password, ""] {

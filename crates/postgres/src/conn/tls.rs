@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::tls::{self, Check, Verifier};
+use driftless_core::tls::{self, CertificateVerifier, TlsVerifyMode};
 use rustls::ClientConfig;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
@@ -18,8 +18,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::conn::binding;
-use crate::conn::conninfo::{Roots, SslMode, TlsOptions};
-use crate::conn::stream::Tls;
+use crate::conn::conninfo::{SslMode, TlsOptions, TrustedRoots};
+use crate::conn::stream::TlsConnection;
 
 /// The application protocol that PostgreSQL registered. `sslnegotiation=direct` requires it.
 const ALPN: &[u8] = b"postgresql";
@@ -71,7 +71,7 @@ impl TlsSetup {
     }
 
     /// Does the TLS handshake with the server `host` over `stream`.
-    pub(crate) async fn handshake(&self, stream: TcpStream, host: &str) -> Result<Tls> {
+    pub(crate) async fn handshake(&self, stream: TcpStream, host: &str) -> Result<TlsConnection> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| {
             Error::config(format!(
                 "cannot connect to PostgreSQL at {host}: this is not a valid TLS server name"
@@ -88,11 +88,11 @@ impl TlsSetup {
             .and_then(|chain| chain.first());
         let end_point =
             certificate.and_then(|certificate| binding::tls_server_end_point(certificate));
-        Ok(Tls { stream, end_point })
+        Ok(TlsConnection { stream, end_point })
     }
 
     /// Whether the server chose PostgreSQL's protocol in the handshake (ALPN), as `sslnegotiation=direct` requires.
-    pub(crate) fn agreed_on_protocol(tls: &Tls) -> bool {
+    pub(crate) fn agreed_on_protocol(tls: &TlsConnection) -> bool {
         tls.stream.get_ref().1.alpn_protocol() == Some(ALPN)
     }
 }
@@ -141,27 +141,29 @@ fn refused(host: &str, error: std::io::Error, is_mode_explicit: bool) -> Error {
     ))
 }
 
-fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Verifier> {
+fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<CertificateVerifier> {
     let verifying = options.mode >= SslMode::VerifyCa;
     let check = if options.mode == SslMode::VerifyFull {
-        Check::ChainAndName
+        TlsVerifyMode::ChainAndName
     } else {
-        Check::Chain
+        TlsVerifyMode::Chain
     };
     let path = match &options.roots {
-        Roots::File(path) => path,
-        Roots::DefaultFile(Some(path)) if path.exists() => path,
-        Roots::DefaultFile(_) if !verifying && options.crl.is_some() => {
+        TrustedRoots::File(path) => path,
+        TrustedRoots::DefaultFile(Some(path)) if path.exists() => path,
+        TrustedRoots::DefaultFile(_) if !verifying && options.crl.is_some() => {
             return Err(misconfigured("sslcrl has no effect without sslrootcert"));
         }
-        Roots::DefaultFile(_) if !verifying => return Ok(Verifier::unchecked(provider)),
-        Roots::DefaultFile(_) | Roots::System if options.crl.is_some() => {
+        TrustedRoots::DefaultFile(_) if !verifying => {
+            return Ok(CertificateVerifier::unchecked(provider));
+        }
+        TrustedRoots::DefaultFile(_) | TrustedRoots::System if options.crl.is_some() => {
             return Err(misconfigured(
                 "sslcrl needs a file of root certificates; set sslrootcert to that file",
             ));
         }
-        Roots::DefaultFile(_) | Roots::System => {
-            return Verifier::with_system_roots(check, "sslrootcert", provider);
+        TrustedRoots::DefaultFile(_) | TrustedRoots::System => {
+            return CertificateVerifier::with_system_roots(check, "sslrootcert", provider);
         }
     };
     let revoked = match &options.crl {
@@ -173,7 +175,7 @@ fn verifier(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Veri
         None => Vec::new(),
     };
     let roots = certificates("sslrootcert", path)?;
-    Verifier::with_roots(
+    CertificateVerifier::with_roots(
         check,
         &format!("sslrootcert {}", path.display()),
         roots,

@@ -6,7 +6,7 @@
 //! never stores it. No error message contains a request or a response.
 
 use driftless_core::error::{Error, Result, root_cause};
-use driftless_core::yaml::Secret;
+use driftless_core::yaml::SecretString;
 use serde::Deserialize;
 
 use crate::conn::text::encode;
@@ -18,7 +18,7 @@ const GOOGLE_SCOPE: &str = "https://www.googleapis.com/auth/sqlservice.login";
 const AZURE_ATTEMPT: &str = "fetch an Azure access token for PostgreSQL";
 const GOOGLE_ATTEMPT: &str = "fetch a Google Cloud access token for PostgreSQL";
 
-type Env<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
+type EnvLookup<'a> = &'a (dyn Fn(&str) -> Option<String> + Sync);
 
 /// LIMIT: bytes in a response. A token has only a few KiB.
 const ANSWER_MAX: usize = 256 << 10;
@@ -59,12 +59,12 @@ impl TokenRequest {
 }
 
 #[derive(Deserialize)]
-struct Answer {
+struct TokenResponse {
     access_token: String,
 }
 
 /// Fetches a new access token from the cloud that `mode` names.
-pub(crate) async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
+pub(crate) async fn fetch(mode: AuthMode, env: EnvLookup<'_>) -> Result<SecretString> {
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     let (attempt, request) = match mode {
         AuthMode::Azure => (
@@ -96,15 +96,15 @@ pub(crate) async fn fetch(mode: AuthMode, env: Env<'_>) -> Result<Secret> {
             Error::config(error)
         });
     }
-    let answer: Answer = serde_json::from_slice(&body).map_err(|_| {
+    let answer: TokenResponse = serde_json::from_slice(&body).map_err(|_| {
         Error::transient(format!(
             "cannot {attempt}: the answer holds no access_token"
         ))
     })?;
-    Ok(Secret::new(answer.access_token))
+    Ok(SecretString::new(answer.access_token))
 }
 
-fn google(env: Env<'_>) -> Result<TokenRequest> {
+fn google(env: EnvLookup<'_>) -> Result<TokenRequest> {
     if env("GOOGLE_APPLICATION_CREDENTIALS").is_some() {
         return Err(Error::config(format!(
             "cannot {GOOGLE_ATTEMPT}: driftless does not read key files (GOOGLE_APPLICATION_CREDENTIALS); run with a \
@@ -123,7 +123,7 @@ fn google(env: Env<'_>) -> Result<TokenRequest> {
     ))
 }
 
-fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<TokenRequest> {
+fn azure(env: EnvLookup<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<TokenRequest> {
     let client = env("AZURE_CLIENT_ID");
     if let (Some(tenant), Some(client)) = (env("AZURE_TENANT_ID"), &client) {
         let proof = if let Some(secret) = env("AZURE_CLIENT_SECRET") {
@@ -185,7 +185,7 @@ fn azure(env: Env<'_>, read: &dyn Fn(&str) -> Option<String>) -> Result<TokenReq
 mod tests {
     use std::collections::HashMap;
 
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -234,7 +234,10 @@ mod tests {
             assert!(sent.contains(body));
         }
         let missing = env(&[&identity[..], &[("AZURE_FEDERATED_TOKEN_FILE", "/none")]].concat());
-        assert_eq!(azure(&missing, &read).err().unwrap().fault(), Fault::Config);
+        assert_eq!(
+            azure(&missing, &read).err().unwrap().fault(),
+            ErrorKind::Config
+        );
     }
 
     /// Starts a server that answers one request. Returns its address, and a task that returns the request.
@@ -290,7 +293,7 @@ mod tests {
             &format!("http://{host}"),
         )]);
         let error = fetch(AuthMode::Azure, &env).await.unwrap_err();
-        assert_eq!(error.fault(), Fault::Config);
+        assert_eq!(error.fault(), ErrorKind::Config);
         assert!(
             error.to_string().contains("400") && !error.to_string().contains("planted"),
             "{error}"

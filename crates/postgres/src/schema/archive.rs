@@ -4,16 +4,16 @@ use std::convert::Infallible;
 use std::process::Stdio;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::telemetry::waits::WaitGuard;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio_postgres::Client;
 
-use super::toc::{self, Entry};
-use crate::Endpoint;
-use crate::conn::Query as _;
+use super::toc::{self, TocEntry};
+use crate::PostgresConnector;
+use crate::conn::TypedQueries as _;
 use crate::name::TableName;
 
 /// LIMIT: keys and indexes that are built at once. Each takes a connection and `maintenance_work_mem`.
@@ -22,11 +22,11 @@ const JOBS: usize = 4;
 const LOCK_TIMEOUT: &str = "--lock-wait-timeout=300";
 
 /// A schema in the custom format of `pg_dump`.
-pub(super) struct Archive {
+pub(super) struct PgDumpArchive {
     file: NamedTempFile,
-    pub entries: Vec<Entry>,
+    pub entries: Vec<TocEntry>,
     /// The entries that do not belong to the pipeline, or not yet.
-    pub others: Vec<Entry>,
+    pub others: Vec<TocEntry>,
 }
 
 fn command(program: &str) -> Command {
@@ -56,9 +56,9 @@ async fn output(command: &mut Command) -> Result<String> {
         .find(|line| line.contains("error: "))
         .map_or_else(|| output.status.to_string(), str::to_owned);
     let fault = if why.contains("permission denied") {
-        Fault::Refused
+        ErrorKind::Refused
     } else {
-        Fault::Transient
+        ErrorKind::Transient
     };
     Err(Error::new(
         fault,
@@ -96,10 +96,10 @@ async fn give_way(client: &Client, application: &str) -> Infallible {
     }
 }
 
-impl Archive {
+impl PgDumpArchive {
     /// Dumps the schema of a database without these tables, which are not locked either. `client` is a session there.
     pub(super) async fn dump(
-        database: &Endpoint,
+        database: &PostgresConnector,
         client: &Client,
         without: &[TableName],
     ) -> Result<Self> {
@@ -152,7 +152,7 @@ impl Archive {
     }
 
     /// Returns the command that reads only `entries`, and a file that must outlive it.
-    fn reader_of(&self, entries: &[&Entry]) -> Result<(Command, NamedTempFile)> {
+    fn reader_of(&self, entries: &[&TocEntry]) -> Result<(Command, NamedTempFile)> {
         let (mut restore, list) = (self.reader(), NamedTempFile::new().map_err(cannot_run)?);
         let numbers: Vec<_> = entries.iter().map(|entry| entry.id.to_string()).collect();
         std::fs::write(&list, numbers.join("\n")).map_err(cannot_run)?;
@@ -162,7 +162,7 @@ impl Archive {
 
     /// Returns the statement that removes `entry`; empty if there is none. What depends on it goes too, unless that may
     /// hold data: the next restore brings it back.
-    pub(super) async fn removal(&self, entry: &Entry) -> Result<String> {
+    pub(super) async fn removal(&self, entry: &TocEntry) -> Result<String> {
         let (mut restore, _list) = self.reader_of(&[entry])?;
         let script = output(restore.args(["--clean", "--if-exists", "--file=-"])).await?;
         let first = script.split(toc::MARKER).next().unwrap_or_default().lines();
@@ -187,8 +187,8 @@ impl Archive {
     /// errors: the others may quote rows.
     pub(super) async fn restore(
         &self,
-        database: &Endpoint,
-        entries: &[&Entry],
+        database: &PostgresConnector,
+        entries: &[&TocEntry],
         options: &[&str],
     ) -> Result<Vec<String>> {
         let (mut restore, _list) = self.reader_of(entries)?;
@@ -208,7 +208,7 @@ impl Archive {
         let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).split(b'\n');
         let (mut refused, mut done, mut failure) = (Vec::new(), 0, None);
         loop {
-            let _waits = Waiting::on(format!(
+            let _waits = WaitGuard::on(format!(
                 "pg_restore, which has finished {done} of {} objects",
                 entries.len()
             ));

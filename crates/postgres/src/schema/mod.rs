@@ -1,8 +1,8 @@
 //! Gives a raw destination the schema of its source, with `pg_dump` and `pg_restore`.
 //!
-//! Each [`Stage`] dumps both sides, and restores the entries that the destination lacks. So any stage can be repeated
+//! Each [`SchemaStage`] dumps both sides, and restores the entries that the destination lacks. So any stage can be repeated
 //! after a crash, and objects that the source gains later arrive in the same way. An object that differs is never
-//! replaced or removed: [`Schema::differences`] has the statement for the operator.
+//! replaced or removed: [`SchemaSync::differences`] has the statement for the operator.
 
 mod archive;
 pub(crate) mod diff;
@@ -15,19 +15,19 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Level};
+use driftless_core::model::{CheckFinding, FindingSeverity};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use self::archive::Archive;
-use self::tables::{Inventory, Relations};
-use self::toc::Entry;
-use crate::Endpoint;
-use crate::catalog::{self, Pattern};
-use crate::conn::{Query as _, translate};
+use self::archive::PgDumpArchive;
+use self::tables::{SchemaRelations, TableInventory};
+use self::toc::TocEntry;
+use crate::PostgresConnector;
+use crate::catalog::{self, TablePattern};
+use crate::conn::{TypedQueries as _, translate};
 use crate::name::TableName;
-use crate::shape::Shape;
-use crate::writer::session::{Session, get};
+use crate::shape::TableShape;
+use crate::writer::session::{WriterSession, get};
 
 /// The remedy that always remains.
 const MANUAL: &str = "set `schema: manual` in `dst`, and load the schema yourself";
@@ -92,7 +92,7 @@ fn failed(error: tokio_postgres::Error) -> Error {
 
 /// How much of a schema the destination may have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum SchemaStage {
     /// Before a new column: what its type and default may need.
     Types,
     /// Before the rows: types, functions, tables and views.
@@ -106,17 +106,20 @@ pub(crate) enum Stage {
 }
 
 /// One database, with the last dump of its schema and the state of the catalog at that time.
-struct DumpCache(Endpoint, Mutex<Option<(String, Arc<Archive>)>>);
+struct DumpCache(
+    PostgresConnector,
+    Mutex<Option<(String, Arc<PgDumpArchive>)>>,
+);
 
 impl DumpCache {
     /// Returns the pipeline's part of the schema, and the server's major version.
     async fn get(
         &self,
         client: &Client,
-        own: &Relations,
+        own: &SchemaRelations,
         is_replicated: &(dyn Fn(&TableName) -> bool + Sync),
-        patterns: &[Pattern],
-    ) -> Result<(Arc<Archive>, i32)> {
+        patterns: &[TablePattern],
+    ) -> Result<(Arc<PgDumpArchive>, i32)> {
         let (with, without): (Vec<_>, Vec<_>) =
             own.iter().partition(|(name, _)| is_replicated(name));
         let rows: Vec<_> = CATALOGS
@@ -144,7 +147,7 @@ impl DumpCache {
         if let Some((_, archive)) = self.1.lock().clone().filter(|(known, _)| *known == state) {
             return Ok((archive, major));
         }
-        let mut archive = match Archive::dump(&self.0, client, &names).await {
+        let mut archive = match PgDumpArchive::dump(&self.0, client, &names).await {
             Ok(archive) => archive,
             Err(error) => return archive::require_version(major).await.and(Err(error)),
         };
@@ -179,15 +182,19 @@ impl DumpCache {
 }
 
 /// The schemas of both sides at one moment.
-struct Dumps {
-    source: Arc<Archive>,
-    sink: Arc<Archive>,
+struct SchemaDumps {
+    source: Arc<PgDumpArchive>,
+    sink: Arc<PgDumpArchive>,
     is_same_version: bool,
 }
 
-impl Dumps {
-    /// Returns the source's entries with their counterparts, except those that must wait for [`Stage::Live`].
-    fn pairs(&self, session: &Session, stage: Stage) -> Vec<(&Entry, Option<&Entry>)> {
+impl SchemaDumps {
+    /// Returns the source's entries with their counterparts, except those that must wait for [`SchemaStage::Live`].
+    fn pairs(
+        &self,
+        session: &WriterSession,
+        stage: SchemaStage,
+    ) -> Vec<(&TocEntry, Option<&TocEntry>)> {
         let there: HashMap<_, _> = self
             .sink
             .entries
@@ -197,7 +204,7 @@ impl Dumps {
             .collect();
         let is_replica = !session.refused.contains(&"session_replication_role");
         let later = toc::with_dependents(&self.source.entries, |entry| {
-            stage != Stage::Live && entry.fires(is_replica)
+            stage != SchemaStage::Live && entry.fires(is_replica)
         });
         let due = self
             .source
@@ -210,9 +217,9 @@ impl Dumps {
 }
 
 /// Returns the entries that are the operator's business: all, if driftless has created no table.
-fn foreign(archive: &Archive, all: &Inventory) -> BTreeSet<u32> {
+fn foreign(archive: &PgDumpArchive, all: &TableInventory) -> BTreeSet<u32> {
     let is_all = all.shapes.keys().all(|name| all.is_foreign(name));
-    let is_foreign = |entry: &Entry| all.is_foreign(&TableName::new(&entry.schema, &entry.name));
+    let is_foreign = |entry: &TocEntry| all.is_foreign(&TableName::new(&entry.schema, &entry.name));
     let entries = archive
         .entries
         .iter()
@@ -222,14 +229,18 @@ fn foreign(archive: &Archive, all: &Inventory) -> BTreeSet<u32> {
 
 /// The schema of a pipeline between two databases. Each method takes a session at the destination, and the replicated
 /// tables.
-pub(crate) struct Schema {
+pub(crate) struct SchemaSync {
     source: DumpCache,
     sink: DumpCache,
-    patterns: Vec<Pattern>,
+    patterns: Vec<TablePattern>,
 }
 
-impl Schema {
-    pub(crate) fn new(source: Endpoint, sink: Endpoint, patterns: Vec<Pattern>) -> Self {
+impl SchemaSync {
+    pub(crate) fn new(
+        source: PostgresConnector,
+        sink: PostgresConnector,
+        patterns: Vec<TablePattern>,
+    ) -> Self {
         Self {
             source: DumpCache(source, Mutex::default()),
             sink: DumpCache(sink, Mutex::default()),
@@ -237,14 +248,18 @@ impl Schema {
         }
     }
 
-    async fn inventory(&self, session: &Session, shapes: &[Arc<Shape>]) -> Result<Inventory> {
+    async fn inventory(
+        &self,
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
+    ) -> Result<TableInventory> {
         let source = self.source.0.borrow().await?;
-        Inventory::read(&source, &session.client, shapes)
+        TableInventory::read(&source, &session.client, shapes)
             .await
             .inspect(|_| source.give_back())
     }
 
-    async fn dump(&self, session: &Session, all: &Inventory) -> Result<Dumps> {
+    async fn dump(&self, session: &WriterSession, all: &TableInventory) -> Result<SchemaDumps> {
         let client = self.source.0.borrow().await?;
         let is_replicated = |name: &TableName| all.is_replicated(name);
         let ((source, from), (sink, to)) = tokio::try_join!(
@@ -259,7 +274,7 @@ impl Schema {
         )
         .map_err(|error| Error::new(error.fault(), format!("{error}, or {MANUAL}")))?;
         client.give_back();
-        Ok(Dumps {
+        Ok(SchemaDumps {
             source,
             sink,
             is_same_version: from == to,
@@ -269,8 +284,8 @@ impl Schema {
     /// Returns the tables from which [`Self::create_tables`] will drop partitions.
     pub(crate) async fn regrouped(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
     ) -> Result<BTreeSet<String>> {
         Ok(self
             .inventory(session, shapes)
@@ -284,8 +299,8 @@ impl Schema {
     /// Renames the tables that the source has renamed. A resync must follow.
     pub(crate) async fn rename_tables(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
     ) -> Result<()> {
         self.inventory(session, shapes)
             .await?
@@ -296,13 +311,13 @@ impl Schema {
     /// Returns what the destination lacks for the missing tables. Changes nothing.
     pub(crate) async fn preflight(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
-    ) -> Result<Vec<Finding>> {
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
+    ) -> Result<Vec<CheckFinding>> {
         let all = self.inventory(session, shapes).await?;
         let dumps = self.dump(session, &all).await?;
         let foreign = foreign(&dumps.source, &all);
-        let pairs = dumps.pairs(session, Stage::Live).into_iter();
+        let pairs = dumps.pairs(session, SchemaStage::Live).into_iter();
         let missing =
             pairs.filter(|(entry, there)| there.is_none() && !foreign.contains(&entry.id));
         let missing: Vec<_> = missing.map(|(entry, _)| entry).collect();
@@ -317,10 +332,10 @@ impl Schema {
 
     async fn misplaced_extensions(
         &self,
-        session: &Session,
-        archive: &Archive,
-        missing: &[&Entry],
-    ) -> Result<Vec<Finding>> {
+        session: &WriterSession,
+        archive: &PgDumpArchive,
+        missing: &[&TocEntry],
+    ) -> Result<Vec<CheckFinding>> {
         const SCHEMAS: &str = "select extname::text, nspname::text from pg_extension e \
             join pg_namespace n on n.oid = extnamespace where e.oid = any($1)";
 
@@ -348,14 +363,18 @@ impl Schema {
         errors_in(&misplaced.map_err(failed)?)
     }
 
-    async fn prerequisites(&self, session: &Session, entries: &[&Entry]) -> Result<Vec<Finding>> {
+    async fn prerequisites(
+        &self,
+        session: &WriterSession,
+        entries: &[&TocEntry],
+    ) -> Result<Vec<CheckFinding>> {
         let (source, oids) = (
             self.source.0.borrow().await?,
             entries.iter().map(|entry| entry.oid).collect::<Vec<_>>(),
         );
         let roles: Vec<String> = source.values(ROLES, &[&oids]).await.map_err(failed)?;
         source.give_back();
-        let names = |name: fn(&Entry) -> Option<&str>| {
+        let names = |name: fn(&TocEntry) -> Option<&str>| {
             Vec::from_iter(
                 entries
                     .iter()
@@ -380,8 +399,8 @@ impl Schema {
     /// Returns whether anything has changed.
     pub(crate) async fn create_tables(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
         may_drop: bool,
     ) -> Result<bool> {
         let (sink, mut all) = (&*session.client, self.inventory(session, shapes).await?);
@@ -418,7 +437,7 @@ impl Schema {
             .unzip();
         sink.rows(record, &[&names, &roots]).await.map_err(failed)?;
         let refused = self
-            .restore(session, shapes, Stage::Tables)
+            .restore(session, shapes, SchemaStage::Tables)
             .await?
             .unwrap_or_default();
         let (all, source) = (
@@ -451,29 +470,29 @@ impl Schema {
     /// `None` if it lacked nothing.
     pub(crate) async fn restore(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
-        stage: Stage,
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
+        stage: SchemaStage,
     ) -> Result<Option<Vec<String>>> {
         let all = self.inventory(session, shapes).await?;
         let dumps = self.dump(session, &all).await?;
         let mut skipped = foreign(&dumps.source, &all);
         // A table must be recorded before it is created.
-        let is_unrecorded = |entry: &Entry| {
+        let is_unrecorded = |entry: &TocEntry| {
             entry.kind == "TABLE"
                 && !all.may_exist(&TableName::new(&entry.schema, &entry.name), stage)
         };
         skipped.extend(toc::with_dependents(&dumps.source.entries, is_unrecorded));
-        let is_due = |entry: &Entry| match stage {
+        let is_due = |entry: &TocEntry| match stage {
             // No role may read rows before their policies are there.
-            Stage::Tables => {
+            SchemaStage::Tables => {
                 let is_grant = entry.kind == "ACL"
                     && ["TABLE ", "COLUMN "]
                         .iter()
                         .any(|on| entry.name.starts_with(on));
                 !is_grant && !entry.is(&["CONSTRAINT", "FK CONSTRAINT", "INDEX"])
             }
-            Stage::Types => {
+            SchemaStage::Types => {
                 entry.is(&[
                     "SCHEMA",
                     "EXTENSION",
@@ -483,8 +502,8 @@ impl Schema {
                     "FUNCTION",
                 ]) || entry.kind == "ACL" && entry.name.starts_with("FUNCTION ")
             }
-            Stage::Keys => entry.is(&["CONSTRAINT", "INDEX", "INDEX ATTACH"]),
-            Stage::Consistent | Stage::Live => true,
+            SchemaStage::Keys => entry.is(&["CONSTRAINT", "INDEX", "INDEX ATTACH"]),
+            SchemaStage::Consistent | SchemaStage::Live => true,
         };
         let pairs = dumps.pairs(session, stage).into_iter();
         let lacking = pairs.filter(|(entry, there)| {
@@ -499,7 +518,7 @@ impl Schema {
         }
         // Otherwise a function would belong to driftless's role, and might run with its rights.
         refuse(&self.prerequisites(session, &due).await?)?;
-        let options: &[_] = if stage == Stage::Tables {
+        let options: &[_] = if stage == SchemaStage::Tables {
             &["--section=pre-data"]
         } else {
             &[]
@@ -516,21 +535,24 @@ impl Schema {
     /// [`Self::restore`] would bring.
     pub(crate) async fn differences(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
-        stage: Stage,
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
+        stage: SchemaStage,
         counts_additions: bool,
-    ) -> Result<Vec<Finding>> {
+    ) -> Result<Vec<CheckFinding>> {
         let mut all = self.inventory(session, shapes).await?;
-        let owned: Vec<_> = shapes.iter().map(|shape| Shape::clone(shape)).collect();
+        let owned: Vec<_> = shapes
+            .iter()
+            .map(|shape| TableShape::clone(shape))
+            .collect();
         let counterparts = catalog::counterparts(&session.client, &owned).await?;
         let mut found = all.take_replaced(&counterparts);
         let dumps = self.dump(session, &all).await?;
-        let level = |foreign: &BTreeSet<u32>, entry: &Entry| {
+        let level = |foreign: &BTreeSet<u32>, entry: &TocEntry| {
             if foreign.contains(&entry.id) {
-                Level::Warning
+                FindingSeverity::Warning
             } else {
-                Level::Error
+                FindingSeverity::Error
             }
         };
         let [ours, theirs] = [&dumps.source, &dumps.sink].map(|archive| foreign(archive, &all));
@@ -539,7 +561,7 @@ impl Schema {
             .entries
             .iter()
             .chain(&dumps.source.others)
-            .map(Entry::key)
+            .map(TocEntry::key)
             .collect();
         for (name, _) in all
             .orphans()
@@ -548,7 +570,7 @@ impl Schema {
             let what = format!(
                 "only the destination has table {name}; drop it if the source has lost it on purpose"
             );
-            found.push(Finding::warning(
+            found.push(CheckFinding::warning(
                 what,
                 format!("drop table {name} cascade;"),
             ));
@@ -564,7 +586,7 @@ impl Schema {
             let advice = match &*extra.kind {
                 "COMMENT" | "TABLE ATTACH" | "INDEX ATTACH" | "SEQUENCE OWNED BY" => continue,
                 "ACL" => diff::in_place(
-                    &Entry {
+                    &TocEntry {
                         sql: String::new(),
                         ..extra.clone()
                     },
@@ -578,7 +600,7 @@ impl Schema {
             let level = if extra.is_part() && extra.kind != "SEQUENCE" {
                 level(&theirs, extra)
             } else {
-                Level::Warning
+                FindingSeverity::Warning
             };
             // Rows may be found by it until the table has its new primary key.
             let list = if extra.is(&["CONSTRAINT", "INDEX"]) && extra.sql.contains(" UNIQUE ") {
@@ -586,7 +608,7 @@ impl Schema {
             } else {
                 &mut found
             };
-            list.push(Finding::new(
+            list.push(CheckFinding::new(
                 level,
                 format!("only the destination has {extra}"),
                 advice,
@@ -597,7 +619,7 @@ impl Schema {
             pairs.filter(|(entry, there)| counts_additions || !diff::is_addition(entry, *there))
         {
             let Some(there) = there else {
-                found.push(Finding::new(
+                found.push(CheckFinding::new(
                     level(&ours, entry),
                     format!("the destination lacks {entry}"),
                     &entry.sql,
@@ -620,7 +642,7 @@ impl Schema {
                 Some(statements) => statements,
                 None => format!("{} {}", dumps.sink.removal(there).await?, entry.sql),
             };
-            found.push(Finding::new(
+            found.push(CheckFinding::new(
                 level(&ours, entry),
                 format!("the destination differs in {entry}"),
                 advice,
@@ -629,7 +651,7 @@ impl Schema {
         Ok(found
             .into_iter()
             .chain(last)
-            .map(|one| Finding {
+            .map(|one| CheckFinding {
                 advice: diff::one_line(&one.advice),
                 ..one
             })
@@ -638,9 +660,9 @@ impl Schema {
 }
 
 /// Reads rows that have a fault and its remedy.
-fn errors_in(rows: &[tokio_postgres::Row]) -> Result<Vec<Finding>> {
+fn errors_in(rows: &[tokio_postgres::Row]) -> Result<Vec<CheckFinding>> {
     let error = |row| {
-        Ok(Finding::error(
+        Ok(CheckFinding::error(
             get::<String>(row, 0)?,
             get::<String>(row, 1)?,
         ))
@@ -648,7 +670,7 @@ fn errors_in(rows: &[tokio_postgres::Row]) -> Result<Vec<Finding>> {
     rows.iter().map(error).collect()
 }
 
-fn refuse(findings: &[Finding]) -> Result<()> {
+fn refuse(findings: &[CheckFinding]) -> Result<()> {
     if findings.is_empty() {
         return Ok(());
     }
@@ -659,7 +681,10 @@ fn refuse(findings: &[Finding]) -> Result<()> {
 }
 
 /// Refreshes the materialized views that `patterns` cover. Returns a warning for each that fails.
-pub(crate) async fn refresh_views(sink: &Client, patterns: &[Pattern]) -> Result<Vec<Finding>> {
+pub(crate) async fn refresh_views(
+    sink: &Client,
+    patterns: &[TablePattern],
+) -> Result<Vec<CheckFinding>> {
     let mut found = Vec::new();
     sink.send("reset row_security");
     for row in sink.rows(MATERIALIZED, &[]).await.map_err(failed)? {
@@ -671,7 +696,7 @@ pub(crate) async fn refresh_views(sink: &Client, patterns: &[Pattern]) -> Result
         if catalog::covers(patterns, &name.schema, &name.name)
             && let Err(error) = sink.batch_execute(&sql).await
         {
-            found.push(Finding::warning(
+            found.push(CheckFinding::warning(
                 crate::conn::translate_of_rows(&error, format!("refresh {name}")).to_string(),
                 sql,
             ));

@@ -6,33 +6,33 @@
 use std::collections::{BTreeSet, HashMap};
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use super::toc::{self, Entry};
+use super::toc::{self, TocEntry};
 use super::{DumpCache, archive, tables};
 use crate::name::{TableName, literal, quoted, unless};
-use crate::shape::{Script, Shape};
-use crate::{Endpoint, fingerprint};
+use crate::shape::{CreateTableScript, TableShape};
+use crate::{PostgresConnector, fingerprint};
 
 /// LIMIT: how often a dump is tried. It gives way to each migration.
 const ATTEMPTS: usize = 3;
 const UNRECORDED: &str = "the schema is not recorded, so an applier of the topic or a `restore` cannot create the tables";
 
 /// The scripts of one source.
-pub(crate) struct Scripts {
+pub(crate) struct TableScriptCache {
     dump: DumpCache,
     /// Each table as it was at its last dump, by its object id.
-    known: Mutex<HashMap<u32, Shape>>,
+    known: Mutex<HashMap<u32, TableShape>>,
     /// The object ids of those whose definition has changed since the last [`Self::take_redefined`].
     redefined: Mutex<BTreeSet<u32>>,
     /// The last error that was logged.
     failure: Mutex<Option<String>>,
 }
 
-impl Scripts {
-    pub(crate) fn new(source: Endpoint) -> Self {
+impl TableScriptCache {
+    pub(crate) fn new(source: PostgresConnector) -> Self {
         let (known, redefined, failure) = Default::default();
         Self {
             dump: DumpCache(source, Mutex::default()),
@@ -43,7 +43,7 @@ impl Scripts {
     }
 
     /// Gives each of `shapes` its current script. `client` is a session at the source.
-    pub(crate) async fn attach(&self, client: &Client, shapes: &mut [Shape]) {
+    pub(crate) async fn attach(&self, client: &Client, shapes: &mut [TableShape]) {
         let mut failure = None;
         for _ in 0..ATTEMPTS {
             failure = Box::pin(self.refresh(client, shapes)).await.err();
@@ -69,7 +69,7 @@ impl Scripts {
     }
 
     /// The same for one table of the stream. Asks the source only if the columns have changed.
-    pub(crate) async fn attach_known(&self, client: &Client, shape: &mut Shape) {
+    pub(crate) async fn attach_known(&self, client: &Client, shape: &mut TableShape) {
         let known = self
             .known
             .lock()
@@ -83,14 +83,14 @@ impl Scripts {
     }
 
     /// Returns the tables for which a dump has found another definition since the last call.
-    pub(crate) fn take_redefined(&self) -> Vec<Shape> {
+    pub(crate) fn take_redefined(&self) -> Vec<TableShape> {
         let oids = std::mem::take(&mut *self.redefined.lock());
         oids.iter()
             .filter_map(|oid| self.known.lock().get(oid).cloned())
             .collect()
     }
 
-    async fn refresh(&self, client: &Client, shapes: &[Shape]) -> Result<()> {
+    async fn refresh(&self, client: &Client, shapes: &[TableShape]) -> Result<()> {
         let all = tables::relations(client).await?;
         let exists: BTreeSet<u32> = all.values().map(|one| one.oid).collect();
         self.known.lock().retain(|oid, _| exists.contains(oid));
@@ -104,7 +104,7 @@ impl Scripts {
         let is_wanted = |name: &TableName| wanted.contains(&all[name].oid);
         let (archive, _) = self.dump.get(client, &all, &is_wanted, &[]).await?;
         for shape in shapes {
-            let now = Shape {
+            let now = TableShape {
                 script: script(&archive.entries, shape.oid),
                 ..shape.clone()
             };
@@ -119,19 +119,19 @@ impl Scripts {
 }
 
 /// Returns a warning if `pg_dump` cannot read the server of `client`.
-pub(crate) async fn finding(client: &Client) -> Result<Option<Finding>> {
+pub(crate) async fn finding(client: &Client) -> Result<Option<CheckFinding>> {
     let major = crate::catalog::version(client).await? / 10_000;
     let error = archive::require_version(major.cast_signed()).await.err();
-    Ok(error.map(|error| Finding::warning(UNRECORDED, error.to_string())))
+    Ok(error.map(|error| CheckFinding::warning(UNRECORDED, error.to_string())))
 }
 
 /// Returns the script of the table `oid`. Keys and indexes are built later, so it has only what they need.
-fn script(all: &[Entry], oid: u32) -> Script {
+fn script(all: &[TocEntry], oid: u32) -> CreateTableScript {
     let Some(table) = all
         .iter()
         .find(|entry| entry.kind == "TABLE" && entry.oid == oid)
     else {
-        return Script::default();
+        return CreateTableScript::default();
     };
     let mut chosen = BTreeSet::from([table.id]);
     for entry in all {
@@ -162,13 +162,13 @@ fn script(all: &[Entry], oid: u32) -> Script {
             .map(statement)
             .collect()
     };
-    Script {
+    CreateTableScript {
         needs: statements(false),
         table: statements(true),
     }
 }
 
-fn statement(entry: &Entry) -> String {
+fn statement(entry: &TocEntry) -> String {
     let sql = match entry.sql.rsplit_once("\nALTER ") {
         // The roles may be gone with the source. But such a function must not get the rights of driftless's role.
         Some((sql, last)) if last.contains(" OWNER TO ") && !sql.contains(" SECURITY DEFINER") => {

@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Alignment;
+use driftless_core::endpoint::SchemaAlignment;
 use driftless_core::error::Result;
-use driftless_core::model::{Finding, Level};
+use driftless_core::model::{CheckFinding, FindingSeverity};
 
-use super::{Schema, failed};
+use super::{SchemaSync, failed};
 use crate::catalog::{self, SequenceValue};
-use crate::conn::Query as _;
-use crate::shape::Shape;
-use crate::writer::session::{Session, get};
+use crate::conn::TypedQueries as _;
+use crate::shape::TableShape;
+use crate::writer::session::{WriterSession, get};
 use crate::writer::sql;
 
 /// Restricts [`sql::sequences`] to those that are behind their values.
@@ -36,16 +36,16 @@ const OBSTACLES: &str = "\
         ', and run: select setval(' || quote_literal(name) || ', ' || v || ');'), false \
         from wanted where seqrelid is null order by 1";
 
-impl Schema {
+impl SchemaSync {
     /// Advances the sequences of a replica. Once it goes live, gives them the source's exact values, because a margin may
     /// have used up what was left. Returns what is in the way, and `with_missing` also the sequences that it lacks.
     pub(crate) async fn align_sequences(
         &self,
-        session: &Session,
-        shapes: &[Arc<Shape>],
-        how: Alignment,
+        session: &WriterSession,
+        shapes: &[Arc<TableShape>],
+        how: SchemaAlignment,
         with_missing: bool,
-    ) -> Result<Vec<Finding>> {
+    ) -> Result<Vec<CheckFinding>> {
         let (source, oids) = (
             self.source.0.borrow().await?,
             shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>(),
@@ -72,19 +72,19 @@ impl Schema {
         };
         let mut found = Vec::new();
         match how {
-            Alignment::Compare | Alignment::DryRun => {}
-            Alignment::Replica => drop(
+            SchemaAlignment::Compare | SchemaAlignment::DryRun => {}
+            SchemaAlignment::Replica => drop(
                 ask(&format!("{} and {BEHIND}", sql::sequences(true)), |one| {
                     one.last
                 })
                 .await?,
             ),
-            Alignment::Live => {
+            SchemaAlignment::Live => {
                 ask(&sql::sequences(true), |one| one.last).await?;
                 ask(&sql::sequences(false), |one| one.first).await?;
                 // The comparison has refused those that were unreadable before.
                 found.extend(all.refused.iter().map(|name| {
-                    Finding::error(
+                    CheckFinding::error(
                         format!("the role may not read the source's sequence {name}"),
                         "set it by hand",
                     )
@@ -94,8 +94,12 @@ impl Schema {
         for row in ask(OBSTACLES, |one| one.last).await? {
             let (what, advice, exists): (String, String, bool) =
                 (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
-            let level = if exists { Level::Error } else { Level::Warning };
-            found.extend((exists || with_missing).then(|| Finding::new(level, what, advice)));
+            let level = if exists {
+                FindingSeverity::Error
+            } else {
+                FindingSeverity::Warning
+            };
+            found.extend((exists || with_missing).then(|| CheckFinding::new(level, what, advice)));
         }
         Ok(found)
     }

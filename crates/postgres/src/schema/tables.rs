@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use tokio_postgres::Client;
 
-use super::{Stage, diff, failed};
-use crate::conn::Query as _;
+use super::{SchemaStage, diff, failed};
+use crate::conn::TypedQueries as _;
 use crate::name::TableName;
 use crate::name::quoted;
-use crate::shape::Shape;
+use crate::shape::TableShape;
 use crate::writer::session::get;
 
 const RELATIONS: &str = "\
@@ -29,7 +29,7 @@ const RELATIONS: &str = "\
         left join pg_inherits i on i.inhrelid = c.oid and c.relispartition left join named p on p.oid = i.inhparent";
 
 /// A table or a partition.
-pub(super) struct Relation {
+pub(super) struct SchemaRelation {
     pub oid: u32,
     /// The table under whose name its rows are replicated.
     pub root: TableName,
@@ -40,9 +40,9 @@ pub(super) struct Relation {
     is_unlogged: bool,
 }
 
-pub(super) type Relations = BTreeMap<TableName, Relation>;
+pub(super) type SchemaRelations = BTreeMap<TableName, SchemaRelation>;
 
-pub(super) async fn relations(client: &Client) -> Result<Relations> {
+pub(super) async fn relations(client: &Client) -> Result<SchemaRelations> {
     let one = |row| {
         let name = |at| {
             Result::Ok(TableName {
@@ -52,7 +52,7 @@ pub(super) async fn relations(client: &Client) -> Result<Relations> {
         };
         Ok((
             name(1)?,
-            Relation {
+            SchemaRelation {
                 oid: get(row, 0)?,
                 root: name(3)?,
                 place: Option::zip(get(row, 5)?, get(row, 6)?),
@@ -66,20 +66,20 @@ pub(super) async fn relations(client: &Client) -> Result<Relations> {
 }
 
 /// The tables of both sides.
-pub(super) struct Inventory {
+pub(super) struct TableInventory {
     /// The replicated tables.
-    pub shapes: BTreeMap<TableName, Arc<Shape>>,
-    pub source: Relations,
-    pub sink: Relations,
+    pub shapes: BTreeMap<TableName, Arc<TableShape>>,
+    pub source: SchemaRelations,
+    pub sink: SchemaRelations,
     /// The contents of `driftless.made_table`.
     made: BTreeSet<String>,
 }
 
-impl Inventory {
+impl TableInventory {
     pub(super) async fn read(
         source: &Client,
         sink: &Client,
-        shapes: &[Arc<Shape>],
+        shapes: &[Arc<TableShape>],
     ) -> Result<Self> {
         let has_records = sink
             .value(
@@ -116,8 +116,9 @@ impl Inventory {
     }
 
     /// Whether the destination has this table, or may get it at `stage`.
-    pub(super) fn may_exist(&self, name: &TableName, stage: Stage) -> bool {
-        self.sink.contains_key(name) || stage == Stage::Tables && self.made.contains(&name.text())
+    pub(super) fn may_exist(&self, name: &TableName, stage: SchemaStage) -> bool {
+        self.sink.contains_key(name)
+            || stage == SchemaStage::Tables && self.made.contains(&name.text())
     }
 
     /// Whether a table of either side is replicated, or is a partition of such a table.
@@ -129,7 +130,7 @@ impl Inventory {
     }
 
     /// The source's tables that driftless must create, and its partitions that it must attach.
-    pub(super) fn missing(&self) -> Vec<(&TableName, &Relation)> {
+    pub(super) fn missing(&self) -> Vec<(&TableName, &SchemaRelation)> {
         let own = self
             .source
             .iter()
@@ -143,7 +144,7 @@ impl Inventory {
     }
 
     /// The destination's partitions that the source no longer has in that place.
-    pub(super) fn stale(&self) -> Vec<(&TableName, &Relation)> {
+    pub(super) fn stale(&self) -> Vec<(&TableName, &SchemaRelation)> {
         let own = self
             .sink
             .iter()
@@ -171,7 +172,7 @@ impl Inventory {
 
     /// Leaves out the tables that must be copied again, because statements about their parts would fail. Returns one
     /// finding for each. `counterparts` are the destination's tables.
-    pub(super) fn take_replaced(&mut self, counterparts: &[Shape]) -> Vec<Finding> {
+    pub(super) fn take_replaced(&mut self, counterparts: &[TableShape]) -> Vec<CheckFinding> {
         let mut found = Vec::new();
         for there in counterparts {
             let name = there.table_name();
@@ -183,7 +184,7 @@ impl Inventory {
             if is_replaced && !self.is_foreign(&name) {
                 self.shapes.remove(&name);
                 let what = format!("the destination's table {name} differs too much to be altered");
-                found.push(Finding::error(what, diff::replacement(&name)));
+                found.push(CheckFinding::error(what, diff::replacement(&name)));
             }
         }
         found
@@ -206,7 +207,7 @@ impl Inventory {
     pub(super) fn refuse_moved(&self) -> Result<()> {
         for root in self.shapes.keys().filter(|root| !self.is_foreign(root)) {
             let own = self.source.iter().filter(|(_, one)| one.root == *root);
-            let statement = |(name, one): (&TableName, &Relation)| {
+            let statement = |(name, one): (&TableName, &SchemaRelation)| {
                 let ((new, _), (old, _)) = one
                     .place
                     .as_ref()
@@ -226,7 +227,7 @@ impl Inventory {
     }
 
     /// The tables that driftless has created, and that the source no longer has.
-    pub(super) fn orphans(&self) -> impl Iterator<Item = (&TableName, &Relation)> {
+    pub(super) fn orphans(&self) -> impl Iterator<Item = (&TableName, &SchemaRelation)> {
         let own = self
             .sink
             .iter()

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use driftless_core::error::{Error, Result};
 
-use crate::catalog::{Pattern, covers};
+use crate::catalog::{TablePattern, covers};
 
 /// Precedes each entry in the output of `pg_restore --verbose`.
 pub(super) const MARKER: &str = "\n--\n-- TOC entry ";
@@ -32,7 +32,7 @@ const PARTS: [&str; 14] = [
 
 /// One object, or its privileges or comment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Entry {
+pub(super) struct TocEntry {
     /// The number in its archive.
     pub id: u32,
     /// The object id at the server; 0 if it has none.
@@ -48,7 +48,7 @@ pub(super) struct Entry {
     pub sql: String,
 }
 
-impl Entry {
+impl TocEntry {
     fn parse(text: &str) -> Option<Self> {
         let (head, body) = text.split_once("\n--\n")?;
         let (id, rest) = head.split_once(" (class ")?;
@@ -117,7 +117,7 @@ impl Entry {
     }
 }
 
-impl std::fmt::Display for Entry {
+impl std::fmt::Display for TocEntry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {:?}", self.kind, self.name)?;
         if self.schema == "-" {
@@ -129,12 +129,12 @@ impl std::fmt::Display for Entry {
 }
 
 /// Returns the entries of a script, each after those that it needs.
-pub(super) fn parse(script: &str) -> Result<Vec<Entry>> {
+pub(super) fn parse(script: &str) -> Result<Vec<TocEntry>> {
     let mut seen = BTreeSet::new();
     let all = script
         .split(MARKER)
         .skip(1)
-        .map(|text| Entry::parse(text).filter(|entry| seen.insert(entry.id)));
+        .map(|text| TocEntry::parse(text).filter(|entry| seen.insert(entry.id)));
     let malformed =
         || Error::config("cannot read the output of pg_restore: the head of an entry is malformed");
     all.collect::<Option<_>>().ok_or_else(malformed)
@@ -142,8 +142,8 @@ pub(super) fn parse(script: &str) -> Result<Vec<Entry>> {
 
 /// Returns the numbers of the entries that `is_root` accepts, and of all that depend on them.
 pub(super) fn with_dependents<'e>(
-    all: impl IntoIterator<Item = &'e Entry>,
-    is_root: impl Fn(&Entry) -> bool,
+    all: impl IntoIterator<Item = &'e TocEntry>,
+    is_root: impl Fn(&TocEntry) -> bool,
 ) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     for entry in all {
@@ -157,10 +157,10 @@ pub(super) fn with_dependents<'e>(
 /// Keeps the tables, the other objects whose names `patterns` cover, their parts, and all that these need. Leaves out
 /// what `is_left_out` accepts, and what depends on that. Returns the entries that it has removed.
 pub(super) fn select(
-    all: &mut Vec<Entry>,
-    patterns: &[Pattern],
-    is_left_out: impl Fn(&Entry) -> bool,
-) -> Vec<Entry> {
+    all: &mut Vec<TocEntry>,
+    patterns: &[TablePattern],
+    is_left_out: impl Fn(&TocEntry) -> bool,
+) -> Vec<TocEntry> {
     let left_out = with_dependents(&*all, is_left_out);
     let by_id: HashMap<_, _> = all.iter().map(|entry| (entry.id, entry)).collect();
     // Only `*` matches the empty name. The catalog does not know which extensions the bodies of functions need.

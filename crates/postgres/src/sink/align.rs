@@ -1,30 +1,30 @@
-//! Keeps the schema of a consistent replica like its source's: see [`driftless_core::endpoint::Database::align`].
+//! Keeps the schema of a consistent replica like its source's: see [`driftless_core::endpoint::DatabaseAdmin::align`].
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Alignment;
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Finding, Table};
+use driftless_core::endpoint::SchemaAlignment;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::{CheckFinding, SourceTable};
 
 use super::build;
 use crate::catalog;
-use crate::schema::Stage;
-use crate::shape::Shape;
-use crate::writer::destination::Destination;
-use crate::writer::session::Session;
-use crate::writer::target::Target;
+use crate::schema::SchemaStage;
+use crate::shape::TableShape;
+use crate::writer::destination::DestinationDatabase;
+use crate::writer::session::WriterSession;
+use crate::writer::target::DestinationTable;
 use crate::writer::{types, widen};
 
 pub(crate) async fn align(
-    destination: &Destination,
-    tables: &[Arc<Table>],
-    how: Alignment,
-) -> Result<Vec<Finding>> {
+    destination: &DestinationDatabase,
+    tables: &[Arc<SourceTable>],
+    how: SchemaAlignment,
+) -> Result<Vec<CheckFinding>> {
     let Some(schema) = destination.source_schema() else {
         return Ok(Vec::new());
     };
     let (session, mut shapes) = (
-        Session::for_schema(destination).await?,
+        WriterSession::for_schema(destination).await?,
         build::shapes(tables)?,
     );
     if destination.is_schema_manual {
@@ -34,18 +34,18 @@ pub(crate) async fn align(
         &session.client,
         &shapes
             .iter()
-            .map(|shape| Shape::clone(shape))
+            .map(|shape| TableShape::clone(shape))
             .collect::<Vec<_>>(),
     )
     .await?;
-    let counterpart = |shape: &Shape| {
+    let counterpart = |shape: &TableShape| {
         there
             .iter()
             .find(|one| (&one.schema, &one.name) == (&shape.schema, &shape.name))
     };
     // Only the engine may create a table, because it then copies the rows.
     shapes.retain(|shape| counterpart(shape).is_some());
-    if how == Alignment::DryRun {
+    if how == SchemaAlignment::DryRun {
         shapes.retain(|shape| {
             counterpart(shape)
                 .is_some_and(|other| !has_new_column(shape, other) && !has_other_type(shape, other))
@@ -55,10 +55,10 @@ pub(crate) async fn align(
         return Ok(Vec::new());
     }
     let (stage, mut found) = (
-        if how == Alignment::Live {
-            Stage::Live
+        if how == SchemaAlignment::Live {
+            SchemaStage::Live
         } else {
-            Stage::Consistent
+            SchemaStage::Consistent
         },
         Vec::new(),
     );
@@ -66,10 +66,10 @@ pub(crate) async fn align(
         Err(error)
             if matches!(
                 error.fault(),
-                Fault::Config | Fault::Refused | Fault::PositionLost
+                ErrorKind::Config | ErrorKind::Refused | ErrorKind::PositionLost
             ) =>
         {
-            found.push(Finding::of_error(&error));
+            found.push(CheckFinding::of_error(&error));
             Ok(())
         }
         result => result.map(|has_changed| {
@@ -78,7 +78,7 @@ pub(crate) async fn align(
             }
         }),
     };
-    if matches!(how, Alignment::Replica | Alignment::Live) {
+    if matches!(how, SchemaAlignment::Replica | SchemaAlignment::Live) {
         build::lock_tables(&session).await?;
         // The stream brings a new column or label only with the next row.
         for (shape, other) in shapes
@@ -86,7 +86,8 @@ pub(crate) async fn align(
             .filter_map(|shape| Some((shape, counterpart(shape)?)))
         {
             if has_new_column(shape, other)
-                && let Some(target) = Target::find(&session, &shape.schema, &shape.name).await?
+                && let Some(target) =
+                    DestinationTable::find(&session, &shape.schema, &shape.name).await?
             {
                 note(widen::widen(&session, destination, &target, shape).await)?;
             }
@@ -111,21 +112,21 @@ pub(crate) async fn align(
         .await?;
     found.extend(
         schema
-            .differences(&session, &shapes, stage, how != Alignment::DryRun)
+            .differences(&session, &shapes, stage, how != SchemaAlignment::DryRun)
             .await?,
     );
     found.extend(sequences);
     Ok(found)
 }
 
-fn has_new_column(source: &Shape, sink: &Shape) -> bool {
+fn has_new_column(source: &TableShape, sink: &TableShape) -> bool {
     source
         .columns
         .iter()
         .any(|column| sink.column(&column.name).is_none())
 }
 
-fn has_other_type(source: &Shape, sink: &Shape) -> bool {
+fn has_other_type(source: &TableShape, sink: &TableShape) -> bool {
     source.types.iter().any(|one| {
         sink.types
             .iter()

@@ -9,23 +9,23 @@
 
 use std::sync::Arc;
 
-use driftless_core::endpoint::Alignment;
+use driftless_core::endpoint::SchemaAlignment;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Finding, Layout, Table};
+use driftless_core::model::{CheckFinding, DataLayout, SourceTable};
 use futures_util::future::join_all;
 use tokio_postgres::error::SqlState;
 
 use crate::audit;
-use crate::conn::{Query as _, translate};
-use crate::schema::Stage;
-use crate::shape::Shape;
+use crate::conn::{TypedQueries as _, translate};
+use crate::schema::SchemaStage;
+use crate::shape::TableShape;
 use crate::sink::create::{self, dry_run};
-use crate::sink::survey::{Next, Survey};
+use crate::sink::survey::{DestinationSurvey, UpcomingRowOrigin};
 use crate::sink::{names, teleport};
-use crate::writer::destination::Destination;
+use crate::writer::destination::DestinationDatabase;
 use crate::writer::locks;
-use crate::writer::session::Session;
-use crate::writer::target::Target;
+use crate::writer::session::WriterSession;
+use crate::writer::target::DestinationTable;
 use crate::writer::widen::unfilled;
 
 /// Returns the tables that were dropped, or that have a column without its values: see
@@ -33,13 +33,16 @@ use crate::writer::widen::unfilled;
 ///
 /// # Errors
 /// Connection errors.
-pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Result<Vec<String>> {
+pub(crate) async fn lost(
+    destination: &DestinationDatabase,
+    tables: &[Arc<SourceTable>],
+) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     // In the Teleport layout, the claim reports a lost table.
-    if destination.layout == Layout::Cluster || tables.is_empty() {
+    if destination.layout == DataLayout::Cluster || tables.is_empty() {
         return Ok(lost);
     }
-    let session = Session::for_schema(destination).await?;
+    let session = WriterSession::for_schema(destination).await?;
     let shapes = shapes(tables)?;
     destination.load_fits(&session.client).await?;
     for (shape, target) in shapes.iter().zip(targets(&session, &shapes).await) {
@@ -47,7 +50,7 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
             target.map_err(|error| error.in_tables([shape.full_name()]))?,
             destination.fitted(&shape.full_name()),
         );
-        let is_unfilled = |target: &Target| {
+        let is_unfilled = |target: &DestinationTable| {
             before.is_some_and(|before| !unfilled(target, shape, &before).is_empty())
         };
         if target.as_ref().is_none_or(is_unfilled) {
@@ -63,29 +66,29 @@ pub(crate) async fn lost(destination: &Destination, tables: &[Arc<Table>]) -> Re
     Ok(lost)
 }
 
-pub(super) fn shapes(tables: &[Arc<Table>]) -> Result<Vec<Arc<Shape>>> {
+pub(super) fn shapes(tables: &[Arc<SourceTable>]) -> Result<Vec<Arc<TableShape>>> {
     tables
         .iter()
         .filter(|table| !table.is_pseudo())
-        .map(|table| Shape::of(table))
+        .map(|table| TableShape::of(table))
         .collect()
 }
 
 /// Looks up the destination's tables side by side, so that their number adds no round trips.
 pub(super) async fn targets(
-    session: &Session,
-    shapes: &[Arc<Shape>],
-) -> Vec<Result<Option<Target>>> {
+    session: &WriterSession,
+    shapes: &[Arc<TableShape>],
+) -> Vec<Result<Option<DestinationTable>>> {
     join_all(
         shapes
             .iter()
-            .map(|shape| Target::find(session, &shape.schema, &shape.name)),
+            .map(|shape| DestinationTable::find(session, &shape.schema, &shape.name)),
     )
     .await
 }
 
 /// Waits until no other session of driftless creates tables or their parts. The lock ends with the session.
-pub(super) async fn lock_tables(session: &Session) -> Result<()> {
+pub(super) async fn lock_tables(session: &WriterSession) -> Result<()> {
     let locked = session
         .client
         .batch_execute("select pg_advisory_lock(hashtext('driftless'), hashtext('!tables'))");
@@ -99,31 +102,35 @@ pub(super) async fn lock_tables(session: &Session) -> Result<()> {
 
 /// Creates the tables that must exist before the first change: see [`driftless_core::sink::Sink::prepare`].
 pub(super) async fn prepare(
-    destination: &Destination,
-    tables: &[Arc<Table>],
-    next: Next,
+    destination: &DestinationDatabase,
+    tables: &[Arc<SourceTable>],
+    next: UpcomingRowOrigin,
 ) -> Result<()> {
     // In the Teleport layout, the claim has created the tables.
-    if destination.layout == Layout::Cluster {
+    if destination.layout == DataLayout::Cluster {
         return Ok(());
     }
-    let session = Session::for_schema(destination).await?;
+    let session = WriterSession::for_schema(destination).await?;
     // Each partition of a topic is a pipeline of its own, a *sibling*.
     if destination.has_siblings {
         lock_tables(&session).await?;
     }
     // Siblings end their first copies at different times. So create keys and indexes now, not after the first copy.
     // A log file may repeat an event, which only the key finds.
-    let next = if next == Next::Load && (destination.has_siblings || destination.is_audit) {
-        Next::Stream
-    } else {
-        next
-    };
-    let (load, shapes) = (next == Next::Load, shapes(tables)?);
-    if let Some(schema) = destination.schema().filter(|_| next == Next::Resync) {
+    let next =
+        if next == UpcomingRowOrigin::Load && (destination.has_siblings || destination.is_audit) {
+            UpcomingRowOrigin::Stream
+        } else {
+            next
+        };
+    let (load, shapes) = (next == UpcomingRowOrigin::Load, shapes(tables)?);
+    if let Some(schema) = destination
+        .schema()
+        .filter(|_| next == UpcomingRowOrigin::Resync)
+    {
         Box::pin(schema.rename_tables(&session, &shapes)).await?;
     }
-    let mut survey = Survey::of(&session, destination, &shapes, next, false).await?;
+    let mut survey = DestinationSurvey::of(&session, destination, &shapes, next, false).await?;
     // With `load`, keys and indexes are built only after the first copy. So find out now whether the server would
     // refuse them. Without `load`, `create_tables` builds them at once.
     if load && destination.schema().is_none() {
@@ -152,7 +159,7 @@ pub(super) async fn prepare(
     destination.save_fits(&session.client, &shapes).await?;
     if let Some(schema) = destination.schema() {
         if is_any_missing
-            || next == Next::Resync
+            || next == UpcomingRowOrigin::Resync
             || shapes.iter().any(|shape| shape.partition_key.is_some())
         {
             lock_tables(&session).await?;
@@ -161,9 +168,10 @@ pub(super) async fn prepare(
         }
         if is_any_missing {
             // The stream sends each value once, and may have done so before its sequence existed here.
-            Box::pin(schema.align_sequences(&session, &shapes, Alignment::Replica, false)).await?;
+            Box::pin(schema.align_sequences(&session, &shapes, SchemaAlignment::Replica, false))
+                .await?;
         }
-        return if load || (!is_any_missing && next == Next::Stream) {
+        return if load || (!is_any_missing && next == UpcomingRowOrigin::Stream) {
             Ok(())
         } else {
             settle(destination, tables).await
@@ -182,8 +190,8 @@ pub(super) async fn prepare(
 
 /// Creates the table `audit_version`, unless Teleport has done so. That table tells Teleport that the table of audit
 /// events exists.
-async fn create_audit_version(session: &Session) -> Result<()> {
-    let found = Target::find(session, "public", "audit_version").await?;
+async fn create_audit_version(session: &WriterSession) -> Result<()> {
+    let found = DestinationTable::find(session, "public", "audit_version").await?;
     if found.is_some_and(|found| !found.was_empty) {
         return Ok(());
     }
@@ -204,13 +212,19 @@ async fn create_audit_version(session: &Session) -> Result<()> {
 /// # Errors
 /// Connection errors.
 pub(crate) async fn refusals(
-    session: &Session,
-    destination: &Destination,
-    tables: &[Arc<Table>],
+    session: &WriterSession,
+    destination: &DestinationDatabase,
+    tables: &[Arc<SourceTable>],
     load: bool,
-) -> Result<Vec<Finding>> {
-    let mut survey =
-        Survey::of(session, destination, &shapes(tables)?, Next::of(load), true).await?;
+) -> Result<Vec<CheckFinding>> {
+    let mut survey = DestinationSurvey::of(
+        session,
+        destination,
+        &shapes(tables)?,
+        UpcomingRowOrigin::of(load),
+        true,
+    )
+    .await?;
     survey.findings.extend(
         match destination.schema().filter(|_| !survey.missing.is_empty()) {
             Some(schema) => Box::pin(schema.preflight(session, &shapes(tables)?)).await?,
@@ -221,7 +235,7 @@ pub(crate) async fn refusals(
 }
 
 /// Joins findings into one sentence. If neighbouring findings have the same advice, the sentence gives it once.
-pub(crate) fn join_findings(findings: &[Finding]) -> String {
+pub(crate) fn join_findings(findings: &[CheckFinding]) -> String {
     let same = findings.chunk_by(|one, next| one.advice == next.advice);
     let clauses = same.map(|findings| {
         let what: Vec<&str> = findings
@@ -241,7 +255,11 @@ pub(crate) fn join_findings(findings: &[Finding]) -> String {
 }
 
 /// Creates tables from their scripts. With `load`, their keys and indexes are left for [`settle`].
-async fn create_tables(session: &Session, shapes: &[Arc<Shape>], load: bool) -> Result<()> {
+async fn create_tables(
+    session: &WriterSession,
+    shapes: &[Arc<TableShape>],
+    load: bool,
+) -> Result<()> {
     const RECORD: &str = "insert into driftless.made_table select unnest($1), $2 \
         on conflict (name) do update set settled = excluded.settled";
     let scripts = shapes
@@ -280,11 +298,14 @@ async fn create_tables(session: &Session, shapes: &[Arc<Shape>], load: bool) -> 
 }
 
 /// Builds the keys and indexes that [`prepare`] left for later: see [`driftless_core::sink::Sink::settle`].
-pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> Result<()> {
-    if destination.layout == Layout::Cluster {
+pub(crate) async fn settle(
+    destination: &DestinationDatabase,
+    tables: &[Arc<SourceTable>],
+) -> Result<()> {
+    if destination.layout == DataLayout::Cluster {
         return Ok(());
     }
-    let session = Session::for_schema(destination).await?;
+    let session = WriterSession::for_schema(destination).await?;
     let waiting = session
         .client
         .values(
@@ -304,7 +325,7 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
             .iter()
             .any(|shape| waiting.contains(&shape.full_name()))
     }) {
-        Box::pin(schema.restore(&session, &shapes, Stage::Keys)).await?;
+        Box::pin(schema.restore(&session, &shapes, SchemaStage::Keys)).await?;
     }
     // After a restore, these statements find out what is still missing, and why.
     for shape in shapes {
@@ -357,7 +378,7 @@ pub(crate) async fn settle(destination: &Destination, tables: &[Arc<Table>]) -> 
 /// driftless removes neither row, because the conflict may be temporary. An interrupted copy reads its rows at
 /// different times. If a unique value moves from row A to row B in between, the copy may have the value in both rows.
 /// The conflict ends when the pipeline brings the change of row A.
-fn refused_by_rows(shape: &Shape, error: &tokio_postgres::Error) -> Option<String> {
+fn refused_by_rows(shape: &TableShape, error: &tokio_postgres::Error) -> Option<String> {
     let excluded = [SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION];
     let db = error
         .as_db_error()

@@ -8,24 +8,24 @@
 //!
 //! Invariants: a refused claim disturbs no other process. When a claim returns, the previous owner's last commit is
 //! either in the lane's record or can no longer succeed. Only one pipeline may write to a Teleport table, unless
-//! [`Claim::foreign`] is set.
+//! [`LaneClaim::foreign`] is set.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::ledger::{Takeover, refuse_neighbours};
-use driftless_core::model::{Claim, LaneRecord, Layout, PipelineRecord};
+use driftless_core::ledger::{LaneTakeover, refuse_neighbours};
+use driftless_core::model::{DataLayout, LaneClaim, LaneRecord, PipelineRecord};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::{keepalive, ledger};
 use crate::admin::check_sink;
-use crate::conn::{Parameters, Query as _, translate};
-use crate::writer::destination::Destination;
+use crate::conn::{QueryParameters, TypedQueries as _, translate};
+use crate::writer::destination::DestinationDatabase;
 use crate::writer::fence::{HOLD, end_sessions};
 use crate::writer::lane::PgLane;
-use crate::writer::session::{Session, refuse_standby};
+use crate::writer::session::{WriterSession, refuse_standby};
 
 /// Takes the lock that serializes the claims of pipeline `$1`.
 pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtext('driftless'), hashtext($1))";
@@ -41,11 +41,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims one lane of a pipeline: see [`driftless_core::sink::Sink::claim`].
 pub(crate) async fn claim(
-    destination: &Arc<Destination>,
-    claim: &Claim,
+    destination: &Arc<DestinationDatabase>,
+    claim: &LaneClaim,
 ) -> Result<(LaneRecord, PgLane)> {
-    let session = Session::open(destination).await?;
-    let Takeover {
+    let session = WriterSession::open(destination).await?;
+    let LaneTakeover {
         lane: record,
         record: PipelineRecord { foreign, .. },
         ..
@@ -64,7 +64,7 @@ pub(crate) async fn claim(
 }
 
 /// Logs a warning if driftless' database role may not change server settings that driftless needs.
-fn warn_about_settings(session: &Session, layout: Layout, is_teleports: bool) {
+fn warn_about_settings(session: &WriterSession, layout: DataLayout, is_teleports: bool) {
     // Skip `log_parameter_max_length` here: the check of `logs_parameters` below covers it.
     let settings = session
         .refused
@@ -86,7 +86,7 @@ fn warn_about_settings(session: &Session, layout: Layout, is_teleports: bool) {
              that fails"
         );
     }
-    if session.logs_parameters && !(layout == Layout::Cluster && session.temporaries) {
+    if session.logs_parameters && !(layout == DataLayout::Cluster && session.temporaries) {
         tracing::error!(
             "the destination's server logs each row that is written, with all its values; `driftless check` prints how \
              to stop the logging"
@@ -101,7 +101,7 @@ fn warn_about_settings(session: &Session, layout: Layout, is_teleports: bool) {
 
 /// Creates the tables for driftless' records, unless they exist. In the Teleport layout, also creates Teleport's
 /// tables.
-async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
+async fn create_tables(session: &WriterSession, layout: DataLayout) -> Result<()> {
     let client = &session.client;
     let broken = |error| {
         translate(
@@ -115,7 +115,7 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
             .await
             .map_err(broken)?;
     }
-    if layout == Layout::Cluster {
+    if layout == DataLayout::Cluster {
         super::teleport::create_tables(session).await?;
     }
     Ok(())
@@ -124,19 +124,19 @@ async fn create_tables(session: &Session, layout: Layout) -> Result<()> {
 /// Decides what `claim` changes. `known` is the pipeline's record. Changes nothing.
 ///
 /// # Errors
-/// Those of [`Takeover::of`]. Config, if the pipeline is new, and another one writes to the same table `kv`.
+/// Those of [`LaneTakeover::of`]. Config, if the pipeline is new, and another one writes to the same table `kv`.
 pub(crate) async fn decide(
-    session: &Session,
-    layout: Layout,
-    claim: &Claim,
+    session: &WriterSession,
+    layout: DataLayout,
+    claim: &LaneClaim,
     known: Option<&PipelineRecord>,
-) -> Result<Takeover> {
-    let target = if layout == Layout::Raw {
+) -> Result<LaneTakeover> {
+    let target = if layout == DataLayout::Raw {
         String::new()
     } else {
         crate::name::qualified(&session.schema, "kv")
     };
-    if layout != Layout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
+    if layout != DataLayout::Raw && known.is_none() && ledger::is_complete(&session.client).await? {
         let text = "select name from driftless.pipeline where manifest->>'target' = $1";
         let writers: Vec<String> = session
             .client
@@ -150,8 +150,8 @@ pub(crate) async fn decide(
         )?;
     }
     // A later claim may have the flag only because of another pipeline, which need not stay; see `ledger::inspect`.
-    Takeover::of(
-        &Claim {
+    LaneTakeover::of(
+        &LaneClaim {
             foreign: claim.foreign && known.is_none(),
             ..claim.clone()
         },
@@ -161,7 +161,11 @@ pub(crate) async fn decide(
     )
 }
 
-async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
+async fn raise_epoch(
+    session: &WriterSession,
+    layout: DataLayout,
+    claim: &LaneClaim,
+) -> Result<LaneTakeover> {
     let (client, begun) = (&session.client, Instant::now());
     let broken = |error| translate(&error, claim);
     loop {
@@ -198,7 +202,11 @@ async fn raise_epoch(session: &Session, layout: Layout, claim: &Claim) -> Result
 }
 
 /// Ends the sessions of the writers that `takeover` fences.
-async fn end_previous_sessions(client: &Client, claim: &Claim, takeover: &Takeover) -> Result<()> {
+async fn end_previous_sessions(
+    client: &Client,
+    claim: &LaneClaim,
+    takeover: &LaneTakeover,
+) -> Result<()> {
     let lane = (!takeover.resets).then(|| {
         (
             i32::from(claim.lane),
@@ -213,7 +221,11 @@ async fn end_previous_sessions(client: &Client, claim: &Claim, takeover: &Takeov
 }
 
 /// Begins a transaction, and does the part of a claim that needs the locks.
-async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<Takeover> {
+async fn under_lock(
+    session: &WriterSession,
+    layout: DataLayout,
+    claim: &LaneClaim,
+) -> Result<LaneTakeover> {
     let (client, pipeline) = (&session.client, claim.pipeline.as_str());
     let broken = |error| translate(&error, claim);
     let text = "select from driftless.lane where pipeline = $1 and lane = $2 for update";
@@ -250,8 +262,8 @@ async fn under_lock(session: &Session, layout: Layout, claim: &Claim) -> Result<
 /// Stores `takeover`, and registers this session as the lane's writer.
 async fn record_claim(
     client: &Client,
-    claim: &Claim,
-    takeover: &Takeover,
+    claim: &LaneClaim,
+    takeover: &LaneTakeover,
 ) -> Result<(), tokio_postgres::Error> {
     let (pipeline, lane, epoch) = (
         claim.pipeline.as_str(),
@@ -268,7 +280,7 @@ async fn record_claim(
     );
     let manifest = "insert into driftless.pipeline values ($1, $2::text::json) \
         on conflict (name) do update set manifest = excluded.manifest";
-    let key: Parameters<'_> = &[&pipeline, &lane, &epoch];
+    let key: QueryParameters<'_> = &[&pipeline, &lane, &epoch];
     client
         .run_all(&[
             (keepalive::INSERT, key),
@@ -292,7 +304,7 @@ async fn record_claim(
 
 /// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].
 pub(crate) async fn swap_control(
-    destination: &Destination,
+    destination: &DestinationDatabase,
     seen: Option<&str>,
     new: &str,
 ) -> Result<bool> {

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use tokio_postgres::error::SqlState;
 
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 use crate::name::{literal, qualified, quoted, unless};
-use crate::shape::{Identity, Shape};
-use crate::writer::session::Session;
+use crate::shape::{ReplicaIdentity, TableShape};
+use crate::writer::session::WriterSession;
 
 /// LIMIT: tables in one transaction. The server keeps a lock on each table, index and sequence until the transaction
 /// ends, and has room for 6 400 locks by default.
@@ -40,7 +40,7 @@ pub(crate) fn unless_there(statement: &str) -> String {
 ///
 /// # Errors
 /// Config if the source has recorded no script.
-pub(crate) fn table(shape: &Shape, has_keys: bool) -> Result<String> {
+pub(crate) fn table(shape: &TableShape, has_keys: bool) -> Result<String> {
     if shape.script.table.is_empty() {
         return Err(Error::config(format!(
             "cannot create table {:?} in the destination: its definition was not recorded with its rows, which needs `pg_dump` beside the capture",
@@ -60,7 +60,7 @@ pub(crate) fn table(shape: &Shape, has_keys: bool) -> Result<String> {
 }
 
 /// Returns the statements that add a table's constraints and indexes, as the source's server has printed them.
-pub(crate) fn keys(shape: &Shape) -> Vec<String> {
+pub(crate) fn keys(shape: &TableShape) -> Vec<String> {
     let table = shape.table_name();
     let oid = format!("{}::regclass", literal(&table.to_string()));
     let constraints = shape.constraints.iter().map(|one| {
@@ -79,8 +79,8 @@ pub(crate) fn keys(shape: &Shape) -> Vec<String> {
         unless(&format!("exists ({there})"), &one.definition)
     });
     let identity = match (shape.identity, &shape.identity_index) {
-        (Identity::Full, _) => Some("full".to_owned()),
-        (Identity::Index, Some(index)) => Some(format!("using index {}", quoted(index))),
+        (ReplicaIdentity::Full, _) => Some("full".to_owned()),
+        (ReplicaIdentity::Index, Some(index)) => Some(format!("using index {}", quoted(index))),
         _ => None,
     };
     constraints
@@ -94,7 +94,10 @@ pub(crate) fn keys(shape: &Shape) -> Vec<String> {
 ///
 /// # Errors
 /// Any transient error. Also any error of a rollback.
-pub(crate) async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<Vec<Finding>> {
+pub(crate) async fn dry_run(
+    session: &WriterSession,
+    tables: &[Arc<TableShape>],
+) -> Result<Vec<CheckFinding>> {
     let mut refused = Vec::new();
     for tables in tables.chunks(TABLES_PER_TRANSACTION) {
         session.client.send("begin");
@@ -117,7 +120,7 @@ pub(crate) async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<
                     } else {
                         ADVICE.to_owned()
                     };
-                    refused.push(Finding::error(error.to_string(), advice));
+                    refused.push(CheckFinding::error(error.to_string(), advice));
                 }
             }
         }
@@ -132,7 +135,7 @@ pub(crate) async fn dry_run(session: &Session, tables: &[Arc<Shape>]) -> Result<
 }
 
 /// Returns the statement that lets driftless' role create a table.
-async fn grant(session: &Session, shape: &Shape) -> Result<String> {
+async fn grant(session: &WriterSession, shape: &TableShape) -> Result<String> {
     let sql = "select case when pg_catalog.to_regnamespace(quote_ident($1)) is null \
             then format('grant create on database %I to %I', current_database(), current_user) \
             else format('grant usage, create on schema %I to %I', $1, current_user) end";
@@ -140,7 +143,7 @@ async fn grant(session: &Session, shape: &Shape) -> Result<String> {
     statement.map_err(|error| translate(&error, "look up which grant the role lacks"))
 }
 
-async fn run(session: &Session, sql: &str, attempt: &str) -> Result<()> {
+async fn run(session: &WriterSession, sql: &str, attempt: &str) -> Result<()> {
     session
         .client
         .batch_execute(sql)

@@ -10,8 +10,8 @@ use driftless_core::model::{PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
 use super::{claim, ledger};
-use crate::conn::{Query as _, translate};
-use crate::writer::destination::Destination;
+use crate::conn::{TypedQueries as _, translate};
+use crate::writer::destination::DestinationDatabase;
 use crate::writer::session::refuse_standby;
 
 const MAY_DROP_SCHEMA: &str = "\
@@ -22,7 +22,7 @@ const MAY_DROP_SCHEMA: &str = "\
 
 /// Removes the records of a pipeline: see [`driftless_core::sink::Sink::forget`].
 pub async fn forget(
-    destination: &Destination,
+    destination: &DestinationDatabase,
     pipeline: &PipelineId,
     seen: &PipelineRecord,
 ) -> Result<()> {

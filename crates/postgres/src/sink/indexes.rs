@@ -5,12 +5,12 @@
 //! missing after a failover, which makes queries slow.
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 
-use crate::conn::{Query as _, translate};
-use crate::shape::Shape;
-use crate::writer::session::{Session, get};
-use crate::writer::target::Target;
+use crate::conn::{TypedQueries as _, translate};
+use crate::shape::TableShape;
+use crate::writer::session::{WriterSession, get};
+use crate::writer::target::DestinationTable;
 
 /// Without a search path, the server qualifies names as it does in the source's definitions.
 const INDEXES: &str = "\
@@ -24,10 +24,10 @@ const INDEXES: &str = "\
 /// # Errors
 /// Connection errors.
 pub(crate) async fn differences(
-    session: &Session,
-    target: &Target,
-    shape: &Shape,
-) -> Result<Vec<Finding>> {
+    session: &WriterSession,
+    target: &DestinationTable,
+    shape: &TableShape,
+) -> Result<Vec<CheckFinding>> {
     let found = session.client.rows(INDEXES, &[&target.oid]).await;
     let found = found.map_err(|error| {
         translate(
@@ -62,14 +62,14 @@ pub(crate) async fn differences(
             target.name
         );
         let advice = "if the source can have such rows, drop this constraint or index";
-        findings.push(Finding::warning(what, advice));
+        findings.push(CheckFinding::warning(what, advice));
     }
     if let Some((names, statements)) = lacking(shape, &found) {
         let what = format!(
             "table {:?} lacks indexes that the source's table has: {names}",
             target.name
         );
-        findings.push(Finding::warning(
+        findings.push(CheckFinding::warning(
             what,
             format!("create them before a failover: {statements}"),
         ));
@@ -79,7 +79,7 @@ pub(crate) async fn differences(
 
 /// Returns the names of the source's indexes and unique constraints that the destination lacks, and the statements that
 /// create them. `None` if it lacks none.
-fn lacking(shape: &Shape, found: &[(String, String, bool)]) -> Option<(String, String)> {
+fn lacking(shape: &TableShape, found: &[(String, String, bool)]) -> Option<(String, String)> {
     let table = shape.table_name();
     let constraints = shape
         .constraints

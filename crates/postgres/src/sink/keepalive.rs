@@ -14,8 +14,8 @@ use tokio::sync::Mutex;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use crate::conn::{Session, translate};
-use crate::writer::destination::Destination;
+use crate::conn::{SessionSettings, translate};
+use crate::writer::destination::DestinationDatabase;
 
 /// Makes keepalives wait for neither the disk nor a synchronous standby, because a lost keepalive does no harm.
 const SETTINGS: &str = "set synchronous_commit = off";
@@ -34,13 +34,13 @@ pub(super) const DELETE_OLDER: &str = "\
 /// The database session that sends keepalives. The first keepalive opens it. If a keepalive fails or is cancelled, the
 /// next keepalive opens a new session.
 #[derive(Default)]
-pub(crate) struct Keepalives(Mutex<Option<Client>>);
+pub(crate) struct KeepaliveSession(Mutex<Option<Client>>);
 
-impl Keepalives {
+impl KeepaliveSession {
     /// Sends a keepalive for a lane: see [`driftless_core::sink::Sink::keepalive`].
     pub(crate) async fn send(
         &self,
-        destination: &Destination,
+        destination: &DestinationDatabase,
         pipeline: &PipelineId,
         lane: u16,
         epoch: u64,
@@ -58,7 +58,7 @@ impl Keepalives {
             Some(client) => client,
             None => {
                 let limit = Some(destination.endpoint.limits().keepalive);
-                let session = Session {
+                let session = SessionSettings {
                     statement: limit,
                     lock: limit,
                     idle_in_transaction: limit,

@@ -14,7 +14,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
-use crate::conn::{Parameters, Query as _, translate};
+use crate::conn::{QueryParameters, TypedQueries as _, translate};
 use crate::writer::session::{get, unsigned};
 
 /// Creates the schema `driftless` and its tables, unless they exist. Avoids `create schema if not exists`, which fails
@@ -142,7 +142,7 @@ pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<Pi
 /// `driftless` and its tables must exist.
 pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<PipelineRecord>> {
     let broken = |error| translate(&error, format!("read the records of pipeline {pipeline}"));
-    let name: Parameters<'_> = &[&pipeline.as_str()];
+    let name: QueryParameters<'_> = &[&pipeline.as_str()];
     let (manifest, lanes, positions) = tokio::join!(
         client.first_row(
             "select manifest::text from driftless.pipeline where name = $1",
@@ -193,7 +193,7 @@ pub(crate) async fn delete_lanes(
     // The lanes come first: a commit locks its lane before its positions.
     let texts = ["lane", "position", "beat"]
         .map(|table| format!("delete from driftless.{table} where pipeline = $1"));
-    let name: Parameters<'_> = &[&pipeline];
+    let name: QueryParameters<'_> = &[&pipeline];
     client
         .run_all(&texts.each_ref().map(|text| (text.as_str(), name)))
         .await

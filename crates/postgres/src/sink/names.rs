@@ -11,10 +11,10 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use uuid::Uuid;
 
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 use crate::name;
-use crate::shape::Shape;
-use crate::writer::session::Session;
+use crate::shape::TableShape;
+use crate::writer::session::WriterSession;
 
 /// LIMIT: bytes in a name. The server truncates longer names.
 const NAME_MAX: usize = 63;
@@ -29,7 +29,10 @@ const TAKEN: &str = "\
 ///
 /// # Errors
 /// Connection errors.
-pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Shape>> {
+pub(crate) async fn free(
+    session: &WriterSession,
+    shape: Arc<TableShape>,
+) -> Result<Arc<TableShape>> {
     let constraints = shape
         .constraints
         .iter()
@@ -52,7 +55,7 @@ pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Sha
     if taken.is_empty() {
         return Ok(shape);
     }
-    let mut shape = Shape::clone(&shape);
+    let mut shape = TableShape::clone(&shape);
     for name in &taken {
         rename(&mut shape, name);
     }
@@ -60,7 +63,7 @@ pub(crate) async fn free(session: &Session, shape: Arc<Shape>) -> Result<Arc<Sha
 }
 
 /// Renames the index `name` in `shape`. The new name contains a hash of the table's name, so no other table gets it.
-fn rename(shape: &mut Shape, name: &str) {
+fn rename(shape: &mut TableShape, name: &str) {
     let suffix = format!(
         "_{:08x}",
         Uuid::new_v5(&Uuid::NAMESPACE_OID, shape.full_name().as_bytes())
@@ -106,7 +109,7 @@ fn with_name(definition: &str, name: &str, other: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shape::Index;
+    use crate::shape::IndexShape;
 
     #[test]
     fn renamed_index_has_the_new_name_in_its_definition() {
@@ -122,15 +125,15 @@ mod tests {
                 "CREATE UNIQUE INDEX \"NEW\" ON public.t (v)",
             ),
         ] {
-            let index = Index {
+            let index = IndexShape {
                 name: name.into(),
                 unique: false,
                 definition: definition.into(),
             };
-            let mut shape = Shape {
+            let mut shape = TableShape {
                 indexes: vec![index],
                 key_index: name.into(),
-                ..Shape::default()
+                ..TableShape::default()
             };
             rename(&mut shape, name);
             assert!(

@@ -2,44 +2,44 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Claim, Finding, Layout, Table};
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::{CheckFinding, DataLayout, LaneClaim, SourceTable};
 
 use super::{build, create, ledger, teleport};
-use crate::conn::Query;
-use crate::writer::destination::Destination;
+use crate::conn::TypedQueries;
+use crate::writer::destination::DestinationDatabase;
 use crate::writer::locks;
-use crate::writer::session::Session;
-use crate::writer::target::Target;
+use crate::writer::session::WriterSession;
+use crate::writer::target::DestinationTable;
 
 /// Finds the problems that driftless can detect before it copies the first row: see
 /// [`driftless_core::sink::Sink::preflight`].
 pub async fn preflight(
-    destination: &Destination,
-    claim: &Claim,
-    tables: &[Arc<Table>],
+    destination: &DestinationDatabase,
+    claim: &LaneClaim,
+    tables: &[Arc<SourceTable>],
     load: bool,
-) -> Result<Vec<Finding>> {
-    let session = Session::for_schema(destination).await?;
+) -> Result<Vec<CheckFinding>> {
+    let session = WriterSession::for_schema(destination).await?;
     session.client.send(locks::SET_READ_TIMEOUT);
     let mut refused = Vec::new();
     let known = ledger::inspect(&session.client, &claim.pipeline).await?;
     // Only a claim cares whether the owner has restarted in the meantime.
     if let Err(error) =
         super::claim::decide(&session, destination.layout, claim, known.as_ref()).await
-        && error.fault() != Fault::Fenced
+        && error.fault() != ErrorKind::Fenced
     {
-        refused.push(Finding::of_error(&error));
+        refused.push(CheckFinding::of_error(&error));
     }
-    if destination.layout == Layout::Raw {
+    if destination.layout == DataLayout::Raw {
         refused.extend(build::refusals(&session, destination, tables, load).await?);
         return Ok(refused);
     }
     match teleport::is_complete(&session).await {
-        Err(error) => refused.push(Finding::of_error(&error)),
+        Err(error) => refused.push(CheckFinding::of_error(&error)),
         Ok(true) => {}
         Ok(false)
-            if Target::find(&session, &session.schema, "kv")
+            if DestinationTable::find(&session, &session.schema, "kv")
                 .await?
                 .is_some() => {}
         Ok(false) => refused

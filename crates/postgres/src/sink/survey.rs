@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Finding;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::CheckFinding;
 use tokio_postgres::error::SqlState;
 
 use super::{build, indexes, names, teleport};
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 use crate::name::quoted;
 use crate::schema::diff;
-use crate::shape::{Column, Shape};
-use crate::writer::destination::Destination;
-use crate::writer::session::Session;
-use crate::writer::target::Target;
+use crate::shape::{ColumnShape, TableShape};
+use crate::writer::destination::DestinationDatabase;
+use crate::writer::session::WriterSession;
+use crate::writer::target::DestinationTable;
 use crate::writer::{types, widen};
 use crate::{catalog, name};
 
@@ -27,7 +27,7 @@ const BLOCKERS: &str = "select distinct format('drop %s if exists %s cascade; ',
 
 /// Where the next rows come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum UpcomingRowOrigin {
     /// The initial snapshot.
     Load,
     /// The stream, which may begin with rows in older definitions.
@@ -36,33 +36,33 @@ pub(super) enum Next {
     Resync,
 }
 
-impl Next {
+impl UpcomingRowOrigin {
     pub(super) fn of(load: bool) -> Self {
         if load { Self::Load } else { Self::Stream }
     }
 }
 
 /// The differences between the destination's tables and the source's.
-pub(super) struct Survey<'a> {
-    session: &'a Session,
-    destination: &'a Destination,
-    next: Next,
+pub(super) struct DestinationSurvey<'a> {
+    session: &'a WriterSession,
+    destination: &'a DestinationDatabase,
+    next: UpcomingRowOrigin,
     /// Whether to change nothing, and to collect warnings too.
     is_dry: bool,
     /// Tables to create.
-    pub missing: Vec<Arc<Shape>>,
+    pub missing: Vec<Arc<TableShape>>,
     /// Findings about tables that cannot take the source's rows, or may refuse some of them.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<CheckFinding>,
     /// The names of these tables.
     pub unfit: Vec<String>,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> DestinationSurvey<'a> {
     pub(super) async fn of(
-        session: &'a Session,
-        destination: &'a Destination,
-        shapes: &[Arc<Shape>],
-        next: Next,
+        session: &'a WriterSession,
+        destination: &'a DestinationDatabase,
+        shapes: &[Arc<TableShape>],
+        next: UpcomingRowOrigin,
         is_dry: bool,
     ) -> Result<Self> {
         let (missing, findings, unfit) = Default::default();
@@ -85,8 +85,11 @@ impl<'a> Survey<'a> {
                 Err(error) => Err(error),
             };
             match checked {
-                Err(error) if is_dry && matches!(error.fault(), Fault::Config | Fault::Refused) => {
-                    this.findings.push(Finding::of_error(&error))
+                Err(error)
+                    if is_dry
+                        && matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) =>
+                {
+                    this.findings.push(CheckFinding::of_error(&error))
                 }
                 checked => checked.map_err(|error: Error| error.in_tables([shape.full_name()]))?,
             }
@@ -96,10 +99,10 @@ impl<'a> Survey<'a> {
         Ok(this)
     }
 
-    async fn add_missing(&mut self, shape: &Arc<Shape>) -> Result<()> {
+    async fn add_missing(&mut self, shape: &Arc<TableShape>) -> Result<()> {
         if self.destination.is_schema_manual {
             let advice = "with `schema: manual`, create it there: `pg_dump --schema-only --no-publications SOURCE`";
-            self.findings.push(Finding::error(
+            self.findings.push(CheckFinding::error(
                 format!("table {:?} does not exist", shape.full_name()),
                 advice,
             ));
@@ -114,7 +117,7 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    async fn check(&mut self, shape: &Arc<Shape>, mut target: Target) -> Result<()> {
+    async fn check(&mut self, shape: &Arc<TableShape>, mut target: DestinationTable) -> Result<()> {
         let Self {
             session,
             destination,
@@ -128,19 +131,24 @@ impl<'a> Survey<'a> {
                 .extend(indexes::differences(session, &target, shape).await?);
         }
         match widen::renamed(&target, shape, destination.fitted(&target.name).as_deref()) {
-            Some(why) if next == Next::Stream && !is_dry => {
+            Some(why) if next == UpcomingRowOrigin::Stream && !is_dry => {
                 tracing::warn!(
                     "driftless will reach a schema change that it cannot replicate: {why}"
                 );
                 return Ok(());
             }
-            None if next != Next::Load => {
-                let new = widen::additions(destination, &target, shape, next == Next::Resync)?;
+            None if next != UpcomingRowOrigin::Load => {
+                let new = widen::additions(
+                    destination,
+                    &target,
+                    shape,
+                    next == UpcomingRowOrigin::Resync,
+                )?;
                 if is_dry && !new.is_empty() {
                     return Ok(());
                 }
                 if widen::add_columns(session, destination, &target, shape, new).await? {
-                    target = Target::find(session, &shape.schema, &shape.name)
+                    target = DestinationTable::find(session, &shape.schema, &shape.name)
                         .await?
                         .unwrap_or(target);
                     destination.tables_changed();
@@ -149,7 +157,7 @@ impl<'a> Survey<'a> {
             _ => {}
         }
         let (mut misfits, ordinary) = (target.misfits(shape, &[]), not_generated(&target, shape));
-        if next == Next::Load {
+        if next == UpcomingRowOrigin::Load {
             misfits.extend(ordinary);
         } else if !ordinary.is_empty() {
             // A pipeline continues without the values of generated columns. `verify` counts the rows that differ in
@@ -160,7 +168,7 @@ impl<'a> Survey<'a> {
                 ordinary.join(", ")
             );
             if is_dry {
-                self.findings.push(Finding::warning(
+                self.findings.push(CheckFinding::warning(
                     what,
                     "make each such column a generated column in the destination too",
                 ));
@@ -177,13 +185,13 @@ impl<'a> Survey<'a> {
         misfits.extend(lacks_key.then(|| format!("has no unique index on ({})", key.join(", "))));
         if !misfits.is_empty() {
             let advice = self.remedy(shape, lacks_key).await?;
-            self.findings.push(Finding::error(
+            self.findings.push(CheckFinding::error(
                 format!("table {:?} {}", target.name, misfits.join(", ")),
                 advice,
             ));
             return Ok(());
         }
-        if next == Next::Resync {
+        if next == UpcomingRowOrigin::Resync {
             types::extend(session, shape).await?;
             destination.tables_changed();
         }
@@ -192,7 +200,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Whether a row of the destination's table `there` is null in a column of the source's key.
-    async fn has_null_key(&self, shape: &Shape, there: &Shape) -> Result<bool> {
+    async fn has_null_key(&self, shape: &TableShape, there: &TableShape) -> Result<bool> {
         let key = shape
             .key
             .iter()
@@ -214,7 +222,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns the statements that make a table fit.
-    async fn remedy(&self, shape: &Arc<Shape>, lacks_key: bool) -> Result<String> {
+    async fn remedy(&self, shape: &Arc<TableShape>, lacks_key: bool) -> Result<String> {
         const ALTER: &str = "alter the table to match the source, or drop the table if it is empty: driftless creates it again";
         let there = catalog::counterparts(&self.session.client, std::slice::from_ref(shape))
             .await?
@@ -223,7 +231,7 @@ impl<'a> Survey<'a> {
             return Ok(ALTER.to_owned());
         };
         // A restore has no source from which to copy the table again.
-        if (self.next == Next::Resync || self.destination.source().is_some())
+        if (self.next == UpcomingRowOrigin::Resync || self.destination.source().is_some())
             && (diff::is_unrelated(shape, &there)
                 || lacks_key && self.has_null_key(shape, &there).await?)
             && settled(self.session, shape).await?.is_some()
@@ -235,11 +243,12 @@ impl<'a> Survey<'a> {
                 .filter(|_| lacks_key)
                 .unwrap_or_else(|| ALTER.to_owned()));
         };
-        if self.next == Next::Resync && shape.columns.iter().any(widen::needs_objects) {
+        if self.next == UpcomingRowOrigin::Resync && shape.columns.iter().any(widen::needs_objects)
+        {
             // The statements may name them.
             widen::create_types(self.session, self.destination, shape).await?;
         }
-        let is_retyped = |one: &&Column| {
+        let is_retyped = |one: &&ColumnShape| {
             shape
                 .column(&one.name)
                 .is_some_and(|at| shape.columns[at].type_name != one.type_name)
@@ -264,14 +273,14 @@ impl<'a> Survey<'a> {
 
 /// Lists the columns that are generated columns at the source, but ordinary columns in the destination. The pipeline
 /// does not carry their values.
-fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
+fn not_generated(target: &DestinationTable, shape: &TableShape) -> Vec<String> {
     let is_ordinary = |name: &str| {
         target
             .column(name)
             .is_some_and(|existing| !existing.generated)
     };
     let columns = shape.generated.iter().map(|generated| &generated.column);
-    let clause = |column: &Column| {
+    let clause = |column: &ColumnShape| {
         let expression = column.default.as_deref().unwrap_or_default();
         format!(
             "has column {:?} as an ordinary column, but the source generates it as {expression}",
@@ -285,7 +294,7 @@ fn not_generated(target: &Target, shape: &Shape) -> Vec<String> {
 }
 
 /// Returns a warning that names the columns that allow NULL in the source but not in the destination.
-fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
+fn stricter_not_null(target: &DestinationTable, shape: &TableShape) -> Option<CheckFinding> {
     let is_not_null = |name: &str| {
         target
             .column(name)
@@ -310,13 +319,13 @@ fn stricter_not_null(target: &Target, shape: &Shape) -> Option<Finding> {
         .map(|column| format!("alter column {column} drop not null"))
         .collect();
     let advice = format!("alter table {} {}", target.sql, drop.join(", "));
-    (!columns.is_empty()).then(|| Finding::warning(what, advice))
+    (!columns.is_empty()).then(|| CheckFinding::warning(what, advice))
 }
 
 /// Returns an error finding if the table has a unique index besides its key. Such a table needs all changes in order,
 /// but a source with several partitions (a topic) orders them only per key. If a unique value moves from row A to row
 /// B, the change of B could arrive first and violate the index.
-fn needs_total_order(shape: &Shape) -> Option<Finding> {
+fn needs_total_order(shape: &TableShape) -> Option<CheckFinding> {
     let constraints = shape
         .constraints
         .iter()
@@ -336,11 +345,11 @@ fn needs_total_order(shape: &Shape) -> Option<Finding> {
     );
     let advice =
         "capture it into a topic with `partitions: 1`, or drop the index and restart the capture";
-    Some(Finding::error(what, advice))
+    Some(CheckFinding::error(what, advice))
 }
 
 /// Returns whether driftless has built the keys of a table; `None` if it did not create the table.
-async fn settled(session: &Session, shape: &Shape) -> Result<Option<bool>> {
+async fn settled(session: &WriterSession, shape: &TableShape) -> Result<Option<bool>> {
     let text = "select settled from driftless.made_table where name = $1";
     match session
         .client

@@ -6,11 +6,11 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckpointEntry, Position};
 
 use super::create;
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 use crate::name::{literal, qualified};
-use crate::shape::{Script, Shape};
-use crate::writer::session::Session;
-use crate::writer::target::Target;
+use crate::shape::{CreateTableScript, TableShape};
+use crate::writer::session::WriterSession;
+use crate::writer::target::DestinationTable;
 use crate::{audit, kvrow};
 
 /// The version of Teleport's schema that driftless knows.
@@ -28,11 +28,11 @@ const VERSIONS: &str =
 const EVENTS: &str = "event_time timestamptz not null, event_id uuid not null, event_type text not null, \
     session_id uuid not null, event_data json not null, creation_time timestamptz not null default now()";
 
-fn with_script(shape: Shape, columns: &str) -> Shape {
+fn with_script(shape: TableShape, columns: &str) -> TableShape {
     let name = shape.table_name().to_string();
     let table = vec![format!("create table {name} ({columns})"), handover(&name)];
-    Shape {
-        script: Script {
+    TableShape {
+        script: CreateTableScript {
             needs: Vec::new(),
             table,
         },
@@ -56,7 +56,7 @@ fn handover(table: &str) -> String {
 }
 
 /// Returns the definition from which `kv` is created.
-pub(super) fn kv(schema: &str) -> Shape {
+pub(super) fn kv(schema: &str) -> TableShape {
     with_script(
         kvrow::shape(schema),
         "key bytea not null, value bytea not null, expires timestamptz, revision uuid not null",
@@ -64,7 +64,7 @@ pub(super) fn kv(schema: &str) -> Shape {
 }
 
 /// Returns the definition from which one of the two tables of an audit database is created.
-pub(super) fn audit_table(shape: &Shape) -> Shape {
+pub(super) fn audit_table(shape: &TableShape) -> TableShape {
     with_script(
         shape.clone(),
         if shape.full_name() == audit::EVENTS {
@@ -91,7 +91,7 @@ pub(super) fn version_table(table: &str, version: i32) -> String {
 /// # Errors
 /// Config if an existing object has the name of one of these tables but is something else, or if Teleport's schema is
 /// newer than driftless knows.
-pub(crate) async fn create_tables(session: &Session) -> Result<()> {
+pub(crate) async fn create_tables(session: &WriterSession) -> Result<()> {
     let schema = &session.schema;
     if is_complete(session).await? {
         return Ok(());
@@ -102,7 +102,10 @@ pub(crate) async fn create_tables(session: &Session) -> Result<()> {
         .run_all(&[("begin", &[]), (super::claim::LOCK_TABLES, &[])])
         .await
         .map_err(broken)?;
-    if Target::find(session, schema, "kv").await?.is_none() {
+    if DestinationTable::find(session, schema, "kv")
+        .await?
+        .is_none()
+    {
         client
             .batch_execute(&create::table(&kv(schema), true)?)
             .await
@@ -126,7 +129,7 @@ pub(crate) async fn create_tables(session: &Session) -> Result<()> {
 ///
 /// # Errors
 /// As [`create_tables`].
-pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
+pub(crate) async fn is_complete(session: &WriterSession) -> Result<bool> {
     let schema = &session.schema;
     if schema.is_empty() {
         return Err(Error::config(
@@ -134,8 +137,8 @@ pub(crate) async fn is_complete(session: &Session) -> Result<bool> {
         ));
     }
     let (kv, versions) = tokio::join!(
-        Target::find(session, schema, "kv"),
-        Target::find(session, schema, "backend_version")
+        DestinationTable::find(session, schema, "kv"),
+        DestinationTable::find(session, schema, "backend_version")
     );
     let Some(kv) = kv? else { return Ok(false) };
     let mut misfits = kv.misfits(&kvrow::shape(schema), &[]);

@@ -1,4 +1,4 @@
-//! The [`Store`] of PostgreSQL: reads the current rows of tables.
+//! The [`RowStore`] of PostgreSQL: reads the current rows of tables.
 //!
 //! The store reads rows in binary form with a plain query, which takes one round trip; the driver's COPY takes two.
 //! There are two kinds of store:
@@ -26,28 +26,28 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op, Position, Steps, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Stamp, Store};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, PositionStepping, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 use futures_util::TryStreamExt;
 use parking_lot::Mutex;
-use plan::{Plan, Scratch, field};
-use range::Bounds;
+use plan::{RowBuffers, TableReadPlan, field};
+use range::RangeBounds;
 use reader_cache::{MAX_READERS, ReaderCache};
-use run::Run;
-use sessions::{Lease, Sessions};
+use run::SortedKeyRun;
+use sessions::{SnapshotSession, SnapshotSessions};
 use tables::missing;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Row, RowStream};
 use visible::wait_for_open_transactions;
 
-use crate::catalog::{self, Need, Refusal, Scope};
-use crate::conn::{Endpoint, Query as _, Session, translate};
-use crate::schema::script::Scripts;
-use crate::shape::Shape;
+use crate::catalog::{self, CatalogPurpose, TableScope, UnsupportedTable};
+use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::schema::script::TableScriptCache;
+use crate::shape::TableShape;
 use crate::{PostgresSource, fingerprint, sequence};
 
-/// LIMIT: sessions in a store's pool: one for each open statement, and two for everything else. Each [`Run`] opens
+/// LIMIT: sessions in a store's pool: one for each open statement, and two for everything else. Each [`SortedKeyRun`] opens
 /// one more session, outside the pool.
 const SESSIONS: usize = MAX_READERS + 2;
 /// LIMIT: disk pages (8 KiB each) to sample per range. The store cuts a table into ranges at sampled keys. A few
@@ -61,40 +61,43 @@ const SMALLEST_RANGE: u64 = 2 << 20;
 
 /// Which tables a store reads.
 #[derive(Clone)]
-enum View {
+enum StoreTableScope {
     /// The tables of a source.
-    Source(Scope, Need),
+    Source(TableScope, CatalogPurpose),
     /// Teleport's table in a sink, if it exists.
     TeleportSink,
     /// A sink's copies of the source's tables. Tables that the sink lacks are left out.
-    RawSink { source: Endpoint, scope: Scope },
+    RawSink {
+        source: PostgresConnector,
+        scope: TableScope,
+    },
     /// A sink's copies of these tables. The definitions were recorded earlier, so the source is not needed.
-    Copy(Vec<Shape>),
+    Copy(Vec<TableShape>),
 }
 
 /// Reads the current rows of PostgreSQL tables.
 pub struct PgStore {
-    sessions: Sessions,
-    view: View,
+    sessions: SnapshotSessions,
+    view: StoreTableScope,
     /// If set, the store reads only tables of this publication.
     publication: Option<String>,
-    scripts: Option<Arc<Scripts>>,
+    scripts: Option<Arc<TableScriptCache>>,
     /// The most recently logged list of tables that cannot be copied.
-    left_out: Mutex<Vec<Refusal>>,
-    plans: Mutex<HashMap<String, Arc<Plan>>>,
+    left_out: Mutex<Vec<UnsupportedTable>>,
+    plans: Mutex<HashMap<String, Arc<TableReadPlan>>>,
     /// Open statements, by range. Only used if the store reads in a snapshot.
-    streams: ReaderCache<Stream>,
+    streams: ReaderCache<OpenRowStream>,
     /// Sorted keys for the next pages, by range. Unused if the store reads in a snapshot.
-    runs: ReaderCache<Run>,
+    runs: ReaderCache<SortedKeyRun>,
 }
 
 /// A statement whose answer is being read.
-struct Stream {
+struct OpenRowStream {
     rows: std::pin::Pin<Box<RowStream>>,
-    lease: Lease,
+    lease: SnapshotSession,
 }
 
-impl Stream {
+impl OpenRowStream {
     /// Returns the next row. After the last one, the session is idle.
     async fn next(&mut self) -> Result<Option<Row>> {
         let row = self
@@ -122,22 +125,26 @@ impl Stream {
 
 impl PgStore {
     /// Creates a store that reads the tables of a source. It connects when it is first needed.
-    pub fn source(endpoint: &Endpoint, scope: Scope, need: Need) -> Self {
-        Self::new(endpoint, View::Source(scope, need))
+    pub fn source(endpoint: &PostgresConnector, scope: TableScope, need: CatalogPurpose) -> Self {
+        Self::new(endpoint, StoreTableScope::Source(scope, need))
     }
 
     /// Creates a store that reads Teleport's table in a sink.
-    pub fn teleport_sink(endpoint: &Endpoint) -> Self {
-        Self::new(endpoint, View::TeleportSink)
+    pub fn teleport_sink(endpoint: &PostgresConnector) -> Self {
+        Self::new(endpoint, StoreTableScope::TeleportSink)
     }
 
     /// Creates a store that reads a sink's copies of the source's tables, which it finds by name. The source's catalog
     /// determines each table's key, and whether rows are encoded as text or binary. A table that the sink lacks is
     /// skipped until it has been created.
-    pub fn raw_sink(endpoint: &Endpoint, source: &Endpoint, scope: Scope) -> Self {
+    pub fn raw_sink(
+        endpoint: &PostgresConnector,
+        source: &PostgresConnector,
+        scope: TableScope,
+    ) -> Self {
         Self::new(
             endpoint,
-            View::RawSink {
+            StoreTableScope::RawSink {
                 source: source.clone(),
                 scope,
             },
@@ -149,17 +156,20 @@ impl PgStore {
     ///
     /// # Errors
     /// Corrupt, for a table whose shape cannot be read.
-    pub(crate) fn copy_of(endpoint: &Endpoint, tables: &[Arc<Table>]) -> Result<Self> {
+    pub(crate) fn copy_of(
+        endpoint: &PostgresConnector,
+        tables: &[Arc<SourceTable>],
+    ) -> Result<Self> {
         let tables = tables.iter().filter(|table| !table.is_pseudo());
         let shapes = tables
-            .map(|table| Shape::decode(&table.shape))
+            .map(|table| TableShape::decode(&table.shape))
             .collect::<Result<_>>()?;
-        Ok(Self::new(endpoint, View::Copy(shapes)))
+        Ok(Self::new(endpoint, StoreTableScope::Copy(shapes)))
     }
 
-    fn new(endpoint: &Endpoint, view: View) -> Self {
+    fn new(endpoint: &PostgresConnector, view: StoreTableScope) -> Self {
         Self {
-            sessions: Sessions::new(endpoint, SESSIONS, None),
+            sessions: SnapshotSessions::new(endpoint, SESSIONS, None),
             view,
             publication: None,
             scripts: None,
@@ -189,16 +199,16 @@ impl PgStore {
     fn is_teleport(&self) -> bool {
         matches!(
             self.view,
-            View::TeleportSink | View::Source(Scope::Teleport, _)
+            StoreTableScope::TeleportSink | StoreTableScope::Source(TableScope::Teleport, _)
         )
     }
 
-    /// Reads the table definitions from the catalog, and returns a [`Plan`] for reading each table. Reuses the cached
+    /// Reads the table definitions from the catalog, and returns a [`TableReadPlan`] for reading each table. Reuses the cached
     /// plan if a table's definition is unchanged.
-    async fn load(&self) -> Result<Vec<Arc<Plan>>> {
+    async fn load(&self) -> Result<Vec<Arc<TableReadPlan>>> {
         let client = self.sessions.endpoint().borrow().await?;
         let shapes = match &self.view {
-            View::Source(scope, need) => {
+            StoreTableScope::Source(scope, need) => {
                 let mut found =
                     tables::readable(&client, scope, *need, self.publication.as_deref()).await?;
                 if let Some(scripts) = &self.scripts {
@@ -209,19 +219,23 @@ impl PgStore {
                 }
                 found.tables
             }
-            View::TeleportSink => catalog::teleport_counterpart(&client)
+            StoreTableScope::TeleportSink => catalog::teleport_counterpart(&client)
                 .await?
                 .into_iter()
                 .collect(),
-            View::RawSink { source, scope } => {
+            StoreTableScope::RawSink { source, scope } => {
                 let source = source.borrow().await?;
-                let found =
-                    tables::readable(&source, scope, Need::Scan, self.publication.as_deref())
-                        .await?;
+                let found = tables::readable(
+                    &source,
+                    scope,
+                    CatalogPurpose::Scan,
+                    self.publication.as_deref(),
+                )
+                .await?;
                 source.give_back();
                 catalog::counterparts(&client, &found.tables).await?
             }
-            View::Copy(shapes) => catalog::counterparts(&client, shapes).await?,
+            StoreTableScope::Copy(shapes) => catalog::counterparts(&client, shapes).await?,
         };
         client.give_back();
         let mut plans = self.plans.lock();
@@ -230,7 +244,7 @@ impl PgStore {
         for shape in shapes.into_iter().filter(|shape| !shape.key.is_empty()) {
             loaded.push(match plans.get(&shape.table().name) {
                 Some(known) if known.shape == shape => Arc::clone(known),
-                _ => Arc::new(Plan::new(shape)?),
+                _ => Arc::new(TableReadPlan::new(shape)?),
             });
         }
         *plans = loaded
@@ -242,7 +256,7 @@ impl PgStore {
 
     /// Logs the tables that cannot be copied, unless the list is the same as last time. Not called if a stream follows
     /// the source, because the stream reports these tables itself.
-    fn log_left_out(&self, refused: &[Refusal]) {
+    fn log_left_out(&self, refused: &[UnsupportedTable]) {
         let mut logged = self.left_out.lock();
         if *logged != *refused {
             *logged = refused.to_vec();
@@ -258,12 +272,12 @@ impl PgStore {
 
     /// Fails if a table that the configuration names cannot be replicated.
     async fn require_all_tables(&self) -> Result<()> {
-        let View::Source(scope, need) = &self.view else {
+        let StoreTableScope::Source(scope, need) = &self.view else {
             return Ok(());
         };
         let client = self.sessions.endpoint().borrow().await?;
         let need = if self.publication.is_some() {
-            Need::Tail
+            CatalogPurpose::Tail
         } else {
             *need
         };
@@ -272,12 +286,12 @@ impl PgStore {
         found.all().map(drop)
     }
 
-    fn cached_plan(&self, table: &str) -> Option<Arc<Plan>> {
+    fn cached_plan(&self, table: &str) -> Option<Arc<TableReadPlan>> {
         self.plans.lock().get(table).cloned()
     }
 
     /// Returns how to read a table; `None` if it does not exist.
-    async fn plan(&self, table: &str) -> Result<Option<Arc<Plan>>> {
+    async fn plan(&self, table: &str) -> Result<Option<Arc<TableReadPlan>>> {
         if let Some(plan) = self.cached_plan(table) {
             return Ok(Some(plan));
         }
@@ -286,12 +300,14 @@ impl PgStore {
     }
 
     /// Like [`Self::plan`], but a sink does not ask its source, which may be lost: `table` has the source's definition.
-    async fn lookup_plan(&self, table: &Table) -> Result<Option<Arc<Plan>>> {
-        if !matches!(self.view, View::RawSink { .. }) || self.cached_plan(&table.name).is_some() {
+    async fn lookup_plan(&self, table: &SourceTable) -> Result<Option<Arc<TableReadPlan>>> {
+        if !matches!(self.view, StoreTableScope::RawSink { .. })
+            || self.cached_plan(&table.name).is_some()
+        {
             return self.plan(&table.name).await;
         }
         let client = self.sessions.endpoint().borrow().await?;
-        let found = catalog::counterparts(&client, &[Shape::decode(&table.shape)?])
+        let found = catalog::counterparts(&client, &[TableShape::decode(&table.shape)?])
             .await?
             .pop();
         client.give_back();
@@ -299,16 +315,21 @@ impl PgStore {
         let Some(shape) = found.filter(|shape| !shape.key.is_empty()) else {
             return Ok(None);
         };
-        let plan = Arc::new(Plan::new(shape)?);
+        let plan = Arc::new(TableReadPlan::new(shape)?);
         self.plans
             .lock()
             .insert(table.name.clone(), Arc::clone(&plan));
         Ok(Some(plan))
     }
 
-    async fn cut(&self, plan: &Plan, pages: u64, count: usize) -> Result<Vec<Bounds>> {
+    async fn cut(
+        &self,
+        plan: &TableReadPlan,
+        pages: u64,
+        count: usize,
+    ) -> Result<Vec<RangeBounds>> {
         if count < 2 || !plan.order.is_indexed() {
-            return Ok(vec![Bounds::default()]);
+            return Ok(vec![RangeBounds::default()]);
         }
         let sampled_pages = SAMPLE * count as u64;
         let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
@@ -317,11 +338,11 @@ impl PgStore {
             plan.order
                 .cursor_of_all(|index| field(&row, index), cursors.push_mut(Vec::new()))?;
         }
-        Ok(Bounds::cut(&cursors, count))
+        Ok(RangeBounds::cut(&cursors, count))
     }
 
     /// Returns the sizes of the tables in bytes, including partitions.
-    async fn sizes(&self, plans: &[Arc<Plan>]) -> Result<Vec<u64>> {
+    async fn sizes(&self, plans: &[Arc<TableReadPlan>]) -> Result<Vec<u64>> {
         let oids: Vec<u32> = plans.iter().map(|plan| plan.shape.oid).collect();
         let client = self.sessions.endpoint().borrow().await?;
         let sql = "select pg_relation_size(o.oid) + coalesce((select sum(pg_relation_size(relid))
@@ -338,9 +359,9 @@ impl PgStore {
         sizes.collect::<Result<_, _>>().map_err(failed)
     }
 
-    async fn cut_all(&self, count: usize) -> Result<Vec<Range>> {
+    async fn cut_all(&self, count: usize) -> Result<Vec<ScanRange>> {
         let plans = self.load().await?;
-        let range = |plan: &Plan, bounds: &Bounds| Range {
+        let range = |plan: &TableReadPlan, bounds: &RangeBounds| ScanRange {
             name: bounds.name(&plan.table.name),
             table: Arc::clone(&plan.table),
         };
@@ -361,7 +382,11 @@ impl PgStore {
                 );
             }
         } else {
-            ranges.extend(plans.iter().map(|plan| range(plan, &Bounds::default())));
+            ranges.extend(
+                plans
+                    .iter()
+                    .map(|plan| range(plan, &RangeBounds::default())),
+            );
         }
         ranges.extend(self.sequences(&plans).await?.map(sequences::range));
         Ok(ranges)
@@ -369,20 +394,20 @@ impl PgStore {
 
     async fn page(
         &self,
-        range: &Range,
+        range: &ScanRange,
         after: &Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill: usize,
-    ) -> Result<Batch> {
+    ) -> Result<ChangeBatch> {
         if range.table.is_pseudo() {
             return self.scan_sequences(after, batch).await;
         }
-        let (table, bounds) = Bounds::parse(&range.name, self.is_teleport())?;
+        let (table, bounds) = RangeBounds::parse(&range.name, self.is_teleport())?;
         let Some(plan) = self.plan(table).await? else {
             return Err(missing(table));
         };
         if !plan.shape.flat_key {
-            batch.steps = Steps::Cursor;
+            batch.steps = PositionStepping::Cursor;
         }
         let frozen = self.sessions.is_frozen();
         if *after == Position::Start {
@@ -398,7 +423,7 @@ impl PgStore {
             None => self.open(&plan, &bounds, after, limit).await?,
         };
         let (before, index) = (batch.len(), batch.table(&plan.table));
-        let mut scratch = Scratch::default();
+        let mut scratch = RowBuffers::default();
         let mut ended = false;
         // If the store is not frozen, each page has its own statement. Read its answer to the end, unless the rows are
         // far longer than expected.
@@ -430,11 +455,11 @@ impl PgStore {
 
     async fn open(
         &self,
-        plan: &Plan,
-        bounds: &Bounds,
+        plan: &TableReadPlan,
+        bounds: &RangeBounds,
         after: &Position,
         limit: Option<usize>,
-    ) -> Result<Stream> {
+    ) -> Result<OpenRowStream> {
         let after = match after {
             Position::Start => None,
             Position::At { at, .. } => Some(&at[..]),
@@ -445,26 +470,31 @@ impl PgStore {
         self.select(&plan.scan(bounds, after, limit)?).await
     }
 
-    async fn select(&self, sql: &str) -> Result<Stream> {
+    async fn select(&self, sql: &str) -> Result<OpenRowStream> {
         let mut lease = self.sessions.take().await?;
         lease.busy();
         let rows = lease
             .client()
             .query_typed_raw(sql, Vec::<(i32, _)>::new())
             .await;
-        Ok(Stream {
+        Ok(OpenRowStream {
             rows: Box::pin(rows.map_err(|error| self.read_failed(&error, "read a table"))?),
             lease,
         })
     }
 
-    async fn rows_of(&self, table: &Arc<Table>, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
+    async fn rows_of(
+        &self,
+        table: &Arc<SourceTable>,
+        keys: &[&[u8]],
+        mut batch: ChangeBatch,
+    ) -> Result<ChangeBatch> {
         if table.is_pseudo() {
             return self.get_sequences(keys, batch).await;
         }
         let Some(mut plan) = self.lookup_plan(table).await? else {
             // At a sink, a missing table simply has no rows.
-            return if matches!(self.view, View::Source(..)) {
+            return if matches!(self.view, StoreTableScope::Source(..)) {
                 Err(missing(&table.name))
             } else {
                 Ok(batch)
@@ -492,10 +522,10 @@ impl PgStore {
             .map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         let index = batch.table(&plan.table);
-        let mut scratch = Scratch::default();
+        let mut scratch = RowBuffers::default();
         while let Some(row) = rows.try_next().await.map_err(failed)? {
             plan.encode(|column| field(&row, column), &mut scratch)?;
-            batch.push(Op::Put, false, index, &scratch.key, &scratch.body, 0);
+            batch.push(ChangeOp::Put, false, index, &scratch.key, &scratch.body, 0);
         }
         lease.idle();
         Ok(batch)
@@ -516,9 +546,13 @@ impl PgStore {
         ))
     }
 
-    async fn freeze(&self) -> Result<Box<dyn Store>> {
+    async fn freeze(&self) -> Result<Box<dyn RowStore>> {
         self.load().await?;
-        let holder = self.sessions.endpoint().borrow_as(Session::READ).await?;
+        let holder = self
+            .sessions
+            .endpoint()
+            .borrow_as(SessionSettings::READ)
+            .await?;
         let failed = |error| translate(&error, "export a snapshot for reading");
         let (begun, snapshot) = tokio::join!(
             holder.batch_execute("begin isolation level repeatable read read only"),
@@ -527,7 +561,11 @@ impl PgStore {
         let snapshot = begun.and(snapshot).map_err(failed)?;
         let plans = self.plans.lock().clone();
         Ok(Box::new(Self {
-            sessions: Sessions::new(self.sessions.endpoint(), SESSIONS, Some((snapshot, holder))),
+            sessions: SnapshotSessions::new(
+                self.sessions.endpoint(),
+                SESSIONS,
+                Some((snapshot, holder)),
+            ),
             publication: self.publication.clone(),
             scripts: self.scripts.clone(),
             plans: Mutex::new(plans),
@@ -536,12 +574,12 @@ impl PgStore {
     }
 }
 
-impl Store for PgStore {
-    fn begin(&self) -> Fut<'_, ()> {
+impl RowStore for PgStore {
+    fn begin(&self) -> BoxedFuture<'_, ()> {
         Box::pin(self.require_all_tables())
     }
 
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async {
             let plans = self.load().await?;
             let sequences = self.sequences(&plans).await?;
@@ -553,7 +591,7 @@ impl Store for PgStore {
         })
     }
 
-    fn stamp(&self, table: &Table) -> Option<Stamp> {
+    fn stamp(&self, table: &SourceTable) -> Option<TableFingerprint> {
         let id = tables::id(table)?;
         let plan = self.cached_plan(&table.name);
         let fingerprint = plan
@@ -561,7 +599,7 @@ impl Store for PgStore {
             .map(|plan| fingerprint::of(&plan.shape))
             .unwrap_or_default();
         let definition = plan.and_then(|plan| fingerprint::definition(&plan.shape));
-        Some(Stamp {
+        Some(TableFingerprint {
             id,
             fingerprint,
             is_continuous: fingerprint::is_gapless,
@@ -569,13 +607,13 @@ impl Store for PgStore {
         })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(self.cut_all(count))
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
-            let (table, _) = Bounds::parse(name, self.is_teleport())?;
+            let (table, _) = RangeBounds::parse(name, self.is_teleport())?;
             if table == sequence::TABLE {
                 return Ok(sequences::range(sequence::table()));
             }
@@ -583,7 +621,7 @@ impl Store for PgStore {
             // An abandoned scan of this range may have left its sorted keys. Drop them, because they lack the keys that
             // were added since.
             self.runs.end(name);
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::clone(&plan.table),
             })
@@ -592,24 +630,24 @@ impl Store for PgStore {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.page(range, after, batch, fill_bytes))
     }
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        batch: Batch,
-    ) -> Fut<'a, Batch> {
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(self.rows_of(table, keys, batch))
     }
 
-    fn visible(&self) -> Fut<'_, ()> {
+    fn visible(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async {
             if self.sessions.is_frozen() {
                 Ok(())
@@ -619,7 +657,7 @@ impl Store for PgStore {
         })
     }
 
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+    fn frozen(&self) -> BoxedFuture<'_, Option<Box<dyn RowStore>>> {
         Box::pin(async { self.freeze().await.map(Some) })
     }
 }

@@ -11,13 +11,13 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::super::shape::{Column, Shape};
+use super::super::shape::{ColumnShape, TableShape};
 use super::time;
 use crate::name;
 
 /// How a cursor encodes a column's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+enum CursorEncoding {
     /// The binary form of a signed number of this many bytes, with the sign bit flipped.
     Signed(usize),
     /// The unchanged binary form, of this many bytes.
@@ -32,11 +32,11 @@ enum Form {
 
 /// A column of the key, as the scan uses it.
 #[derive(Clone, Debug)]
-struct Part {
+struct SortKeyColumn {
     /// Index of the column in the table's definition.
     column: usize,
     oid: u32,
-    form: Form,
+    form: CursorEncoding,
     /// The expression that SQL sorts by.
     expression: String,
     /// Whether the scan selects the column a second time, because the cursor and the body encode it differently.
@@ -45,8 +45,8 @@ struct Part {
 
 /// The order in which a table is scanned.
 #[derive(Clone, Debug)]
-pub(crate) struct Order {
-    parts: Vec<Part>,
+pub(crate) struct ScanOrder {
+    parts: Vec<SortKeyColumn>,
 }
 
 const INT2: u32 = 21;
@@ -64,34 +64,37 @@ const NAME: u32 = 19;
 const TEXT: u32 = 25;
 const VARCHAR: u32 = 1043;
 
-fn form(column: &Column) -> Form {
+fn form(column: &ColumnShape) -> CursorEncoding {
     match column.base_oid {
-        INT2 => Form::Signed(2),
-        INT4 | DATE => Form::Signed(4),
-        INT8 | TIME | TIMESTAMP | TIMESTAMPTZ => Form::Signed(8),
-        OID => Form::Fixed(4),
-        BOOL => Form::Fixed(1),
-        UUID => Form::Fixed(16),
-        BYTEA => Form::Bytes,
-        TEXT | VARCHAR | NAME if column.bytewise => Form::Text,
-        _ => Form::AsText,
+        INT2 => CursorEncoding::Signed(2),
+        INT4 | DATE => CursorEncoding::Signed(4),
+        INT8 | TIME | TIMESTAMP | TIMESTAMPTZ => CursorEncoding::Signed(8),
+        OID => CursorEncoding::Fixed(4),
+        BOOL => CursorEncoding::Fixed(1),
+        UUID => CursorEncoding::Fixed(16),
+        BYTEA => CursorEncoding::Bytes,
+        TEXT | VARCHAR | NAME if column.bytewise => CursorEncoding::Text,
+        _ => CursorEncoding::AsText,
     }
 }
 
-impl Order {
-    pub(crate) fn of(shape: &Shape) -> Result<Self> {
+impl ScanOrder {
+    pub(crate) fn of(shape: &TableShape) -> Result<Self> {
         let part = |&index: &usize| {
             let missing = || Error::bug("cannot scan a table: its key names a missing column");
             let column = shape.columns.get(index).ok_or_else(missing)?;
             let form = form(column);
             let expression = match form {
-                Form::AsText => format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text()),
+                CursorEncoding::AsText => {
+                    format!("pg_catalog.convert_to({}, 'UTF8')", column.as_text())
+                }
                 _ => name::quoted(&column.name),
             };
             // The cursor needs binary values. If rows are read as text, only text types have the same bytes in both
             // forms.
-            let extra = form == Form::AsText || (!column.binary && form != Form::Text);
-            Ok(Part {
+            let extra =
+                form == CursorEncoding::AsText || (!column.binary && form != CursorEncoding::Text);
+            Ok(SortKeyColumn {
                 column: index,
                 oid: column.base_oid,
                 form,
@@ -106,11 +109,13 @@ impl Order {
 
     /// Whether an index can deliver rows in this order. Otherwise the server sorts.
     pub(crate) fn is_indexed(&self) -> bool {
-        self.parts.iter().all(|part| part.form != Form::AsText)
+        self.parts
+            .iter()
+            .all(|part| part.form != CursorEncoding::AsText)
     }
 
     /// Returns the SQL expressions for `order by`, separated by commas. A query can also select these expressions, to
-    /// get the values from which [`Order::cursor_of_all`] builds a cursor.
+    /// get the values from which [`ScanOrder::cursor_of_all`] builds a cursor.
     pub(crate) fn by(&self) -> String {
         let expressions: Vec<_> = self
             .parts
@@ -141,7 +146,7 @@ impl Order {
     }
 
     /// Appends the cursor of a row to `out`. `field(i)` returns field `i` of the row. The first `columns` fields are
-    /// the row's body. The fields of [`Order::extras`] follow.
+    /// the row's body. The fields of [`ScanOrder::extras`] follow.
     ///
     /// # Errors
     /// Corrupt if a column of the key is null, missing, or of the wrong length.
@@ -161,10 +166,10 @@ impl Order {
         })
     }
 
-    /// Appends the cursor of a row to `out`. `field` returns the row's fields, as [`Order::by`] selects them.
+    /// Appends the cursor of a row to `out`. `field` returns the row's fields, as [`ScanOrder::by`] selects them.
     ///
     /// # Errors
-    /// As [`Order::cursor`].
+    /// As [`ScanOrder::cursor`].
     pub(crate) fn cursor_of_all<'f>(
         &self,
         field: impl Fn(usize) -> Option<&'f [u8]>,
@@ -177,28 +182,32 @@ impl Order {
     fn write<'f>(
         &self,
         out: &mut Vec<u8>,
-        mut field: impl FnMut(&Part) -> Option<&'f [u8]>,
+        mut field: impl FnMut(&SortKeyColumn) -> Option<&'f [u8]>,
     ) -> Result<()> {
         let last = self.parts.len().saturating_sub(1);
         for (index, part) in self.parts.iter().enumerate() {
             let bytes = field(part)
                 .ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
             match part.form {
-                Form::Signed(width) | Form::Fixed(width) if bytes.len() != width => {
+                CursorEncoding::Signed(width) | CursorEncoding::Fixed(width)
+                    if bytes.len() != width =>
+                {
                     return Err(Error::corrupt(
                         "cannot scan a table: a key column has the wrong length for its type",
                     ));
                 }
-                Form::Signed(_) => {
+                CursorEncoding::Signed(_) => {
                     let start = out.len();
                     out.extend_from_slice(bytes);
                     out[start] ^= 0x80;
                 }
-                Form::Fixed(_) => out.extend_from_slice(bytes),
-                Form::Bytes | Form::Text | Form::AsText if index == last => {
+                CursorEncoding::Fixed(_) => out.extend_from_slice(bytes),
+                CursorEncoding::Bytes | CursorEncoding::Text | CursorEncoding::AsText
+                    if index == last =>
+                {
                     out.extend_from_slice(bytes)
                 }
-                Form::Bytes | Form::Text | Form::AsText => {
+                CursorEncoding::Bytes | CursorEncoding::Text | CursorEncoding::AsText => {
                     for &byte in bytes {
                         out.push(byte);
                         if byte == 0 {
@@ -220,7 +229,7 @@ impl Order {
         let mut literals = Vec::new();
         for (index, part) in self.parts.iter().enumerate() {
             let (value, tail) = match part.form {
-                Form::Signed(width) | Form::Fixed(width) => {
+                CursorEncoding::Signed(width) | CursorEncoding::Fixed(width) => {
                     let (value, tail) = rest.split_at_checked(width).ok_or_else(broken)?;
                     (value.to_vec(), tail)
                 }
@@ -258,11 +267,11 @@ fn unescape(bytes: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-impl Part {
+impl SortKeyColumn {
     /// Turns a value of a cursor into an SQL literal.
     fn literal(&self, value: &[u8]) -> Option<String> {
         Some(match self.form {
-            Form::Signed(width) => {
+            CursorEncoding::Signed(width) => {
                 let mut wide = [0; 8];
                 wide[..width].copy_from_slice(value.get(..width)?);
                 wide[0] ^= 0x80;
@@ -277,7 +286,7 @@ impl Part {
                     _ => format!("'{number}'::pg_catalog.int8"),
                 }
             }
-            Form::Fixed(_) => match self.oid {
+            CursorEncoding::Fixed(_) => match self.oid {
                 BOOL => format!(
                     "'{}'::pg_catalog.bool",
                     if value == [0] { 'f' } else { 't' }
@@ -288,8 +297,10 @@ impl Part {
                 ),
                 _ => format!("'{}'::pg_catalog.uuid", hex::encode(value)),
             },
-            Form::Bytes | Form::AsText => format!("'\\x{}'::pg_catalog.bytea", hex::encode(value)),
-            Form::Text => {
+            CursorEncoding::Bytes | CursorEncoding::AsText => {
+                format!("'\\x{}'::pg_catalog.bytea", hex::encode(value))
+            }
+            CursorEncoding::Text => {
                 let text = std::str::from_utf8(value)
                     .ok()
                     .filter(|text| !text.contains('\0'))?;
@@ -305,22 +316,22 @@ mod tests {
 
     use super::*;
 
-    fn order(oids: &[u32]) -> Order {
-        let column = |oid: &u32| Column {
+    fn order(oids: &[u32]) -> ScanOrder {
+        let column = |oid: &u32| ColumnShape {
             base_oid: *oid,
             bytewise: true,
             binary: true,
-            ..Column::default()
+            ..ColumnShape::default()
         };
-        Order::of(&Shape {
+        ScanOrder::of(&TableShape {
             columns: oids.iter().map(column).collect(),
             key: (0..oids.len()).collect(),
-            ..Shape::default()
+            ..TableShape::default()
         })
         .unwrap()
     }
 
-    fn cursor(order: &Order, fields: &[&[u8]]) -> Vec<u8> {
+    fn cursor(order: &ScanOrder, fields: &[&[u8]]) -> Vec<u8> {
         let fields: Vec<_> = fields.iter().map(|field| Some(*field)).collect();
         let mut out = Vec::new();
         order

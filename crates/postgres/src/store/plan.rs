@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op, Steps, Table};
+use driftless_core::model::{ChangeBatch, ChangeOp, PositionStepping, SourceTable};
 use parking_lot::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::super::rowcodec::{self, Value};
-use super::super::shape::{Column, Shape};
-use super::super::writer::arrays::{Array, BufferPool, Parameter, RawValue};
-use super::super::writer::sql::Form;
-use super::order::Order;
-use super::range::Bounds;
+use super::super::rowcodec::{self, ColumnValue};
+use super::super::shape::{ColumnShape, TableShape};
+use super::super::writer::arrays::{BufferPool, ColumnArray, EncodedParameter, RawValue};
+use super::super::writer::sql::ValueEncoding;
+use super::order::ScanOrder;
+use super::range::RangeBounds;
 use crate::name;
 
 /// LIMIT: rows of a table's first page, when the length of its rows is still unknown.
@@ -24,22 +24,22 @@ const PAGE: usize = 50_000;
 
 /// Says how to read one table: with which statements, and in which order.
 #[derive(Debug)]
-pub(crate) struct Plan {
-    pub table: Arc<Table>,
-    pub shape: Shape,
-    pub order: Order,
+pub(crate) struct TableReadPlan {
+    pub table: Arc<SourceTable>,
+    pub shape: TableShape,
+    pub order: ScanOrder,
     /// The SQL select list for a row's body. It gives each column as text or binary, as the body needs it.
     columns: String,
     from: String,
     /// Mean length of a row in a batch, in bytes; 0 if it is not known yet.
     row_bytes: AtomicUsize,
-    /// The table that [`Plan::serves`] checked last.
-    last_checked: Mutex<Option<Arc<Table>>>,
+    /// The table that [`TableReadPlan::serves`] checked last.
+    last_checked: Mutex<Option<Arc<SourceTable>>>,
 }
 
 /// A row's key and body, in buffers that are reused from row to row.
 #[derive(Debug, Default)]
-pub(crate) struct Scratch {
+pub(crate) struct RowBuffers {
     pub key: Vec<u8>,
     pub body: Vec<u8>,
     cursor: Vec<u8>,
@@ -52,8 +52,8 @@ pub(crate) struct KeyCursor {
     pub cursor: Vec<u8>,
 }
 
-impl Plan {
-    pub(crate) fn new(shape: Shape) -> Result<Self> {
+impl TableReadPlan {
+    pub(crate) fn new(shape: TableShape) -> Result<Self> {
         if shape.key.is_empty() {
             return Err(Error::config(format!(
                 "cannot read table {:?}: it has no usable key",
@@ -68,7 +68,7 @@ impl Plan {
             "only "
         };
         Ok(Self {
-            order: Order::of(&shape)?,
+            order: ScanOrder::of(&shape)?,
             columns: columns.join(", "),
             from: format!("{only}{}", name::qualified(&shape.schema, &shape.name)),
             table: shape.table(),
@@ -87,7 +87,7 @@ impl Plan {
         }
     }
 
-    /// Records the length of a page, for [`Plan::page_rows`].
+    /// Records the length of a page, for [`TableReadPlan::page_rows`].
     pub(crate) fn record_page(&self, rows: usize, bytes: usize) {
         if let Some(row) = bytes.checked_div(rows) {
             // ORDERING: Relaxed for both. The estimate may lose one of two values that arrive at the same time.
@@ -99,7 +99,7 @@ impl Plan {
 
     /// Whether this plan reads every column of `table`, whose definition may come from another store. If not, the
     /// caller reloads the plan. To prevent repeated reloads, a second call in a row with the same `table` returns true.
-    pub(crate) fn serves(&self, table: &Arc<Table>) -> Result<bool> {
+    pub(crate) fn serves(&self, table: &Arc<SourceTable>) -> Result<bool> {
         if Arc::ptr_eq(table, &self.table) {
             return Ok(true);
         }
@@ -115,7 +115,7 @@ impl Plan {
         if table.shape.is_empty() {
             return Ok(true);
         }
-        let other = Shape::of(table)?;
+        let other = TableShape::of(table)?;
         Ok(other
             .columns
             .iter()
@@ -126,7 +126,7 @@ impl Plan {
     /// reads at most `rows` rows.
     pub(crate) fn scan(
         &self,
-        bounds: &Bounds,
+        bounds: &RangeBounds,
         after: Option<&[u8]>,
         rows: Option<usize>,
     ) -> Result<String> {
@@ -147,8 +147,8 @@ impl Plan {
     }
 
     /// Returns the statement that reads the keys within `bounds` after the cursor `after`, in order.
-    /// [`Plan::key_cursor`] decodes its rows.
-    pub(crate) fn keys(&self, bounds: &Bounds, after: &[u8]) -> Result<String> {
+    /// [`TableReadPlan::key_cursor`] decodes its rows.
+    pub(crate) fn keys(&self, bounds: &RangeBounds, after: &[u8]) -> Result<String> {
         let columns: Vec<_> = self.key_columns().map(select).collect();
         Ok(format!(
             "select {by}, {} from {} where {} order by {by}",
@@ -159,7 +159,7 @@ impl Plan {
         ))
     }
 
-    fn within(&self, bounds: &Bounds, after: Option<&[u8]>) -> Result<String> {
+    fn within(&self, bounds: &RangeBounds, after: Option<&[u8]>) -> Result<String> {
         let mut conditions = Vec::new();
         if let Some(from) = after.or(bounds.from.as_deref()) {
             conditions.push(self.order.compare(">", from)?);
@@ -174,7 +174,7 @@ impl Plan {
         })
     }
 
-    fn key_columns(&self) -> impl Iterator<Item = &Column> {
+    fn key_columns(&self) -> impl Iterator<Item = &ColumnShape> {
         self.shape
             .key
             .iter()
@@ -244,22 +244,25 @@ impl Plan {
         (sql, types)
     }
 
-    /// Encodes `keys` as the array parameters of [`Plan::get`].
-    pub(crate) fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<Parameter>> {
+    /// Encodes `keys` as the array parameters of [`TableReadPlan::get`].
+    pub(crate) fn key_arrays(&self, keys: &[&[u8]]) -> Result<Vec<EncodedParameter>> {
         i32::try_from(keys.len())
             .map_err(|_| Error::bug("cannot get rows: a request has over two billion keys"))?;
         let buffers = BufferPool::default();
-        let mut arrays: Vec<Array> = self.key_columns().map(|_| Array::new(&buffers)).collect();
+        let mut arrays: Vec<ColumnArray> = self
+            .key_columns()
+            .map(|_| ColumnArray::new(&buffers))
+            .collect();
         for key in keys {
             let mut columns = rowcodec::key_columns(&self.shape, key);
             for array in &mut arrays {
                 let column = columns
                     .next()
                     .ok_or_else(|| Error::corrupt("cannot get rows: a key lacks a column"))??;
-                array.push(Value::Binary(column))?;
+                array.push(ColumnValue::Binary(column))?;
             }
         }
-        let element = |column: &Column| {
+        let element = |column: &ColumnShape| {
             if column.binary {
                 column.base_oid
             } else {
@@ -268,7 +271,7 @@ impl Plan {
         };
         let columns = arrays.into_iter().zip(self.key_columns());
         Ok(columns
-            .map(|(array, column)| array.finish(element(column), Form::Binary))
+            .map(|(array, column)| array.finish(element(column), ValueEncoding::Binary))
             .collect())
     }
 
@@ -276,17 +279,17 @@ impl Plan {
     pub(crate) fn push_scanned(
         &self,
         row: &Row,
-        batch: &mut Batch,
+        batch: &mut ChangeBatch,
         table: u16,
-        scratch: &mut Scratch,
+        scratch: &mut RowBuffers,
     ) -> Result<()> {
         self.encode(|index| field(row, index), scratch)?;
         if self.shape.flat_key {
-            batch.push(Op::Put, false, table, &scratch.key, &scratch.body, 0);
+            batch.push(ChangeOp::Put, false, table, &scratch.key, &scratch.body, 0);
             return Ok(());
         }
         debug_assert!(
-            batch.steps == Steps::Cursor,
+            batch.steps == PositionStepping::Cursor,
             "raw keys do not grow in scan order"
         );
         scratch.cursor.clear();
@@ -299,7 +302,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the key and the cursor of a row that [`Plan::keys`] selected.
+    /// Returns the key and the cursor of a row that [`TableReadPlan::keys`] selected.
     pub(crate) fn key_cursor<'f>(
         &self,
         field: impl Fn(usize) -> Option<&'f [u8]>,
@@ -319,15 +322,15 @@ impl Plan {
     pub(crate) fn encode<'f>(
         &self,
         field: impl Fn(usize) -> Option<&'f [u8]>,
-        scratch: &mut Scratch,
+        scratch: &mut RowBuffers,
     ) -> Result<()> {
         scratch.body.clear();
         rowcodec::begin(&mut scratch.body, self.shape.columns.len());
         for (index, column) in self.shape.columns.iter().enumerate() {
             let value = match field(index) {
-                None => Value::Null,
-                Some(bytes) if column.binary => Value::Binary(bytes),
-                Some(bytes) => Value::Text(bytes),
+                None => ColumnValue::Null,
+                Some(bytes) if column.binary => ColumnValue::Binary(bytes),
+                Some(bytes) => ColumnValue::Text(bytes),
             };
             rowcodec::push(&mut scratch.body, value);
         }
@@ -346,7 +349,7 @@ pub(crate) fn field(row: &Row, column: usize) -> Option<&[u8]> {
 
 /// Returns the SQL that selects a column as text or binary, with a type that the driver knows. The driver would look up
 /// any other type in the catalog, on the same session. That lookup would wait for the unread rows: a deadlock.
-fn select(column: &Column) -> String {
+fn select(column: &ColumnShape) -> String {
     match &column.send {
         _ if !column.binary => column.as_text(),
         Some(send) if Type::from_oid(column.base_oid).is_none() => {
@@ -358,7 +361,7 @@ fn select(column: &Column) -> String {
 }
 
 /// Returns the type of an array of a column's values.
-fn array_type(column: &Column) -> Type {
+fn array_type(column: &ColumnShape) -> Type {
     if !column.binary {
         return Type::TEXT_ARRAY;
     }

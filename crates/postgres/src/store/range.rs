@@ -7,19 +7,19 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::store;
 
-/// The name of Teleport's table in range names. In the Teleport layout, `Table::name` is empty.
+/// The name of Teleport's table in range names. In the Teleport layout, `SourceTable::name` is empty.
 const TELEPORT: &str = "kv";
 
 /// The bounds of a range within its table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Bounds {
+pub(crate) struct RangeBounds {
     /// The range begins after this cursor.
     pub from: Option<Vec<u8>>,
     /// The range ends with this cursor.
     pub to: Option<Vec<u8>>,
 }
 
-impl Bounds {
+impl RangeBounds {
     /// Returns the name of this range of `table`.
     pub(crate) fn name(&self, table: &str) -> String {
         let table = if table.is_empty() { TELEPORT } else { table };
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn range_name_holds_table_and_bounds() {
-        let bounds = Bounds {
+        let bounds = RangeBounds {
             from: Some(vec![0, 0xff]),
             to: None,
         };
@@ -93,12 +93,12 @@ mod tests {
         ] {
             assert_eq!(bounds.name(table), name);
             assert_eq!(
-                Bounds::parse(name, teleport).unwrap(),
+                RangeBounds::parse(name, teleport).unwrap(),
                 (table, bounds.clone())
             );
         }
         for name in ["", "kv", "kv/", "kv/0..", "kv/zz..", "t/..", "/.."] {
-            assert!(Bounds::parse(name, true).is_err(), "{name}");
+            assert!(RangeBounds::parse(name, true).is_err(), "{name}");
         }
     }
 
@@ -106,9 +106,9 @@ mod tests {
         #[test]
         fn each_cursor_is_in_exactly_one_range(mut cursors: Vec<Vec<u8>>, count in 1usize..9, probe: Vec<u8>) {
             cursors.sort();
-            let ranges = Bounds::cut(&cursors, count);
+            let ranges = RangeBounds::cut(&cursors, count);
             prop_assert!(ranges.len() <= count);
-            let holds = |range: &&Bounds| {
+            let holds = |range: &&RangeBounds| {
                 range.from.as_ref().is_none_or(|from| probe > *from) && range.to.as_ref().is_none_or(|to| probe <= *to)
             };
             prop_assert_eq!(ranges.iter().filter(holds).count(), 1);

@@ -1,4 +1,4 @@
-//! Keeps a reader (an open statement, or the sorted keys of a `Run`) between the pages of a range, so that the next
+//! Keeps a reader (an open statement, or the sorted keys of a `SortedKeyRun`) between the pages of a range, so that the next
 //! page continues where the last one ended.
 //!
 //! Invariant: a page gets a reader only if that reader is exactly where the page begins. A reader at another position
@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 pub(crate) const MAX_READERS: usize = 8;
 
 /// The kept readers; the most recently used is last.
-pub(crate) struct ReaderCache<T>(Mutex<VecDeque<Open<T>>>);
+pub(crate) struct ReaderCache<T>(Mutex<VecDeque<CachedRangeReader<T>>>);
 
-struct Open<T> {
+struct CachedRangeReader<T> {
     range: String,
     /// The position of the last row that was read.
     at: Position,
@@ -42,7 +42,7 @@ impl<T> ReaderCache<T> {
         if all.len() == MAX_READERS {
             all.pop_front();
         }
-        all.push_back(Open {
+        all.push_back(CachedRangeReader {
             range: range.to_owned(),
             at,
             reader,

@@ -13,15 +13,15 @@
 //! pages, the cursor holds no lock and no snapshot. A snapshot would keep the server from removing dead rows.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Position};
-use driftless_core::store::Range;
+use driftless_core::model::{ChangeBatch, Position};
+use driftless_core::store::ScanRange;
 use futures_util::TryStreamExt;
 
-use super::plan::{KeyCursor, Plan, Scratch, field};
-use super::range::Bounds;
-use super::sessions::{Lease, Sessions};
+use super::plan::{KeyCursor, RowBuffers, TableReadPlan, field};
+use super::range::RangeBounds;
+use super::sessions::{SnapshotSession, SnapshotSessions};
 use super::{MAX_SKIPPED, PgStore};
-use crate::conn::{Endpoint, Query as _, translate};
+use crate::conn::{PostgresConnector, TypedQueries as _, translate};
 
 /// LIMIT: how long the server keeps the sorted keys of an idle scan. If a slow sink delays the next page for longer,
 /// the server sorts again. Servers before version 14 have no such limit. There an abandoned run stays until the next
@@ -32,26 +32,26 @@ const IDLE: &str = "10min";
 const ROWS: usize = 4096;
 
 /// The keys of a range that a scan has yet to read, sorted by the server.
-pub(crate) struct Run {
+pub(crate) struct SortedKeyRun {
     /// The session that has the SQL cursor.
-    lease: Lease,
+    lease: SnapshotSession,
     /// Fetched keys that no page has used yet.
     entries: Vec<KeyCursor>,
     /// Whether the SQL cursor is at its end.
     ended: bool,
 }
 
-impl Run {
+impl SortedKeyRun {
     /// Makes the server sort the keys of a range that come after the cursor `after`.
     async fn begin(
-        endpoint: &Endpoint,
-        plan: &Plan,
-        bounds: &Bounds,
+        endpoint: &PostgresConnector,
+        plan: &TableReadPlan,
+        bounds: &RangeBounds,
         after: &[u8],
     ) -> Result<Self> {
         let keys = plan.keys(bounds, after)?;
         // The run has a pool of its own with one session, which no other reader can take.
-        let mut lease = Sessions::new(endpoint, 1, None).take().await?;
+        let mut lease = SnapshotSessions::new(endpoint, 1, None).take().await?;
         lease.is_reusable = false;
         lease.busy();
         // By default the server plans an SQL cursor to return its first rows fast. This one is read to its end.
@@ -76,7 +76,7 @@ impl Run {
     }
 
     /// Fetches keys until `entries` has at least `count` of them, or none are left.
-    async fn fetch(&mut self, plan: &Plan, count: usize) -> Result<()> {
+    async fn fetch(&mut self, plan: &TableReadPlan, count: usize) -> Result<()> {
         let lacking = count.saturating_sub(self.entries.len());
         if self.ended || lacking == 0 {
             return Ok(());
@@ -101,16 +101,16 @@ impl Run {
 }
 
 impl PgStore {
-    /// Reads a page from a [`Run`]. If no index has the scan's order, a live store does so for all pages but the first.
+    /// Reads a page from a [`SortedKeyRun`]. If no index has the scan's order, a live store does so for all pages but the first.
     pub(super) async fn page_of_run(
         &self,
-        range: &Range,
-        plan: &Plan,
-        bounds: &Bounds,
+        range: &ScanRange,
+        plan: &TableReadPlan,
+        bounds: &RangeBounds,
         after: &Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill: usize,
-    ) -> Result<Batch> {
+    ) -> Result<ChangeBatch> {
         let Position::At { at: from, .. } = after else {
             return Err(Error::bug("cannot continue a scan: it has already ended"));
         };
@@ -125,7 +125,8 @@ impl PgStore {
         let mut run = match held {
             Some(run) => run,
             None => {
-                let mut run = Run::begin(self.sessions.endpoint(), plan, bounds, from).await?;
+                let mut run =
+                    SortedKeyRun::begin(self.sessions.endpoint(), plan, bounds, from).await?;
                 run.fetch(plan, count).await?;
                 run
             }
@@ -152,9 +153,9 @@ impl PgStore {
     /// it has processed.
     async fn append_rows(
         &self,
-        plan: &Plan,
+        plan: &TableReadPlan,
         entries: &[KeyCursor],
-        batch: &mut Batch,
+        batch: &mut ChangeBatch,
         most: usize,
     ) -> Result<usize> {
         if entries.is_empty() {
@@ -178,7 +179,7 @@ impl PgStore {
             .map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
         let (before, table) = (batch.len(), batch.table(&plan.table));
-        let (mut scratch, mut passed, mut skipped) = (Scratch::default(), 0, 0);
+        let (mut scratch, mut passed, mut skipped) = (RowBuffers::default(), 0, 0);
         while let Some(row) = rows.try_next().await.map_err(failed)? {
             if batch.len() > before && batch.bytes() >= most {
                 skipped += row.raw_size_bytes();

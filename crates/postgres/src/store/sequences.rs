@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Op, Position, Table};
-use driftless_core::store::Range;
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
+use driftless_core::store::ScanRange;
 
-use super::{Bounds, PgStore, Plan, View};
-use crate::catalog::{self, Scope};
+use super::{PgStore, RangeBounds, StoreTableScope, TableReadPlan};
+use crate::catalog::{self, TableScope};
 use crate::name::{self, TableName};
 use crate::sequence;
 
 /// Returns the only range of the table of sequences.
-pub(super) fn range(table: Arc<Table>) -> Range {
-    Range {
-        name: Bounds::default().name(&table.name),
+pub(super) fn range(table: Arc<SourceTable>) -> ScanRange {
+    ScanRange {
+        name: RangeBounds::default().name(&table.name),
         table,
     }
 }
@@ -22,8 +22,11 @@ pub(super) fn range(table: Arc<Table>) -> Range {
 impl PgStore {
     /// Returns the virtual table that lists sequences, if this store is a source with sequences. A destination's
     /// sequences are never listed, only looked up by name: extra sequences there do no harm.
-    pub(super) async fn sequences(&self, plans: &[Arc<Plan>]) -> Result<Option<Arc<Table>>> {
-        let View::Source(scope, _) = &self.view else {
+    pub(super) async fn sequences(
+        &self,
+        plans: &[Arc<TableReadPlan>],
+    ) -> Result<Option<Arc<SourceTable>>> {
+        let StoreTableScope::Source(scope, _) = &self.view else {
             return Ok(None);
         };
         let any = plans.iter().any(|plan| !plan.shape.sequences.is_empty())
@@ -32,7 +35,11 @@ impl PgStore {
     }
 
     /// Reads all sequences of a source after the position `after`, in the order of keys. They always fit one page.
-    pub(super) async fn scan_sequences(&self, after: &Position, mut batch: Batch) -> Result<Batch> {
+    pub(super) async fn scan_sequences(
+        &self,
+        after: &Position,
+        mut batch: ChangeBatch,
+    ) -> Result<ChangeBatch> {
         let tables: Vec<u32> = self
             .load()
             .await?
@@ -40,7 +47,7 @@ impl PgStore {
             .map(|plan| plan.shape.oid)
             .collect();
         let patterns = match &self.view {
-            View::Source(Scope::Raw(patterns), _) => &patterns[..],
+            StoreTableScope::Source(TableScope::Raw(patterns), _) => &patterns[..],
             _ => &[],
         };
         let lease = self.sessions.take().await?;
@@ -56,7 +63,7 @@ impl PgStore {
         for (name, last) in rows {
             if !matches!(after, Position::At { at, .. } if name.as_bytes() <= &at[..]) {
                 batch.push(
-                    Op::Put,
+                    ChangeOp::Put,
                     false,
                     table,
                     name.as_bytes(),
@@ -70,12 +77,16 @@ impl PgStore {
     }
 
     /// Reads the sequences whose names are `keys`.
-    pub(super) async fn get_sequences(&self, keys: &[&[u8]], mut batch: Batch) -> Result<Batch> {
+    pub(super) async fn get_sequences(
+        &self,
+        keys: &[&[u8]],
+        mut batch: ChangeBatch,
+    ) -> Result<ChangeBatch> {
         let name = |key: &&[u8]| std::str::from_utf8(key).ok()?.parse().ok();
         let names: Vec<TableName> = keys.iter().filter_map(name).collect();
         let lease = self.sessions.take().await?;
         let found = sequence::read_states(lease.client(), &names).await?;
-        let is_source = matches!(self.view, View::Source(..));
+        let is_source = matches!(self.view, StoreTableScope::Source(..));
         let table = batch.table(&sequence::table());
         for name in names {
             let body = match found.iter().find(|one| one.name == name) {
@@ -85,7 +96,7 @@ impl PgStore {
             };
             if let Some(body) = body {
                 batch.push(
-                    Op::Put,
+                    ChangeOp::Put,
                     false,
                     table,
                     name.text().as_bytes(),

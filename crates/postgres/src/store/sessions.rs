@@ -11,23 +11,25 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::Client;
 
-use crate::conn::{Borrowed, Endpoint, Query as _, Session, translate};
+use crate::conn::{
+    PooledSession, PostgresConnector, SessionSettings, TypedQueries as _, translate,
+};
 
 /// A pool of read-only sessions that all have the same view of the data.
 #[derive(Clone)]
-pub(crate) struct Sessions(Arc<Inner>);
+pub(crate) struct SnapshotSessions(Arc<SnapshotSessionsInner>);
 
-struct Inner {
-    endpoint: Endpoint,
+struct SnapshotSessionsInner {
+    endpoint: PostgresConnector,
     /// The exported snapshot that all sessions read in, and the session whose transaction holds it. Without one, each
     /// statement sees the current data.
-    snapshot: Option<(String, Borrowed)>,
+    snapshot: Option<(String, PooledSession)>,
     /// The idle sessions that are in the snapshot. Others return to the endpoint.
-    idle: Mutex<Vec<Borrowed>>,
+    idle: Mutex<Vec<PooledSession>>,
     permits: Arc<Semaphore>,
 }
 
-impl Drop for Inner {
+impl Drop for SnapshotSessionsInner {
     fn drop(&mut self) {
         for session in self
             .idle
@@ -42,24 +44,24 @@ impl Drop for Inner {
 }
 
 /// A session in use. When dropped, it returns to the pool, unless an answer is still being read.
-pub(crate) struct Lease {
-    member: Option<Borrowed>,
-    sessions: Sessions,
+pub(crate) struct SnapshotSession {
+    member: Option<PooledSession>,
+    sessions: SnapshotSessions,
     busy: bool,
     /// False if the session has got settings or a cursor of its own.
     pub is_reusable: bool,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Sessions {
+impl SnapshotSessions {
     /// Creates a pool of at most `count` sessions.
     pub(crate) fn new(
-        endpoint: &Endpoint,
+        endpoint: &PostgresConnector,
         count: usize,
-        snapshot: Option<(String, Borrowed)>,
+        snapshot: Option<(String, PooledSession)>,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(count));
-        Self(Arc::new(Inner {
+        Self(Arc::new(SnapshotSessionsInner {
             endpoint: endpoint.clone(),
             snapshot,
             idle: Mutex::default(),
@@ -67,7 +69,7 @@ impl Sessions {
         }))
     }
 
-    pub(crate) fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &PostgresConnector {
         &self.0.endpoint
     }
 
@@ -77,7 +79,7 @@ impl Sessions {
     }
 
     /// Takes a session from the pool. Waits until one is free.
-    pub(crate) async fn take(&self) -> Result<Lease> {
+    pub(crate) async fn take(&self) -> Result<SnapshotSession> {
         let permit = Arc::clone(&self.0.permits).acquire_owned().await;
         let permit = permit
             .map_err(|_| Error::bug("cannot open a session for reading: the pool is closed"))?;
@@ -87,7 +89,7 @@ impl Sessions {
             Some(member) => member,
             None => self.connect().await?,
         };
-        Ok(Lease {
+        Ok(SnapshotSession {
             member: Some(member),
             sessions: self.clone(),
             busy: false,
@@ -96,8 +98,8 @@ impl Sessions {
         })
     }
 
-    async fn connect(&self) -> Result<Borrowed> {
-        let client = self.0.endpoint.borrow_as(Session::READ).await?;
+    async fn connect(&self) -> Result<PooledSession> {
+        let client = self.0.endpoint.borrow_as(SessionSettings::READ).await?;
         if let Some((snapshot, _)) = &self.0.snapshot {
             let begin = format!(
                 "begin isolation level repeatable read read only; set transaction snapshot '{snapshot}'"
@@ -112,14 +114,14 @@ impl Sessions {
     }
 }
 
-impl Lease {
+impl SnapshotSession {
     pub(crate) fn client(&self) -> &Client {
         self.member
             .as_ref()
             .expect("a lease must have its session until it is dropped")
     }
 
-    /// Marks the session as busy with a query. Until [`Lease::idle`], dropping the lease ends the session and its
+    /// Marks the session as busy with a query. Until [`SnapshotSession::idle`], dropping the lease ends the session and its
     /// query.
     pub(crate) fn busy(&mut self) {
         self.busy = true;
@@ -131,7 +133,7 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
+impl Drop for SnapshotSession {
     fn drop(&mut self) {
         let Some(member) = self.member.take() else {
             return;
@@ -148,7 +150,7 @@ impl Drop for Lease {
         // Without a runtime, the process is about to exit. The server then ends the query at its next write.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
-                if let Ok(client) = endpoint.session(&Session::ADMIN).await {
+                if let Ok(client) = endpoint.session(&SessionSettings::ADMIN).await {
                     drop(
                         client
                             .rows("select pg_catalog.pg_terminate_backend($1)", &[&pid])

@@ -5,14 +5,14 @@
 //! replicated are returned separately, so that the caller can report them.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Table;
+use driftless_core::model::SourceTable;
 use futures_util::future::OptionFuture;
 use tokio_postgres::Client;
 
 use crate::admin::publication;
-use crate::catalog::{self, Found, Need, Scope};
+use crate::catalog::{self, CatalogPurpose, FoundTables, TableScope};
 use crate::name::TableName;
-use crate::shape::Shape;
+use crate::shape::TableShape;
 
 /// Returns the tables of `scope` that a store reads. If a stream follows the source, `following` names its publication.
 /// The result then contains only published tables or, if the publication does not exist yet, the tables that could be
@@ -22,20 +22,20 @@ use crate::shape::Shape;
 /// Errors of [`catalog::find`]. In the Teleport layout, also if Teleport's table cannot be replicated.
 pub(super) async fn readable(
     client: &Client,
-    scope: &Scope,
-    need: Need,
+    scope: &TableScope,
+    need: CatalogPurpose,
     following: Option<&str>,
-) -> Result<Found> {
+) -> Result<FoundTables> {
     let need = if following.is_some() {
-        Need::Tail
+        CatalogPurpose::Tail
     } else {
         need
     };
     let published = OptionFuture::from(following.map(|name| publication::inspect(client, name)));
     let (published, found) = tokio::join!(published, catalog::find(client, scope, need));
     let mut found = found?;
-    if *scope == Scope::Teleport {
-        found = Found {
+    if *scope == TableScope::Teleport {
+        found = FoundTables {
             tables: found.all()?,
             refused: Vec::new(),
         };
@@ -43,7 +43,7 @@ pub(super) async fn readable(
     if let Some(state) = published.transpose()?.flatten() {
         // Teleport's table is always included: without it there is nothing to follow.
         found.tables.retain(|shape| {
-            *scope == Scope::Teleport || state.publishes(&shape.schema, &shape.name)
+            *scope == TableScope::Teleport || state.publishes(&shape.schema, &shape.name)
         });
         for shape in &mut found.tables {
             shape.published = state.fingerprint(&TableName::new(&shape.schema, &shape.name));
@@ -53,9 +53,9 @@ pub(super) async fn readable(
 }
 
 /// Returns the table's object id. It changes if the table is dropped and created again. See
-/// [`driftless_core::store::Stamp::id`].
-pub(super) fn id(table: &Table) -> Option<String> {
-    Shape::of(table)
+/// [`driftless_core::store::TableFingerprint::id`].
+pub(super) fn id(table: &SourceTable) -> Option<String> {
+    TableShape::of(table)
         .ok()
         .filter(|shape| shape.oid != 0)
         .map(|shape| shape.oid.to_string())

@@ -1,19 +1,19 @@
-//! Waits until a store's reads see all that the source has logged: see [`driftless_core::store::Store::visible`].
+//! Waits until a store's reads see all that the source has logged: see [`driftless_core::store::RowStore::visible`].
 
 use std::time::Duration;
 
-use driftless_core::backoff::Backoff;
+use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::Result;
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::telemetry::waits::WaitGuard;
 
-use crate::conn::{Endpoint, Query as _, translate};
+use crate::conn::{PostgresConnector, TypedQueries as _, translate};
 
 /// Waits until every transaction that is now open has ended.
 ///
 /// Each open transaction keeps a lock on its own id until its rows are visible. So `pg_locks` shows all open
 /// transactions. A snapshot would not show them all: its list stops at the highest transaction id that has already
 /// *ended*.
-pub(super) async fn wait_for_open_transactions(endpoint: &Endpoint) -> Result<()> {
+pub(super) async fn wait_for_open_transactions(endpoint: &PostgresConnector) -> Result<()> {
     // LIMIT: shortest and longest pause between two checks. Most transactions end within the shortest.
     const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
     const SQL: &str =
@@ -32,12 +32,13 @@ pub(super) async fn wait_for_open_transactions(endpoint: &Endpoint) -> Result<()
     if first.is_empty() {
         return Ok(());
     }
-    let _waits = Waiting::on("open transactions of the source to end; pg_stat_activity lists them");
+    let _waits =
+        WaitGuard::on("open transactions of the source to end; pg_stat_activity lists them");
     let is_any_left = |now: &Result<Vec<String>>| {
         now.as_ref()
             .is_ok_and(|now| first.iter().any(|id| now.contains(id)))
     };
-    Backoff::new(PAUSE.0, PAUSE.1)
+    RetryBackoff::new(PAUSE.0, PAUSE.1)
         .retry(open_transactions, is_any_left)
         .await
         .map(drop)

@@ -10,36 +10,38 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Micros, Op, PartitionId, Position, Steps, Table};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
+};
 
-use super::relations::{Followed, Relations};
-use super::sequences::{Reading, SinkSequences, integer};
-use crate::rowcodec::{self, Columns, Value};
+use super::relations::{FollowedTable, RelationCache};
+use super::sequences::{SequenceReading, SinkSequences, integer};
+use crate::rowcodec::{self, ColumnValue, ColumnValueIter};
 use crate::sequence;
 use crate::wire::Lsn;
-use crate::wire::pgoutput::{Message, Old, Tuple};
+use crate::wire::pgoutput::{OldTuple, PgoutputMessage, TupleData};
 
 /// Turns messages into changes, and keeps the state of the stream between two messages.
-pub(super) struct Assembler {
+pub(super) struct ChangeAssembler {
     partition: PartitionId,
     last_point: Position,
     lsn: Lsn,
     ordinal: u64,
     /// The commit time of the open transaction, if there is one.
-    open: Option<Micros>,
+    open: Option<UnixMicros>,
     /// Whether the stream resumes in the middle of a transaction. The sink already has the transaction's first changes,
     /// and their positions count from the last mark. A new mark would give them new positions, so the sink would get
     /// them again. Therefore the assembler sets no mark until the transaction ends.
     resumes_mid_transaction: bool,
     /// New values of sequences. They go into the batch before the next mark, as rows of `sequence_table`.
     sequences: SinkSequences,
-    sequence_table: Arc<Table>,
+    sequence_table: Arc<SourceTable>,
     key: Vec<u8>,
     old_key: Vec<u8>,
     body: Vec<u8>,
 }
 
-impl Assembler {
+impl ChangeAssembler {
     /// Creates an assembler for a stream that starts at the position `from` of the partition.
     pub(super) fn new(partition: PartitionId, from: &Position) -> Result<Self> {
         let lsn = Lsn::of(from)?;
@@ -64,17 +66,17 @@ impl Assembler {
     }
 
     /// Begins a batch at the stream's current position.
-    pub(super) fn begin(&self, batch: &mut Batch) {
+    pub(super) fn begin(&self, batch: &mut ChangeBatch) {
         let base = if self.ordinal > 0 {
             self.last_point.plus(self.ordinal)
         } else {
             self.last_point.clone()
         };
-        batch.begin(&self.partition, base, Steps::Ordinal);
+        batch.begin(&self.partition, base, PositionStepping::Ordinal);
     }
 
     /// Begins a transaction that was committed at `at`.
-    pub(super) fn open(&mut self, at: Micros) -> Result<()> {
+    pub(super) fn open(&mut self, at: UnixMicros) -> Result<()> {
         match self.open.replace(at) {
             None => Ok(()),
             Some(_) => Err(out_of_order("a transaction begins within another")),
@@ -82,7 +84,7 @@ impl Assembler {
     }
 
     /// Ends the open transaction at `end`.
-    pub(super) fn close(&mut self, end: Lsn, batch: &mut Batch) -> Result<()> {
+    pub(super) fn close(&mut self, end: Lsn, batch: &mut ChangeBatch) -> Result<()> {
         if self.open.take().is_none() {
             return Err(out_of_order(
                 "the server sent a commit without a transaction",
@@ -101,7 +103,7 @@ impl Assembler {
     }
 
     /// Records that the log has no more changes before `end`. Does nothing while a transaction is open.
-    pub(super) fn keepalive(&mut self, end: Lsn, batch: &mut Batch) {
+    pub(super) fn keepalive(&mut self, end: Lsn, batch: &mut ChangeBatch) {
         if self.open.is_none() {
             self.resume_at(end, batch);
         }
@@ -109,19 +111,19 @@ impl Assembler {
 
     /// Adds values that were read from the source's sequences when the WAL ended at `at`. New values go into the batch
     /// before the next mark.
-    pub(super) fn add_sequences(&mut self, at: Lsn, values: &[Reading]) {
+    pub(super) fn add_sequences(&mut self, at: Lsn, values: &[SequenceReading]) {
         self.sequences
             .read(values, self.open.is_none() && self.lsn <= at);
     }
 
-    fn resume_at(&mut self, end: Lsn, batch: &mut Batch) {
+    fn resume_at(&mut self, end: Lsn, batch: &mut ChangeBatch) {
         if end > self.lsn && !self.resumes_mid_transaction {
             // Put sequence values after the transaction's changes. So the changes have the same ordinals if the
             // transaction is read again.
             for (name, value) in self.sequences.take_pending() {
                 let table = batch.table(&self.sequence_table);
                 batch.push(
-                    Op::Put,
+                    ChangeOp::Put,
                     false,
                     table,
                     name.as_bytes(),
@@ -140,9 +142,9 @@ impl Assembler {
     #[inline]
     pub(super) fn change(
         &mut self,
-        message: &Message<'_>,
-        relations: &Relations,
-        batch: &mut Batch,
+        message: &PgoutputMessage<'_>,
+        relations: &RelationCache,
+        batch: &mut ChangeBatch,
     ) -> Result<()> {
         let Some(at) = self.open else {
             return Err(out_of_order(
@@ -151,29 +153,29 @@ impl Assembler {
         };
         let before = batch.len();
         match message {
-            Message::Insert { relation, new } => {
+            PgoutputMessage::Insert { relation, new } => {
                 if let Some(followed) = relations.get(*relation)? {
                     self.insert(followed, *new, at, batch)
                         .map_err(|error| in_table(error, followed))?;
                 }
             }
-            Message::Update { relation, old, new } => {
+            PgoutputMessage::Update { relation, old, new } => {
                 if let Some(followed) = relations.get(*relation)? {
                     self.update(followed, *old, *new, at, batch)
                         .map_err(|error| in_table(error, followed))?;
                 }
             }
-            Message::Delete { relation, old } => {
+            PgoutputMessage::Delete { relation, old } => {
                 if let Some(followed) = relations.get(*relation)? {
                     self.delete(followed, *old, at, batch)
                         .map_err(|error| in_table(error, followed))?;
                 }
             }
-            Message::Truncate(oids) => {
+            PgoutputMessage::Truncate(oids) => {
                 for oid in oids.oids() {
                     if let Some(followed) = relations.get(oid)? {
                         let table = batch.table(&followed.table);
-                        batch.push(Op::Clear, false, table, &[], &[], at);
+                        batch.push(ChangeOp::Clear, false, table, &[], &[], at);
                     }
                 }
             }
@@ -186,10 +188,10 @@ impl Assembler {
     #[inline]
     fn insert(
         &mut self,
-        followed: &Followed,
-        new: Tuple<'_>,
-        at: Micros,
-        batch: &mut Batch,
+        followed: &FollowedTable,
+        new: TupleData<'_>,
+        at: UnixMicros,
+        batch: &mut ChangeBatch,
     ) -> Result<()> {
         if new.has_omitted {
             return Err(Error::corrupt(
@@ -200,7 +202,7 @@ impl Assembler {
         let new = followed.normalize(new, &mut space)?;
         encode_key(followed, new, &mut self.key)?;
         for serial in &followed.serials {
-            if let Some(value) = Columns::of(new.body)?
+            if let Some(value) = ColumnValueIter::of(new.body)?
                 .nth(serial.column)
                 .transpose()?
                 .and_then(integer)
@@ -209,17 +211,17 @@ impl Assembler {
             }
         }
         let table = batch.table(&followed.table);
-        batch.push(Op::Put, true, table, &self.key, new.body, at);
+        batch.push(ChangeOp::Put, true, table, &self.key, new.body, at);
         Ok(())
     }
 
     fn update(
         &mut self,
-        followed: &Followed,
-        old: Old<'_>,
-        new: Tuple<'_>,
-        at: Micros,
-        batch: &mut Batch,
+        followed: &FollowedTable,
+        old: OldTuple<'_>,
+        new: TupleData<'_>,
+        at: UnixMicros,
+        batch: &mut ChangeBatch,
     ) -> Result<()> {
         let (mut new_space, mut old_space) = (Vec::new(), Vec::new());
         let new = followed.normalize(new, &mut new_space)?;
@@ -235,12 +237,12 @@ impl Assembler {
                 followed,
                 older,
                 new,
-                matches!(old, Old::Row(_)),
+                matches!(old, OldTuple::Row(_)),
                 &mut self.body,
             )?;
             body = &self.body;
         }
-        let new = Tuple {
+        let new = TupleData {
             body,
             columns: new.columns,
             has_omitted,
@@ -255,7 +257,7 @@ impl Assembler {
         if moved && has_omitted {
             // The sink takes the missing values from the row with the old key, so the patch comes before the delete.
             batch.push_moved(
-                Op::Patch,
+                ChangeOp::Patch,
                 false,
                 table,
                 &self.key,
@@ -263,23 +265,27 @@ impl Assembler {
                 Some(&self.old_key),
                 at,
             );
-            batch.push(Op::Delete, false, table, &self.old_key, &[], at);
+            batch.push(ChangeOp::Delete, false, table, &self.old_key, &[], at);
             return Ok(());
         }
         if moved {
-            batch.push(Op::Delete, false, table, &self.old_key, &[], at);
+            batch.push(ChangeOp::Delete, false, table, &self.old_key, &[], at);
         }
-        let op = if has_omitted { Op::Patch } else { Op::Put };
+        let op = if has_omitted {
+            ChangeOp::Patch
+        } else {
+            ChangeOp::Put
+        };
         batch.push(op, false, table, &self.key, body, at);
         Ok(())
     }
 
     fn delete(
         &mut self,
-        followed: &Followed,
-        old: Old<'_>,
-        at: Micros,
-        batch: &mut Batch,
+        followed: &FollowedTable,
+        old: OldTuple<'_>,
+        at: UnixMicros,
+        batch: &mut ChangeBatch,
     ) -> Result<()> {
         let older = old
             .tuple()
@@ -288,13 +294,13 @@ impl Assembler {
         let older = followed.normalize(older, &mut space)?;
         encode_key(followed, older, &mut self.old_key)?;
         let table = batch.table(&followed.table);
-        batch.push(Op::Delete, false, table, &self.old_key, &[], at);
+        batch.push(ChangeOp::Delete, false, table, &self.old_key, &[], at);
         Ok(())
     }
 }
 
 #[inline]
-fn encode_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Result<()> {
+fn encode_key(followed: &FollowedTable, tuple: TupleData<'_>, out: &mut Vec<u8>) -> Result<()> {
     if usize::from(tuple.columns) != followed.shape.columns.len() {
         return Err(Error::corrupt(
             "a row does not have as many columns as its table",
@@ -307,23 +313,24 @@ fn encode_key(followed: &Followed, tuple: Tuple<'_>, out: &mut Vec<u8>) -> Resul
 /// Writes the row `new` to `out`, and takes the values that it lacks from the row `older`. Unless `all` is set, fills
 /// only key columns. Returns whether any value is still missing.
 fn fill(
-    followed: &Followed,
-    older: Tuple<'_>,
-    new: Tuple<'_>,
+    followed: &FollowedTable,
+    older: TupleData<'_>,
+    new: TupleData<'_>,
     all: bool,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let count = followed.shape.columns.len();
-    let pairs = Columns::expect(new.body, count)?.zip(Columns::expect(older.body, count)?);
+    let pairs =
+        ColumnValueIter::expect(new.body, count)?.zip(ColumnValueIter::expect(older.body, count)?);
     out.clear();
     rowcodec::begin(out, count);
     let mut has_omitted = false;
     for (index, (value, older)) in pairs.enumerate() {
         let (mut value, older) = (value?, older?);
-        if value == Value::Unchanged && (all || followed.shape.key.contains(&index)) {
+        if value == ColumnValue::Unchanged && (all || followed.shape.key.contains(&index)) {
             value = older;
         }
-        has_omitted |= value == Value::Unchanged;
+        has_omitted |= value == ColumnValue::Unchanged;
         rowcodec::push(out, value);
     }
     Ok(has_omitted)
@@ -333,7 +340,7 @@ fn out_of_order(what: &str) -> Error {
     Error::corrupt(format!("cannot read the PostgreSQL stream: {what}"))
 }
 
-fn in_table(error: Error, followed: &Followed) -> Error {
+fn in_table(error: Error, followed: &FollowedTable) -> Error {
     error.during(format!(
         "read a change of table {:?}",
         followed.shape.full_name()

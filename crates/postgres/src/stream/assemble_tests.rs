@@ -2,28 +2,28 @@
 
 use super::*;
 use crate::kvrow;
-use crate::shape::{Column, Shape};
-use crate::stream::relations::Followed;
+use crate::shape::{ColumnShape, TableShape};
+use crate::stream::relations::FollowedTable;
 use crate::wire::pgoutput;
 
 /// Oid of the table that the tests write to: key `a`, values `b` and `c`.
 const TABLE: u32 = 7;
 
-fn relations() -> Relations {
-    let column = |name: &str| Column {
+fn relations() -> RelationCache {
+    let column = |name: &str| ColumnShape {
         name: name.into(),
-        ..Column::default()
+        ..ColumnShape::default()
     };
-    let shape = Shape {
+    let shape = TableShape {
         schema: "public".into(),
         name: "t".into(),
         columns: vec![column("a"), column("b"), column("c")],
         key: vec![0],
         flat_key: true,
-        ..Shape::default()
+        ..TableShape::default()
     };
-    let mut relations = Relations::default();
-    relations.insert(TABLE, Some(Followed::new(shape, None)));
+    let mut relations = RelationCache::default();
+    relations.insert(TABLE, Some(FollowedTable::new(shape, None)));
     relations.insert(TABLE + 1, None);
     relations
 }
@@ -36,9 +36,9 @@ fn tuple(values: &[&str]) -> Vec<u8> {
         rowcodec::push(
             &mut out,
             match *value {
-                "~" => Value::Null,
-                "?" => Value::Unchanged,
-                text => Value::Text(text.as_bytes()),
+                "~" => ColumnValue::Null,
+                "?" => ColumnValue::Unchanged,
+                text => ColumnValue::Text(text.as_bytes()),
             },
         );
     }
@@ -56,24 +56,24 @@ fn message(kind: u8, table: u32, tuples: &[(u8, &[&str])]) -> Vec<u8> {
 }
 
 struct Bench {
-    assembler: Assembler,
-    relations: Relations,
-    batch: Batch,
+    assembler: ChangeAssembler,
+    relations: RelationCache,
+    batch: ChangeBatch,
 }
 
 impl Bench {
     fn from(position: &Position) -> Self {
         let mut bench = Self {
-            assembler: Assembler::new(PartitionId::new("pg"), position).unwrap(),
+            assembler: ChangeAssembler::new(PartitionId::new("pg"), position).unwrap(),
             relations: relations(),
-            batch: Batch::unpooled(),
+            batch: ChangeBatch::unpooled(),
         };
         bench.assembler.begin(&mut bench.batch);
         bench
     }
 
-    fn next_batch(&mut self) -> Batch {
-        let mut batch = Batch::unpooled();
+    fn next_batch(&mut self) -> ChangeBatch {
+        let mut batch = ChangeBatch::unpooled();
         self.assembler.begin(&mut batch);
         std::mem::replace(&mut self.batch, batch)
     }
@@ -104,12 +104,12 @@ impl Bench {
             let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
             let body: Vec<_> = match row.body {
                 [] => Vec::new(),
-                body => Columns::of(body)
+                body => ColumnValueIter::of(body)
                     .unwrap()
                     .map(|value| match value.unwrap() {
-                        Value::Null => "~".to_owned(),
-                        Value::Unchanged => "?".to_owned(),
-                        Value::Text(bytes) | Value::Binary(bytes) => text(bytes),
+                        ColumnValue::Null => "~".to_owned(),
+                        ColumnValue::Unchanged => "?".to_owned(),
+                        ColumnValue::Text(bytes) | ColumnValue::Binary(bytes) => text(bytes),
                     })
                     .collect(),
             };
@@ -142,7 +142,7 @@ fn marks_are_set_at_transaction_ends_across_batches() {
     bench.close(0x30).unwrap();
     let second = bench.next_batch();
 
-    let positions = |batch: &Batch| {
+    let positions = |batch: &ChangeBatch| {
         (0..batch.len())
             .map(|i| batch.position(i).to_string())
             .collect::<Vec<_>>()
@@ -206,7 +206,7 @@ fn resumed_transaction_gets_no_mark_before_its_end() {
 #[test]
 fn sequence_values_are_sent_with_a_commit_or_keepalive() {
     let read = |ahead| {
-        [Reading {
+        [SequenceReading {
             name: "public.s".into(),
             ahead,
             increment: 1,
@@ -350,7 +350,7 @@ fn impossible_message_is_corrupt_and_shows_no_value() {
         let text = error.to_string();
         assert_eq!(
             error.fault(),
-            driftless_core::error::Fault::Corrupt,
+            driftless_core::error::ErrorKind::Corrupt,
             "{text}"
         );
         assert!(
@@ -374,10 +374,10 @@ fn impossible_message_is_corrupt_and_shows_no_value() {
 fn text_rows_of_kv_become_binary_rows() {
     let mut bench = Bench::from(&Position::Start);
     let shape = kvrow::shape("public");
-    let text = Some(kvrow::Kv::of(&shape).unwrap());
+    let text = Some(kvrow::KvColumnIndexes::of(&shape).unwrap());
     bench
         .relations
-        .insert(TABLE, Some(Followed::new(shape, text)));
+        .insert(TABLE, Some(FollowedTable::new(shape, text)));
     let revision = "6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
     let row: &[&str] = &["\\x2f61", "\\x00ff", "2026-04-01 12:10:30+00", revision];
     let moved: &[&str] = &["\\x2f62", "?", "~", revision];
@@ -396,13 +396,13 @@ fn text_rows_of_kv_become_binary_rows() {
     assert_eq!(
         keys,
         [
-            (Op::Put, &b"/a"[..]),
-            (Op::Delete, b"/a"),
-            (Op::Put, b"/b"),
-            (Op::Delete, b"/b")
+            (ChangeOp::Put, &b"/a"[..]),
+            (ChangeOp::Delete, b"/a"),
+            (ChangeOp::Put, b"/b"),
+            (ChangeOp::Delete, b"/b")
         ]
     );
-    let kv = kvrow::Kv::of(&kvrow::shape("public")).unwrap();
+    let kv = kvrow::KvColumnIndexes::of(&kvrow::shape("public")).unwrap();
     let (mut first, mut second) = (Vec::new(), Vec::new());
     let mut item = kv.to_item(batch.row(0).body).unwrap();
     assert_eq!(

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::source::Fut;
+use driftless_core::source::BoxedFuture;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio_postgres::Client;
 
-use super::relations::Definitions;
+use super::relations::TableDefinitionLookup;
 use crate::admin::{head, publication};
-use crate::catalog::{self, Need, Scope, Sequences};
-use crate::conn::{Endpoint, Query as _, Session, translate};
-use crate::schema::script::Scripts;
-use crate::shape::Shape;
+use crate::catalog::{self, CatalogPurpose, FoundSequences, TableScope};
+use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::schema::script::TableScriptCache;
+use crate::shape::TableShape;
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until a schema change is visible in the catalog. If driftless is a synchronous standby, the
@@ -23,24 +23,24 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reads the source's catalog for the stream.
-pub(super) struct Catalog {
+pub(super) struct StreamCatalogReader {
     session: Arc<SharedSession>,
     /// The unfinished query for a table's definition, with the table's OID. A caller may cancel its call before a
     /// distant server has answered. The next call then continues this query instead of starting a new one.
-    pending: Mutex<Option<(u32, Fut<'static, Option<Shape>>)>>,
+    pending: Mutex<Option<(u32, BoxedFuture<'static, Option<TableShape>>)>>,
     /// Which tables of the stream to replicate.
-    scope: Scope,
+    scope: TableScope,
     /// The stream's publication, and whether driftless may alter it.
     publication: (String, bool),
     binary: bool,
     /// The tables as they were when the stream was opened.
-    tables: Vec<Shape>,
-    scripts: Option<Arc<Scripts>>,
+    tables: Vec<TableShape>,
+    scripts: Option<Arc<TableScriptCache>>,
 }
 
 /// One session, opened again when it is lost.
 struct SharedSession {
-    endpoint: Endpoint,
+    endpoint: PostgresConnector,
     client: Mutex<Option<Client>>,
 }
 
@@ -49,7 +49,7 @@ impl SharedSession {
     async fn get(&self) -> Result<MappedMutexGuard<'_, Client>> {
         let mut held = self.client.lock().await;
         if held.as_ref().is_none_or(Client::is_closed) {
-            *held = Some(self.endpoint.session(&Session::ADMIN).await?);
+            *held = Some(self.endpoint.session(&SessionSettings::ADMIN).await?);
         }
         MutexGuard::try_map(held, Option::as_mut).map_err(|_| {
             Error::bug("cannot read the catalog: the session that was just opened is missing")
@@ -57,17 +57,17 @@ impl SharedSession {
     }
 }
 
-impl Catalog {
+impl StreamCatalogReader {
     /// Creates the reader of the catalog. `client` is an open session. `binary`: whether the source's bodies are in
     /// binary form, not in text form.
     pub(super) fn new(
-        endpoint: Endpoint,
+        endpoint: PostgresConnector,
         client: Client,
-        scope: Scope,
+        scope: TableScope,
         publication: (String, bool),
         binary: bool,
-        tables: Vec<Shape>,
-        scripts: Option<Arc<Scripts>>,
+        tables: Vec<TableShape>,
+        scripts: Option<Arc<TableScriptCache>>,
     ) -> Self {
         let session = Arc::new(SharedSession {
             endpoint,
@@ -85,14 +85,14 @@ impl Catalog {
     }
 
     /// Reads the table `oid` as it is now. The future can be kept and polled again later.
-    fn read(&self, oid: u32) -> Fut<'static, Option<Shape>> {
+    fn read(&self, oid: u32) -> BoxedFuture<'static, Option<TableShape>> {
         let (session, binary, scripts) =
             (Arc::clone(&self.session), self.binary, self.scripts.clone());
-        let flat_key = self.scope == Scope::Teleport;
+        let flat_key = self.scope == TableScope::Teleport;
         Box::pin(async move {
             let client = session.get().await?;
             wait_for_schema_change(&client, oid).await?;
-            let mut shape = catalog::by_oid(&client, &[oid], Need::Tail, binary)
+            let mut shape = catalog::by_oid(&client, &[oid], CatalogPurpose::Tail, binary)
                 .await?
                 .all()?
                 .pop();
@@ -125,8 +125,8 @@ async fn wait_for_schema_change(client: &Client, oid: u32) -> Result<()> {
     Ok(())
 }
 
-impl Definitions for Catalog {
-    fn shape(&self, oid: u32) -> Fut<'_, Option<Shape>> {
+impl TableDefinitionLookup for StreamCatalogReader {
+    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableShape>> {
         Box::pin(async move {
             let mut pending = self.pending.lock().await;
             if pending.as_ref().is_some_and(|(other, _)| *other != oid) {
@@ -139,18 +139,18 @@ impl Definitions for Catalog {
         })
     }
 
-    fn shape_at_open(&self, oid: u32) -> Option<&Shape> {
+    fn shape_at_open(&self, oid: u32) -> Option<&TableShape> {
         self.tables.iter().find(|shape| shape.oid == oid)
     }
 
-    fn withdraw(&self, oid: u32) -> Fut<'_, ()> {
+    fn withdraw(&self, oid: u32) -> BoxedFuture<'_, ()> {
         Box::pin(async move {
             let client = self.session.get().await?;
             publication::withdraw(&client, (&self.publication.0, self.publication.1), oid).await
         })
     }
 
-    fn type_name(&self, oid: u32, typmod: i32) -> Fut<'_, String> {
+    fn type_name(&self, oid: u32, typmod: i32) -> BoxedFuture<'_, String> {
         Box::pin(async move {
             let client = self.session.get().await?;
             let sql = "select pg_catalog.format_type($1, $2)";
@@ -161,20 +161,20 @@ impl Definitions for Catalog {
         })
     }
 
-    fn sequences(&self) -> Fut<'_, (Lsn, Sequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
         Box::pin(async move {
             let client = self.session.get().await?;
             let tables: Vec<u32> = self.tables.iter().map(|shape| shape.oid).collect();
             let at = head::flushed(&client).await?;
             let patterns = match &self.scope {
-                Scope::Teleport => &[][..],
-                Scope::Raw(patterns) => patterns,
+                TableScope::Teleport => &[][..],
+                TableScope::Raw(patterns) => patterns,
             };
             Ok((at, catalog::sequences(&client, &tables, patterns).await?))
         })
     }
 
-    fn take_redefined(&self) -> Vec<Shape> {
+    fn take_redefined(&self) -> Vec<TableShape> {
         self.scripts
             .as_ref()
             .map(|scripts| scripts.take_redefined())
@@ -183,7 +183,7 @@ impl Definitions for Catalog {
 
     fn is_replicated(&self, schema: &str, name: &str) -> bool {
         // `tables` also has tables that match no pattern: Teleport's, and those that inherit from a matching table.
-        matches!(&self.scope, Scope::Raw(patterns) if catalog::covers(patterns, schema, name))
+        matches!(&self.scope, TableScope::Raw(patterns) if catalog::covers(patterns, schema, name))
             || self
                 .tables
                 .iter()

@@ -22,7 +22,7 @@ pub(super) const CHUNK: usize = 128 << 10;
 const WAITING: usize = 4 * CHUNK;
 
 /// Why the connection ended.
-pub(super) enum End {
+pub(super) enum DisconnectReason {
     /// The connection failed, or the server reported an error.
     Failed(Error),
     /// A frame is larger than one change may be. Its first bytes name the table.
@@ -36,11 +36,11 @@ struct LinkState {
     spare: Vec<Vec<u8>>,
     tail_is_waiting: bool,
     receiver_has_frames: bool,
-    end: Option<End>,
+    end: Option<DisconnectReason>,
     ended: bool,
     close_requested: bool,
     closed: bool,
-    /// Whether the server could not decode an open transaction, see [`Link::set_decode_failed`].
+    /// Whether the server could not decode an open transaction, see [`ReplicationLink::set_decode_failed`].
     decode_failed: bool,
     /// Why the [`watch`](super::watch) ended the stream.
     abort_reason: Option<Error>,
@@ -54,7 +54,7 @@ struct LinkState {
 
 /// The state of one connection, which the receiver and the tail share.
 #[derive(Default)]
-pub(super) struct Link {
+pub(super) struct ReplicationLink {
     state: Mutex<LinkState>,
     for_tail: Notify,
     for_receiver: Notify,
@@ -62,7 +62,7 @@ pub(super) struct Link {
     for_aborted: Notify,
 }
 
-impl Link {
+impl ReplicationLink {
     fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock()
     }
@@ -94,7 +94,7 @@ impl Link {
     }
 
     /// Ends the stream. Before that, the tail gets the complete frames: the first `whole` bytes of `buf`.
-    pub(super) fn finish(&self, mut buf: Vec<u8>, whole: usize, end: End) {
+    pub(super) fn finish(&self, mut buf: Vec<u8>, whole: usize, end: DisconnectReason) {
         let mut state = self.state();
         buf.truncate(whole);
         if !buf.is_empty() {
@@ -112,7 +112,7 @@ impl Link {
         self.for_receiver.notified().await;
     }
 
-    /// Whether the receiver must close the connection, because the tail was dropped or [`Link::abort`] was called.
+    /// Whether the receiver must close the connection, because the tail was dropped or [`ReplicationLink::abort`] was called.
     pub(super) fn close_requested(&self) -> bool {
         self.state().close_requested
     }
@@ -133,7 +133,7 @@ impl Link {
         self.state().released
     }
 
-    /// Whether the tail has yet to reach a position that was passed to [`Link::hurry_to`].
+    /// Whether the tail has yet to reach a position that was passed to [`ReplicationLink::hurry_to`].
     pub(super) fn is_awaited(&self) -> bool {
         let state = self.state();
         state.awaited > state.reached
@@ -153,12 +153,12 @@ impl Link {
     // The tail's side.
 
     /// Returns the next complete frames, or the reason why the connection ended. `None` if nothing has arrived yet.
-    pub(super) fn take(&self) -> Option<Result<Vec<u8>, End>> {
+    pub(super) fn take(&self) -> Option<Result<Vec<u8>, DisconnectReason>> {
         let mut state = self.state();
         let frames = state.full.pop_front();
         if frames.is_none() && state.ended {
             let gone = || {
-                End::Failed(Error::transient(
+                DisconnectReason::Failed(Error::transient(
                     "cannot read the PostgreSQL stream: the connection has ended",
                 ))
             };
@@ -176,13 +176,13 @@ impl Link {
         frames.map(Ok)
     }
 
-    /// Whether [`Link::take`] will soon return something: frames, or the end of the stream.
+    /// Whether [`ReplicationLink::take`] will soon return something: frames, or the end of the stream.
     pub(super) fn has_more(&self) -> bool {
         let state = self.state();
         !state.full.is_empty() || state.receiver_has_frames || state.ended
     }
 
-    /// Waits until [`Link::take`] may return something new.
+    /// Waits until [`ReplicationLink::take`] may return something new.
     pub(super) async fn tail_woken(&self) {
         self.for_tail.notified().await;
     }
@@ -243,7 +243,7 @@ impl Link {
         self.for_aborted.notify_waiters();
     }
 
-    /// Waits until [`Link::abort`] ends the stream. Returns the reason.
+    /// Waits until [`ReplicationLink::abort`] ends the stream. Returns the reason.
     pub(super) async fn aborted(&self) -> Error {
         loop {
             let mut notified = std::pin::pin!(self.for_aborted.notified());
@@ -255,7 +255,7 @@ impl Link {
         }
     }
 
-    /// Whether the server could not decode an open transaction, see [`Link::set_decode_failed`].
+    /// Whether the server could not decode an open transaction, see [`ReplicationLink::set_decode_failed`].
     pub(super) fn decode_failed(&self) -> bool {
         self.state().decode_failed
     }
@@ -275,13 +275,13 @@ impl Link {
 mod tests {
     use super::*;
 
-    fn frames(taken: Option<Result<Vec<u8>, End>>) -> Option<Vec<u8>> {
+    fn frames(taken: Option<Result<Vec<u8>, DisconnectReason>>) -> Option<Vec<u8>> {
         taken.map(|frames| frames.unwrap_or_else(|_| panic!("the stream has not ended")))
     }
 
     #[test]
     fn frames_are_handed_over_only_on_request() {
-        let link = Link::default();
+        let link = ReplicationLink::default();
         let mut buf = b"wholepart".to_vec();
         assert!(
             !link.offer(&mut buf, 5, false),
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn receiver_stops_at_a_limit_but_passes_one_large_frame() {
-        let link = Link::default();
+        let link = ReplicationLink::default();
         let mut buf = vec![0; 3 * WAITING];
         assert!(link.offer(&mut buf, 3 * WAITING, true));
         let mut buf = vec![0; 1];
@@ -311,18 +311,18 @@ mod tests {
 
     #[test]
     fn last_frames_are_delivered_before_the_end() {
-        let link = Link::default();
+        let link = ReplicationLink::default();
         link.finish(
             b"lastpart".to_vec(),
             4,
-            End::Failed(Error::rejected("because")),
+            DisconnectReason::Failed(Error::rejected("because")),
         );
         assert_eq!(frames(link.take()).unwrap(), b"last");
         assert!(
-            matches!(link.take(), Some(Err(End::Failed(error))) if error.to_string() == "because")
+            matches!(link.take(), Some(Err(DisconnectReason::Failed(error))) if error.to_string() == "because")
         );
         assert!(
-            matches!(link.take(), Some(Err(End::Failed(_)))),
+            matches!(link.take(), Some(Err(DisconnectReason::Failed(_)))),
             "each later call also returns the error"
         );
     }

@@ -10,7 +10,7 @@
 //! the server shuts down.
 //!
 //! Invariant: the receiver alone answers the server, even while the sink is slow or away. It lets the server forget
-//! only changes that `Tail::release` has released.
+//! only changes that `ChangeStream::release` has released.
 
 mod assemble;
 mod definitions;

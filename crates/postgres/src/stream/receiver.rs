@@ -8,21 +8,21 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::link::{CHUNK, End, Link};
-use crate::wire::frames::{self, Frame, ServerError};
+use super::link::{CHUNK, DisconnectReason, ReplicationLink};
+use crate::wire::frames::{self, ErrorResponseFields, ServerFrame};
 use crate::wire::{Lsn, pgoutput};
 
 /// A socket, with or without TLS.
-pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Io for T {}
+pub(super) trait ReplicationSocket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> ReplicationSocket for T {}
 
 /// The parameters of a replication stream.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct ReplicationParameters {
     pub(super) slot: String,
     pub(super) publication: String,
     /// The start position: the stream brings transactions whose commit record begins at or after it.
@@ -63,7 +63,7 @@ const SMALL_READ: usize = 8 << 10;
 /// If a read returns this many bytes, more data is probably waiting, so the receiver skips the next pause.
 const LARGE_READ: usize = 48 << 10;
 
-impl Plan {
+impl ReplicationParameters {
     /// Returns the statement that starts the stream. Options:
     /// <https://www.postgresql.org/docs/current/protocol-logical-replication.html>.
     fn statement(&self) -> String {
@@ -111,12 +111,16 @@ impl Plan {
 
 /// Starts the stream on a connection whose session is idle. `residual` holds the bytes that were already read from the
 /// connection. The spawned task ends when the connection or the tail is gone.
-pub(super) async fn start<T: Io>(io: T, residual: &[u8], plan: Plan) -> Result<Arc<Link>> {
+pub(super) async fn start<T: ReplicationSocket>(
+    io: T,
+    residual: &[u8],
+    plan: ReplicationParameters,
+) -> Result<Arc<ReplicationLink>> {
     let attempt = format!(
         "start replication from slot {:?} at {}",
         plan.slot, plan.start
     );
-    let mut receiver = Receiver::new(io, residual, plan);
+    let mut receiver = WalReceiver::new(io, residual, plan);
     receiver
         .begin()
         .await
@@ -126,10 +130,10 @@ pub(super) async fn start<T: Io>(io: T, residual: &[u8], plan: Plan) -> Result<A
     Ok(link)
 }
 
-struct Receiver<T> {
+struct WalReceiver<T> {
     io: T,
-    plan: Plan,
-    link: Arc<Link>,
+    plan: ReplicationParameters,
+    link: Arc<ReplicationLink>,
     buf: Vec<u8>,
     /// The length of the complete frames in `buf`.
     whole: usize,
@@ -144,8 +148,8 @@ struct Receiver<T> {
     last_read: Instant,
 }
 
-impl<T: Io> Receiver<T> {
-    fn new(io: T, residual: &[u8], plan: Plan) -> Self {
+impl<T: ReplicationSocket> WalReceiver<T> {
+    fn new(io: T, residual: &[u8], plan: ReplicationParameters) -> Self {
         let mut buf = Vec::with_capacity(CHUNK.max(residual.len()));
         buf.extend_from_slice(residual);
         let now = Instant::now();
@@ -174,8 +178,10 @@ impl<T: Io> Receiver<T> {
         loop {
             while let Some((frame, length)) = frames::next(&self.buf)? {
                 let began = match frame {
-                    Frame::Began => true,
-                    Frame::Error(body) => return Err(refused(&ServerError::parse(body))),
+                    ServerFrame::Began => true,
+                    ServerFrame::Error(body) => {
+                        return Err(refused(&ErrorResponseFields::parse(body)));
+                    }
                     _ => false,
                 };
                 self.buf.drain(..length);
@@ -202,7 +208,7 @@ impl<T: Io> Receiver<T> {
         link.close();
     }
 
-    async fn follow(&mut self) -> Result<(), End> {
+    async fn follow(&mut self) -> Result<(), DisconnectReason> {
         // Frames may have arrived together with the CopyBothResponse.
         self.scan_frames()?;
         let (mut quick_reads, mut more) = (0, false);
@@ -213,7 +219,9 @@ impl<T: Io> Receiver<T> {
             }
             let room = self.make_room();
             let now = Instant::now();
-            self.report(now, room).await.map_err(End::Failed)?;
+            self.report(now, room)
+                .await
+                .map_err(DisconnectReason::Failed)?;
             if quick_reads == BURST_READS && room && !more {
                 tokio::time::sleep(READ_PAUSE).await;
             }
@@ -221,7 +229,7 @@ impl<T: Io> Receiver<T> {
             let link = Arc::clone(&self.link);
             tokio::select! {
                 read = self.read(), if room => {
-                    let read = read.map_err(End::Failed)?;
+                    let read = read.map_err(DisconnectReason::Failed)?;
                     self.scan_frames()?;
                     more = read >= LARGE_READ;
                     quick_reads = match quick_reads {
@@ -269,45 +277,46 @@ impl<T: Io> Receiver<T> {
     }
 
     /// Scans the newly completed frames. Records the server's position and its requests for a reply; fails at an error.
-    fn scan_frames(&mut self) -> Result<(), End> {
+    fn scan_frames(&mut self) -> Result<(), DisconnectReason> {
         loop {
             let rest = self.buf.get(self.whole..).unwrap_or_default();
-            let Some((frame, length)) = frames::next(rest).map_err(End::Failed)? else {
+            let Some((frame, length)) = frames::next(rest).map_err(DisconnectReason::Failed)?
+            else {
                 break;
             };
             match frame {
-                Frame::Data { start, .. } => self.received = self.received.max(start),
-                Frame::Keepalive { end, reply } => {
+                ServerFrame::Data { start, .. } => self.received = self.received.max(start),
+                ServerFrame::Keepalive { end, reply } => {
                     self.received = self.received.max(end);
                     self.reply_requested |= reply;
                 }
-                Frame::Error(body) => {
-                    let error = ServerError::parse(body);
+                ServerFrame::Error(body) => {
+                    let error = ErrorResponseFields::parse(body);
                     if self.plan.streaming && error.code == "XX000" {
                         self.link.set_decode_failed();
                     }
-                    return Err(End::Failed(
+                    return Err(DisconnectReason::Failed(
                         refused(&error).during("read the PostgreSQL stream"),
                     ));
                 }
-                Frame::Done | Frame::Other(b'C' | b'Z') => {
-                    return Err(End::Failed(interrupted(
+                ServerFrame::Done | ServerFrame::Other(b'C' | b'Z') => {
+                    return Err(DisconnectReason::Failed(interrupted(
                         "the server has ended it and is probably shutting down",
                     )));
                 }
-                Frame::Began | Frame::Other(_) => {}
+                ServerFrame::Began | ServerFrame::Other(_) => {}
             }
             self.whole += length;
         }
         let rest = self.buf.get(self.whole..).unwrap_or_default();
-        match frames::length(rest).map_err(End::Failed)? {
+        match frames::length(rest).map_err(DisconnectReason::Failed)? {
             // To name the table, the bytes right after the header are enough.
             Some(size)
                 if size > self.plan.max_frame
                     && rest.len() >= frames::DATA_HEADER + pgoutput::TABLE_WITHIN =>
             {
                 let head = &rest[frames::DATA_HEADER..frames::DATA_HEADER + pgoutput::TABLE_WITHIN];
-                Err(End::Oversize {
+                Err(DisconnectReason::Oversize {
                     head: head.to_vec(),
                     size,
                 })
@@ -417,23 +426,23 @@ fn interrupted(why: &str) -> Error {
     Error::transient(format!("cannot read the PostgreSQL stream: {why}"))
 }
 
-/// Converts the server's error about a stream into an error whose [`Fault`] tells the engine how to react. Appendix A
+/// Converts the server's error about a stream into an error whose [`ErrorKind`] tells the engine how to react. Appendix A
 /// of PostgreSQL's manual lists the codes.
-fn refused(error: &ServerError) -> Error {
+fn refused(error: &ErrorResponseFields) -> Error {
     let (fault, advice) = match error.code.as_str() {
         // WAL was removed, or the slot or the publication was dropped. A resync creates them, or reports the statement.
-        "58P01" | "42704" => (Fault::PositionLost, ""),
+        "58P01" | "42704" => (ErrorKind::PositionLost, ""),
         // The slot is invalid or in use, or the server cannot decode. The catalog tells which, at the next attempt.
-        "55000" | "55006" => (Fault::Transient, ""),
-        "42P01" => (Fault::Refused, ""),
+        "55000" | "55006" => (ErrorKind::Transient, ""),
+        "42P01" => (ErrorKind::Refused, ""),
         "42501" | "28000" | "28P01" => (
-            Fault::Refused,
+            ErrorKind::Refused,
             "; the role needs REPLICATION and SELECT on the tables",
         ),
         // A standby before version 16 offers no logical replication until it is promoted.
-        "0A000" => (Fault::Refused, ""),
-        "22023" | "42601" => (Fault::Config, ""),
-        _ => (Fault::Transient, ""),
+        "0A000" => (ErrorKind::Refused, ""),
+        "22023" | "42601" => (ErrorKind::Config, ""),
+        _ => (ErrorKind::Transient, ""),
     };
     Error::new(
         fault,

@@ -4,8 +4,8 @@ use tokio::io::DuplexStream;
 
 use super::*;
 
-fn plan(version: u32) -> Plan {
-    Plan {
+fn plan(version: u32) -> ReplicationParameters {
+    ReplicationParameters {
         slot: "driftless_a".into(),
         publication: "o'\"x".into(),
         start: Lsn(0x1_0000_00FF),
@@ -30,7 +30,7 @@ fn start_statement_uses_the_highest_version_and_quotes_names() {
     );
     assert!(plan(140_000).statement().contains("proto_version '2'"));
     assert!(
-        !Plan {
+        !ReplicationParameters {
             streaming: false,
             ..plan(150_000)
         }
@@ -43,7 +43,7 @@ fn start_statement_uses_the_highest_version_and_quotes_names() {
 #[test]
 fn status_interval_is_well_below_the_server_timeout() {
     assert!(plan(150_000).interval() < Duration::from_millis(700));
-    let unlimited = Plan {
+    let unlimited = ReplicationParameters {
         timeout: Duration::ZERO,
         ..plan(150_000)
     };
@@ -56,7 +56,7 @@ fn status_interval_is_well_below_the_server_timeout() {
 #[test]
 fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
     let fault = |code: &str, message: &str| {
-        refused(&ServerError {
+        refused(&ErrorResponseFields {
             code: code.into(),
             message: message.into(),
         })
@@ -64,52 +64,52 @@ fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
     };
     assert_eq!(
         fault("42704", "replication slot \"x\" does not exist"),
-        Fault::PositionLost
+        ErrorKind::PositionLost
     );
     assert_eq!(
         fault(
             "55000",
             "can no longer get changes from replication slot \"x\""
         ),
-        Fault::Transient
+        ErrorKind::Transient
     );
     assert_eq!(
         fault(
             "58P01",
             "requested WAL segment 0001 has already been removed"
         ),
-        Fault::PositionLost
+        ErrorKind::PositionLost
     );
     assert_eq!(
         fault("42704", "publication \"x\" does not exist"),
-        Fault::PositionLost,
+        ErrorKind::PositionLost,
         "the next pin creates the publication"
     );
     assert_eq!(
         fault("42704", "Publikation »x« existiert nicht"),
-        Fault::PositionLost
+        ErrorKind::PositionLost
     );
     assert_eq!(
         fault("55006", "replication slot \"x\" is active for PID 7"),
-        Fault::Transient
+        ErrorKind::Transient
     );
     assert_eq!(
         fault(
             "57P01",
             "terminating connection due to administrator command"
         ),
-        Fault::Transient
+        ErrorKind::Transient
     );
 }
 
 /// Starts a stream. Returns the server's end of the connection, and the link.
-async fn begun(timeout: Duration) -> (DuplexStream, Arc<Link>) {
+async fn begun(timeout: Duration) -> (DuplexStream, Arc<ReplicationLink>) {
     let (ours, mut server) = tokio::io::duplex(1 << 20);
     server.write_all(b"W\0\0\0\x07\0\0\0").await.unwrap();
     let link = start(
         ours,
         b"",
-        Plan {
+        ReplicationParameters {
             timeout,
             ..plan(150_000)
         },
@@ -147,7 +147,7 @@ fn data(start: u64, bytes: &[u8]) -> Vec<u8> {
     frame(&[&b"w"[..], &start.to_be_bytes(), &[0; 16], bytes].concat())
 }
 
-async fn end(link: &Link) -> End {
+async fn end(link: &ReplicationLink) -> DisconnectReason {
     loop {
         match link.take() {
             Some(Err(end)) => return end,
@@ -207,10 +207,10 @@ async fn server_is_asked_more_often_while_a_position_is_awaited() {
 async fn silent_server_is_given_up_after_twice_its_timeout() {
     let silent = Instant::now();
     let (mut server, link) = begun(Duration::from_millis(600)).await;
-    let End::Failed(error) = end(&link).await else {
+    let DisconnectReason::Failed(error) = end(&link).await else {
         panic!("the stream must end with an error")
     };
-    assert_eq!(error.fault(), Fault::Transient);
+    assert_eq!(error.fault(), ErrorKind::Transient);
     assert!(error.to_string().contains("silent for 1.2 s"), "{error}");
     assert!(
         silent.elapsed() >= Duration::from_millis(1200),
@@ -230,11 +230,11 @@ async fn silent_server_is_given_up_after_twice_its_timeout() {
 #[tokio::test]
 async fn earlier_frames_are_delivered_before_an_error() {
     let error = b"E\0\0\0\x18SFATAL\0C57P01\0Mbye\0\0";
-    let ends: [(&[u8], Fault, &str); 4] = [
-        (error, Fault::Transient, "bye (SQLSTATE 57P01)"),
-        (b"c\0\0\0\x04", Fault::Transient, "shutting down"),
-        (b"d\0\0\0\x05?", Fault::Corrupt, "broken frame"),
-        (b"d\0\0\0\x00", Fault::Corrupt, "impossible length"),
+    let ends: [(&[u8], ErrorKind, &str); 4] = [
+        (error, ErrorKind::Transient, "bye (SQLSTATE 57P01)"),
+        (b"c\0\0\0\x04", ErrorKind::Transient, "shutting down"),
+        (b"d\0\0\0\x05?", ErrorKind::Corrupt, "broken frame"),
+        (b"d\0\0\0\x00", ErrorKind::Corrupt, "impossible length"),
     ];
     for (bytes, fault, text) in ends {
         let (mut server, link) = begun(Duration::from_secs(60)).await;
@@ -245,8 +245,8 @@ async fn earlier_frames_are_delivered_before_an_error() {
         let mut taken = 0;
         let failed = loop {
             match link.take() {
-                Some(Err(End::Failed(error))) => break error,
-                Some(Err(End::Oversize { .. })) => panic!("no frame is too large"),
+                Some(Err(DisconnectReason::Failed(error))) => break error,
+                Some(Err(DisconnectReason::Oversize { .. })) => panic!("no frame is too large"),
                 Some(Ok(frames)) => taken += frames.len(),
                 None => link.tail_woken().await,
             }
@@ -297,7 +297,7 @@ async fn oversized_change_is_refused_before_it_is_read() {
     ]
     .concat();
     server.write_all(&head).await.unwrap();
-    let End::Oversize { head, size: said } = end(&link).await else {
+    let DisconnectReason::Oversize { head, size: said } = end(&link).await else {
         panic!("the stream must end with an error")
     };
     assert_eq!(

@@ -12,38 +12,38 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Table;
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::SourceTable;
+use driftless_core::source::BoxedFuture;
 use hashbrown::HashMap;
 
-use super::sequences::{self, Serial};
-use crate::catalog::{self, Sequences};
-use crate::kvrow::Kv;
+use super::sequences::{self, SerialColumn};
+use crate::catalog::{self, FoundSequences};
+use crate::kvrow::KvColumnIndexes;
 use crate::name;
-use crate::shape::{Column, Shape};
+use crate::shape::{ColumnShape, TableShape};
 use crate::wire::Lsn;
-use crate::wire::pgoutput::{Relation, RelationColumn, Tuple};
+use crate::wire::pgoutput::{RelationColumn, RelationMessage, TupleData};
 
 /// The lookups in the source's catalog that the stream needs.
-pub(super) trait Definitions: Send + Sync {
+pub(super) trait TableDefinitionLookup: Send + Sync {
     /// Returns a table as it is now; `None` if it no longer exists. A caller may drop the future: the next call for
     /// this table continues the same query.
-    fn shape(&self, oid: u32) -> Fut<'_, Option<Shape>>;
+    fn shape(&self, oid: u32) -> BoxedFuture<'_, Option<TableShape>>;
     /// Returns the table as it was when the stream was opened, if it existed then.
-    fn shape_at_open(&self, oid: u32) -> Option<&Shape>;
+    fn shape_at_open(&self, oid: u32) -> Option<&TableShape>;
     /// Takes the table `oid`, which has lost its key, out of the publication.
     ///
     /// # Errors
     /// PositionLost if the table has a key again by now, and so stays published. Refused if only an operator can remove
     /// the table from the publication.
-    fn withdraw(&self, oid: u32) -> Fut<'_, ()>;
+    fn withdraw(&self, oid: u32) -> BoxedFuture<'_, ()>;
     /// Returns a type's name as `format_type` prints it.
-    fn type_name(&self, oid: u32, typmod: i32) -> Fut<'_, String>;
+    fn type_name(&self, oid: u32, typmod: i32) -> BoxedFuture<'_, String>;
     /// Reads the current values of the replicated sequences. The `Lsn` is where the log ended just before that read.
-    fn sequences(&self) -> Fut<'_, (Lsn, Sequences)>;
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)>;
     /// Returns the tables whose recorded definition has changed since the last call.
-    fn take_redefined(&self) -> Vec<Shape> {
+    fn take_redefined(&self) -> Vec<TableShape> {
         Vec::new()
     }
     /// Whether the table is replicated. A publication that driftless did not create may have more tables.
@@ -51,16 +51,16 @@ pub(super) trait Definitions: Send + Sync {
 }
 
 /// A table whose changes are followed.
-pub(super) struct Followed {
-    pub(super) table: Arc<Table>,
-    pub(super) shape: Shape,
+pub(super) struct FollowedTable {
+    pub(super) table: Arc<SourceTable>,
+    pub(super) shape: TableShape,
     /// Converts rows of Teleport's `kv` to binary, if they come as text (servers before version 14).
-    pub(super) text: Option<Kv>,
-    pub(super) serials: Vec<Serial>,
+    pub(super) text: Option<KvColumnIndexes>,
+    pub(super) serials: Vec<SerialColumn>,
 }
 
-impl Followed {
-    pub(super) fn new(shape: Shape, text: Option<Kv>) -> Self {
+impl FollowedTable {
+    pub(super) fn new(shape: TableShape, text: Option<KvColumnIndexes>) -> Self {
         Self {
             table: shape.table(),
             serials: sequences::serials(&shape),
@@ -74,14 +74,14 @@ impl Followed {
     #[inline]
     pub(super) fn normalize<'t>(
         &self,
-        tuple: Tuple<'t>,
+        tuple: TupleData<'t>,
         space: &'t mut Vec<u8>,
-    ) -> Result<Tuple<'t>> {
+    ) -> Result<TupleData<'t>> {
         let Some(kv) = &self.text else {
             return Ok(tuple);
         };
         kv.to_binary(tuple.body, space)?;
-        Ok(Tuple {
+        Ok(TupleData {
             body: space,
             ..tuple
         })
@@ -90,14 +90,14 @@ impl Followed {
 
 /// The tables of a stream.
 #[derive(Default)]
-pub(super) struct Relations {
+pub(super) struct RelationCache {
     /// Those that it has described, by oid; `None` for a table that is left out.
-    known: HashMap<u32, Option<Followed>, foldhash::fast::RandomState>,
+    known: HashMap<u32, Option<FollowedTable>, foldhash::fast::RandomState>,
     /// The names of those that it must leave out.
     stale: BTreeSet<String>,
 }
 
-impl Relations {
+impl RelationCache {
     pub(super) fn without<'n>(stale: impl Iterator<Item = &'n str>) -> Self {
         Self {
             stale: stale.map(str::to_owned).collect(),
@@ -106,7 +106,7 @@ impl Relations {
     }
 
     #[inline]
-    pub(super) fn get(&self, oid: u32) -> Result<Option<&Followed>> {
+    pub(super) fn get(&self, oid: u32) -> Result<Option<&FollowedTable>> {
         match self.known.get(&oid) {
             Some(known) => Ok(known.as_ref()),
             None => Err(Error::corrupt(
@@ -116,7 +116,7 @@ impl Relations {
     }
 
     #[cfg(test)]
-    pub(super) fn insert(&mut self, oid: u32, followed: Option<Followed>) {
+    pub(super) fn insert(&mut self, oid: u32, followed: Option<FollowedTable>) {
         self.known.insert(oid, followed);
     }
 
@@ -130,11 +130,11 @@ impl Relations {
 
     /// Gives the next rows of a table the script, indexes and labels that it has `now`. The stream reports none of them,
     /// and a restore creates the table as its last row describes it.
-    pub(super) fn redefine(&mut self, now: Shape) {
-        let Some(Some(Followed { table, shape, .. })) = self.known.get_mut(&now.oid) else {
+    pub(super) fn redefine(&mut self, now: TableShape) {
+        let Some(Some(FollowedTable { table, shape, .. })) = self.known.get_mut(&now.oid) else {
             return;
         };
-        let form = |shape: &Shape| {
+        let form = |shape: &TableShape| {
             let columns = shape
                 .columns
                 .iter()
@@ -147,7 +147,7 @@ impl Relations {
         };
         // Otherwise the stream has yet to reach a migration.
         if form(shape) == form(&now) {
-            let Shape {
+            let TableShape {
                 script,
                 constraints,
                 indexes,
@@ -156,7 +156,7 @@ impl Relations {
                 identity_index,
                 ..
             } = now;
-            *shape = Shape {
+            *shape = TableShape {
                 script,
                 constraints,
                 indexes,
@@ -172,8 +172,8 @@ impl Relations {
     /// Processes the stream's description of a table. Fails if the stream cannot follow the table any more.
     pub(super) async fn describe(
         &mut self,
-        relation: &Relation<'_>,
-        definitions: &dyn Definitions,
+        relation: &RelationMessage<'_>,
+        definitions: &dyn TableDefinitionLookup,
     ) -> Result<()> {
         let before = self.known.get(&relation.oid).and_then(Option::as_ref);
         // The description may be from before a rename. The sink knows the name that the table had at the stream's start.
@@ -229,7 +229,7 @@ impl Relations {
             // The source has already dropped the table. The stream will reach that change later.
             Ok(None) if same => return Ok(()),
             // The table has already lost its key at the source, so leave it out now.
-            Err(error) if error.fault() == Fault::Config => {
+            Err(error) if error.fault() == ErrorKind::Config => {
                 return self
                     .leave_out(relation.oid, definitions)
                     .await
@@ -261,7 +261,7 @@ impl Relations {
         let mut shape = with_columns(now, columns, relation).map_err(named)?;
         (shape.schema, shape.name) = (schema, table);
         let text = if shape.flat_key && !shape.binary {
-            Some(Kv::of(&shape)?)
+            Some(KvColumnIndexes::of(&shape)?)
         } else {
             None
         };
@@ -269,7 +269,7 @@ impl Relations {
             catalog::set_form(&mut shape, true);
         }
         self.known
-            .insert(relation.oid, Some(Followed::new(shape, text)));
+            .insert(relation.oid, Some(FollowedTable::new(shape, text)));
         Ok(())
     }
 
@@ -297,7 +297,7 @@ impl Relations {
     }
 
     /// Stops following a table that has lost its key. When the table has a key again, a resync copies it again.
-    async fn leave_out(&mut self, oid: u32, definitions: &dyn Definitions) -> Result<()> {
+    async fn leave_out(&mut self, oid: u32, definitions: &dyn TableDefinitionLookup) -> Result<()> {
         definitions.withdraw(oid).await?;
         self.known.insert(oid, None);
         Ok(())
@@ -305,9 +305,9 @@ impl Relations {
 }
 
 /// Returns the name that the table `oid` has now; `None` if it no longer exists or can no longer be replicated.
-async fn current_name(oid: u32, definitions: &dyn Definitions) -> Result<Option<String>> {
+async fn current_name(oid: u32, definitions: &dyn TableDefinitionLookup) -> Result<Option<String>> {
     match definitions.shape(oid).await {
-        Err(error) if error.fault() == Fault::Config => Ok(None),
+        Err(error) if error.fault() == ErrorKind::Config => Ok(None),
         now => Ok(now?.map(|now| now.full_name())),
     }
 }
@@ -317,7 +317,7 @@ fn altered(what: &str) -> Error {
 }
 
 /// Fails if the table has changed in any other way than by new columns.
-fn refuse_altered(before: &Shape, relation: &Relation<'_>) -> Result<()> {
+fn refuse_altered(before: &TableShape, relation: &RelationMessage<'_>) -> Result<()> {
     // New columns come last, or anywhere if the publication has a column list. The older columns keep their order.
     let mut rest = relation.columns();
     for column in &before.columns {
@@ -347,12 +347,12 @@ fn refuse_altered(before: &Shape, relation: &Relation<'_>) -> Result<()> {
 }
 
 /// Whether the table has a replica identity: columns that identify the row of an update or delete.
-fn has_replica_identity(relation: &Relation<'_>) -> bool {
+fn has_replica_identity(relation: &RelationMessage<'_>) -> bool {
     relation.identity != b'n' && relation.columns().any(|column| column.key)
 }
 
 /// Whether the replica identity is FULL, or consists of exactly the key columns of `shape`.
-fn is_keyed_by(shape: &Shape, relation: &Relation<'_>) -> bool {
+fn is_keyed_by(shape: &TableShape, relation: &RelationMessage<'_>) -> bool {
     let ours = key(shape);
     let logged = || relation.columns().filter(|column| column.key);
     relation.identity == b'f'
@@ -360,7 +360,7 @@ fn is_keyed_by(shape: &Shape, relation: &Relation<'_>) -> bool {
 }
 
 /// Returns the names of the columns of a table's key.
-fn key(shape: &Shape) -> Vec<&str> {
+fn key(shape: &TableShape) -> Vec<&str> {
     shape
         .key
         .iter()
@@ -379,11 +379,11 @@ fn key_changed(now: &[&str]) -> Error {
 /// Returns the definition of `column` at the stream's current position.
 async fn definition(
     column: RelationColumn<'_>,
-    now: &Shape,
-    before: Option<&Followed>,
-    definitions: &dyn Definitions,
-) -> Result<Column> {
-    let same = |known: &&Column| {
+    now: &TableShape,
+    before: Option<&FollowedTable>,
+    definitions: &dyn TableDefinitionLookup,
+) -> Result<ColumnShape> {
+    let same = |known: &&ColumnShape| {
         known.name == column.name
             && (known.type_oid, known.typmod) == (column.type_oid, column.typmod)
     };
@@ -396,7 +396,7 @@ async fn definition(
         return Ok(known.clone());
     }
     // The source has already dropped or altered this column. The stream will stop when it reaches that change.
-    Ok(Column {
+    Ok(ColumnShape {
         name: column.name.to_owned(),
         type_oid: column.type_oid,
         typmod: column.typmod,
@@ -404,12 +404,16 @@ async fn definition(
             .type_name(column.type_oid, column.typmod)
             .await?,
         base_oid: column.type_oid,
-        ..Column::default()
+        ..ColumnShape::default()
     })
 }
 
 /// Returns the table's definition at the stream's current position: the catalog's definition, but with `columns`.
-fn with_columns(mut now: Shape, columns: Vec<Column>, relation: &Relation<'_>) -> Result<Shape> {
+fn with_columns(
+    mut now: TableShape,
+    columns: Vec<ColumnShape>,
+    relation: &RelationMessage<'_>,
+) -> Result<TableShape> {
     let index_of = |name: &&str| columns.iter().position(|column| column.name == *name);
     let indexes = key(&now)
         .iter()

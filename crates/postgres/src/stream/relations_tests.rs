@@ -1,25 +1,25 @@
 //! Tests changes of a table's definition while the stream follows it.
 
 use super::*;
-use crate::wire::pgoutput::{self, Message};
+use crate::wire::pgoutput::{self, PgoutputMessage};
 
 /// A catalog with the table as it is now, if it exists, and as it was when the stream was opened.
-struct Catalog(Option<Shape>, Option<Shape>);
+struct Catalog(Option<TableShape>, Option<TableShape>);
 
-impl Definitions for Catalog {
-    fn shape(&self, _: u32) -> Fut<'_, Option<Shape>> {
+impl TableDefinitionLookup for Catalog {
+    fn shape(&self, _: u32) -> BoxedFuture<'_, Option<TableShape>> {
         Box::pin(async { Ok(self.0.clone()) })
     }
-    fn shape_at_open(&self, _: u32) -> Option<&Shape> {
+    fn shape_at_open(&self, _: u32) -> Option<&TableShape> {
         self.1.as_ref()
     }
-    fn withdraw(&self, _: u32) -> Fut<'_, ()> {
+    fn withdraw(&self, _: u32) -> BoxedFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
-    fn type_name(&self, oid: u32, _: i32) -> Fut<'_, String> {
+    fn type_name(&self, oid: u32, _: i32) -> BoxedFuture<'_, String> {
         Box::pin(async move { Ok(format!("type {oid}")) })
     }
-    fn sequences(&self) -> Fut<'_, (Lsn, Sequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
     fn is_replicated(&self, schema: &str, _: &str) -> bool {
@@ -40,24 +40,24 @@ fn columns(text: &str) -> impl Iterator<Item = (bool, &str, u32)> {
 }
 
 fn catalog(text: &str) -> Catalog {
-    let column = |(_, name, type_oid): (bool, &str, u32)| Column {
+    let column = |(_, name, type_oid): (bool, &str, u32)| ColumnShape {
         name: name.into(),
         type_oid,
         typmod: -1,
         type_name: "from the catalog".into(),
-        ..Column::default()
+        ..ColumnShape::default()
     };
     let key = columns(text)
         .enumerate()
         .filter(|(_, (key, _, _))| *key)
         .map(|(index, _)| index)
         .collect();
-    let shape = Shape {
+    let shape = TableShape {
         schema: "public".into(),
         name: "t".into(),
         columns: columns(text).map(column).collect(),
         key,
-        ..Shape::default()
+        ..TableShape::default()
     };
     Catalog(Some(shape), None)
 }
@@ -80,14 +80,14 @@ fn relation(schema: &str, name: &str, identity: u8, text: &str) -> Vec<u8> {
     out
 }
 
-async fn describe(relations: &mut Relations, bytes: &[u8], catalog: &Catalog) -> Result<()> {
-    let (_, Message::Relation(relation)) = pgoutput::parse(bytes, false).unwrap() else {
+async fn describe(relations: &mut RelationCache, bytes: &[u8], catalog: &Catalog) -> Result<()> {
+    let (_, PgoutputMessage::Relation(relation)) = pgoutput::parse(bytes, false).unwrap() else {
         panic!("this must be a relation message")
     };
     relations.describe(&relation, catalog).await
 }
 
-fn names(relations: &Relations) -> Vec<(String, String)> {
+fn names(relations: &RelationCache) -> Vec<(String, String)> {
     let shape = &relations.get(7).unwrap().unwrap().shape;
     shape
         .columns
@@ -98,7 +98,7 @@ fn names(relations: &Relations) -> Vec<(String, String)> {
 
 #[tokio::test]
 async fn added_column_creates_a_new_table_of_the_same_name() {
-    let mut relations = Relations::default();
+    let mut relations = RelationCache::default();
     let plain = relation("public", "t", b'd', "*a:1 b:2");
     describe(&mut relations, &plain, &catalog("*a:1 b:2"))
         .await
@@ -124,12 +124,12 @@ async fn added_column_creates_a_new_table_of_the_same_name() {
         (first.name.as_str(), second.table.name.as_str()),
         ("public.t", "public.t")
     );
-    assert_eq!(Shape::of(&second.table).unwrap().columns.len(), 3);
+    assert_eq!(TableShape::of(&second.table).unwrap().columns.len(), 3);
 }
 
 #[tokio::test]
 async fn stream_behind_the_catalog_uses_the_old_table_shape() {
-    let mut relations = Relations::default();
+    let mut relations = RelationCache::default();
     // In the catalog, `c` was added, `gone` was dropped, `b` has another type, and the key column is at another place.
     let now = catalog("b:9 c:3 *a:1");
     describe(
@@ -178,15 +178,15 @@ async fn other_changes_are_a_gap_of_their_table() {
             "the table's key was changed to (a, b)",
         ),
     ] {
-        let mut relations = Relations::default();
+        let mut relations = RelationCache::default();
         describe(&mut relations, &before, &now).await.unwrap();
         let error = describe(&mut relations, &after, &now).await.unwrap_err();
         assert_eq!(
             (error.fault(), error.tables()),
-            (Fault::PositionLost, &["public.t".to_owned()][..])
+            (ErrorKind::PositionLost, &["public.t".to_owned()][..])
         );
         describe(
-            &mut Relations::without(["public.t"].into_iter()),
+            &mut RelationCache::without(["public.t"].into_iter()),
             &after,
             &now,
         )
@@ -205,7 +205,7 @@ async fn table_that_lost_its_key_is_skipped() {
         relation("public", "t", b'd', "a:1 b:2"),
         relation("public", "t", b'n', "*a:1 b:2"),
     ] {
-        let mut relations = Relations::default();
+        let mut relations = RelationCache::default();
         describe(
             &mut relations,
             &relation("public", "t", b'd', "*a:1 b:2"),
@@ -227,11 +227,11 @@ async fn renaming_a_followed_table_is_a_gap() {
         relation("public", "u", b'd', "*a:1"),
     );
     let Catalog(t, _) = catalog("*a:1");
-    let u = t.clone().map(|shape| Shape {
+    let u = t.clone().map(|shape| TableShape {
         name: "u".into(),
         ..shape
     });
-    let mut relations = Relations::default();
+    let mut relations = RelationCache::default();
     describe(&mut relations, &older, &Catalog(t.clone(), t.clone()))
         .await
         .unwrap();
@@ -243,7 +243,7 @@ async fn renaming_a_followed_table_is_a_gap() {
     let error = describe(&mut relations, &newer, &Catalog(u, t))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     assert!(
         error
             .to_string()
@@ -259,19 +259,19 @@ async fn column_missing_from_the_description_is_a_gap() {
         catalog("*a:1 c:2 b:2"),
     );
     for after in ["*a:1 c:2 b:2", "*a:1 c:2"] {
-        let mut relations = Relations::default();
+        let mut relations = RelationCache::default();
         describe(&mut relations, &before, &now).await.unwrap();
         let error = describe(&mut relations, &relation("public", "t", b'd', after), &now)
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+        assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     }
 }
 
 #[tokio::test]
 async fn a_dropped_table_is_followed_to_its_end_if_its_definition_is_known() {
     for known in [None, catalog("*a:1").0] {
-        let (mut relations, is_known) = (Relations::default(), known.is_some());
+        let (mut relations, is_known) = (RelationCache::default(), known.is_some());
         describe(
             &mut relations,
             &relation("public", "t", b'd', "*a:1"),
@@ -287,7 +287,7 @@ async fn a_dropped_table_is_followed_to_its_end_if_its_definition_is_known() {
 async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
     let (before, after) = (catalog("*a:1 b:2"), catalog("*a:1 *b:2"));
     let whole = relation("public", "t", b'f', "*a:1 *b:2");
-    let mut relations = Relations::default();
+    let mut relations = RelationCache::default();
     describe(&mut relations, &whole, &before).await.unwrap();
     describe(&mut relations, &whole, &before).await.unwrap();
     assert_eq!(relations.get(7).unwrap().unwrap().shape.key, [0]);
@@ -300,14 +300,14 @@ async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
     let keyed = relation("public", "t", b'd', "*a:1 *b:2");
     for error in [
         met,
-        describe(&mut Relations::default(), &whole, &opened)
+        describe(&mut RelationCache::default(), &whole, &opened)
             .await
             .unwrap_err(),
-        describe(&mut Relations::default(), &keyed, &opened)
+        describe(&mut RelationCache::default(), &keyed, &opened)
             .await
             .unwrap_err(),
     ] {
-        assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+        assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
         assert!(
             error
                 .to_string()
@@ -316,7 +316,7 @@ async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
         );
     }
     let opened = Catalog(before.0.clone(), before.0.clone());
-    describe(&mut Relations::default(), &whole, &opened)
+    describe(&mut RelationCache::default(), &whole, &opened)
         .await
         .unwrap();
 }
@@ -329,14 +329,14 @@ async fn changes_logged_under_an_older_key_are_a_gap() {
         ("*a:1", "a:1 *b:2"),
     ] {
         let error = describe(
-            &mut Relations::default(),
+            &mut RelationCache::default(),
             &relation("public", "t", b'd', place),
             &catalog(now),
         )
         .await;
         assert_eq!(
             error.unwrap_err().fault(),
-            Fault::PositionLost,
+            ErrorKind::PositionLost,
             "{place} and {now}"
         );
     }

@@ -18,11 +18,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use super::relations::Definitions;
+use super::relations::TableDefinitionLookup;
 use crate::catalog::SequenceValue;
 use crate::name;
-use crate::rowcodec::Value;
-use crate::shape::Shape;
+use crate::rowcodec::ColumnValue;
+use crate::shape::TableShape;
 use crate::wire::Lsn;
 
 /// LIMIT: the sink's sequence stays ahead of the source's by a margin. The margin is the source's advance between the
@@ -38,7 +38,7 @@ const MAX_STEPS: i64 = 1 << 16;
 const INTEGERS: [u32; 3] = [20, 21, 23];
 
 /// A column whose values come from a sequence.
-pub(super) struct Serial {
+pub(super) struct SerialColumn {
     /// Index of the column in bodies.
     pub(super) column: usize,
     name: String,
@@ -46,13 +46,13 @@ pub(super) struct Serial {
     bounds: (i64, i64),
 }
 
-pub(super) fn serials(shape: &Shape) -> Vec<Serial> {
-    let serial = |sequence: &crate::shape::Sequence| {
+pub(super) fn serials(shape: &TableShape) -> Vec<SerialColumn> {
+    let serial = |sequence: &crate::shape::ColumnSequence| {
         let column = shape
             .column(&sequence.column)
             .filter(|&at| INTEGERS.contains(&shape.columns[at].base_oid))?;
         let name = name::text(&sequence.schema, &sequence.name);
-        Some(Serial {
+        Some(SerialColumn {
             column,
             name,
             increment: sequence.increment,
@@ -63,15 +63,15 @@ pub(super) fn serials(shape: &Shape) -> Vec<Serial> {
 }
 
 /// Reads an integer from a column's value; `None` if there is none.
-pub(super) fn integer(value: Value<'_>) -> Option<i64> {
+pub(super) fn integer(value: ColumnValue<'_>) -> Option<i64> {
     match value {
-        Value::Text(text) => std::str::from_utf8(text).ok()?.parse().ok(),
-        Value::Binary(bytes) => match *bytes {
+        ColumnValue::Text(text) => std::str::from_utf8(text).ok()?.parse().ok(),
+        ColumnValue::Binary(bytes) => match *bytes {
             [a, b] => Some(i16::from_be_bytes([a, b]).into()),
             [a, b, c, d] => Some(i32::from_be_bytes([a, b, c, d]).into()),
             _ => bytes.try_into().ok().map(i64::from_be_bytes),
         },
-        Value::Null | Value::Unchanged => None,
+        ColumnValue::Null | ColumnValue::Unchanged => None,
     }
 }
 
@@ -94,7 +94,7 @@ pub(super) struct SinkSequences {
 impl SinkSequences {
     /// Processes the value that an inserted row has drawn from a sequence.
     #[inline]
-    pub(super) fn drawn(&mut self, serial: &Serial, value: i64) {
+    pub(super) fn drawn(&mut self, serial: &SerialColumn, value: i64) {
         if let Some(&known) = self.known.get(&serial.name) {
             let steps = beyond(value, known, serial.increment);
             if steps <= 0 || steps / serial.increment.saturating_abs().max(1) > MAX_STEPS {
@@ -110,7 +110,7 @@ impl SinkSequences {
 
     /// Updates the sink's sequences from `values`, which were read at the source. Usually only advances a sequence. If
     /// the values are newer than all rows streamed so far (`is_newest`), may also move a sequence back.
-    pub(super) fn read(&mut self, values: &[Reading], is_newest: bool) {
+    pub(super) fn read(&mut self, values: &[SequenceReading], is_newest: bool) {
         for read in values {
             let known = self.known.get(&read.name).copied();
             if is_newest || known.is_none_or(|known| beyond(read.ahead, known, read.increment) > 0)
@@ -134,7 +134,7 @@ impl SinkSequences {
 
 /// The result of reading one sequence at the source. `ahead` is the value for the sink's sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(super) struct SequenceReading {
     pub(super) name: String,
     pub(super) ahead: i64,
     pub(super) increment: i64,
@@ -142,11 +142,11 @@ pub(super) struct Reading {
 
 /// Holds the newest readings of all sequences until the tail takes them. The `Lsn` is the end of the log just before
 /// the sequences were read.
-pub(super) type LatestReading = Arc<Mutex<Option<(Lsn, Vec<Reading>)>>>;
+pub(super) type LatestReading = Arc<Mutex<Option<(Lsn, Vec<SequenceReading>)>>>;
 
 /// Starts the task that reads the sequences until it is aborted.
 pub(super) fn spawn_reader(
-    definitions: Arc<dyn Definitions>,
+    definitions: Arc<dyn TableDefinitionLookup>,
     reading: LatestReading,
     every: Duration,
 ) -> JoinHandle<()> {
@@ -191,7 +191,7 @@ struct LastValues(HashMap<String, i64>);
 impl LastValues {
     /// Returns the value for the sink's sequence: the source's `value` plus a margin. Returns `None` if the source's
     /// sequence is at the start of its range, because the sink's cannot be behind then.
-    fn ahead(&mut self, value: &SequenceValue) -> Option<Reading> {
+    fn ahead(&mut self, value: &SequenceValue) -> Option<SequenceReading> {
         let last = value.last?;
         let name = name::text(&value.schema, &value.name);
         let before = self.0.insert(name.clone(), last).unwrap_or(last);
@@ -208,7 +208,7 @@ impl LastValues {
         let ahead = last
             .saturating_add(margin)
             .clamp(value.min, value.max.max(value.min));
-        Some(Reading {
+        Some(SequenceReading {
             name,
             ahead,
             increment: value.increment,
@@ -269,14 +269,14 @@ mod tests {
 
     #[test]
     fn sequence_follows_drawn_values_but_not_manual_ones() {
-        let serial = Serial {
+        let serial = SerialColumn {
             column: 0,
             name: "s".into(),
             increment: 1,
             bounds: (1, i64::from(i32::MAX)),
         };
         let read = |ahead| {
-            [Reading {
+            [SequenceReading {
                 name: "s".into(),
                 ahead,
                 increment: 1,
@@ -313,12 +313,12 @@ mod tests {
     #[test]
     fn integers_are_read_from_text_and_binary() {
         for value in [
-            Value::Text(b"-7"),
-            Value::Binary(&[255, 249]),
-            Value::Binary(&(-7_i64).to_be_bytes()),
+            ColumnValue::Text(b"-7"),
+            ColumnValue::Binary(&[255, 249]),
+            ColumnValue::Binary(&(-7_i64).to_be_bytes()),
         ] {
             assert_eq!(integer(value), Some(-7));
         }
-        assert_eq!(integer(Value::Null), None);
+        assert_eq!(integer(ColumnValue::Null), None);
     }
 }

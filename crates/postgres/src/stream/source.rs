@@ -8,26 +8,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Layout, PartitionId};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Spectator, Tail};
+use driftless_core::model::{Checkpoint, DataLayout, PartitionId};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
 
-use super::definitions::Catalog;
-use super::receiver::{self, Plan};
+use super::definitions::StreamCatalogReader;
+use super::receiver::{self, ReplicationParameters};
 use super::spectator::PostgresSpectator;
-use super::table_changes::{self, Tables};
+use super::table_changes::{self, TableStates};
 use super::tail::PostgresTail;
-use super::watch::Watch;
-use crate::admin::check_settings::{Facts, require_decoding};
-use crate::admin::head::{self, HeadTracker, Identity};
+use super::watch::SlotMonitor;
+use crate::admin::check_settings::{ServerSettings, require_decoding};
+use crate::admin::head::{self, HeadTracker, ServerIdentity};
 use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
-use crate::catalog::{self, Need, Scope};
+use crate::catalog::{self, CatalogPurpose, TableScope};
 use crate::conn::feed::{FeedConnections, SpareConnections};
-use crate::conn::{Borrowed, Endpoint, Query as _, ReplicationConn, translate};
-use crate::options::Options;
-use crate::schema::script::Scripts;
+use crate::conn::{
+    PooledSession, PostgresConnector, ReplicationConn, TypedQueries as _, translate,
+};
+use crate::options::PostgresOptions;
+use crate::schema::script::TableScriptCache;
 use crate::wire::Lsn;
 
 /// LIMIT: how long to wait until the previous replication connection is closed. That normally takes a second at most.
@@ -44,19 +46,19 @@ const EARLY_READERS: usize = 4;
 
 /// A PostgreSQL source. It has one tail at a time, because a slot has one reader.
 pub struct PostgresSource {
-    options: Options,
-    endpoint: Endpoint,
-    feed: Endpoint,
+    options: PostgresOptions,
+    endpoint: PostgresConnector,
+    feed: PostgresConnector,
     /// The session that reads the source's head (its newest log position) once a second. A source that is followed
     /// keeps it, and so goes on while the server takes no new connections.
-    head: tokio::sync::Mutex<(Option<Borrowed>, HeadTracker)>,
+    head: tokio::sync::Mutex<(Option<PooledSession>, HeadTracker)>,
     /// The server's identity, as the last connection reported it.
-    identity: Mutex<Option<Identity>>,
+    identity: Mutex<Option<ServerIdentity>>,
     /// Streams that begin before this position do not use the option `streaming`, see [`PostgresSource::may_stream`].
     whole_until: Mutex<Lsn>,
-    watch: Watch,
+    watch: SlotMonitor,
     spare: SpareConnections,
-    pub(crate) scripts: Option<Arc<Scripts>>,
+    pub(crate) scripts: Option<Arc<TableScriptCache>>,
 }
 
 impl PostgresSource {
@@ -64,14 +66,17 @@ impl PostgresSource {
     ///
     /// # Errors
     /// Config, for a connection string or a pattern that cannot be read.
-    pub fn new(options: &Options) -> Result<Self> {
-        let (endpoint, feed) = (Endpoint::new(options)?, Endpoint::feed(options)?);
+    pub fn new(options: &PostgresOptions) -> Result<Self> {
+        let (endpoint, feed) = (
+            PostgresConnector::new(options)?,
+            PostgresConnector::feed(options)?,
+        );
         Ok(Self {
             scripts: options
                 .records_schema
-                .then(|| Arc::new(Scripts::new(endpoint.clone()))),
+                .then(|| Arc::new(TableScriptCache::new(endpoint.clone()))),
             endpoint,
-            watch: Watch::new(options, Scope::of(options)?, feed.clone()),
+            watch: SlotMonitor::new(options, TableScope::of(options)?, feed.clone()),
             feed,
             options: options.clone(),
             head: tokio::sync::Mutex::default(),
@@ -81,7 +86,7 @@ impl PostgresSource {
         })
     }
 
-    async fn identify(&self, conn: &mut ReplicationConn) -> Result<Identity> {
+    async fn identify(&self, conn: &mut ReplicationConn) -> Result<ServerIdentity> {
         let identity = head::identify(conn).await?;
         *self.identity.lock() = Some(identity.clone());
         Ok(identity)
@@ -120,11 +125,14 @@ impl PostgresSource {
 
     async fn make_snapshot_position(&self, again: bool) -> Result<Checkpoint> {
         let client = self.endpoint.borrow().await?;
-        let scope = Scope::of(&self.options)?;
+        let scope = TableScope::of(&self.options)?;
         let found = self
-            .withdrawing_keyless(&client, catalog::find(&client, &scope, Need::Tail))
+            .withdrawing_keyless(
+                &client,
+                catalog::find(&client, &scope, CatalogPurpose::Tail),
+            )
             .await?;
-        let mut tables: Tables = if again && self.options.layout == Layout::Raw {
+        let mut tables: TableStates = if again && self.options.layout == DataLayout::Raw {
             let publication = (
                 &*self.options.publication(),
                 self.options.manage_publication,
@@ -158,13 +166,13 @@ impl PostgresSource {
         Ok(checkpoint)
     }
 
-    async fn open(&self, from: &Checkpoint, pool: &Pool) -> Result<PostgresTail> {
+    async fn open(&self, from: &Checkpoint, pool: &BatchPool) -> Result<PostgresTail> {
         if let Some(last) = self.watch.link() {
             // If that connection does not close in time, the slot is still in use, and the check below reports that.
             drop(tokio::time::timeout(LAST_STREAM, last.closed()).await);
         }
         let name = self.options.slot();
-        let scope = Scope::of(&self.options)?;
+        let scope = TableScope::of(&self.options)?;
         let FeedConnections {
             client,
             replication: mut conn,
@@ -173,8 +181,8 @@ impl PostgresSource {
         let catalog = async {
             let reading = async {
                 let (found, facts) = tokio::join!(
-                    catalog::find(&client, &scope, Need::Tail),
-                    Facts::read(&client, &name)
+                    catalog::find(&client, &scope, CatalogPurpose::Tail),
+                    ServerSettings::read(&client, &name)
                 );
                 Ok((found?, facts?))
             };
@@ -198,8 +206,8 @@ impl PostgresSource {
         self.watch.admit(&client, &found, from).await?;
         // `admit` has reported the tables that cannot be followed. The stream follows the others.
         let tables = match self.options.layout {
-            Layout::Raw => found.tables,
-            Layout::Cluster => found.all().map_err(Error::blame_server)?,
+            DataLayout::Raw => found.tables,
+            DataLayout::Cluster => found.all().map_err(Error::blame_server)?,
         };
         // The slot is usually free, and then both questions take one round trip.
         let (mut state, mut flushed) =
@@ -214,7 +222,7 @@ impl PostgresSource {
         if was_standby {
             refuse_promoted(&client).await?;
         }
-        let server = prove::Server {
+        let server = prove::ServerResumeState {
             identity: &identity,
             flushed,
             ancestors: &ancestors,
@@ -234,7 +242,7 @@ impl PostgresSource {
 
         let binary =
             tables.first().is_some_and(|table| table.binary) && conn.server_version >= 140_000;
-        let plan = Plan {
+        let plan = ReplicationParameters {
             slot: name.clone(),
             publication: self.options.publication(),
             start,
@@ -248,13 +256,13 @@ impl PostgresSource {
         let link = receiver::start(stream, &buf, plan).await?;
         self.watch.tail_opened(&link);
         let partition = identity.partition(&name);
-        if scope == Scope::Teleport && tables.is_empty() {
+        if scope == TableScope::Teleport && tables.is_empty() {
             return Err(Error::bug(
                 "cannot follow PostgreSQL: the catalog shows no Teleport table",
             ));
         }
         let publication = (self.options.publication(), self.options.manage_publication);
-        let definitions = Arc::new(Catalog::new(
+        let definitions = Arc::new(StreamCatalogReader::new(
             self.feed.clone(),
             client,
             scope,
@@ -264,8 +272,8 @@ impl PostgresSource {
             self.scripts.clone(),
         ));
         let state_dir = self.options.state_dir.clone();
-        let sequences_every =
-            (self.options.layout == Layout::Raw).then_some(self.options.timing.periods.sequences);
+        let sequences_every = (self.options.layout == DataLayout::Raw)
+            .then_some(self.options.timing.periods.sequences);
         PostgresTail::new(
             link,
             partition,
@@ -332,33 +340,37 @@ async fn refuse_promoted(client: &Client) -> Result<()> {
 }
 
 impl Source for PostgresSource {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.ask_head())
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.make_snapshot_position(false))
     }
 
-    fn resync_position(&self) -> Fut<'_, Checkpoint> {
+    fn resync_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(self.make_snapshot_position(true))
     }
 
-    fn kept(&self) -> Fut<'_, Option<Checkpoint>> {
+    fn kept(&self) -> BoxedFuture<'_, Option<Checkpoint>> {
         Box::pin(snapshot_position::confirmed_checkpoint(
             &self.feed,
             &self.options,
         ))
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
-        Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn Tail>) })
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
+        Box::pin(async move { Ok(Box::new(self.open(from, pool).await?) as Box<dyn ChangeStream>) })
     }
 
-    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+    fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         Box::pin(async {
             let opening = PostgresSpectator::open(&self.options, &self.endpoint, &self.feed);
-            Ok(Box::new(Box::pin(opening).await?) as Box<dyn Spectator>)
+            Ok(Box::new(Box::pin(opening).await?) as Box<dyn ChangeObserver>)
         })
     }
 

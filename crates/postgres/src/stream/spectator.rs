@@ -10,21 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op, Table};
-use driftless_core::source::{Fut, Spectator};
+use driftless_core::model::{ChangeBatch, ChangeOp, SourceTable};
+use driftless_core::source::{BoxedFuture, ChangeObserver};
 use driftless_core::timing::wall_clock;
 use futures_util::TryStreamExt as _;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, RowStream};
 
-use crate::admin::check_settings::{Facts, last_slot, require_decoding};
-use crate::catalog::{self, Need, Scope};
-use crate::conn::{Endpoint, Query as _, Session, translate};
+use crate::admin::check_settings::{ServerSettings, last_slot, require_decoding};
+use crate::catalog::{self, CatalogPurpose, TableScope};
+use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
 use crate::name::{TableName, literal, qualified};
-use crate::options::Options;
-use crate::rowcodec::{self, Value};
-use crate::shape::{Column, Shape};
-use crate::wire::test_decoding::{self, Datum, DecodedChange, Tuple};
+use crate::options::PostgresOptions;
+use crate::rowcodec::{self, ColumnValue};
+use crate::shape::{ColumnShape, TableShape};
+use crate::wire::test_decoding::{self, DecodedChange, TextDatum, TextTuple};
 
 /// The pause after the server had no changes.
 const POLL: Duration = Duration::from_millis(200);
@@ -46,32 +46,32 @@ pub(super) struct PostgresSpectator {
     slot: String,
     answer: Option<Pin<Box<RowStream>>>,
     /// For the catalog, which the session cannot read while it is sending changes.
-    endpoint: Endpoint,
-    scope: Scope,
+    endpoint: PostgresConnector,
+    scope: TableScope,
     /// By the name in the log, which may be a partition's. `None` if the table is not wanted.
     tables: HashMap<TableName, Option<SeenTable>>,
 }
 
 struct SeenTable {
-    shape: Shape,
-    table: Arc<Table>,
+    shape: TableShape,
+    table: Arc<SourceTable>,
     /// The columns that the log has named. A new one means that the table was altered.
     names: BTreeSet<String>,
 }
 
 impl PostgresSpectator {
     pub(super) async fn open(
-        options: &Options,
-        endpoint: &Endpoint,
-        feed: &Endpoint,
+        options: &PostgresOptions,
+        endpoint: &PostgresConnector,
+        feed: &PostgresConnector,
     ) -> Result<Self> {
-        let scope = Scope::of(options)?;
-        let session = feed.session(&Session::ADMIN).await?;
+        let scope = TableScope::of(options)?;
+        let session = feed.session(&SessionSettings::ADMIN).await?;
         let slot = format!("driftless_tail_{}", uuid::Uuid::new_v4().simple());
         let attempt = "create a temporary replication slot";
 
-        catalog::find(&session, &scope, Need::Columns).await?;
-        let facts = Facts::read(&session, &slot).await?;
+        catalog::find(&session, &scope, CatalogPurpose::Columns).await?;
+        let facts = ServerSettings::read(&session, &slot).await?;
         require_decoding(&facts)?;
         if let Some(finding) = last_slot(&facts, options.layout) {
             return Err(
@@ -127,7 +127,7 @@ impl PostgresSpectator {
     }
 
     /// Returns the table that the log calls `name`, if it is wanted. `tuple` is a row of it.
-    async fn table(&mut self, name: TableName, tuple: &Tuple) -> Result<Option<&SeenTable>> {
+    async fn table(&mut self, name: TableName, tuple: &TextTuple) -> Result<Option<&SeenTable>> {
         let columns = || tuple.iter().map(|(column, _)| column);
         let is_known = match self.tables.get(&name) {
             Some(Some(seen)) => columns().all(|column| seen.names.contains(column)),
@@ -150,14 +150,14 @@ impl PostgresSpectator {
         Ok(self.tables[&name].as_ref())
     }
 
-    async fn describe(&self, name: &TableName) -> Result<Option<Shape>> {
+    async fn describe(&self, name: &TableName) -> Result<Option<TableShape>> {
         let client = self.endpoint.borrow().await?;
         let sql = "select coalesce(pg_catalog.pg_partition_root(id), id)::oid from pg_catalog.to_regclass($1) id";
         let root: Option<u32> = client
             .value(sql, &[&qualified(&name.schema, &name.name)])
             .await
             .map_err(|error| translate(&error, "look up a table"))?;
-        let found = catalog::find(&client, &self.scope, Need::Columns).await?;
+        let found = catalog::find(&client, &self.scope, CatalogPurpose::Columns).await?;
         client.give_back();
 
         if root.is_none() {
@@ -176,35 +176,35 @@ impl PostgresSpectator {
         Ok(shape)
     }
 
-    async fn push(&mut self, change: DecodedChange, batch: &mut Batch) -> Result<()> {
+    async fn push(&mut self, change: DecodedChange, batch: &mut ChangeBatch) -> Result<()> {
         match change {
             DecodedChange::Insert(name, new) => {
                 if let Some(seen) = self.table(name, &new).await? {
-                    seen.push(Op::Put, true, &new, batch)?;
+                    seen.push(ChangeOp::Put, true, &new, batch)?;
                 }
             }
             DecodedChange::Update(name, old, new) => {
                 if let Some(seen) = self.table(name, &new).await? {
                     let new = completed(new, &old);
                     if !old.is_empty() && seen.key(&old)? != seen.key(&new)? {
-                        seen.push(Op::Delete, false, &old, batch)?;
+                        seen.push(ChangeOp::Delete, false, &old, batch)?;
                     }
-                    seen.push(Op::Put, false, &new, batch)?;
+                    seen.push(ChangeOp::Put, false, &new, batch)?;
                 }
             }
             DecodedChange::Delete(name, old) => {
                 if let Some(seen) = self.table(name, &old).await? {
-                    seen.push(Op::Delete, false, &old, batch)?;
+                    seen.push(ChangeOp::Delete, false, &old, batch)?;
                 }
             }
             DecodedChange::Truncate(names) => {
                 let mut cleared = BTreeSet::new();
                 for name in names {
                     let is_whole = |seen: &&SeenTable| seen.shape.table_name() == name;
-                    match self.table(name.clone(), &Tuple::new()).await? {
+                    match self.table(name.clone(), &TextTuple::new()).await? {
                         Some(seen) if is_whole(&seen) => {
                             cleared.insert(seen.shape.oid);
-                            seen.push(Op::Clear, false, &Tuple::new(), batch)?;
+                            seen.push(ChangeOp::Clear, false, &TextTuple::new(), batch)?;
                         }
                         Some(seen) if !cleared.contains(&seen.shape.oid) => {
                             tracing::warn!(table = name.text(), "a partition was truncated");
@@ -219,10 +219,10 @@ impl PostgresSpectator {
     }
 }
 
-impl Spectator for PostgresSpectator {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeObserver for PostgresSpectator {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             while batch.is_empty() {
                 let change = self.next_line().await?;
                 self.push(change, &mut batch).await?;
@@ -233,8 +233,14 @@ impl Spectator for PostgresSpectator {
 }
 
 impl SeenTable {
-    fn push(&self, op: Op, is_fresh: bool, tuple: &Tuple, batch: &mut Batch) -> Result<()> {
-        let body = if op == Op::Put {
+    fn push(
+        &self,
+        op: ChangeOp,
+        is_fresh: bool,
+        tuple: &TextTuple,
+        batch: &mut ChangeBatch,
+    ) -> Result<()> {
+        let body = if op == ChangeOp::Put {
             self.body(tuple)
         } else {
             Vec::new()
@@ -245,7 +251,7 @@ impl SeenTable {
     }
 
     /// Returns an empty key if the log lacks a part of it, as it does without a replica identity.
-    fn key(&self, tuple: &Tuple) -> Result<Vec<u8>> {
+    fn key(&self, tuple: &TextTuple) -> Result<Vec<u8>> {
         let mut key = Vec::new();
         if rowcodec::key_of(&self.shape, &self.body(tuple), &mut key).is_err() {
             return Ok(Vec::new());
@@ -258,16 +264,18 @@ impl SeenTable {
         })
     }
 
-    fn body(&self, tuple: &Tuple) -> Vec<u8> {
+    fn body(&self, tuple: &TextTuple) -> Vec<u8> {
         let mut body = Vec::new();
         rowcodec::begin(&mut body, self.shape.columns.len());
 
         for column in &self.shape.columns {
             match datum(tuple, &column.name) {
-                None | Some(Datum::Null) => rowcodec::push(&mut body, Value::Null),
-                Some(Datum::Text(text)) => rowcodec::push(&mut body, Value::Text(text.as_bytes())),
-                Some(Datum::Unchanged) => {
-                    rowcodec::push(&mut body, Value::Text(unavailable(column).as_bytes()));
+                None | Some(TextDatum::Null) => rowcodec::push(&mut body, ColumnValue::Null),
+                Some(TextDatum::Text(text)) => {
+                    rowcodec::push(&mut body, ColumnValue::Text(text.as_bytes()))
+                }
+                Some(TextDatum::Unchanged) => {
+                    rowcodec::push(&mut body, ColumnValue::Text(unavailable(column).as_bytes()));
                 }
             }
         }
@@ -275,22 +283,22 @@ impl SeenTable {
     }
 }
 
-fn datum<'t>(tuple: &'t Tuple, column: &str) -> Option<&'t Datum> {
+fn datum<'t>(tuple: &'t TextTuple, column: &str) -> Option<&'t TextDatum> {
     let found = tuple.iter().find(|(name, _)| name == column);
     found.map(|(_, datum)| datum)
 }
 
 /// Takes the large values that an update has not changed from the `old` row, as far as that has them.
-fn completed(mut new: Tuple, old: &Tuple) -> Tuple {
+fn completed(mut new: TextTuple, old: &TextTuple) -> TextTuple {
     for (name, value) in &mut new {
-        if let (Datum::Unchanged, Some(earlier)) = (&value, datum(old, name)) {
+        if let (TextDatum::Unchanged, Some(earlier)) = (&value, datum(old, name)) {
             value.clone_from(earlier);
         }
     }
     new
 }
 
-fn unavailable(column: &Column) -> String {
+fn unavailable(column: &ColumnShape) -> String {
     if [column.type_oid, column.base_oid].contains(&BYTEA) {
         format!("\\x{}", hex::encode(UNAVAILABLE))
     } else {

@@ -24,11 +24,11 @@ pub(super) const BLOCK: usize = 128 << 10;
 const RECORD: usize = 8;
 
 /// A write or read of one block, in progress.
-type Work = JoinHandle<io::Result<(Arc<File>, Vec<u8>)>>;
+type SpoolIoTask = JoinHandle<io::Result<(Arc<File>, Vec<u8>)>>;
 
 /// The changes of one streamed transaction.
 #[derive(Default)]
-pub(super) struct Spool {
+pub(super) struct TransactionSpool {
     dir: PathBuf,
     file: Option<Arc<File>>,
     /// Bytes in the file, including a block that is still being written.
@@ -36,11 +36,11 @@ pub(super) struct Spool {
     /// Messages that are not in the file yet.
     unwritten: Vec<u8>,
     spare: Vec<u8>,
-    work: Option<Work>,
+    work: Option<SpoolIoTask>,
     aborted: HashSet<u32, foldhash::fast::RandomState>,
 }
 
-impl Spool {
+impl TransactionSpool {
     pub(super) fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -114,10 +114,10 @@ impl Spool {
     }
 
     /// Finishes writing. Returns a reader that starts at the first change.
-    pub(super) async fn read_back(&mut self) -> Result<Playback> {
+    pub(super) async fn read_back(&mut self) -> Result<SpoolReader> {
         self.finish_write().await?;
         self.spare = Vec::new();
-        Ok(Playback {
+        Ok(SpoolReader {
             spool: std::mem::take(self),
             at: 0,
             window: Vec::new(),
@@ -127,8 +127,8 @@ impl Spool {
 }
 
 /// Reads the changes of a spool back.
-pub(super) struct Playback {
-    spool: Spool,
+pub(super) struct SpoolReader {
+    spool: TransactionSpool,
     /// The offset in the file at which the next read begins.
     at: u64,
     window: Vec<u8>,
@@ -136,8 +136,8 @@ pub(super) struct Playback {
     read: usize,
 }
 
-impl Playback {
-    /// Returns the next message that was not rolled back, if it is in memory. [`Playback::pass`] moves to the following
+impl SpoolReader {
+    /// Returns the next message that was not rolled back, if it is in memory. [`SpoolReader::pass`] moves to the following
     /// message.
     pub(super) fn peek(&mut self) -> Option<&[u8]> {
         loop {
@@ -154,14 +154,14 @@ impl Playback {
         }
     }
 
-    /// Moves past the message that [`Playback::peek`] returned.
+    /// Moves past the message that [`SpoolReader::peek`] returned.
     pub(super) fn pass(&mut self) {
         if let Some((length, _)) = self.window.get(self.read..).and_then(header) {
             self.read += RECORD + length;
         }
     }
 
-    /// Loads more messages into memory, after [`Playback::peek`] found none. Returns false at the end.
+    /// Loads more messages into memory, after [`SpoolReader::peek`] found none. Returns false at the end.
     pub(super) async fn refill(&mut self) -> Result<bool> {
         self.request_block();
         let block = self.spool.await_block("read").await?;
@@ -244,7 +244,7 @@ fn nameless(dir: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    async fn all(spool: &mut Spool) -> Vec<Vec<u8>> {
+    async fn all(spool: &mut TransactionSpool) -> Vec<Vec<u8>> {
         let mut playback = spool.read_back().await.unwrap();
         let mut seen = Vec::new();
         loop {
@@ -262,7 +262,7 @@ mod tests {
     async fn spool_returns_all_but_aborted_messages_in_order() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("made/when/needed");
-        let mut spool = Spool::new(&dir);
+        let mut spool = TransactionSpool::new(&dir);
         let mut expected = Vec::new();
         for n in 0..5_000u32 {
             // A few messages are larger than a block.
@@ -290,7 +290,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_small_transaction_never_touches_the_disk() {
-        let mut spool = Spool::new(Path::new("/dev/null/state"));
+        let mut spool = TransactionSpool::new(Path::new("/dev/null/state"));
         spool.push(1, b"a");
         spool.push(2, b"");
         assert_eq!(all(&mut spool).await, [&b"a"[..], b""]);
@@ -298,7 +298,7 @@ mod tests {
 
     #[tokio::test]
     async fn unwritable_directory_is_named() {
-        let mut spool = Spool::new(Path::new("/dev/null/state"));
+        let mut spool = TransactionSpool::new(Path::new("/dev/null/state"));
         spool.push(1, b"a");
         spool.spill().await.unwrap();
         let error = spool.spill().await.unwrap_err().to_string();

@@ -17,12 +17,12 @@ use tokio_postgres::Client;
 
 use crate::admin::publication::{self, PublicationState};
 use crate::admin::{TableName, quoted};
-use crate::catalog::{Found, Refusal};
-use crate::conn::{Query as _, translate};
+use crate::catalog::{FoundTables, UnsupportedTable};
+use crate::conn::{TypedQueries as _, translate};
 use crate::fingerprint;
-use crate::shape::Shape;
+use crate::shape::TableShape;
 
-pub(super) type Tables = BTreeMap<TableName, TableState>;
+pub(super) type TableStates = BTreeMap<TableName, TableState>;
 
 /// The state of a table, recorded to detect later changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl TableState {
 
 /// The differences between the source's catalog now and at the last pin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Differences {
+pub(super) struct CatalogDifferences {
     /// Tables whose copy may be incomplete. Such a table was removed from the publication, was altered, or was
     /// published by hand and never copied.
     pub(super) incomplete: Vec<TableName>,
@@ -62,17 +62,17 @@ pub(super) struct Differences {
     /// A message for the operator: why the `blocked` tables are not replicated, and which statements to run.
     pub(super) why: String,
     /// Tables that are in the stream and can no longer be replicated.
-    pub(super) unreplicable: Vec<Refusal>,
+    pub(super) unreplicable: Vec<UnsupportedTable>,
 }
 
 /// The current state of the source's tables and of the publication.
 #[derive(Clone, Debug, Default)]
-struct Facts<'a> {
+struct PublishedTableState<'a> {
     publication: &'a str,
     /// Matching tables that can be replicated.
-    found: Tables,
+    found: TableStates,
     /// Matching tables that cannot be replicated.
-    refused: &'a [Refusal],
+    refused: &'a [UnsupportedTable],
     state: PublicationState,
     /// Published tables without a key. The server refuses updates of them.
     broken: Vec<TableName>,
@@ -86,8 +86,8 @@ struct Facts<'a> {
 }
 
 /// Returns the state of each of `tables`, by name.
-pub(super) fn states(tables: &[Shape]) -> Tables {
-    let known = |shape: &Shape| TableState {
+pub(super) fn states(tables: &[TableShape]) -> TableStates {
+    let known = |shape: &TableShape| TableState {
         oid: shape.oid,
         definition: fingerprint::of(shape),
         published: String::new(),
@@ -103,14 +103,14 @@ pub(super) fn states(tables: &[Shape]) -> Tables {
 pub(super) async fn diff(
     client: &Client,
     publication: (&str, bool),
-    found: &Found,
-    known: &mut Option<Tables>,
-) -> Result<Differences> {
-    let Some(facts) = Facts::read(client, publication, found).await? else {
+    found: &FoundTables,
+    known: &mut Option<TableStates>,
+) -> Result<CatalogDifferences> {
+    let Some(facts) = PublishedTableState::read(client, publication, found).await? else {
         // The publication is gone. From version 18 on, the server does not report that: it only sends no more changes.
-        return Ok(Differences {
+        return Ok(CatalogDifferences {
             is_unpublished: true,
-            ..Differences::default()
+            ..CatalogDifferences::default()
         });
     };
     let known = known.get_or_insert_with(|| facts.published());
@@ -133,13 +133,13 @@ pub(super) async fn diff(
 pub(super) async fn pinnable(
     client: &Client,
     publication: (&str, bool),
-    found: &Found,
+    found: &FoundTables,
     stale: &BTreeSet<String>,
-) -> Result<Tables> {
-    let Some(mut facts) = Facts::read(client, publication, found).await? else {
+) -> Result<TableStates> {
+    let Some(mut facts) = PublishedTableState::read(client, publication, found).await? else {
         return Ok(states(&found.tables));
     };
-    let mut diff = facts.compare(&Tables::new());
+    let mut diff = facts.compare(&TableStates::new());
     diff.leave_out(stale);
     refuse(&diff.unreplicable)?;
     let blocked = facts.blocked();
@@ -154,7 +154,7 @@ pub(super) async fn pinnable(
 ///
 /// # Errors
 /// Refused, naming all tables.
-pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
+pub(super) fn refuse(lost: &[UnsupportedTable]) -> Result<()> {
     if lost.is_empty() {
         return Ok(());
     }
@@ -166,11 +166,11 @@ pub(super) fn refuse(lost: &[Refusal]) -> Result<()> {
     .in_tables(lost.iter().map(|refusal| &refusal.table)))
 }
 
-impl<'a> Facts<'a> {
+impl<'a> PublishedTableState<'a> {
     async fn read(
         client: &Client,
         (name, manage): (&'a str, bool),
-        found: &'a Found,
+        found: &'a FoundTables,
     ) -> Result<Option<Self>> {
         let Some(state) = publication::inspect(client, name).await? else {
             return Ok(None);
@@ -215,7 +215,7 @@ impl<'a> Facts<'a> {
             .collect()
     }
 
-    fn published(&self) -> Tables {
+    fn published(&self) -> TableStates {
         let found = self
             .found
             .iter()
@@ -234,7 +234,7 @@ impl<'a> Facts<'a> {
         missing
     }
 
-    fn compare(&self, known: &Tables) -> Differences {
+    fn compare(&self, known: &TableStates) -> CatalogDifferences {
         let (missing, blocked) = (self.missing(), self.blocked());
         let mut why: Vec<String> = self
             .refused
@@ -275,7 +275,7 @@ impl<'a> Facts<'a> {
                 "the source refuses updates of published tables without a key; run: {statement}"
             ));
         }
-        let published = |refusal: &&Refusal| {
+        let published = |refusal: &&UnsupportedTable| {
             self.state
                 .tables
                 .keys()
@@ -296,7 +296,7 @@ impl<'a> Facts<'a> {
                 (false, _) | (true, Some(_)) => incomplete.push(table.clone()),
             }
         }
-        Differences {
+        CatalogDifferences {
             incomplete,
             is_unpublished: false,
             renamed,
@@ -313,7 +313,7 @@ impl<'a> Facts<'a> {
     }
 }
 
-impl Differences {
+impl CatalogDifferences {
     /// Forgets the differences of tables that the stream leaves out anyway.
     pub(super) fn leave_out(&mut self, stale: &BTreeSet<String>) {
         let is_followed = |table: &TableName| !stale.contains(&table.text());
@@ -413,7 +413,7 @@ async fn exists(client: &Client, oid: u32) -> Result<bool> {
 mod tests {
     use super::*;
 
-    fn tables(names: &[&str]) -> Tables {
+    fn tables(names: &[&str]) -> TableStates {
         // The oid of `a` is 7.
         let known = |name: &str| TableState {
             oid: u32::from(name.as_bytes()[0]) - 90,
@@ -437,13 +437,13 @@ mod tests {
         }
     }
 
-    fn facts<'a>(found: &[&str], in_publication: &[&str]) -> Facts<'a> {
-        Facts {
+    fn facts<'a>(found: &[&str], in_publication: &[&str]) -> PublishedTableState<'a> {
+        PublishedTableState {
             publication: "p",
             found: tables(found),
             state: published(in_publication),
             manage: true,
-            ..Facts::default()
+            ..PublishedTableState::default()
         }
     }
 
@@ -457,7 +457,7 @@ mod tests {
             (TableName::new("public", "a"), known(9)),
             (TableName::new("public", "old"), known(7)),
         ];
-        let diff = Facts {
+        let diff = PublishedTableState {
             found: found.into(),
             ..facts(&[], &["old"])
         }
@@ -480,23 +480,23 @@ mod tests {
 
     #[test]
     fn new_table_is_added_although_others_need_an_operator() {
-        let refusal = [Refusal {
+        let refusal = [UnsupportedTable {
             table: "public.c".into(),
             why: "it has no key".into(),
             exists: true,
         }];
         let known = tables(&["a"]);
-        let added = |names: &[&str]| Differences {
+        let added = |names: &[&str]| CatalogDifferences {
             added: listed(names),
-            ..Differences::default()
+            ..CatalogDifferences::default()
         };
-        let incomplete = |names: &[&str]| Differences {
+        let incomplete = |names: &[&str]| CatalogDifferences {
             incomplete: listed(names),
-            ..Differences::default()
+            ..CatalogDifferences::default()
         };
         assert_eq!(
             facts(&["a"], &["a"]).compare(&known),
-            Differences::default()
+            CatalogDifferences::default()
         );
         assert_eq!(facts(&["a", "b"], &["a"]).compare(&known), added(&["b"]));
         assert_eq!(
@@ -509,7 +509,7 @@ mod tests {
             incomplete(&["a"]),
             "dropped and created again"
         );
-        let now = |now| Facts {
+        let now = |now| PublishedTableState {
             found: [(TableName::new("public", "a"), now)].into(),
             ..facts(&[], &["a"])
         };
@@ -527,14 +527,17 @@ mod tests {
             published: entry.into(),
             ..TableState::default()
         };
-        let before = Tables::from([(TableName::new("public", "a"), entry("1"))]);
-        assert_eq!(now(entry("1")).compare(&before), Differences::default());
+        let before = TableStates::from([(TableName::new("public", "a"), entry("1"))]);
+        assert_eq!(
+            now(entry("1")).compare(&before),
+            CatalogDifferences::default()
+        );
         assert_eq!(
             now(entry("2")).compare(&before),
             incomplete(&["a"]),
             "removed from the publication and added again"
         );
-        let partly = Facts {
+        let partly = PublishedTableState {
             state: PublicationState {
                 complete: false,
                 ..published(&["a"])
@@ -546,7 +549,7 @@ mod tests {
             incomplete(&["a"]),
             "the publication leaves out some kinds of changes"
         );
-        let unmanaged = Facts {
+        let unmanaged = PublishedTableState {
             manage: false,
             ..facts(&["a"], &[])
         }
@@ -557,7 +560,7 @@ mod tests {
         );
         assert_eq!(
             facts(&[], &["a"]).compare(&known),
-            Differences::default(),
+            CatalogDifferences::default(),
             "a dropped table needs no action"
         );
         let b = TableName::new("public", "b");
@@ -565,7 +568,7 @@ mod tests {
         for (what, facts, new, says) in [
             (
                 "a table without a key",
-                Facts {
+                PublishedTableState {
                     refused: &refusal,
                     ..facts(&["a", "b"], &["a"])
                 },
@@ -574,7 +577,7 @@ mod tests {
             ),
             (
                 "the operator manages the publication",
-                Facts {
+                PublishedTableState {
                     manage: false,
                     ..facts(&["a", "b"], &["a"])
                 },
@@ -583,7 +586,7 @@ mod tests {
             ),
             (
                 "the table has another owner",
-                Facts {
+                PublishedTableState {
                     foreign: BTreeSet::from([b]),
                     ..facts(&["a", "b", "d"], &["a"])
                 },
@@ -592,7 +595,7 @@ mod tests {
             ),
             (
                 "a partition without a key",
-                Facts {
+                PublishedTableState {
                     keyless: stray,
                     ..facts(&["a", "b", "d"], &["a"])
                 },
@@ -607,14 +610,14 @@ mod tests {
                 "{what}: {diff:?}"
             );
         }
-        let lost = Facts {
+        let lost = PublishedTableState {
             refused: &refusal,
             ..facts(&["a"], &["a", "c"])
         }
         .compare(&known);
         assert_eq!(
             refuse(&lost.unreplicable).unwrap_err().fault(),
-            driftless_core::error::Fault::Refused,
+            driftless_core::error::ErrorKind::Refused,
             "a replicated table that has lost its key must be refused"
         );
     }

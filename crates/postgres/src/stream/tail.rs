@@ -10,21 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, PartitionId};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Tail};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream};
 use hashbrown::HashMap;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::assemble::Assembler;
-use super::link::{End, Link};
-use super::relations::{Definitions, Relations};
+use super::assemble::ChangeAssembler;
+use super::link::{DisconnectReason, ReplicationLink};
+use super::relations::{RelationCache, TableDefinitionLookup};
 use super::sequences::{LatestReading, spawn_reader};
-use super::spool::{BLOCK, Playback, Spool};
+use super::spool::{BLOCK, SpoolReader, TransactionSpool};
 use crate::wire::Lsn;
-use crate::wire::frames::{self, Frame};
-use crate::wire::pgoutput::{self, Message, table_of};
+use crate::wire::frames::{self, ServerFrame};
+use crate::wire::pgoutput::{self, PgoutputMessage, table_of};
 
 /// LIMIT: shortest time between two empty batches, unless a caller is waiting for the tail to reach a position.
 const EMPTY_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,26 +38,26 @@ const SPOOLED_IN_MEMORY: usize = 2 << 20;
 
 /// The stream of one replication slot.
 pub(super) struct PostgresTail {
-    link: Arc<Link>,
+    link: Arc<ReplicationLink>,
     partition: PartitionId,
-    pool: Pool,
-    definitions: Arc<dyn Definitions>,
+    pool: BatchPool,
+    definitions: Arc<dyn TableDefinitionLookup>,
     state_dir: PathBuf,
-    relations: Relations,
-    assembler: Assembler,
-    batch: Option<Batch>,
+    relations: RelationCache,
+    assembler: ChangeAssembler,
+    batch: Option<ChangeBatch>,
     frames: Vec<u8>,
     /// Bytes of `frames` that were processed.
     read: usize,
     /// The changes of streamed transactions that are still open, by the transaction's xid.
-    spools: HashMap<u32, Spool, foldhash::fast::RandomState>,
+    spools: HashMap<u32, TransactionSpool, foldhash::fast::RandomState>,
     /// The xid of the streamed transaction whose chunk is being read, if there is one.
     chunk: Option<u32>,
     /// A streamed transaction that has committed, but whose spool may still be writing its last block. Its commit
     /// message was already consumed.
     committed: Option<(u32, Lsn)>,
     /// A committed streamed transaction that is being read back.
-    playback: Option<(Playback, Lsn)>,
+    playback: Option<(SpoolReader, Lsn)>,
     end: Option<Error>,
     last_empty: Option<Instant>,
     /// The newest values of the source's sequences. The task `reader` updates them.
@@ -66,7 +66,7 @@ pub(super) struct PostgresTail {
 }
 
 /// Why the processing of frames paused.
-enum Pause {
+enum FramePauseReason {
     /// The batch is full. The current change belongs in the next one.
     Full,
     /// A transaction has just ended, and the batch is more than half full.
@@ -83,11 +83,11 @@ enum Pause {
 
 impl PostgresTail {
     pub(super) fn new(
-        link: Arc<Link>,
+        link: Arc<ReplicationLink>,
         partition: PartitionId,
         from: &Checkpoint,
-        pool: Pool,
-        definitions: Arc<dyn Definitions>,
+        pool: BatchPool,
+        definitions: Arc<dyn TableDefinitionLookup>,
         sequences_every: Option<Duration>,
         state_dir: PathBuf,
     ) -> Result<Self> {
@@ -96,12 +96,12 @@ impl PostgresTail {
             .map(|every| spawn_reader(Arc::clone(&definitions), Arc::clone(&sequences), every));
         Ok(Self {
             link,
-            assembler: Assembler::new(partition.clone(), from.get(&partition))?,
+            assembler: ChangeAssembler::new(partition.clone(), from.get(&partition))?,
             partition,
             pool,
             definitions,
             state_dir,
-            relations: Relations::without(from.stale_tables()),
+            relations: RelationCache::without(from.stale_tables()),
             batch: None,
             frames: Vec::new(),
             read: 0,
@@ -116,7 +116,7 @@ impl PostgresTail {
         })
     }
 
-    async fn advance(&mut self) -> Result<Batch> {
+    async fn advance(&mut self) -> Result<ChangeBatch> {
         loop {
             // Return the changes from before an error first, then the error.
             if let Some(error) = self.end.take() {
@@ -141,7 +141,7 @@ impl PostgresTail {
         }
     }
 
-    async fn step(&mut self) -> Result<Option<Batch>> {
+    async fn step(&mut self) -> Result<Option<ChangeBatch>> {
         self.read_back().await?;
         if self.playback.is_none() && self.read == self.frames.len() {
             return self.fetch_frames().await;
@@ -175,8 +175,10 @@ impl PostgresTail {
             }
         };
         match pause? {
-            Pause::Full | Pause::Enough => return Ok(Some(self.take_batch())),
-            Pause::NoFrames => {
+            FramePauseReason::Full | FramePauseReason::Enough => {
+                return Ok(Some(self.take_batch()));
+            }
+            FramePauseReason::NoFrames => {
                 if let Some((playback, end)) = &mut self.playback {
                     let end = *end;
                     if !playback.refill().await? {
@@ -185,13 +187,13 @@ impl PostgresTail {
                     }
                 }
             }
-            Pause::Description => self.describe().await?,
-            Pause::Spill(xid) => {
+            FramePauseReason::Description => self.describe().await?,
+            FramePauseReason::Spill(xid) => {
                 if let Some(spool) = self.spools.get_mut(&xid) {
                     spool.spill().await?;
                 }
             }
-            Pause::Commit => {}
+            FramePauseReason::Commit => {}
         }
         Ok(None)
     }
@@ -211,22 +213,26 @@ impl PostgresTail {
     }
 
     /// Gets more frames from the receiver. If there are none, returns the batch or waits.
-    async fn fetch_frames(&mut self) -> Result<Option<Batch>> {
+    async fn fetch_frames(&mut self) -> Result<Option<ChangeBatch>> {
         if self.read > 0 {
             self.read = 0;
             self.link.give_back(std::mem::take(&mut self.frames));
         }
         match self.link.take() {
             Some(Ok(frames)) => self.frames = frames,
-            Some(Err(End::Failed(error))) => return Err(error),
-            Some(Err(End::Oversize { head, size })) => return Err(self.oversize(&head, size)),
+            Some(Err(DisconnectReason::Failed(error))) => return Err(error),
+            Some(Err(DisconnectReason::Oversize { head, size })) => {
+                return Err(self.oversize(&head, size));
+            }
             None if !self.has_progress() => {
                 // Return the empty batch to the pool, where another task may need it.
                 self.batch = None;
                 self.link.tail_woken().await;
             }
             // The rest of a transaction is on its way: the server sends it as fast as it can.
-            None if self.batch.as_ref().is_some_and(Batch::is_open) => self.link.tail_woken().await,
+            None if self.batch.as_ref().is_some_and(ChangeBatch::is_open) => {
+                self.link.tail_woken().await
+            }
             None if self.batch.as_ref().is_some_and(|batch| !batch.is_empty()) => {
                 let coming = self.link.has_more();
                 if !coming
@@ -260,24 +266,24 @@ impl PostgresTail {
             .is_some_and(|batch| !batch.is_empty() || !batch.resume_points().is_empty())
     }
 
-    fn take_batch(&mut self) -> Batch {
+    fn take_batch(&mut self) -> ChangeBatch {
         self.link.reach(self.assembler.lsn());
         self.batch
             .take()
             .expect("the tail must hold a batch before it returns one")
     }
 
-    /// Processes frames until the tail must wait for something, or must return its batch. The [`Pause`] says which.
-    fn process_frames(&mut self, frames: &[u8]) -> Result<Pause> {
+    /// Processes frames until the tail must wait for something, or must return its batch. The [`FramePauseReason`] says which.
+    fn process_frames(&mut self, frames: &[u8]) -> Result<FramePauseReason> {
         loop {
             let Some((frame, length)) = frames::next(frames.get(self.read..).unwrap_or_default())?
             else {
                 self.read = frames.len();
-                return Ok(Pause::NoFrames);
+                return Ok(FramePauseReason::NoFrames);
             };
             let pause = match frame {
-                Frame::Data { message, .. } => self.message(message)?,
-                Frame::Keepalive { end, .. } => {
+                ServerFrame::Data { message, .. } => self.message(message)?,
+                ServerFrame::Keepalive { end, .. } => {
                     if let (None, Some(batch)) = (self.chunk, &mut self.batch) {
                         self.assembler.keepalive(end, batch);
                     }
@@ -285,7 +291,10 @@ impl PostgresTail {
                 }
                 _ => None,
             };
-            if !matches!(pause, Some(Pause::Full | Pause::Description)) {
+            if !matches!(
+                pause,
+                Some(FramePauseReason::Full | FramePauseReason::Description)
+            ) {
                 self.read += length;
             }
             if let Some(pause) = pause {
@@ -294,20 +303,20 @@ impl PostgresTail {
         }
     }
 
-    fn message(&mut self, bytes: &[u8]) -> Result<Option<Pause>> {
+    fn message(&mut self, bytes: &[u8]) -> Result<Option<FramePauseReason>> {
         let (xid, message) = pgoutput::parse(bytes, self.chunk.is_some())?;
         if let Some(top) = self.chunk {
             return Ok(self.streamed(top, xid, &message, bytes));
         }
         match message {
-            Message::Insert { .. }
-            | Message::Update { .. }
-            | Message::Delete { .. }
-            | Message::Truncate(_) => {
+            PgoutputMessage::Insert { .. }
+            | PgoutputMessage::Update { .. }
+            | PgoutputMessage::Delete { .. }
+            | PgoutputMessage::Truncate(_) => {
                 return self.change(&message, bytes.len());
             }
-            Message::Begin { at, .. } => self.assembler.open(at)?,
-            Message::Commit { end } => {
+            PgoutputMessage::Begin { at, .. } => self.assembler.open(at)?,
+            PgoutputMessage::Commit { end } => {
                 self.close(end)?;
                 // A batch that is more than half full ends here. Otherwise it could end within the next transaction,
                 // and the sink would need two commits for that transaction.
@@ -315,31 +324,36 @@ impl PostgresTail {
                     .batch
                     .as_ref()
                     .is_some_and(|batch| filled(batch) > self.pool.batch_bytes() / 2);
-                return Ok(has_enough.then_some(Pause::Enough));
+                return Ok(has_enough.then_some(FramePauseReason::Enough));
             }
-            Message::Relation(_) => return Ok(Some(Pause::Description)),
-            Message::StreamStart { xid, .. } => self.chunk = Some(xid),
-            Message::StreamCommit { xid, end, at } => {
+            PgoutputMessage::Relation(_) => return Ok(Some(FramePauseReason::Description)),
+            PgoutputMessage::StreamStart { xid, .. } => self.chunk = Some(xid),
+            PgoutputMessage::StreamCommit { xid, end, at } => {
                 self.assembler.open(at)?;
                 if self.spools.contains_key(&xid) {
                     self.committed = Some((xid, end));
-                    return Ok(Some(Pause::Commit));
+                    return Ok(Some(FramePauseReason::Commit));
                 }
                 self.close(end)?;
             }
-            Message::StreamAbort { xid, sub } if xid == sub => drop(self.spools.remove(&xid)),
-            Message::StreamAbort { xid, sub } => {
+            PgoutputMessage::StreamAbort { xid, sub } if xid == sub => {
+                drop(self.spools.remove(&xid))
+            }
+            PgoutputMessage::StreamAbort { xid, sub } => {
                 if let Some(spool) = self.spools.get_mut(&xid) {
                     spool.abort(sub);
                 }
             }
-            Message::TwoPhase => {
+            PgoutputMessage::TwoPhase => {
                 return Err(Error::config(
                     "cannot read the PostgreSQL stream: the slot was created with `two_phase`, which driftless does \
                      not support; drop the slot; driftless then creates a new one",
                 ));
             }
-            Message::StreamStop | Message::Origin | Message::Type { .. } | Message::Logical => {}
+            PgoutputMessage::StreamStop
+            | PgoutputMessage::Origin
+            | PgoutputMessage::Type { .. }
+            | PgoutputMessage::Logical => {}
         }
         Ok(None)
     }
@@ -349,34 +363,38 @@ impl PostgresTail {
         &mut self,
         top: u32,
         xid: u32,
-        message: &Message<'_>,
+        message: &PgoutputMessage<'_>,
         bytes: &[u8],
-    ) -> Option<Pause> {
+    ) -> Option<FramePauseReason> {
         match message {
-            Message::StreamStop => self.chunk = None,
-            Message::Logical | Message::Type { .. } | Message::Origin => {}
+            PgoutputMessage::StreamStop => self.chunk = None,
+            PgoutputMessage::Logical | PgoutputMessage::Type { .. } | PgoutputMessage::Origin => {}
             _ => {
                 let spool = self
                     .spools
                     .entry(top)
-                    .or_insert_with(|| Spool::new(&self.state_dir));
+                    .or_insert_with(|| TransactionSpool::new(&self.state_dir));
                 spool.push(xid, bytes);
                 let held = spool.held();
                 let enough = (SPOOLED_IN_MEMORY / self.spools.len()).clamp(BLOCK / 16, BLOCK);
-                return (held >= enough).then_some(Pause::Spill(top));
+                return (held >= enough).then_some(FramePauseReason::Spill(top));
             }
         }
         None
     }
 
     #[inline]
-    fn change(&mut self, message: &Message<'_>, bytes: usize) -> Result<Option<Pause>> {
+    fn change(
+        &mut self,
+        message: &PgoutputMessage<'_>,
+        bytes: usize,
+    ) -> Result<Option<FramePauseReason>> {
         let batch = self
             .batch
             .as_mut()
             .expect("the tail must hold a batch before it processes frames");
         if !batch.is_empty() && filled(batch) + CHANGE_COST + bytes > self.pool.batch_bytes() {
-            return Ok(Some(Pause::Full));
+            return Ok(Some(FramePauseReason::Full));
         }
         self.assembler.change(message, &self.relations, batch)?;
         Ok(None)
@@ -391,11 +409,11 @@ impl PostgresTail {
     }
 
     /// Processes a streamed transaction that has committed, like [`PostgresTail::process_frames`].
-    fn play(&mut self, playback: &mut Playback) -> Result<Pause> {
+    fn play(&mut self, playback: &mut SpoolReader) -> Result<FramePauseReason> {
         while let Some(bytes) = playback.peek() {
             let (_, message) = pgoutput::parse(bytes, true)?;
             let pause = match message {
-                Message::Relation(_) => Some(Pause::Description),
+                PgoutputMessage::Relation(_) => Some(FramePauseReason::Description),
                 _ => self.change(&message, bytes.len())?,
             };
             match pause {
@@ -403,7 +421,7 @@ impl PostgresTail {
                 Some(pause) => return Ok(pause),
             }
         }
-        Ok(Pause::NoFrames)
+        Ok(FramePauseReason::NoFrames)
     }
 
     /// Processes the next message, which must be a `Relation` (the description of a table), and consumes it.
@@ -420,12 +438,12 @@ impl PostgresTail {
         let (message, length) = match playback {
             Some((playback, _)) => (playback.peek(), 0),
             None => match frames::next(frames.get(*read..).unwrap_or_default())? {
-                Some((Frame::Data { message, .. }, length)) => (Some(message), length),
+                Some((ServerFrame::Data { message, .. }, length)) => (Some(message), length),
                 _ => (None, 0),
             },
         };
         let message = message.map(|bytes| pgoutput::parse(bytes, streamed));
-        let Some(Ok((_, Message::Relation(relation)))) = message else {
+        let Some(Ok((_, PgoutputMessage::Relation(relation)))) = message else {
             return Err(Error::bug(
                 "cannot read the PostgreSQL stream: the description of a table is missing",
             ));
@@ -448,8 +466,8 @@ impl PostgresTail {
     }
 }
 
-impl Tail for PostgresTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for PostgresTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         let link = Arc::clone(&self.link);
         Box::pin(async move {
             tokio::select! {
@@ -461,7 +479,7 @@ impl Tail for PostgresTail {
         })
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             if let Some(lsn) = Lsn::of(upto.get(&self.partition))? {
                 self.link.release(lsn);
@@ -481,7 +499,7 @@ impl Drop for PostgresTail {
 }
 
 /// Returns how many bytes of a batch's space are used.
-fn filled(batch: &Batch) -> usize {
+fn filled(batch: &ChangeBatch) -> usize {
     batch.bytes() + CHANGE_COST * batch.len()
 }
 

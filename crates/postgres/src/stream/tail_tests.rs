@@ -3,30 +3,30 @@
 use std::time::Duration;
 
 use super::*;
-use crate::catalog::Sequences;
-use crate::shape::{Column, Shape};
+use crate::catalog::FoundSequences;
+use crate::shape::{ColumnShape, TableShape};
 
 const TABLE: u32 = 7;
 /// How long the caller waits before it drops `next`.
 const GLANCE: Duration = Duration::from_millis(1);
 
 /// A catalog with one table.
-struct One(Shape);
+struct One(TableShape);
 
-impl Definitions for One {
-    fn shape(&self, _: u32) -> Fut<'_, Option<Shape>> {
+impl TableDefinitionLookup for One {
+    fn shape(&self, _: u32) -> BoxedFuture<'_, Option<TableShape>> {
         Box::pin(async { Ok(Some(self.0.clone())) })
     }
-    fn shape_at_open(&self, _: u32) -> Option<&Shape> {
+    fn shape_at_open(&self, _: u32) -> Option<&TableShape> {
         Some(&self.0)
     }
-    fn withdraw(&self, _: u32) -> Fut<'_, ()> {
+    fn withdraw(&self, _: u32) -> BoxedFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
-    fn type_name(&self, oid: u32, _: i32) -> Fut<'_, String> {
+    fn type_name(&self, oid: u32, _: i32) -> BoxedFuture<'_, String> {
         Box::pin(async move { Ok(format!("type {oid}")) })
     }
-    fn sequences(&self) -> Fut<'_, (Lsn, Sequences)> {
+    fn sequences(&self) -> BoxedFuture<'_, (Lsn, FoundSequences)> {
         Box::pin(async { Ok(Default::default()) })
     }
     fn is_replicated(&self, _: &str, _: &str) -> bool {
@@ -34,24 +34,24 @@ impl Definitions for One {
     }
 }
 
-fn tail(link: &Arc<Link>, state_dir: &std::path::Path) -> PostgresTail {
-    let column = |name: &str| Column {
+fn tail(link: &Arc<ReplicationLink>, state_dir: &std::path::Path) -> PostgresTail {
+    let column = |name: &str| ColumnShape {
         name: name.into(),
         type_oid: 25,
         typmod: -1,
-        ..Column::default()
+        ..ColumnShape::default()
     };
     let columns = vec![column("a"), column("b")];
-    let shape = Shape {
+    let shape = TableShape {
         schema: "public".into(),
         name: "t".into(),
         columns,
         key: vec![0],
-        ..Shape::default()
+        ..TableShape::default()
     };
     let (partition, pool, catalog) = (
         PartitionId::new("pg"),
-        Pool::new(4, 1 << 20),
+        BatchPool::new(4, 1 << 20),
         Arc::new(One(shape)),
     );
     let (link, state_dir) = (Arc::clone(link), state_dir.to_owned());
@@ -118,7 +118,7 @@ fn insert(xid: &[u8], key: u32) -> Vec<u8> {
     ])
 }
 
-fn offer(link: &Link, frames: &[Vec<u8>]) {
+fn offer(link: &ReplicationLink, frames: &[Vec<u8>]) {
     let mut frames = frames.concat();
     let whole = frames.len();
     assert!(link.offer(&mut frames, whole, true));
@@ -136,7 +136,7 @@ fn commit_survives_canceled_reads_during_a_disk_write() {
     let state = tempfile::tempdir().unwrap();
     runtime.block_on(async {
         let disk = tokio::task::spawn_blocking(move || busy.recv());
-        let link = Arc::new(Link::default());
+        let link = Arc::new(ReplicationLink::default());
         let mut tail = tail(&link, state.path());
         let xid = 9u32.to_be_bytes();
         let mut frames = vec![frame(&[b"S", &xid, &[1]]), description(&xid)];

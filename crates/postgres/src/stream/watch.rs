@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::Checkpoint;
 use driftless_core::telemetry::names;
 use metrics::gauge;
@@ -29,13 +29,13 @@ use tokio::task::JoinHandle;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use super::link::Link;
-use super::table_changes::{self, Differences, Tables};
-use crate::admin::slot::{self, Retention, SlotState};
+use super::link::ReplicationLink;
+use super::table_changes::{self, CatalogDifferences, TableStates};
+use crate::admin::slot::{self, SlotState, WalRetentionLevel};
 use crate::admin::{publication, snapshot_position};
-use crate::catalog::{self, Found, Need, Scope};
-use crate::conn::{Endpoint, Session};
-use crate::options::Options;
+use crate::catalog::{self, CatalogPurpose, FoundTables, TableScope};
+use crate::conn::{PostgresConnector, SessionSettings};
+use crate::options::PostgresOptions;
 use crate::wire::Lsn;
 
 /// LIMIT: how often in each period the task checks whether its session has ended, the first sign of a server shutdown.
@@ -57,19 +57,21 @@ const WAL_STATUS: [&str; 4] = ["reserved", "extended", "unreserved", "lost"];
 
 /// What to do after a check of the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum SlotCheckAction {
     Nothing,
     Warn,
     GiveUp,
 }
 
-impl Step {
+impl SlotCheckAction {
     /// Decides what to do: warn each time the slot passes half of the limit, and give up at the limit. If `doubled` is
     /// set, does not give up: the limit is doubled, and the slot is still below the doubled limit.
-    fn of(before: Retention, now: Retention, doubled: bool) -> Self {
+    fn of(before: WalRetentionLevel, now: WalRetentionLevel, doubled: bool) -> Self {
         match (before, now) {
-            (_, Retention::Full) if !doubled => Self::GiveUp,
-            (Retention::Fine, Retention::Alarm | Retention::Full) => Self::Warn,
+            (_, WalRetentionLevel::Full) if !doubled => Self::GiveUp,
+            (WalRetentionLevel::Fine, WalRetentionLevel::Alarm | WalRetentionLevel::Full) => {
+                Self::Warn
+            }
             _ => Self::Nothing,
         }
     }
@@ -77,7 +79,7 @@ impl Step {
 
 /// The state of the slot at the last check.
 struct LastCheck {
-    retention: Retention,
+    retention: WalRetentionLevel,
     confirmed: Option<Lsn>,
 }
 
@@ -85,7 +87,7 @@ impl LastCheck {
     /// Whether the slot may exceed `limit` while driftless writes the changes to a local journal. The slot must hold
     /// less than twice `limit`. If the slot was already full at the last check, it must also have advanced since.
     fn doubles_limit(&self, state: &SlotState, limit: u64) -> bool {
-        let begins = self.retention != Retention::Full || state.confirmed > self.confirmed;
+        let begins = self.retention != WalRetentionLevel::Full || state.confirmed > self.confirmed;
         begins
             && state
                 .retained
@@ -93,22 +95,22 @@ impl LastCheck {
     }
 }
 
-pub(super) struct Watch {
+pub(super) struct SlotMonitor {
     shared: Arc<SlotWatchState>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct SlotWatchState {
-    options: Options,
-    scope: Scope,
-    feed: Endpoint,
+    options: PostgresOptions,
+    scope: TableScope,
+    feed: PostgresConnector,
     /// The connection of the last tail.
-    link: Mutex<Option<Arc<Link>>>,
+    link: Mutex<Option<Arc<ReplicationLink>>>,
     /// The tables of the last pin.
-    known: tokio::sync::Mutex<Option<Tables>>,
+    known: tokio::sync::Mutex<Option<TableStates>>,
     /// The tables that the last tail leaves out.
     stale: Mutex<BTreeSet<String>>,
-    /// See [`Differences::blocked`].
+    /// See [`CatalogDifferences::blocked`].
     unfollowed: Mutex<Vec<String>>,
     /// A transaction ID. The pin that adds a new table is postponed until all transactions with a lower ID have ended.
     awaited: Mutex<Option<i64>>,
@@ -118,9 +120,13 @@ struct SlotWatchState {
     is_half_full: AtomicBool,
 }
 
-impl Watch {
+impl SlotMonitor {
     /// Creates a watch that has not started.
-    pub(super) fn new(options: &Options, scope: Scope, feed: Endpoint) -> Self {
+    pub(super) fn new(
+        options: &PostgresOptions,
+        scope: TableScope,
+        feed: PostgresConnector,
+    ) -> Self {
         let (link, known, stale, unfollowed, awaited, problem, is_half_full) = Default::default();
         let shared = SlotWatchState {
             options: options.clone(),
@@ -148,12 +154,12 @@ impl Watch {
         }
     }
 
-    pub(super) fn link(&self) -> Option<Arc<Link>> {
+    pub(super) fn link(&self) -> Option<Arc<ReplicationLink>> {
         self.shared.link.lock().clone()
     }
 
     /// Records the connection of a new tail, and starts the task.
-    pub(super) fn tail_opened(&self, link: &Arc<Link>) {
+    pub(super) fn tail_opened(&self, link: &Arc<ReplicationLink>) {
         *self.shared.link.lock() = Some(Arc::clone(link));
         self.start();
     }
@@ -161,7 +167,7 @@ impl Watch {
     /// Records the tables of a pin, and starts the task. If an earlier stream still runs
     /// (`is_streaming`), keeps the record of that stream's tables instead. The next check then notices any table that
     /// this pin has added, and ends the earlier stream.
-    pub(super) async fn began(&self, tables: Tables, is_streaming: bool) {
+    pub(super) async fn began(&self, tables: TableStates, is_streaming: bool) {
         let mut known = self.shared.known.lock().await;
         if !is_streaming || known.is_none() {
             *known = Some(tables);
@@ -175,7 +181,7 @@ impl Watch {
     pub(super) async fn admit(
         &self,
         client: &Client,
-        found: &Found,
+        found: &FoundTables,
         from: &Checkpoint,
     ) -> Result<()> {
         let mut known = self.shared.known.lock().await;
@@ -210,7 +216,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for SlotMonitor {
     fn drop(&mut self) {
         if let Some(task) = self.task.lock().take() {
             task.abort();
@@ -221,7 +227,7 @@ impl Drop for Watch {
 async fn run(shared: Arc<SlotWatchState>) {
     let (mut held, mut failing, mut published) = (None, false, None);
     let mut before = LastCheck {
-        retention: Retention::Fine,
+        retention: WalRetentionLevel::Fine,
         confirmed: None,
     };
     for round in 0_u32.. {
@@ -237,7 +243,7 @@ async fn run(shared: Arc<SlotWatchState>) {
                 // While a stream is open the server cannot be starting, so this refusal means that it is shutting down.
                 if error.code() == Some(SqlState::CANNOT_CONNECT_NOW.code()) {
                     shared.end(
-                        Fault::Transient,
+                        ErrorKind::Transient,
                         "cannot follow PostgreSQL: the server is shutting down",
                     );
                 }
@@ -295,7 +301,7 @@ impl SlotWatchState {
         with_tables: bool,
     ) -> Result<()> {
         if held.as_ref().is_none_or(Client::is_closed) {
-            *held = Some(self.feed.session(&Session::ADMIN).await?);
+            *held = Some(self.feed.session(&SessionSettings::ADMIN).await?);
         }
         let Some(client) = held.as_ref() else {
             return Err(Error::bug(
@@ -308,28 +314,30 @@ impl SlotWatchState {
         self.set_gauges(&state);
         let retained = state.retained.unwrap_or(0);
         let limit = self.options.max_retained;
-        let now = Retention::of(retained, limit);
-        // ORDERING: Relaxed, see `Watch::is_half_full`.
+        let now = WalRetentionLevel::of(retained, limit);
+        // ORDERING: Relaxed, see `SlotMonitor::is_half_full`.
         self.is_half_full
-            .store(now != Retention::Fine, Ordering::Relaxed);
+            .store(now != WalRetentionLevel::Fine, Ordering::Relaxed);
         let held_back = state.is_held_back(limit);
         let doubled = (held_back && retained < limit.saturating_mul(2))
             || (self.options.is_journaled && before.doubles_limit(&state, limit));
-        let step = Step::of(before.retention, now, doubled);
+        let step = SlotCheckAction::of(before.retention, now, doubled);
         *before = LastCheck {
             retention: now,
             confirmed: state.confirmed,
         };
         match step {
-            Step::Nothing => {}
-            Step::Warn if held_back => self.log_open_transactions(client, retained).await,
-            Step::Warn => tracing::warn!(
+            SlotCheckAction::Nothing => {}
+            SlotCheckAction::Warn if held_back => {
+                self.log_open_transactions(client, retained).await
+            }
+            SlotCheckAction::Warn => tracing::warn!(
                 pipeline = self.options.pipeline,
                 retained_mib = retained >> 20,
                 limit_mib = self.options.max_retained >> 20,
                 "the slot has reached half of max_retained: check whether the destination is slow or does not answer"
             ),
-            Step::GiveUp => return self.give_up(client, retained).await,
+            SlotCheckAction::GiveUp => return self.give_up(client, retained).await,
         }
         if with_tables {
             self.check_tables(client).await
@@ -361,9 +369,9 @@ impl SlotWatchState {
         // Get the link before reading the catalog. A tail that is opened later is checked by `admit`, and must not be
         // ended here.
         let link = self.link.lock().clone();
-        let found = match catalog::find(client, &self.scope, Need::Tail).await {
+        let found = match catalog::find(client, &self.scope, CatalogPurpose::Tail).await {
             // The followed tables no longer exist. Report that: otherwise the source would merely look idle.
-            Err(error) if matches!(error.fault(), Fault::Config | Fault::Refused) => {
+            Err(error) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => {
                 self.set_problem(Some(error.to_string()));
                 return Ok(());
             }
@@ -436,7 +444,7 @@ impl SlotWatchState {
         for _ in 0..DROP_RETRIES.0 {
             dropped = slot::drop(client, &slot).await;
             match &dropped {
-                Err(error) if error.fault() == Fault::Transient && !client.is_closed() => {
+                Err(error) if error.fault() == ErrorKind::Transient && !client.is_closed() => {
                     tokio::time::sleep(DROP_RETRIES.1).await;
                 }
                 _ => break,
@@ -444,7 +452,7 @@ impl SlotWatchState {
         }
         if let Err(error) = dropped {
             // The stream has already ended and must begin again. The next check tries again to drop the slot.
-            self.end(Fault::Transient, &error.to_string());
+            self.end(ErrorKind::Transient, &error.to_string());
             return Err(error);
         }
         let why = format!(
@@ -452,12 +460,12 @@ impl SlotWatchState {
              limit is {limit} MiB), so driftless dropped the slot to protect the source's disk; when the destination \
              is back, driftless resyncs the replica automatically"
         );
-        self.end(Fault::PositionLost, &why);
+        self.end(ErrorKind::PositionLost, &why);
         self.set_gauges(&SlotState::default());
         Ok(())
     }
 
-    fn end(&self, fault: Fault, why: &str) {
+    fn end(&self, fault: ErrorKind, why: &str) {
         let link = self.link.lock().clone();
         if let Some(link) = link {
             link.abort(Error::new(fault, why));
@@ -466,10 +474,14 @@ impl SlotWatchState {
 
     /// Looks for tables whose changes the stream lacks, wholly or in part, and reports those for which an operator must
     /// act.
-    async fn compare_tables(&self, client: &Client, found: &Found) -> Result<Differences> {
+    async fn compare_tables(
+        &self,
+        client: &Client,
+        found: &FoundTables,
+    ) -> Result<CatalogDifferences> {
         let (publication, manage) = (self.options.publication(), self.options.manage_publication);
         let mut known = self.known.lock().await;
-        if self.scope == Scope::Teleport {
+        if self.scope == TableScope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
             known.get_or_insert_with(|| table_changes::states(&found.tables));
         }
@@ -537,25 +549,47 @@ mod tests {
             (
                 &[0, 49, 50, 99, 60][..],
                 &[
-                    Step::Nothing,
-                    Step::Nothing,
-                    Step::Warn,
-                    Step::Nothing,
-                    Step::Nothing,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Warn,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Nothing,
                 ][..],
             ),
-            (&[50, 10, 50], &[Step::Warn, Step::Nothing, Step::Warn]),
-            (&[0, 100], &[Step::Nothing, Step::GiveUp]),
-            (&[99, 100, 101], &[Step::Warn, Step::GiveUp, Step::GiveUp]),
+            (
+                &[50, 10, 50],
+                &[
+                    SlotCheckAction::Warn,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Warn,
+                ],
+            ),
+            (
+                &[0, 100],
+                &[SlotCheckAction::Nothing, SlotCheckAction::GiveUp],
+            ),
+            (
+                &[99, 100, 101],
+                &[
+                    SlotCheckAction::Warn,
+                    SlotCheckAction::GiveUp,
+                    SlotCheckAction::GiveUp,
+                ],
+            ),
             (
                 &[100, 60, 10, 60],
-                &[Step::GiveUp, Step::Nothing, Step::Nothing, Step::Warn],
+                &[
+                    SlotCheckAction::GiveUp,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Warn,
+                ],
             ),
         ] {
-            let mut before = Retention::Fine;
+            let mut before = WalRetentionLevel::Fine;
             let made = looks.iter().map(|&retained| {
-                let now = Retention::of(retained, limit);
-                Step::of(std::mem::replace(&mut before, now), now, false)
+                let now = WalRetentionLevel::of(retained, limit);
+                SlotCheckAction::of(std::mem::replace(&mut before, now), now, false)
             });
             assert_eq!(made.collect::<Vec<_>>(), steps, "{looks:?}");
         }
@@ -565,28 +599,36 @@ mod tests {
     fn journaled_source_gives_up_on_a_stalled_or_overfull_slot() {
         let limit = 100;
         for (looks, steps) in [
-            (&[(120, 1)][..], &[Step::Warn][..]),
+            (&[(120, 1)][..], &[SlotCheckAction::Warn][..]),
             (
                 &[(60, 1), (120, 1), (110, 2), (105, 3), (40, 4)],
                 &[
-                    Step::Warn,
-                    Step::Nothing,
-                    Step::Nothing,
-                    Step::Nothing,
-                    Step::Nothing,
+                    SlotCheckAction::Warn,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::Nothing,
                 ],
             ),
             (
                 &[(60, 1), (120, 1), (120, 1)],
-                &[Step::Warn, Step::Nothing, Step::GiveUp],
+                &[
+                    SlotCheckAction::Warn,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::GiveUp,
+                ],
             ),
             (
                 &[(60, 1), (120, 2), (200, 3)],
-                &[Step::Warn, Step::Nothing, Step::GiveUp],
+                &[
+                    SlotCheckAction::Warn,
+                    SlotCheckAction::Nothing,
+                    SlotCheckAction::GiveUp,
+                ],
             ),
         ] {
             let mut before = LastCheck {
-                retention: Retention::Fine,
+                retention: WalRetentionLevel::Fine,
                 confirmed: None,
             };
             let made = looks.iter().map(|&(retained, confirmed)| {
@@ -597,10 +639,10 @@ mod tests {
                     ..SlotState::default()
                 };
                 let (now, doubled) = (
-                    Retention::of(retained, limit),
+                    WalRetentionLevel::of(retained, limit),
                     before.doubles_limit(&state, limit),
                 );
-                let step = Step::of(before.retention, now, doubled);
+                let step = SlotCheckAction::of(before.retention, now, doubled);
                 before = LastCheck {
                     retention: now,
                     confirmed,

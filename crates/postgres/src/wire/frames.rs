@@ -4,7 +4,7 @@
 //! log, here one pgoutput message) or `k` (keepalive). Between these messages, the server may send notices, parameter
 //! changes, an error, or the end of the copy (<https://www.postgresql.org/docs/current/protocol-replication.html>,
 //! "START_REPLICATION", and <https://www.postgresql.org/docs/current/protocol-message-formats.html>). driftless has its
-//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become [`Frame::Other`].
+//! own parser, because the driver's parser fails at `CopyBothResponse`. Unknown messages become [`ServerFrame::Other`].
 
 use driftless_core::error::{Error, Result};
 
@@ -13,14 +13,14 @@ use super::read::WireReader;
 
 /// Bytes before the payload of any message: tag and length.
 pub(crate) const HEADER: usize = 5;
-/// Bytes before the pgoutput message in a [`Frame::Data`]: the header, the tag `w`, two positions and a time.
+/// Bytes before the pgoutput message in a [`ServerFrame::Data`]: the header, the tag `w`, two positions and a time.
 pub(crate) const DATA_HEADER: usize = HEADER + 1 + 8 + 8 + 8;
 /// Microseconds between the Unix epoch and PostgreSQL's, 2000-01-01.
 pub(crate) const EPOCH_MICROS: i64 = 946_684_800_000_000;
 
 /// One message from the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Frame<'a> {
+pub(crate) enum ServerFrame<'a> {
     /// `w`: one message of the output plugin.
     Data {
         /// The message's position in the log. Positions can go back, because transactions arrive in commit order.
@@ -39,7 +39,7 @@ pub(crate) enum Frame<'a> {
     Began,
     /// `c`: the server will send no more data.
     Done,
-    /// `E`: an error; the body has its fields, see [`ServerError::parse`].
+    /// `E`: an error; the body has its fields, see [`ErrorResponseFields::parse`].
     Error(&'a [u8]),
     /// Any other message (notice, parameter, command completion, ready for query), by its tag.
     Other(u8),
@@ -62,7 +62,7 @@ pub(crate) fn length(buf: &[u8]) -> Result<Option<usize>> {
 
 /// Returns the first message of `buf` and its length; `None` if it is incomplete.
 #[inline]
-pub(crate) fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
+pub(crate) fn next(buf: &[u8]) -> Result<Option<(ServerFrame<'_>, usize)>> {
     let Some(length) = length(buf)? else {
         return Ok(None);
     };
@@ -78,22 +78,22 @@ pub(crate) fn next(buf: &[u8]) -> Result<Option<(Frame<'_>, usize)>> {
                 "cannot read from PostgreSQL: the server sent a broken frame of replication data",
             )
         })?,
-        b'W' => Frame::Began,
-        b'c' => Frame::Done,
-        b'E' => Frame::Error(body),
-        other => Frame::Other(other),
+        b'W' => ServerFrame::Began,
+        b'c' => ServerFrame::Done,
+        b'E' => ServerFrame::Error(body),
+        other => ServerFrame::Other(other),
     };
     Ok(Some((frame, length)))
 }
 
 #[inline]
-fn data(body: &[u8]) -> Option<Frame<'_>> {
+fn data(body: &[u8]) -> Option<ServerFrame<'_>> {
     let mut body = WireReader(body);
     match body.u8()? {
         b'w' => {
             let start = Lsn(body.u64()?);
             body.take(16)?;
-            Some(Frame::Data {
+            Some(ServerFrame::Data {
                 start,
                 message: body.0,
             })
@@ -101,7 +101,7 @@ fn data(body: &[u8]) -> Option<Frame<'_>> {
         b'k' => {
             let end = Lsn(body.u64()?);
             body.take(8)?;
-            Some(Frame::Keepalive {
+            Some(ServerFrame::Keepalive {
                 end,
                 reply: body.u8()? != 0,
             })
@@ -132,14 +132,14 @@ pub(crate) const COPY_DONE: [u8; 5] = [b'c', 0, 0, 0, 4];
 /// The fields of a server's error that are safe to show. The fields Detail, Where and Query are left out, because they
 /// can hold row values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServerError {
+pub(crate) struct ErrorResponseFields {
     /// The five-character error code (SQLSTATE).
     pub code: String,
     /// The error's main text.
     pub message: String,
 }
 
-impl ServerError {
+impl ErrorResponseFields {
     /// Reads the fields of an `ErrorResponse` body. A missing field stays empty.
     pub(crate) fn parse(body: &[u8]) -> Self {
         let field = |kind: u8| {
@@ -205,30 +205,30 @@ mod tests {
         assert_eq!(
             (began, notice, done, ready),
             (
-                Frame::Began,
-                Frame::Other(b'N'),
-                Frame::Done,
-                Frame::Other(b'Z')
+                ServerFrame::Began,
+                ServerFrame::Other(b'N'),
+                ServerFrame::Done,
+                ServerFrame::Other(b'Z')
             )
         );
         assert_eq!(
             data,
-            Frame::Data {
+            ServerFrame::Data {
                 start: Lsn(0x10),
                 message: b"message"
             }
         );
         assert_eq!(
             alive,
-            Frame::Keepalive {
+            ServerFrame::Keepalive {
                 end: Lsn(0x20),
                 reply: true
             }
         );
-        let Frame::Error(body) = error else {
+        let ServerFrame::Error(body) = error else {
             panic!("{error:?}")
         };
-        let error = ServerError::parse(body);
+        let error = ErrorResponseFields::parse(body);
         assert_eq!(
             (error.code.as_str(), error.message.as_str()),
             ("55006", "slot is active")
@@ -260,7 +260,7 @@ mod tests {
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), tag in 0usize..6) {
             drop(next(&bytes));
             drop(next(&frame(b"dWcEkw"[tag], &bytes)));
-            ServerError::parse(&bytes);
+            ErrorResponseFields::parse(&bytes);
         }
 
         #[test]

@@ -6,7 +6,7 @@
 //! lengths in a tuple, but does not decode its values. The bytes of the tuple become the body of a change.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Micros;
+use driftless_core::model::UnixMicros;
 
 use super::Lsn;
 use super::frames::EPOCH_MICROS;
@@ -14,7 +14,7 @@ use super::read::WireReader;
 
 /// A row of a table, in the protocol's `TupleData` form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Tuple<'a> {
+pub(crate) struct TupleData<'a> {
     /// All bytes of the row, from the number of columns on.
     pub body: &'a [u8],
     /// The number of columns.
@@ -25,18 +25,18 @@ pub(crate) struct Tuple<'a> {
 
 /// The old row of an update or delete, as far as the server sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Old<'a> {
+pub(crate) enum OldTuple<'a> {
     /// The server sent no old row, because the columns of the replica identity did not change.
     Same,
     /// `K`: the columns of the table's replica identity; all others are null.
-    Key(Tuple<'a>),
+    Key(TupleData<'a>),
     /// `O`: the whole row (`REPLICA IDENTITY FULL`).
-    Row(Tuple<'a>),
+    Row(TupleData<'a>),
 }
 
-impl<'a> Old<'a> {
+impl<'a> OldTuple<'a> {
     /// Returns the old row's tuple, if there is one.
-    pub(crate) fn tuple(self) -> Option<Tuple<'a>> {
+    pub(crate) fn tuple(self) -> Option<TupleData<'a>> {
         match self {
             Self::Same => None,
             Self::Key(tuple) | Self::Row(tuple) => Some(tuple),
@@ -46,7 +46,7 @@ impl<'a> Old<'a> {
 
 /// A table as the stream describes it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Relation<'a> {
+pub(crate) struct RelationMessage<'a> {
     /// The table's oid.
     pub oid: u32,
     /// The table's schema; empty means `pg_catalog`.
@@ -72,7 +72,7 @@ pub(crate) struct RelationColumn<'a> {
     pub typmod: i32,
 }
 
-impl<'a> Relation<'a> {
+impl<'a> RelationMessage<'a> {
     /// Returns the table's columns, in the order of tuples.
     pub(crate) fn columns(&self) -> impl Iterator<Item = RelationColumn<'a>> + use<'a> {
         let mut rest = WireReader(self.bytes);
@@ -83,11 +83,11 @@ impl<'a> Relation<'a> {
 /// One message of the output plugin.
 #[derive(Clone, Copy, Debug)]
 #[allow(dead_code, reason = "each message has all fields of the protocol")]
-pub(crate) enum Message<'a> {
+pub(crate) enum PgoutputMessage<'a> {
     /// `B`: a committed transaction begins; its changes follow.
     Begin {
         /// The commit time.
-        at: Micros,
+        at: UnixMicros,
         /// The transaction's xid.
         xid: u32,
     },
@@ -99,7 +99,7 @@ pub(crate) enum Message<'a> {
     /// `O`: the transaction was replicated to this server from another server.
     Origin,
     /// `R`: a table's description.
-    Relation(Relation<'a>),
+    Relation(RelationMessage<'a>),
     /// `Y`: the name of a type that is not built in.
     Type {
         /// The type's oid.
@@ -114,26 +114,26 @@ pub(crate) enum Message<'a> {
         /// The table's oid.
         relation: u32,
         /// The row.
-        new: Tuple<'a>,
+        new: TupleData<'a>,
     },
     /// `U`: an updated row.
     Update {
         /// The table's oid.
         relation: u32,
         /// The old row.
-        old: Old<'a>,
+        old: OldTuple<'a>,
         /// The new row.
-        new: Tuple<'a>,
+        new: TupleData<'a>,
     },
     /// `D`: a deleted row.
     Delete {
         /// The table's oid.
         relation: u32,
-        /// The old row; never [`Old::Same`].
-        old: Old<'a>,
+        /// The old row; never [`OldTuple::Same`].
+        old: OldTuple<'a>,
     },
     /// `T`: the tables were emptied.
-    Truncate(Relations<'a>),
+    Truncate(TruncatedRelations<'a>),
     /// `M`: a message that an application wrote into the log.
     Logical,
     /// `S`: a chunk of an open transaction begins.
@@ -152,7 +152,7 @@ pub(crate) enum Message<'a> {
         /// The position after the transaction's commit record.
         end: Lsn,
         /// The commit time.
-        at: Micros,
+        at: UnixMicros,
     },
     /// `A`: a streamed transaction, or one of its subtransactions, was rolled back.
     StreamAbort {
@@ -167,9 +167,9 @@ pub(crate) enum Message<'a> {
 
 /// Oids of truncated tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Relations<'a>(&'a [u8]);
+pub(crate) struct TruncatedRelations<'a>(&'a [u8]);
 
-impl Relations<'_> {
+impl TruncatedRelations<'_> {
     /// Returns the oids, in order.
     pub(crate) fn oids(&self) -> impl Iterator<Item = u32> {
         let mut rest = WireReader(self.0);
@@ -192,13 +192,13 @@ pub(crate) fn table_of(head: &[u8], streamed: bool) -> Option<u32> {
     rest.u32()
 }
 
-/// Parses one message. Set `streamed` if it comes between [`Message::StreamStart`] and [`Message::StreamStop`]. Returns
+/// Parses one message. Set `streamed` if it comes between [`PgoutputMessage::StreamStart`] and [`PgoutputMessage::StreamStop`]. Returns
 /// an xid and the message. The xid is 0 unless the message is streamed and carries one.
 ///
 /// # Errors
 /// Corrupt if `message` is not a message of protocol versions 1 to 4, or if bytes are missing or left over.
 #[inline]
-pub(crate) fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)> {
+pub(crate) fn parse(message: &[u8], streamed: bool) -> Result<(u32, PgoutputMessage<'_>)> {
     let mut rest = WireReader(message);
     parse_from(&mut rest, streamed)
         .filter(|_| rest.0.is_empty())
@@ -213,26 +213,26 @@ pub(crate) fn parse(message: &[u8], streamed: bool) -> Result<(u32, Message<'_>)
 }
 
 #[inline]
-fn parse_from<'a>(rest: &mut WireReader<'a>, streamed: bool) -> Option<(u32, Message<'a>)> {
+fn parse_from<'a>(rest: &mut WireReader<'a>, streamed: bool) -> Option<(u32, PgoutputMessage<'a>)> {
     let kind = rest.u8()?;
     let carries_xid = streamed && matches!(kind, b'R' | b'Y' | b'I' | b'U' | b'D' | b'T' | b'M');
     let xid = if carries_xid { rest.u32()? } else { 0 };
     let message = match kind {
         b'I' => {
             let relation = rest.u32()?;
-            Message::Insert {
+            PgoutputMessage::Insert {
                 relation,
                 new: new_tuple(rest)?,
             }
         }
         b'U' => update(rest)?,
-        b'D' => Message::Delete {
+        b'D' => PgoutputMessage::Delete {
             relation: rest.u32()?,
             old: old_tuple(rest)?,
         },
         b'B' => {
             rest.u64()?;
-            Message::Begin {
+            PgoutputMessage::Begin {
                 at: micros(rest)?,
                 xid: rest.u32()?,
             }
@@ -241,18 +241,18 @@ fn parse_from<'a>(rest: &mut WireReader<'a>, streamed: bool) -> Option<(u32, Mes
             rest.take(1 + 8)?;
             let end = Lsn(rest.u64()?);
             rest.take(8)?;
-            Message::Commit { end }
+            PgoutputMessage::Commit { end }
         }
-        b'R' => Message::Relation(relation(rest)?),
+        b'R' => PgoutputMessage::Relation(relation(rest)?),
         b'T' => truncate(rest)?,
         other => parse_rare(other, rest)?,
     };
     Some((xid, message))
 }
 
-fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<Message<'a>> {
+fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<PgoutputMessage<'a>> {
     Some(match kind {
-        b'Y' => Message::Type {
+        b'Y' => PgoutputMessage::Type {
             oid: rest.u32()?,
             schema: rest.text()?,
             name: rest.text()?,
@@ -260,31 +260,31 @@ fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<Message<'a>> {
         b'O' => {
             rest.u64()?;
             rest.text()?;
-            Message::Origin
+            PgoutputMessage::Origin
         }
         b'M' => {
             rest.take(1 + 8)?;
             rest.text()?;
             let length = rest.u32()?;
             rest.take(length as usize)?;
-            Message::Logical
+            PgoutputMessage::Logical
         }
-        b'S' => Message::StreamStart {
+        b'S' => PgoutputMessage::StreamStart {
             xid: rest.u32()?,
             first: rest.u8()? != 0,
         },
-        b'E' => Message::StreamStop,
+        b'E' => PgoutputMessage::StreamStop,
         b'c' => {
             let xid = rest.u32()?;
             rest.take(1 + 8)?;
-            Message::StreamCommit {
+            PgoutputMessage::StreamCommit {
                 xid,
                 end: Lsn(rest.u64()?),
                 at: micros(rest)?,
             }
         }
         b'A' => {
-            let abort = Message::StreamAbort {
+            let abort = PgoutputMessage::StreamAbort {
                 xid: rest.u32()?,
                 sub: rest.u32()?,
             };
@@ -296,41 +296,41 @@ fn parse_rare<'a>(kind: u8, rest: &mut WireReader<'a>) -> Option<Message<'a>> {
         }
         b'b' | b'P' | b'K' | b'r' | b'p' => {
             rest.0 = &[];
-            Message::TwoPhase
+            PgoutputMessage::TwoPhase
         }
         _ => return None,
     })
 }
 
 #[inline]
-fn update<'a>(rest: &mut WireReader<'a>) -> Option<Message<'a>> {
+fn update<'a>(rest: &mut WireReader<'a>) -> Option<PgoutputMessage<'a>> {
     let relation = rest.u32()?;
     let old = match rest.0.first()? {
-        b'N' => Old::Same,
+        b'N' => OldTuple::Same,
         _ => old_tuple(rest)?,
     };
-    Some(Message::Update {
+    Some(PgoutputMessage::Update {
         relation,
         old,
         new: new_tuple(rest)?,
     })
 }
 
-fn truncate<'a>(rest: &mut WireReader<'a>) -> Option<Message<'a>> {
+fn truncate<'a>(rest: &mut WireReader<'a>) -> Option<PgoutputMessage<'a>> {
     let count = rest.u32()?;
     rest.u8()?;
     let oids = rest.take((count as usize).checked_mul(4)?)?;
-    Some(Message::Truncate(Relations(oids)))
+    Some(PgoutputMessage::Truncate(TruncatedRelations(oids)))
 }
 
-fn relation<'a>(rest: &mut WireReader<'a>) -> Option<Relation<'a>> {
+fn relation<'a>(rest: &mut WireReader<'a>) -> Option<RelationMessage<'a>> {
     let (oid, schema, name) = (rest.u32()?, rest.text()?, rest.text()?);
     let (identity, columns) = (rest.u8()?, rest.u16()?);
     let bytes = rest.0;
     for _ in 0..columns {
         relation_column(rest)?;
     }
-    Some(Relation {
+    Some(RelationMessage {
         oid,
         schema,
         name,
@@ -350,20 +350,20 @@ fn relation_column<'a>(rest: &mut WireReader<'a>) -> Option<RelationColumn<'a>> 
     })
 }
 
-fn micros(rest: &mut WireReader<'_>) -> Option<Micros> {
+fn micros(rest: &mut WireReader<'_>) -> Option<UnixMicros> {
     rest.i64()?.checked_add(EPOCH_MICROS)
 }
 
-fn old_tuple<'a>(rest: &mut WireReader<'a>) -> Option<Old<'a>> {
+fn old_tuple<'a>(rest: &mut WireReader<'a>) -> Option<OldTuple<'a>> {
     match rest.u8()? {
-        b'K' => tuple(rest).map(Old::Key),
-        b'O' => tuple(rest).map(Old::Row),
+        b'K' => tuple(rest).map(OldTuple::Key),
+        b'O' => tuple(rest).map(OldTuple::Row),
         _ => None,
     }
 }
 
 #[inline]
-fn new_tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
+fn new_tuple<'a>(rest: &mut WireReader<'a>) -> Option<TupleData<'a>> {
     if rest.u8()? != b'N' {
         return None;
     }
@@ -371,7 +371,7 @@ fn new_tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
 }
 
 #[inline]
-fn tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
+fn tuple<'a>(rest: &mut WireReader<'a>) -> Option<TupleData<'a>> {
     let whole = rest.0;
     let columns = rest.u16()?;
     let mut has_omitted = false;
@@ -387,7 +387,7 @@ fn tuple<'a>(rest: &mut WireReader<'a>) -> Option<Tuple<'a>> {
         }
     }
     let body = whole.get(..whole.len() - rest.0.len())?;
-    Some(Tuple {
+    Some(TupleData {
         body,
         columns,
         has_omitted,

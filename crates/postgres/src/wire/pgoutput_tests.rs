@@ -51,8 +51,10 @@ fn recorded() -> Vec<(bool, Vec<u8>)> {
 
 fn read_through(message: &[u8], streamed: bool) {
     match parse(message, streamed) {
-        Ok((_, Message::Relation(relation))) => drop(relation.columns().collect::<Vec<_>>()),
-        Ok((_, Message::Truncate(relations))) => drop(relations.oids().collect::<Vec<_>>()),
+        Ok((_, PgoutputMessage::Relation(relation))) => {
+            drop(relation.columns().collect::<Vec<_>>())
+        }
+        Ok((_, PgoutputMessage::Truncate(relations))) => drop(relations.oids().collect::<Vec<_>>()),
         _ => {}
     }
 }
@@ -70,13 +72,13 @@ fn recorded_messages_are_parsed() {
         .collect::<String>();
     let at = 946_684_800_000_000 + 0x0003_03c3_8e2b_39e0_i64;
     assert!(
-        matches!(parsed[0].1, Message::Begin { at: found, xid: 0x2dc } if found == at),
+        matches!(parsed[0].1, PgoutputMessage::Begin { at: found, xid: 0x2dc } if found == at),
         "{text}"
     );
     assert!(
         matches!(
             parsed[1].1,
-            Message::Type {
+            PgoutputMessage::Type {
                 oid: 0x4002,
                 schema: "public",
                 name: "mood"
@@ -84,7 +86,7 @@ fn recorded_messages_are_parsed() {
         ),
         "{text}"
     );
-    let Message::Relation(relation) = parsed[2].1 else {
+    let PgoutputMessage::Relation(relation) = parsed[2].1 else {
         panic!("{text}")
     };
     assert_eq!(
@@ -110,9 +112,9 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             parsed[3].1,
-            Message::Update {
-                old: Old::Same,
-                new: Tuple {
+            PgoutputMessage::Update {
+                old: OldTuple::Same,
+                new: TupleData {
                     has_omitted: true,
                     columns: 4,
                     ..
@@ -125,7 +127,7 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             parsed[4].1,
-            Message::Commit {
+            PgoutputMessage::Commit {
                 end: Lsn(0x0192_bad8)
             }
         ),
@@ -134,9 +136,9 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             parsed[5].1,
-            Message::Update {
-                old: Old::Key(_),
-                new: Tuple {
+            PgoutputMessage::Update {
+                old: OldTuple::Key(_),
+                new: TupleData {
                     has_omitted: false,
                     ..
                 },
@@ -145,34 +147,37 @@ fn recorded_messages_are_parsed() {
         ),
         "{text}"
     );
-    let Message::Delete {
+    let PgoutputMessage::Delete {
         relation: 0x4007,
-        old: Old::Key(old),
+        old: OldTuple::Key(old),
     } = parsed[6].1
     else {
         panic!("{text}")
     };
     assert_eq!(old.body, &bytes("0004 62 00000002 2f62 6e 6e 6e")[..]);
-    let Message::Truncate(relations) = parsed[7].1 else {
+    let PgoutputMessage::Truncate(relations) = parsed[7].1 else {
         panic!("{text}")
     };
     assert_eq!(relations.oids().collect::<Vec<_>>(), [0x4007, 0x400e]);
-    assert!(matches!(parsed[8].1, Message::Logical), "{text}");
+    assert!(matches!(parsed[8].1, PgoutputMessage::Logical), "{text}");
     assert!(
         matches!(
             parsed[9].1,
-            Message::StreamStart {
+            PgoutputMessage::StreamStart {
                 xid: 0x2e5,
                 first: true
             }
         ),
         "{text}"
     );
-    assert!(matches!(parsed[10].1, Message::StreamStop), "{text}");
+    assert!(
+        matches!(parsed[10].1, PgoutputMessage::StreamStop),
+        "{text}"
+    );
     assert!(
         matches!(
             parsed[11].1,
-            Message::StreamAbort {
+            PgoutputMessage::StreamAbort {
                 xid: 0x2e5,
                 sub: 0x2e6
             }
@@ -180,12 +185,15 @@ fn recorded_messages_are_parsed() {
         "{text}"
     );
     assert!(
-        matches!(parsed[12], (0x2e7, Message::Type { oid: 0x4002, .. })),
+        matches!(
+            parsed[12],
+            (0x2e7, PgoutputMessage::Type { oid: 0x4002, .. })
+        ),
         "{text}"
     );
     let (
         0x2e7,
-        Message::Insert {
+        PgoutputMessage::Insert {
             relation: 0x4007,
             new,
         },
@@ -200,7 +208,7 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             parsed[14].1,
-            Message::StreamCommit {
+            PgoutputMessage::StreamCommit {
                 xid: 0x2e5,
                 end: Lsn(0x019a_4ae8),
                 ..
@@ -211,7 +219,7 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             parsed[15].1,
-            Message::StreamAbort {
+            PgoutputMessage::StreamAbort {
                 xid: 0x2e5,
                 sub: 0x2e5
             }
@@ -221,8 +229,8 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             parsed[16].1,
-            Message::Update {
-                old: Old::Row(_),
+            PgoutputMessage::Update {
+                old: OldTuple::Row(_),
                 ..
             }
         ),
@@ -231,7 +239,7 @@ fn recorded_messages_are_parsed() {
     assert!(
         matches!(
             (parsed[17].1, parsed[18].1),
-            (Message::Origin, Message::TwoPhase)
+            (PgoutputMessage::Origin, PgoutputMessage::TwoPhase)
         ),
         "{text}"
     );

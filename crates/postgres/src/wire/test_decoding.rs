@@ -13,20 +13,20 @@ use crate::name::TableName;
 /// One line. It may hold line breaks, within a value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DecodedChange {
-    Insert(TableName, Tuple),
+    Insert(TableName, TextTuple),
     /// The old row is empty unless the key has changed, or the replica identity is `FULL`.
-    Update(TableName, Tuple, Tuple),
-    Delete(TableName, Tuple),
+    Update(TableName, TextTuple, TextTuple),
+    Delete(TableName, TextTuple),
     Truncate(Vec<TableName>),
     /// The beginning or the end of a transaction, or a message.
     Other,
 }
 
 /// Columns by name. An old row lacks those that are null.
-pub(crate) type Tuple = Vec<(String, Datum)>;
+pub(crate) type TextTuple = Vec<(String, TextDatum)>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Datum {
+pub(crate) enum TextDatum {
     Null,
     /// A large value that an update has not changed.
     Unchanged,
@@ -42,7 +42,7 @@ pub(crate) fn parse(line: &str) -> Result<DecodedChange> {
     let Some(rest) = line.strip_prefix("table ") else {
         return Ok(DecodedChange::Other);
     };
-    Scanner(rest).change().ok_or_else(|| {
+    LineScanner(rest).change().ok_or_else(|| {
         Error::corrupt(
             "cannot read a change of PostgreSQL: test_decoding has written an unknown form",
         )
@@ -50,9 +50,9 @@ pub(crate) fn parse(line: &str) -> Result<DecodedChange> {
 }
 
 /// The rest of a line.
-struct Scanner<'a>(&'a str);
+struct LineScanner<'a>(&'a str);
 
-impl Scanner<'_> {
+impl LineScanner<'_> {
     fn change(mut self) -> Option<DecodedChange> {
         let mut tables = vec![self.table()?];
         while self.skip(", ") {
@@ -73,7 +73,7 @@ impl Scanner<'_> {
             DecodedChange::Update(table, old, self.tuple()?)
         } else {
             self.require(": UPDATE:")?;
-            DecodedChange::Update(table, Tuple::new(), self.tuple()?)
+            DecodedChange::Update(table, TextTuple::new(), self.tuple()?)
         };
         self.0.is_empty().then_some(change)
     }
@@ -84,8 +84,8 @@ impl Scanner<'_> {
         Some(TableName::new(schema, self.identifier()?))
     }
 
-    fn tuple(&mut self) -> Option<Tuple> {
-        let mut columns = Tuple::new();
+    fn tuple(&mut self) -> Option<TextTuple> {
+        let mut columns = TextTuple::new();
         if self.skip(" (no-tuple-data)") {
             return Some(columns);
         }
@@ -112,16 +112,16 @@ impl Scanner<'_> {
         Some(())
     }
 
-    fn datum(&mut self) -> Option<Datum> {
+    fn datum(&mut self) -> Option<TextDatum> {
         if self.skip("'") || self.skip("B'") {
-            return self.quoted('\'').map(Datum::Text);
+            return self.quoted('\'').map(TextDatum::Text);
         }
         Some(match self.until(|next| next == ' ') {
-            "null" => Datum::Null,
-            "unchanged-toast-datum" => Datum::Unchanged,
-            "true" => Datum::Text("t".to_owned()),
-            "false" => Datum::Text("f".to_owned()),
-            number => Datum::Text(number.to_owned()),
+            "null" => TextDatum::Null,
+            "unchanged-toast-datum" => TextDatum::Unchanged,
+            "true" => TextDatum::Text("t".to_owned()),
+            "false" => TextDatum::Text("f".to_owned()),
+            number => TextDatum::Text(number.to_owned()),
         })
     }
 
@@ -171,8 +171,8 @@ mod tests {
 
     use super::*;
 
-    fn text(name: &str, value: &str) -> (String, Datum) {
-        (name.to_owned(), Datum::Text(value.to_owned()))
+    fn text(name: &str, value: &str) -> (String, TextDatum) {
+        (name.to_owned(), TextDatum::Text(value.to_owned()))
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
             text("id", "-2"),
             text("x y", "it's new-tuple: "),
             text("b", "10"),
-            ("n".to_owned(), Datum::Null),
+            ("n".to_owned(), TextDatum::Null),
         ];
         assert_eq!(
             parse(line).unwrap(),

@@ -1,9 +1,9 @@
 //! Writes a commit's changes to the destination's tables, in an open transaction.
 //!
 //! The order is: clear tables, read missing values, delete, patch, put. Values can be missing because the stream leaves
-//! out large (TOASTed) values that did not change. There are four ways to write rows ([`Way`]), which differ in cost
+//! out large (TOASTed) values that did not change. There are four ways to write rows ([`WriteMethod`]), which differ in cost
 //! and in the conflicts that they avoid. If a write violates a unique constraint, the writer tries the next way.
-//! Invariant: all ways except [`Way::MakeRoom`] have the same result.
+//! Invariant: all ways except [`WriteMethod::MakeRoom`] have the same result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use driftless_core::error::{Error, Result};
 use tokio_postgres::types::ToSql;
 
 use super::arrays::RawValue;
-use super::feed::{Rows, Sender};
+use super::feed::{OutgoingRows, RowSender};
 use super::locks;
-use super::pipeline::{Failure, Step};
+use super::pipeline::{StatementPurpose, TransactionFailure};
 use super::session::get;
-use super::sort::{Group, Sorted};
-use super::sql::{self, Form};
-use super::target::Binding;
-use crate::rowcodec::{Columns, Value, key_columns};
+use super::sort::{SortedChanges, TableChangeGroup};
+use super::sql::{self, ValueEncoding};
+use super::target::TableBinding;
+use crate::rowcodec::{ColumnValue, ColumnValueIter, key_columns};
 
 /// A way to write rows. The writer tries the ways in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Way {
+pub(crate) enum WriteMethod {
     /// Writes new rows by COPY into the table itself, other rows by upsert.
     Direct,
     /// Writes all rows by upsert.
@@ -40,22 +40,22 @@ pub(crate) enum Way {
 const COPY_ROWS: usize = 500;
 
 /// The input rows of a statement: some columns of some changes. If `key` is set, the key columns come first.
-pub(crate) struct Projection<'a> {
+pub(crate) struct RowProjection<'a> {
     /// The changes.
-    pub sorted: &'a Sorted<'a>,
+    pub sorted: &'a SortedChanges<'a>,
     /// How rows of the changes' table are written.
-    pub binding: &'a Binding,
+    pub binding: &'a TableBinding,
     /// The indexes of the changes in `sorted`.
     pub rows: &'a [u32],
     /// Which of a change's two keys supplies the first columns; `None` for no key columns.
-    pub key: Option<Key>,
+    pub key: Option<KeyVersion>,
     /// The columns of the body, by index in the table's definition, in ascending order.
     pub columns: &'a [usize],
 }
 
 /// One of the two keys that a change can have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Key {
+pub(crate) enum KeyVersion {
     /// The row's key after the change.
     New,
     /// The row's key before the change.
@@ -64,29 +64,29 @@ pub(crate) enum Key {
 
 /// Calls `value` for each column of `key`, with the column's index in the key. Returns the number of columns.
 pub(crate) fn key_values(
-    binding: &Binding,
+    binding: &TableBinding,
     key: &[u8],
-    value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+    value: &mut dyn FnMut(usize, ColumnValue<'_>) -> Result<()>,
 ) -> Result<usize> {
     for (position, (column, &index)) in key_columns(&binding.shape, key)
         .zip(&binding.shape.key)
         .enumerate()
     {
-        let binary = binding.key_form(index) == Form::Binary;
+        let binary = binding.key_form(index) == ValueEncoding::Binary;
         let column = column?;
         value(
             position,
             if binary {
-                Value::Binary(column)
+                ColumnValue::Binary(column)
             } else {
-                Value::Text(column)
+                ColumnValue::Text(column)
             },
         )?;
     }
     Ok(binding.shape.key.len())
 }
 
-impl Rows for Projection<'_> {
+impl OutgoingRows for RowProjection<'_> {
     fn count(&self) -> usize {
         self.rows.len()
     }
@@ -94,13 +94,13 @@ impl Rows for Projection<'_> {
     fn each(
         &self,
         index: usize,
-        value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+        value: &mut dyn FnMut(usize, ColumnValue<'_>) -> Result<()>,
     ) -> Result<usize> {
         let index = self.rows[index];
         let (mut position, mut bytes) = (0, 0);
         if let Some(which) = self.key {
             let row = self.sorted.changes.row(index as usize);
-            let key = if which == Key::Old {
+            let key = if which == KeyVersion::Old {
                 row.from.unwrap_or(row.key)
             } else {
                 row.key
@@ -111,7 +111,8 @@ impl Rows for Projection<'_> {
         if !self.columns.is_empty() {
             let body = self.sorted.body(index);
             let mut selected = self.columns.iter().copied().peekable();
-            for (column, own) in Columns::expect(body, self.binding.map.len())?.enumerate() {
+            for (column, own) in ColumnValueIter::expect(body, self.binding.map.len())?.enumerate()
+            {
                 if selected.next_if_eq(&column).is_some() {
                     value(position, own?)?;
                     position += 1;
@@ -123,20 +124,20 @@ impl Rows for Projection<'_> {
     }
 }
 
-impl Sender<'_> {
+impl RowSender<'_> {
     /// Sends the statements that write the changes of `sorted`. `copying`: the commit holds only pages of a first copy.
     pub(crate) async fn apply(
         &mut self,
-        sorted: &mut Sorted<'_>,
-        way: Way,
+        sorted: &mut SortedChanges<'_>,
+        way: WriteMethod,
         copying: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionFailure> {
         self.clear(sorted).await?;
         self.fill(sorted, way).await?;
         for group in &sorted.groups {
             self.pipeline.about = Some(Arc::clone(&group.binding.target));
             let mut keys = group.deletes.clone();
-            if way >= Way::Replace {
+            if way >= WriteMethod::Replace {
                 keys.extend(group.written());
             }
             self.delete(sorted, group, &keys).await?;
@@ -144,12 +145,12 @@ impl Sender<'_> {
         for group in &sorted.groups {
             self.pipeline.about = Some(Arc::clone(&group.binding.target));
             match way {
-                Way::Direct | Way::Upsert => {
+                WriteMethod::Direct | WriteMethod::Upsert => {
                     self.patch(sorted, group).await?;
                     self.put(sorted, group, way, copying).await?;
                 }
-                Way::Replace => self.insert(sorted, group, &group.written()).await?,
-                Way::MakeRoom => {
+                WriteMethod::Replace => self.insert(sorted, group, &group.written()).await?,
+                WriteMethod::MakeRoom => {
                     let rows = self.make_room(sorted, group).await?;
                     self.insert(sorted, group, &rows).await?;
                 }
@@ -159,7 +160,7 @@ impl Sender<'_> {
         self.sequences(sorted).await
     }
 
-    async fn clear(&mut self, sorted: &Sorted<'_>) -> Result<(), Failure> {
+    async fn clear(&mut self, sorted: &SortedChanges<'_>) -> Result<(), TransactionFailure> {
         if !sorted.groups.iter().any(|group| group.clear) {
             return Ok(());
         }
@@ -172,8 +173,12 @@ impl Sender<'_> {
             } else {
                 "delete from"
             };
-            self.execute(&format!("{verb} {}", target.rows), Vec::new(), Step::Clear)
-                .await?;
+            self.execute(
+                &format!("{verb} {}", target.rows),
+                Vec::new(),
+                StatementPurpose::Clear,
+            )
+            .await?;
         }
         self.control(locks::RESTORE_TIMEOUT).await;
         Ok(())
@@ -181,18 +186,18 @@ impl Sender<'_> {
 
     async fn delete(
         &mut self,
-        sorted: &Sorted<'_>,
-        group: &Group,
+        sorted: &SortedChanges<'_>,
+        group: &TableChangeGroup,
         rows: &[u32],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
         self.delete_keys(
             binding,
-            &Projection {
+            &RowProjection {
                 sorted,
                 binding,
                 rows,
-                key: Some(Key::New),
+                key: Some(KeyVersion::New),
                 columns: &[],
             },
         )
@@ -202,23 +207,27 @@ impl Sender<'_> {
     /// Deletes the destination's rows that have one of the `keys`.
     pub(crate) async fn delete_keys(
         &mut self,
-        binding: &Binding,
-        keys: &dyn Rows,
-    ) -> Result<(), Failure> {
+        binding: &TableBinding,
+        keys: &dyn OutgoingRows,
+    ) -> Result<(), TransactionFailure> {
         let key = &binding.shape.key;
-        let text = |feed: &sql::Feed<'_>| sql::delete(&binding.target.rows, feed);
-        self.run(binding, key, key.len(), keys, Step::Data, &text)
+        let text = |feed: &sql::StatementInput<'_>| sql::delete(&binding.target.rows, feed);
+        self.run(binding, key, key.len(), keys, StatementPurpose::Data, &text)
             .await
     }
 
     /// Reads from the destination the values that the stream left out (unchanged TOAST values). Only updates that are
     /// written as a delete and an insert need them. Those are updates that change the key, and all updates in
-    /// [`Way::Replace`] and [`Way::MakeRoom`].
-    async fn fill(&mut self, sorted: &mut Sorted<'_>, way: Way) -> Result<(), Failure> {
+    /// [`WriteMethod::Replace`] and [`WriteMethod::MakeRoom`].
+    async fn fill(
+        &mut self,
+        sorted: &mut SortedChanges<'_>,
+        way: WriteMethod,
+    ) -> Result<(), TransactionFailure> {
         for position in 0..sorted.groups.len() {
             let group = &sorted.groups[position];
             let mut rows = group.moved.clone();
-            if way >= Way::Replace {
+            if way >= WriteMethod::Replace {
                 rows.extend(&group.patches);
             }
             if !rows.is_empty() {
@@ -232,10 +241,10 @@ impl Sender<'_> {
 
     async fn read_missing(
         &mut self,
-        sorted: &mut Sorted<'_>,
-        binding: &Binding,
+        sorted: &mut SortedChanges<'_>,
+        binding: &TableBinding,
         rows: &[u32],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionFailure> {
         let mut missing: Vec<usize> = Vec::new();
         for &row in rows {
             for column in missing_columns(sorted.body(row), binding)? {
@@ -254,31 +263,35 @@ impl Sender<'_> {
             .into());
         }
         let selected = binding.selection(&missing);
-        let input = Projection {
+        let input = RowProjection {
             sorted,
             binding,
             rows,
-            key: Some(Key::Old),
+            key: Some(KeyVersion::Old),
             columns: &[],
         };
         let key = &binding.shape.key;
-        let text = |feed: &sql::Feed<'_>| sql::read(&binding.target.rows, feed, &selected);
+        let text =
+            |feed: &sql::StatementInput<'_>| sql::read(&binding.target.rows, feed, &selected);
         let found = self.query_about(&input, key, key.len(), &text).await?;
         if found.len() != rows.len() {
-            return Err(Failure::MissingRow);
+            return Err(TransactionFailure::MissingRow);
         }
         for (index, row) in &found {
             let mut older = HashMap::new();
             for (position, &column) in missing.iter().enumerate() {
                 let raw: Option<RawValue<'_>> = get(row, position + 1)?;
-                let value = raw.map_or(Value::Null, |raw| match selected[position].1 {
-                    Form::Binary => Value::Binary(raw.0),
-                    Form::Text => Value::Text(raw.0),
+                let value = raw.map_or(ColumnValue::Null, |raw| match selected[position].1 {
+                    ValueEncoding::Binary => ColumnValue::Binary(raw.0),
+                    ValueEncoding::Text => ColumnValue::Text(raw.0),
                 });
                 older.insert(column, value);
             }
             sorted.fill(*index, |column| {
-                older.get(&column).copied().unwrap_or(Value::Unchanged)
+                older
+                    .get(&column)
+                    .copied()
+                    .unwrap_or(ColumnValue::Unchanged)
             })?;
         }
         Ok(())
@@ -286,23 +299,26 @@ impl Sender<'_> {
 
     /// Runs the query that `text` builds, with the changes in `input` as its input rows. Each result row must begin
     /// with the number of an input row, counted from 1. Returns each result row together with the index of its change
-    /// in the commit. See [`Sender::run`] for `columns` and `keys`.
+    /// in the commit. See [`RowSender::run`] for `columns` and `keys`.
     pub(crate) async fn query_about(
         &mut self,
-        input: &Projection<'_>,
+        input: &RowProjection<'_>,
         columns: &[usize],
         keys: usize,
-        text: &(dyn Fn(&sql::Feed<'_>) -> String + Sync),
-    ) -> Result<Vec<(u32, tokio_postgres::Row)>, Failure> {
+        text: &(dyn Fn(&sql::StatementInput<'_>) -> String + Sync),
+    ) -> Result<Vec<(u32, tokio_postgres::Row)>, TransactionFailure> {
         let (_, feed, arrays) =
             self.array_feed(input.binding, columns, keys, input, 0, usize::MAX)?;
         let statement = self
             .pipeline
-            .check(self.session.prepare(&text(&feed)).await, Step::Data)
+            .check(
+                self.session.prepare(&text(&feed)).await,
+                StatementPurpose::Data,
+            )
             .await?;
         let parameters: Vec<&(dyn ToSql + Sync)> = arrays.iter().map(|array| array as _).collect();
         let found = self.session.client.query(&statement, &parameters).await;
-        let found = self.pipeline.check(found, Step::Data).await?;
+        let found = self.pipeline.check(found, StatementPurpose::Data).await?;
         let with_change = |row: tokio_postgres::Row| {
             let ordinal: i64 = get(&row, 0)?;
             let change = usize::try_from(ordinal - 1)
@@ -317,7 +333,11 @@ impl Sender<'_> {
 
     /// Updates rows that arrived with missing values: sets only the columns that the stream sent. One statement serves
     /// all rows with the same columns.
-    async fn patch(&mut self, sorted: &Sorted<'_>, group: &Group) -> Result<(), Failure> {
+    async fn patch(
+        &mut self,
+        sorted: &SortedChanges<'_>,
+        group: &TableChangeGroup,
+    ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
         let mut alike: HashMap<Vec<usize>, Vec<u32>> = HashMap::new();
         for &row in &group.patches {
@@ -336,27 +356,35 @@ impl Sender<'_> {
             }
             let key = binding.shape.key.len();
             let columns: Vec<usize> = binding.shape.key.iter().chain(&set).copied().collect();
-            let rows = Projection {
+            let rows = RowProjection {
                 sorted,
                 binding,
                 rows: &rows,
-                key: Some(Key::New),
+                key: Some(KeyVersion::New),
                 columns: &set,
             };
-            let text = |feed: &sql::Feed<'_>| sql::update(&binding.target.rows, feed, key);
-            self.run(binding, &columns, key, &rows, Step::Patch, &text)
-                .await?;
+            let text =
+                |feed: &sql::StatementInput<'_>| sql::update(&binding.target.rows, feed, key);
+            self.run(
+                binding,
+                &columns,
+                key,
+                &rows,
+                StatementPurpose::Patch,
+                &text,
+            )
+            .await?;
         }
         Ok(())
     }
 
     async fn put(
         &mut self,
-        sorted: &Sorted<'_>,
-        group: &Group,
-        way: Way,
+        sorted: &SortedChanges<'_>,
+        group: &TableChangeGroup,
+        way: WriteMethod,
         copying: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
         let target = &*binding.target;
         let rest: Vec<u32> = [&group.puts[..], &group.moved].concat();
@@ -375,7 +403,7 @@ impl Sender<'_> {
         } else {
             (group.fresh.clone(), rest)
         };
-        let direct = way == Way::Direct
+        let direct = way == WriteMethod::Direct
             && new.len() >= COPY_ROWS
             && binding.one_form().is_some()
             && self.bindings.may_copy(target);
@@ -389,13 +417,13 @@ impl Sender<'_> {
 
     async fn upsert(
         &mut self,
-        sorted: &Sorted<'_>,
-        group: &Group,
+        sorted: &SortedChanges<'_>,
+        group: &TableChangeGroup,
         rows: &[u32],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
-        let rows = Projection {
+        let rows = RowProjection {
             sorted,
             binding,
             rows,
@@ -403,7 +431,7 @@ impl Sender<'_> {
             columns: &columns,
         };
         let (key, overriding) = (&binding.shape.key, binding.overriding());
-        let text = |feed: &sql::Feed<'_>| {
+        let text = |feed: &sql::StatementInput<'_>| {
             sql::upsert(
                 &binding.target.sql,
                 feed,
@@ -412,20 +440,20 @@ impl Sender<'_> {
                 binding.skip_equal,
             )
         };
-        self.run(binding, &columns, 0, &rows, Step::Data, &text)
+        self.run(binding, &columns, 0, &rows, StatementPurpose::Data, &text)
             .await
     }
 
     /// Inserts rows whose keys do not exist in the table.
     async fn insert(
         &mut self,
-        sorted: &Sorted<'_>,
-        group: &Group,
+        sorted: &SortedChanges<'_>,
+        group: &TableChangeGroup,
         rows: &[u32],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TransactionFailure> {
         let binding = &*group.binding;
         let columns: Vec<usize> = (0..binding.map.len()).collect();
-        let bodies = Projection {
+        let bodies = RowProjection {
             sorted,
             binding,
             rows,
@@ -444,18 +472,19 @@ impl Sender<'_> {
                 .copy(&text, form, &bodies, &binding.forms(&columns, 0))
                 .await;
         }
-        let text =
-            |feed: &sql::Feed<'_>| sql::insert(&binding.target.sql, feed, binding.overriding());
-        self.run(binding, &columns, 0, &bodies, Step::Data, &text)
+        let text = |feed: &sql::StatementInput<'_>| {
+            sql::insert(&binding.target.sql, feed, binding.overriding())
+        };
+        self.run(binding, &columns, 0, &bodies, StatementPurpose::Data, &text)
             .await
     }
 }
 
 /// Returns the indexes of the columns whose values are missing in `body`.
-fn missing_columns(body: &[u8], binding: &Binding) -> Result<Vec<usize>> {
+fn missing_columns(body: &[u8], binding: &TableBinding) -> Result<Vec<usize>> {
     let mut out = Vec::new();
-    for (column, value) in Columns::expect(body, binding.map.len())?.enumerate() {
-        if value? == Value::Unchanged {
+    for (column, value) in ColumnValueIter::expect(body, binding.map.len())?.enumerate() {
+        if value? == ColumnValue::Unchanged {
             out.push(column);
         }
     }

@@ -16,8 +16,8 @@ use driftless_core::error::{Error, Result};
 use parking_lot::Mutex;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
-use super::sql::Form;
-use crate::rowcodec::Value;
+use super::sql::ValueEncoding;
+use crate::rowcodec::ColumnValue;
 
 /// Bytes of an array before its first element.
 const HEADER: usize = 20;
@@ -50,15 +50,15 @@ impl BufferPool {
 }
 
 /// The values of one column in several rows, encoded as an array.
-pub(crate) struct Array {
+pub(crate) struct ColumnArray {
     bytes: Vec<u8>,
     rows: u32,
     nulls: bool,
-    form: Option<Form>,
+    form: Option<ValueEncoding>,
     buffers: BufferPool,
 }
 
-impl Array {
+impl ColumnArray {
     /// Creates an empty array, in a buffer from `buffers`.
     pub(crate) fn new(buffers: &BufferPool) -> Self {
         let mut bytes = buffers.take();
@@ -76,17 +76,17 @@ impl Array {
     ///
     /// # Errors
     /// Corrupt for a value that the stream left out, and if text values and binary values are mixed.
-    pub(crate) fn push(&mut self, value: Value<'_>) -> Result<()> {
+    pub(crate) fn push(&mut self, value: ColumnValue<'_>) -> Result<()> {
         self.rows += 1;
         let (form, bytes) = match value {
-            Value::Binary(bytes) => (Form::Binary, bytes),
-            Value::Text(bytes) => (Form::Text, bytes),
-            Value::Null => {
+            ColumnValue::Binary(bytes) => (ValueEncoding::Binary, bytes),
+            ColumnValue::Text(bytes) => (ValueEncoding::Text, bytes),
+            ColumnValue::Null => {
                 self.nulls = true;
                 self.bytes.put_i32(-1);
                 return Ok(());
             }
-            Value::Unchanged => return Err(Error::corrupt(LEFT_OUT)),
+            ColumnValue::Unchanged => return Err(Error::corrupt(LEFT_OUT)),
         };
         if *self.form.get_or_insert(form) != form {
             return Err(Error::corrupt(MIXED_FORMS));
@@ -95,19 +95,19 @@ impl Array {
     }
 
     /// Returns the form of the values, or `unknown` if all are NULL.
-    pub(crate) fn form(&self, unknown: Form) -> Form {
+    pub(crate) fn form(&self, unknown: ValueEncoding) -> ValueEncoding {
         self.form.unwrap_or(unknown)
     }
 
     /// Returns the array as a parameter. The elements have the type with OID `element` if the values are binary, and
     /// otherwise the type `text`. If all values are NULL, `unknown` says whether they count as binary or as text.
-    pub(crate) fn finish(mut self, element: u32, unknown: Form) -> Parameter {
+    pub(crate) fn finish(mut self, element: u32, unknown: ValueEncoding) -> EncodedParameter {
         if self.rows == 0 {
             // An array without elements has no dimensions.
             self.bytes.truncate(HEADER - 8);
             self.bytes[8..].copy_from_slice(&element.to_be_bytes());
         } else {
-            let element = if self.form(unknown) == Form::Binary {
+            let element = if self.form(unknown) == ValueEncoding::Binary {
                 element
             } else {
                 TEXT_OID
@@ -119,7 +119,7 @@ impl Array {
             header.put_u32(self.rows);
             header.put_i32(1);
         }
-        Parameter {
+        EncodedParameter {
             bytes: self.bytes,
             buffers: self.buffers,
         }
@@ -136,12 +136,12 @@ fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) -> Result<()> {
 }
 
 /// A statement parameter, already encoded in binary form. The driver does not check the parameter's type.
-pub(crate) struct Parameter {
+pub(crate) struct EncodedParameter {
     bytes: Vec<u8>,
     buffers: BufferPool,
 }
 
-impl Parameter {
+impl EncodedParameter {
     /// Creates a parameter from its encoded bytes.
     pub(crate) fn raw(bytes: &[u8], buffers: &BufferPool) -> Self {
         let mut taken = buffers.take();
@@ -157,28 +157,28 @@ impl Parameter {
         texts: impl IntoIterator<Item = &'t str>,
         buffers: &BufferPool,
     ) -> Result<Self> {
-        let mut array = Array::new(buffers);
+        let mut array = ColumnArray::new(buffers);
         texts
             .into_iter()
-            .try_for_each(|text| array.push(Value::Text(text.as_bytes())))?;
-        Ok(array.finish(TEXT_OID, Form::Text))
+            .try_for_each(|text| array.push(ColumnValue::Text(text.as_bytes())))?;
+        Ok(array.finish(TEXT_OID, ValueEncoding::Text))
     }
 }
 
-impl Drop for Parameter {
+impl Drop for EncodedParameter {
     fn drop(&mut self) {
         self.buffers.give(std::mem::take(&mut self.bytes));
     }
 }
 
-impl fmt::Debug for Parameter {
+impl fmt::Debug for EncodedParameter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The driver prints parameters into its debug log, and they are user data.
         write!(f, "Parameter({} bytes)", self.bytes.len())
     }
 }
 
-impl ToSql for Parameter {
+impl ToSql for EncodedParameter {
     fn to_sql(
         &self,
         _: &Type,
@@ -213,23 +213,23 @@ impl<'a> FromSql<'a> for RawValue<'a> {
 }
 
 /// Writes the beginning of COPY data to `out`.
-pub(crate) fn copy_header(out: &mut BytesMut, form: Form) {
-    if form == Form::Binary {
+pub(crate) fn copy_header(out: &mut BytesMut, form: ValueEncoding) {
+    if form == ValueEncoding::Binary {
         out.put_slice(b"PGCOPY\n\xff\r\n\0");
         out.put_u64(0);
     }
 }
 
 /// Writes the end of COPY data to `out`.
-pub(crate) fn copy_trailer(out: &mut BytesMut, form: Form) {
-    if form == Form::Binary {
+pub(crate) fn copy_trailer(out: &mut BytesMut, form: ValueEncoding) {
+    if form == ValueEncoding::Binary {
         out.put_i16(-1);
     }
 }
 
 /// Writes the beginning of a row of COPY data to `out`.
-pub(crate) fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result<()> {
-    if form == Form::Binary {
+pub(crate) fn copy_row(out: &mut BytesMut, form: ValueEncoding, columns: usize) -> Result<()> {
+    if form == ValueEncoding::Binary {
         let too_many = |_| Error::corrupt("cannot write a row: it has more than 32 767 columns");
         out.put_i16(i16::try_from(columns).map_err(too_many)?);
     }
@@ -244,21 +244,27 @@ pub(crate) fn copy_row(out: &mut BytesMut, form: Form, columns: usize) -> Result
 /// Corrupt for a value that the stream left out, and for a value that is not in the form `own`.
 pub(crate) fn copy_value(
     out: &mut BytesMut,
-    form: Form,
-    own: Option<Form>,
-    value: Value<'_>,
+    form: ValueEncoding,
+    own: Option<ValueEncoding>,
+    value: ColumnValue<'_>,
     last: bool,
 ) -> Result<()> {
     match (form, own, value) {
-        (Form::Binary, _, Value::Null) => out.put_i32(-1),
-        (Form::Text, _, Value::Null) => out.put_slice(b"\\N"),
-        (Form::Binary, Some(Form::Binary), Value::Binary(bytes)) => put_bytes(out, bytes)?,
-        (Form::Binary, Some(Form::Text), Value::Text(bytes)) => put_bytes(out, bytes)?,
-        (Form::Text, Some(Form::Text), Value::Text(bytes)) => escape(out, bytes),
-        (_, _, Value::Unchanged) => return Err(Error::corrupt(LEFT_OUT)),
+        (ValueEncoding::Binary, _, ColumnValue::Null) => out.put_i32(-1),
+        (ValueEncoding::Text, _, ColumnValue::Null) => out.put_slice(b"\\N"),
+        (ValueEncoding::Binary, Some(ValueEncoding::Binary), ColumnValue::Binary(bytes)) => {
+            put_bytes(out, bytes)?
+        }
+        (ValueEncoding::Binary, Some(ValueEncoding::Text), ColumnValue::Text(bytes)) => {
+            put_bytes(out, bytes)?
+        }
+        (ValueEncoding::Text, Some(ValueEncoding::Text), ColumnValue::Text(bytes)) => {
+            escape(out, bytes)
+        }
+        (_, _, ColumnValue::Unchanged) => return Err(Error::corrupt(LEFT_OUT)),
         _ => return Err(Error::corrupt(MIXED_FORMS)),
     }
-    if form == Form::Text {
+    if form == ValueEncoding::Text {
         out.put_u8(if last { b'\n' } else { b'\t' });
     }
     Ok(())
@@ -291,12 +297,14 @@ mod tests {
     #[test]
     fn array_has_the_servers_binary_layout() {
         let buffers = BufferPool::default();
-        let mut array = Array::new(&buffers);
-        array.push(Value::Binary(&7i32.to_be_bytes())).unwrap();
-        array.push(Value::Null).unwrap();
+        let mut array = ColumnArray::new(&buffers);
+        array
+            .push(ColumnValue::Binary(&7i32.to_be_bytes()))
+            .unwrap();
+        array.push(ColumnValue::Null).unwrap();
         let mut out = BytesMut::new();
         array
-            .finish(23, Form::Text)
+            .finish(23, ValueEncoding::Text)
             .to_sql(&Type::INT4_ARRAY, &mut out)
             .unwrap();
         let mut wanted = vec![];
@@ -305,7 +313,7 @@ mod tests {
         }
         assert_eq!(&out[..], &wanted[..]);
         assert_eq!(
-            Array::new(&buffers).bytes.len(),
+            ColumnArray::new(&buffers).bytes.len(),
             HEADER,
             "a reused buffer is empty"
         );
@@ -313,16 +321,16 @@ mod tests {
 
     #[test]
     fn mixed_formats_and_unchanged_values_are_corrupt() {
-        let mut array = Array::new(&BufferPool::default());
-        array.push(Value::Text(b"7")).unwrap();
-        assert!(array.push(Value::Binary(b"7")).is_err());
-        assert!(array.push(Value::Unchanged).is_err());
+        let mut array = ColumnArray::new(&BufferPool::default());
+        array.push(ColumnValue::Text(b"7")).unwrap();
+        assert!(array.push(ColumnValue::Binary(b"7")).is_err());
+        assert!(array.push(ColumnValue::Unchanged).is_err());
         assert!(
             copy_value(
                 &mut BytesMut::new(),
-                Form::Binary,
-                Some(Form::Binary),
-                Value::Text(b"7"),
+                ValueEncoding::Binary,
+                Some(ValueEncoding::Binary),
+                ColumnValue::Text(b"7"),
                 false
             )
             .is_err()
@@ -334,13 +342,20 @@ mod tests {
         let mut out = BytesMut::new();
         copy_value(
             &mut out,
-            Form::Text,
-            Some(Form::Text),
-            Value::Text(b"a\tb\\N\r\n"),
+            ValueEncoding::Text,
+            Some(ValueEncoding::Text),
+            ColumnValue::Text(b"a\tb\\N\r\n"),
             false,
         )
         .unwrap();
-        copy_value(&mut out, Form::Text, Some(Form::Text), Value::Null, true).unwrap();
+        copy_value(
+            &mut out,
+            ValueEncoding::Text,
+            Some(ValueEncoding::Text),
+            ColumnValue::Null,
+            true,
+        )
+        .unwrap();
         assert_eq!(&out[..], b"a\\tb\\\\N\\r\\n\t\\N\n");
     }
 }

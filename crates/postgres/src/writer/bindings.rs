@@ -4,21 +4,21 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Layout, Table};
+use driftless_core::model::{DataLayout, SourceTable};
 
-use super::destination::Destination;
-use super::session::Session;
-use super::target::{Binding, Target};
+use super::destination::DestinationDatabase;
+use super::session::WriterSession;
+use super::target::{DestinationTable, TableBinding};
 use super::widen::{accept, widen};
-use crate::shape::Shape;
+use crate::shape::TableShape;
 use crate::{kvrow, name};
 
 /// One session's cache of the destination's table definitions.
 #[derive(Default)]
-pub(crate) struct Bindings {
-    bound: Vec<Arc<Binding>>,
-    targets: Vec<Arc<Target>>,
-    pauses: HashMap<u32, Pause>,
+pub(crate) struct TableBindingCache {
+    bound: Vec<Arc<TableBinding>>,
+    targets: Vec<Arc<DestinationTable>>,
+    pauses: HashMap<u32, CopyBackoff>,
     /// OIDs of the tables that the last attempt wrote by COPY.
     pub copied_into: Vec<u32>,
     /// How many times the writer has added columns to a table. After a rise, callers must get their bindings again.
@@ -27,12 +27,12 @@ pub(crate) struct Bindings {
 
 /// For how many commits the writer avoids COPY into a table, after a COPY failed on a duplicate key.
 #[derive(Clone, Copy, Default)]
-struct Pause {
+struct CopyBackoff {
     left: u32,
     length: u32,
 }
 
-impl Bindings {
+impl TableBindingCache {
     /// LIMIT: number of cached bindings. Each version of a table needs one. The writer empties a full cache.
     const KEPT: usize = 1024;
     /// LIMIT: the first and the longest pause after a failed COPY, in commits. Each failure doubles the pause. A failed
@@ -45,10 +45,10 @@ impl Bindings {
     /// Refused if the destination has no such table, Config if the tables do not fit.
     pub(crate) async fn get(
         &mut self,
-        session: &Session,
-        to: &Destination,
-        table: &Arc<Table>,
-    ) -> Result<Arc<Binding>> {
+        session: &WriterSession,
+        to: &DestinationDatabase,
+        table: &Arc<SourceTable>,
+    ) -> Result<Arc<TableBinding>> {
         let layout = to.layout;
         if let Some(known) = self
             .bound
@@ -59,11 +59,11 @@ impl Bindings {
         }
         let shape = self.shape(session, layout, table)?;
         let (schema, name) = match layout {
-            Layout::Cluster => (session.schema.as_str(), "kv"),
-            Layout::Raw => (shape.schema.as_str(), shape.name.as_str()),
+            DataLayout::Cluster => (session.schema.as_str(), "kv"),
+            DataLayout::Raw => (shape.schema.as_str(), shape.name.as_str()),
         };
         let mut target = self.target(session, schema, name).await?;
-        if layout == Layout::Raw {
+        if layout == DataLayout::Raw {
             let widened = widen(session, to, &target, &shape).await;
             if !matches!(widened, Ok(false)) {
                 // Look the table up again next time: it has new columns now, or an operator may add them by then.
@@ -77,11 +77,11 @@ impl Bindings {
             accept(to, &target, &shape)?;
         }
         let latest = to.fitted(&target.name);
-        let binding = Arc::new(Binding::new(
+        let binding = Arc::new(TableBinding::new(
             table,
             shape,
             target,
-            layout == Layout::Cluster,
+            layout == DataLayout::Cluster,
             latest.as_deref(),
         )?);
         if self.bound.len() == Self::KEPT {
@@ -91,30 +91,35 @@ impl Bindings {
         Ok(binding)
     }
 
-    fn shape(&self, session: &Session, layout: Layout, table: &Arc<Table>) -> Result<Arc<Shape>> {
-        // Every page of a scan brings a new `Table` object for the same table. Reuse the shape that was already
+    fn shape(
+        &self,
+        session: &WriterSession,
+        layout: DataLayout,
+        table: &Arc<SourceTable>,
+    ) -> Result<Arc<TableShape>> {
+        // Every page of a scan brings a new `SourceTable` object for the same table. Reuse the shape that was already
         // decoded.
         if let Some(same) = self.bound.iter().rfind(|bound| bound.table == *table) {
             return Ok(Arc::clone(&same.shape));
         }
-        match (layout, Shape::of(table)) {
+        match (layout, TableShape::of(table)) {
             // A body from another backend is a row of `kv` as Teleport writes it.
-            (Layout::Cluster, Err(_)) => Ok(Arc::new(kvrow::shape(&session.schema))),
+            (DataLayout::Cluster, Err(_)) => Ok(Arc::new(kvrow::shape(&session.schema))),
             (_, shape) => shape,
         }
     }
 
     pub(super) async fn target(
         &mut self,
-        session: &Session,
+        session: &WriterSession,
         schema: &str,
         name: &str,
-    ) -> Result<Arc<Target>> {
+    ) -> Result<Arc<DestinationTable>> {
         let full = name::text(schema, name);
         if let Some(known) = self.targets.iter().find(|target| target.name == full) {
             return Ok(Arc::clone(known));
         }
-        let found = Target::find(session, schema, name).await?;
+        let found = DestinationTable::find(session, schema, name).await?;
         let target = Arc::new(found.ok_or_else(|| {
             Error::refused(format!(
                 "cannot write to table {full:?} of the destination: there is no such table"
@@ -126,7 +131,7 @@ impl Bindings {
 
     /// Whether a commit may COPY directly into `target`. After a COPY has failed on a duplicate key, returns false for
     /// a number of calls, so call it once per commit.
-    pub(crate) fn may_copy(&mut self, target: &Target) -> bool {
+    pub(crate) fn may_copy(&mut self, target: &DestinationTable) -> bool {
         match self.pauses.get_mut(&target.oid) {
             Some(pause) if pause.left > 0 => {
                 pause.left -= 1;
@@ -137,7 +142,7 @@ impl Bindings {
     }
 
     /// Whether a COPY into `target` has ever failed on a duplicate key.
-    pub(crate) fn has_collided(&self, target: &Target) -> bool {
+    pub(crate) fn has_collided(&self, target: &DestinationTable) -> bool {
         self.pauses.contains_key(&target.oid)
     }
 

@@ -13,26 +13,26 @@
 use std::collections::{HashMap, HashSet};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Row};
+use driftless_core::model::{ChangeBatch, RowChange};
 
-use super::apply::{Projection, key_values};
+use super::apply::{RowProjection, key_values};
 use super::arrays::RawValue;
-use super::feed::{Rows, Sender};
-use super::pipeline::{Failure, Step};
+use super::feed::{OutgoingRows, RowSender};
+use super::pipeline::{StatementPurpose, TransactionFailure};
 use super::session::get;
-use super::sort::{Group, Sorted};
+use super::sort::{SortedChanges, TableChangeGroup};
 use super::sql;
-use super::target::Binding;
+use super::target::TableBinding;
 use crate::catalog::equality;
-use crate::conn::Query as _;
-use crate::rowcodec::{Columns, Value, push_bytes};
-use crate::shape::Shape;
+use crate::conn::TypedQueries as _;
+use crate::rowcodec::{ColumnValue, ColumnValueIter, push_bytes};
+use crate::shape::TableShape;
 
 /// LIMIT: pairs of rows in one query to the source. The answer is held in memory.
 const PAIRS: usize = 256;
 
 /// A unique or exclusion constraint, or a unique index.
-struct Constraint {
+struct UniqueConstraint {
     name: String,
     /// Columns or expressions, each with its operator. Two rows conflict if all these operators return true for them.
     elements: Vec<(String, String)>,
@@ -43,7 +43,7 @@ struct Constraint {
 }
 
 /// An incoming row, and an existing row that conflicts with it.
-struct Pair {
+struct ConflictingRows {
     row: u32,
     /// The existing row's key.
     key: Vec<u8>,
@@ -70,12 +70,12 @@ const CONSTRAINTS: &str = concat!(
 );
 
 /// Keys of rows, as the input of a statement.
-struct Keys<'a> {
-    binding: &'a Binding,
+struct RowKeyInput<'a> {
+    binding: &'a TableBinding,
     keys: &'a [Vec<u8>],
 }
 
-impl Rows for Keys<'_> {
+impl OutgoingRows for RowKeyInput<'_> {
     fn count(&self) -> usize {
         self.keys.len()
     }
@@ -83,21 +83,21 @@ impl Rows for Keys<'_> {
     fn each(
         &self,
         index: usize,
-        value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+        value: &mut dyn FnMut(usize, ColumnValue<'_>) -> Result<()>,
     ) -> Result<usize> {
         key_values(self.binding, &self.keys[index], value)?;
         Ok(self.keys[index].len())
     }
 }
 
-impl Sender<'_> {
+impl RowSender<'_> {
     /// Deletes the destination's outdated rows that conflict with rows of `group`. Returns the rows of `group` that may
     /// be written.
     pub(crate) async fn make_room(
         &mut self,
-        sorted: &Sorted<'_>,
-        group: &Group,
-    ) -> Result<Vec<u32>, Failure> {
+        sorted: &SortedChanges<'_>,
+        group: &TableChangeGroup,
+    ) -> Result<Vec<u32>, TransactionFailure> {
         let (binding, mut rows) = (&*group.binding, group.written());
         for constraint in self.constraints(binding).await? {
             let columns: Option<Vec<usize>> = constraint
@@ -127,8 +127,12 @@ impl Sender<'_> {
                 // Read both rows at once. Between two reads, a value could move from one row to the other, and so
                 // appear in both.
                 let now = match &self.source {
-                    Some(source) => source.get(&binding.table, &keys, Batch::unpooled()).await?,
-                    None => Batch::unpooled(),
+                    Some(source) => {
+                        source
+                            .get(&binding.table, &keys, ChangeBatch::unpooled())
+                            .await?
+                    }
+                    None => ChangeBatch::unpooled(),
                 };
                 let now = SourceRows::of(&now, binding, &columns)?;
                 for pair in pairs {
@@ -152,7 +156,7 @@ impl Sender<'_> {
             );
             self.delete_keys(
                 binding,
-                &Keys {
+                &RowKeyInput {
                     binding,
                     keys: &outdated,
                 },
@@ -163,17 +167,20 @@ impl Sender<'_> {
         Ok(rows)
     }
 
-    async fn constraints(&mut self, binding: &Binding) -> Result<Vec<Constraint>, Failure> {
+    async fn constraints(
+        &mut self,
+        binding: &TableBinding,
+    ) -> Result<Vec<UniqueConstraint>, TransactionFailure> {
         let found = self
             .session
             .client
             .rows(CONSTRAINTS, &[&binding.target.oid])
             .await;
-        let found = self.pipeline.check(found, Step::Data).await?;
+        let found = self.pipeline.check(found, StatementPurpose::Data).await?;
         let constraint = |row: &tokio_postgres::Row| {
             let (expressions, operators): (Vec<String>, Vec<String>) = (get(row, 1)?, get(row, 2)?);
             let elements = expressions.into_iter().zip(operators).collect();
-            Ok(Constraint {
+            Ok(UniqueConstraint {
                 name: get(row, 0)?,
                 elements,
                 predicate: get(row, 3)?,
@@ -186,13 +193,13 @@ impl Sender<'_> {
     /// Pairs each incoming row (of `rows`) with the existing rows that conflict with it in `constraint`.
     async fn pairs(
         &mut self,
-        sorted: &Sorted<'_>,
-        binding: &Binding,
+        sorted: &SortedChanges<'_>,
+        binding: &TableBinding,
         rows: &[u32],
-        constraint: &Constraint,
+        constraint: &UniqueConstraint,
         columns: &[usize],
-    ) -> Result<Vec<Pair>, Failure> {
-        let input = Projection {
+    ) -> Result<Vec<ConflictingRows>, TransactionFailure> {
+        let input = RowProjection {
             sorted,
             binding,
             rows,
@@ -202,7 +209,7 @@ impl Sender<'_> {
         let key = &binding.shape.key;
         let selected = binding.selection(&[&key[..], columns].concat());
         let (elements, within) = (&constraint.elements, constraint.predicate.as_deref());
-        let text = |feed: &sql::Feed<'_>| {
+        let text = |feed: &sql::StatementInput<'_>| {
             sql::conflicts(&binding.target.rows, feed, elements, within, &selected)
         };
         let found = self.query_about(&input, columns, 0, &text).await?;
@@ -217,7 +224,7 @@ impl Sender<'_> {
             let values = (key.len()..selected.len())
                 .map(value)
                 .collect::<Result<_>>()?;
-            Ok(Pair {
+            Ok(ConflictingRows {
                 row: *change,
                 key: other,
                 values,
@@ -229,18 +236,18 @@ impl Sender<'_> {
 
 /// The source's current rows, by key.
 struct SourceRows<'a> {
-    rows: HashMap<&'a [u8], Row<'a>>,
+    rows: HashMap<&'a [u8], RowChange<'a>>,
     /// The indexes of the constraint's columns in these rows.
     columns: Vec<usize>,
 }
 
 impl<'a> SourceRows<'a> {
-    fn of(found: &'a Batch, binding: &Binding, columns: &[usize]) -> Result<Self> {
-        let rows: HashMap<&[u8], Row<'a>> = found.rows().map(|row| (row.key, row)).collect();
+    fn of(found: &'a ChangeBatch, binding: &TableBinding, columns: &[usize]) -> Result<Self> {
+        let rows: HashMap<&[u8], RowChange<'a>> = found.rows().map(|row| (row.key, row)).collect();
         let columns = match rows.values().next() {
             None => Vec::new(),
             Some(row) => {
-                let shape = Shape::of(row.table)?;
+                let shape = TableShape::of(row.table)?;
                 // The source may have dropped a column since this change. Then no current row has that column.
                 let position = |&column: &usize| {
                     shape
@@ -264,7 +271,7 @@ impl<'a> SourceRows<'a> {
 
 /// Returns the values of `body` in `columns`.
 fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
-    let all = Columns::of(body)?.collect::<Result<Vec<_>>>()?;
+    let all = ColumnValueIter::of(body)?.collect::<Result<Vec<_>>>()?;
     Ok(columns
         .iter()
         .map(|&column| {
@@ -275,7 +282,7 @@ fn body_values(body: &[u8], columns: &[usize]) -> Result<Vec<Option<Vec<u8>>>> {
         .collect())
 }
 
-fn both_rows_current(binding: &Binding, constraint: &Constraint) -> Error {
+fn both_rows_current(binding: &TableBinding, constraint: &UniqueConstraint) -> Error {
     Error::rejected(format!(
         "cannot write to table {:?} of the destination: two rows of the source violate the constraint or index {:?}, \
          which only the destination has; run `{}` there",

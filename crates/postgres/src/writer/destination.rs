@@ -5,49 +5,49 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use driftless_core::error::Result;
-use driftless_core::model::Layout;
-use driftless_core::store::Store;
+use driftless_core::model::DataLayout;
+use driftless_core::store::RowStore;
 use parking_lot::{Mutex, Once};
 use tokio_postgres::Client;
 
-use crate::conn::{Query as _, translate};
-use crate::schema::Schema;
-use crate::shape::Shape;
-use crate::{Endpoint, Options};
+use crate::conn::{TypedQueries as _, translate};
+use crate::schema::SchemaSync;
+use crate::shape::TableShape;
+use crate::{PostgresConnector, PostgresOptions};
 
 /// A destination database, and what this process knows of its tables.
-pub struct Destination {
+pub struct DestinationDatabase {
     /// How to reach the destination's server.
-    pub endpoint: Endpoint,
+    pub endpoint: PostgresConnector,
     /// Whether the database holds Teleport's table `kv`, or copies of the source's own tables.
-    pub layout: Layout,
+    pub layout: DataLayout,
     /// Whether the database receives Teleport's audit events.
     pub is_audit: bool,
-    /// Whether other streams write to the same tables, each with its share of the keys: see [`Options::has_siblings`].
+    /// Whether other streams write to the same tables, each with its share of the keys: see [`PostgresOptions::has_siblings`].
     pub has_siblings: bool,
-    /// See [`Options::has_secrets`].
+    /// See [`PostgresOptions::has_secrets`].
     pub has_secrets: bool,
     /// Memory budget of the pipeline, in bytes.
     pub memory: usize,
-    /// See [`Options::is_schema_manual`].
+    /// See [`PostgresOptions::is_schema_manual`].
     pub is_schema_manual: bool,
     /// Keeps each new claim from warning again.
     pub superuser_warning: Once,
-    schema: Option<Schema>,
+    schema: Option<SchemaSync>,
     generation: AtomicU64,
     /// For each table, the latest definition from the source that is known to fit the destination's table.
-    fitted: Mutex<HashMap<String, Arc<Shape>>>,
+    fitted: Mutex<HashMap<String, Arc<TableShape>>>,
     /// The source's current rows, if the pipeline can read them.
-    source: Mutex<Option<Arc<dyn Store>>>,
+    source: Mutex<Option<Arc<dyn RowStore>>>,
 }
 
-impl Destination {
+impl DestinationDatabase {
     /// Creates the destination from its options. Does not connect.
     ///
     /// # Errors
     /// Config for a connection string that cannot be read.
-    pub(crate) fn new(options: &Options, schema: Option<Schema>) -> Result<Self> {
-        let Options {
+    pub(crate) fn new(options: &PostgresOptions, schema: Option<SchemaSync>) -> Result<Self> {
+        let PostgresOptions {
             layout,
             is_audit,
             has_siblings,
@@ -55,7 +55,7 @@ impl Destination {
             is_schema_manual,
             ..
         } = *options;
-        let endpoint = Endpoint::new(options)?;
+        let endpoint = PostgresConnector::new(options)?;
         let (generation, fitted, source) = Default::default();
         Ok(Self {
             endpoint,
@@ -75,42 +75,46 @@ impl Destination {
 
     /// Keeps the store in which writers look up the source's current rows: see
     /// [`driftless_core::sink::Sink::attach_source`].
-    pub fn attach_source(&self, source: &Arc<dyn Store>) {
+    pub fn attach_source(&self, source: &Arc<dyn RowStore>) {
         *self.source.lock() = Some(Arc::clone(source));
     }
 
     /// Returns the store with the source's current rows, if the pipeline can read them. Always `None` in Teleport's
     /// layout, whose items may come from any backend.
-    pub fn source(&self) -> Option<Arc<dyn Store>> {
+    pub fn source(&self) -> Option<Arc<dyn RowStore>> {
         let source = self.source.lock();
-        source.clone().filter(|_| self.layout == Layout::Raw)
+        source.clone().filter(|_| self.layout == DataLayout::Raw)
     }
 
     /// Returns the schema of the source, if the rows come from that database itself. A topic or a past state brings only
     /// the definitions of its tables.
-    pub(crate) fn source_schema(&self) -> Option<&Schema> {
+    pub(crate) fn source_schema(&self) -> Option<&SchemaSync> {
         self.schema.as_ref().filter(|_| self.source().is_some())
     }
 
     /// The same, if driftless is to copy that schema.
-    pub(crate) fn schema(&self) -> Option<&Schema> {
+    pub(crate) fn schema(&self) -> Option<&SchemaSync> {
         self.source_schema().filter(|_| !self.is_schema_manual)
     }
 
     /// Records that the destination's table has all columns of `shape`, the source's table.
-    pub(crate) fn record_fit(&self, shape: &Arc<Shape>) {
+    pub(crate) fn record_fit(&self, shape: &Arc<TableShape>) {
         let mut fitted = self.fitted.lock();
         fitted.insert(shape.full_name(), Arc::clone(shape));
     }
 
-    /// Returns the definition that [`Destination::record_fit`] last recorded for the source's table `table`.
-    pub(crate) fn fitted(&self, table: &str) -> Option<Arc<Shape>> {
+    /// Returns the definition that [`DestinationDatabase::record_fit`] last recorded for the source's table `table`.
+    pub(crate) fn fitted(&self, table: &str) -> Option<Arc<TableShape>> {
         self.fitted.lock().get(table).cloned()
     }
 
-    /// Stores what [`Destination::record_fit`] has recorded for `shapes`, so that the next process knows which columns
+    /// Stores what [`DestinationDatabase::record_fit`] has recorded for `shapes`, so that the next process knows which columns
     /// are new.
-    pub(crate) async fn save_fits(&self, client: &Client, shapes: &[Arc<Shape>]) -> Result<()> {
+    pub(crate) async fn save_fits(
+        &self,
+        client: &Client,
+        shapes: &[Arc<TableShape>],
+    ) -> Result<()> {
         const SAVE: &str = "insert into driftless.fitted as f select * from unnest($1, $2) \
             on conflict (name) do update set shape = excluded.shape where f.shape <> excluded.shape";
         let fitted = shapes
@@ -125,7 +129,7 @@ impl Destination {
             .map_err(|error| translate(&error, "record the columns of the destination's tables"))
     }
 
-    /// Takes over what an earlier process has stored with [`Destination::save_fits`].
+    /// Takes over what an earlier process has stored with [`DestinationDatabase::save_fits`].
     pub(crate) async fn load_fits(&self, client: &Client) -> Result<()> {
         let stored = client
             .values::<Vec<u8>>("select shape from driftless.fitted", &[])
@@ -133,7 +137,7 @@ impl Destination {
         for shape in stored
             .map_err(|error| translate(&error, "look up the columns of the destination's tables"))?
         {
-            let shape = Shape::decode(&shape)?;
+            let shape = TableShape::decode(&shape)?;
             self.fitted
                 .lock()
                 .entry(shape.full_name())

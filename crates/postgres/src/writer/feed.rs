@@ -8,21 +8,22 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Op;
-use driftless_core::store::Store;
+use driftless_core::model::ChangeOp;
+use driftless_core::store::RowStore;
 use futures_util::SinkExt;
 
 use super::arrays::{
-    Array, BufferPool, Parameter, TEXT_OID, copy_header, copy_row, copy_trailer, copy_value,
+    BufferPool, ColumnArray, EncodedParameter, TEXT_OID, copy_header, copy_row, copy_trailer,
+    copy_value,
 };
-use super::bindings::Bindings;
-use super::pipeline::{Failure, Pipeline, Step};
-use super::session::{Session, start};
-use super::sort::Sorted;
-use super::sql::{self, Feed, FeedColumn, Form};
-use super::target::Binding;
+use super::bindings::TableBindingCache;
+use super::pipeline::{StatementPipeline, StatementPurpose, TransactionFailure};
+use super::session::{WriterSession, start};
+use super::sort::SortedChanges;
+use super::sql::{self, FeedColumn, StatementInput, ValueEncoding};
+use super::target::TableBinding;
 use crate::name::TableName;
-use crate::rowcodec::Value;
+use crate::rowcodec::ColumnValue;
 
 /// LIMIT: bytes of rows in one statement's parameters. The server holds several copies of a parameter. With rows of 0.5
 /// KiB and two cores, arrays of 100 to 10 000 rows reached 140 000 to 190 000 upserts/s, and a temporary table 93 000.
@@ -32,17 +33,17 @@ const STATEMENT_BYTES: usize = 1 << 20;
 const COPY_BYTES: usize = 128 << 10;
 
 /// What a writer needs to send rows.
-pub(crate) struct Sender<'a> {
+pub(crate) struct RowSender<'a> {
     /// The session that sends the rows.
-    pub session: &'a mut Session,
+    pub session: &'a mut WriterSession,
     /// The cached definitions of the destination's tables.
-    pub bindings: &'a mut Bindings,
+    pub bindings: &'a mut TableBindingCache,
     /// The statements that are not answered yet.
-    pub pipeline: Pipeline,
+    pub pipeline: StatementPipeline,
     /// Buffers for reuse.
     pub buffers: BufferPool,
     /// The source's current rows, if driftless can read them. They show which of two conflicting rows is outdated.
-    pub source: Option<Arc<dyn Store>>,
+    pub source: Option<Arc<dyn RowStore>>,
     /// Whether driftless also writes the source's later changes. Only then may it skip an outdated incoming row.
     pub follows_changes: bool,
     /// Whether the server refused to start a COPY. The driver can then no longer match answers to requests.
@@ -50,31 +51,31 @@ pub(crate) struct Sender<'a> {
 }
 
 /// Rows to send.
-pub(crate) trait Rows: Sync {
+pub(crate) trait OutgoingRows: Sync {
     /// Number of rows.
     fn count(&self) -> usize;
     /// Calls `value` for each value of row `index`, with its index in the row. Returns the number of bytes.
     fn each(
         &self,
         index: usize,
-        value: &mut dyn FnMut(usize, Value<'_>) -> Result<()>,
+        value: &mut dyn FnMut(usize, ColumnValue<'_>) -> Result<()>,
     ) -> Result<usize>;
 }
 
-impl Sender<'_> {
+impl RowSender<'_> {
     /// Runs a statement over `rows`, in several chunks if they are large. `text` builds the statement's SQL.
     ///
     /// `columns` selects the columns to send, by index in the source's table. The first `keys` of these columns take
     /// their values from the rows' keys. If `step` is `Patch`, the number of rows is added as the last parameter.
     pub(crate) async fn run(
         &mut self,
-        binding: &Binding,
+        binding: &TableBinding,
         columns: &[usize],
         keys: usize,
-        rows: &dyn Rows,
-        step: Step,
-        text: &(dyn Fn(&Feed<'_>) -> String + Sync),
-    ) -> Result<(), Failure> {
+        rows: &dyn OutgoingRows,
+        step: StatementPurpose,
+        text: &(dyn Fn(&StatementInput<'_>) -> String + Sync),
+    ) -> Result<(), TransactionFailure> {
         if rows.count() == 0 {
             return Ok(());
         }
@@ -95,18 +96,21 @@ impl Sender<'_> {
     }
 
     /// Encodes one chunk of `rows` as arrays, one array per column. The chunk begins at row `from`, and ends once it
-    /// has `limit` bytes. Returns the chunk's number of rows, a [`Feed`] that describes the arrays, and the arrays
-    /// themselves. See [`Sender::run`] for `columns` and `keys`.
+    /// has `limit` bytes. Returns the chunk's number of rows, a [`StatementInput`] that describes the arrays, and the arrays
+    /// themselves. See [`RowSender::run`] for `columns` and `keys`.
     pub(crate) fn array_feed<'b>(
         &self,
-        binding: &'b Binding,
+        binding: &'b TableBinding,
         columns: &[usize],
         keys: usize,
-        rows: &dyn Rows,
+        rows: &dyn OutgoingRows,
         from: usize,
         limit: usize,
-    ) -> Result<(usize, Feed<'b>, Vec<Parameter>)> {
-        let mut arrays: Vec<Array> = columns.iter().map(|_| Array::new(&self.buffers)).collect();
+    ) -> Result<(usize, StatementInput<'b>, Vec<EncodedParameter>)> {
+        let mut arrays: Vec<ColumnArray> = columns
+            .iter()
+            .map(|_| ColumnArray::new(&self.buffers))
+            .collect();
         let (mut count, mut bytes) = (0, 0);
         while from + count < rows.count() && bytes < limit {
             bytes += rows.each(
@@ -120,7 +124,7 @@ impl Sender<'_> {
             )?;
             count += 1;
         }
-        let encoded = |((&index, array), form): ((&usize, Array), Form)| {
+        let encoded = |((&index, array), form): ((&usize, ColumnArray), ValueEncoding)| {
             (
                 binding.feed_column(index, array.form(form)),
                 array.finish(binding.column(index).oid, form),
@@ -134,7 +138,7 @@ impl Sender<'_> {
             .unzip();
         Ok((
             count,
-            Feed {
+            StatementInput {
                 columns,
                 temporary: None,
                 constants: &binding.backfills,
@@ -144,46 +148,60 @@ impl Sender<'_> {
     }
 
     /// Sets the sequences that have changed.
-    pub(crate) async fn sequences(&mut self, sorted: &Sorted<'_>) -> Result<(), Failure> {
+    pub(crate) async fn sequences(
+        &mut self,
+        sorted: &SortedChanges<'_>,
+    ) -> Result<(), TransactionFailure> {
         if sorted.sequences.is_empty() {
             return Ok(());
         }
-        let [mut schemas, mut names, mut values] = [(); 3].map(|()| Array::new(&self.buffers));
+        let [mut schemas, mut names, mut values] =
+            [(); 3].map(|()| ColumnArray::new(&self.buffers));
         for &index in &sorted.sequences {
             let row = sorted.changes.row(index as usize);
             let name = std::str::from_utf8(row.key)
                 .ok()
                 .and_then(|name| name.parse::<TableName>().ok());
-            if let (Op::Put, Some(name)) = (row.op, name) {
-                schemas.push(Value::Text(name.schema.as_bytes()))?;
-                names.push(Value::Text(name.name.as_bytes()))?;
-                values.push(Value::Text(row.body))?;
+            if let (ChangeOp::Put, Some(name)) = (row.op, name) {
+                schemas.push(ColumnValue::Text(name.schema.as_bytes()))?;
+                names.push(ColumnValue::Text(name.name.as_bytes()))?;
+                values.push(ColumnValue::Text(row.body))?;
             }
         }
-        let parameters = [schemas, names, values].map(|array| array.finish(TEXT_OID, Form::Text));
-        self.execute(&sql::sequences(true), parameters.into(), Step::Data)
-            .await
+        let parameters =
+            [schemas, names, values].map(|array| array.finish(TEXT_OID, ValueEncoding::Text));
+        self.execute(
+            &sql::sequences(true),
+            parameters.into(),
+            StatementPurpose::Data,
+        )
+        .await
     }
 
     /// Returns the number of rows as the last parameter of a patch statement; `None` for other statements.
-    fn row_count_parameter(&self, step: Step, count: usize) -> Option<Parameter> {
-        (step == Step::Patch).then(|| Parameter::raw(&(count as i64).to_be_bytes(), &self.buffers))
+    fn row_count_parameter(
+        &self,
+        step: StatementPurpose,
+        count: usize,
+    ) -> Option<EncodedParameter> {
+        (step == StatementPurpose::Patch)
+            .then(|| EncodedParameter::raw(&(count as i64).to_be_bytes(), &self.buffers))
     }
 
     /// Sends a command about the transaction itself, such as BEGIN.
     pub(crate) async fn control(&mut self, text: &'static str) {
         let client = Arc::clone(&self.session.client);
         let pending = start(async move { client.batch_execute(text).await.map(|()| 0) }).await;
-        self.pipeline.push(Step::Control, pending);
+        self.pipeline.push(StatementPurpose::Control, pending);
     }
 
     /// Sends a statement, and returns before it is answered.
     pub(crate) async fn execute(
         &mut self,
         text: &str,
-        parameters: Vec<Parameter>,
-        step: Step,
-    ) -> Result<(), Failure> {
+        parameters: Vec<EncodedParameter>,
+        step: StatementPurpose,
+    ) -> Result<(), TransactionFailure> {
         let statement = self
             .pipeline
             .check(self.session.prepare(text).await, step)
@@ -196,13 +214,13 @@ impl Sender<'_> {
 
     async fn run_temporary(
         &mut self,
-        binding: &Binding,
+        binding: &TableBinding,
         columns: &[usize],
         keys: usize,
-        rows: &dyn Rows,
-        step: Step,
-        text: &(dyn Fn(&Feed<'_>) -> String + Sync),
-    ) -> Result<(), Failure> {
+        rows: &dyn OutgoingRows,
+        step: StatementPurpose,
+        text: &(dyn Fn(&StatementInput<'_>) -> String + Sync),
+    ) -> Result<(), TransactionFailure> {
         let forms = binding.forms(columns, keys);
         let columns: Vec<FeedColumn<'_>> = columns
             .iter()
@@ -211,8 +229,8 @@ impl Sender<'_> {
             .collect();
         // The binary form of type text is the text, so values of both forms fit one COPY.
         let source = |(i, column): (usize, &FeedColumn<'_>)| match column.form {
-            Form::Binary => format!("{} as c{i}", column.name),
-            Form::Text => format!("null::text as c{i}"),
+            ValueEncoding::Binary => format!("{} as c{i}", column.name),
+            ValueEncoding::Text => format!("null::text as c{i}"),
         };
         let sources: Vec<String> = columns.iter().enumerate().map(source).collect();
         let source = format!(
@@ -230,13 +248,13 @@ impl Sender<'_> {
         let names: Vec<String> = (0..columns.len()).map(|i| format!("c{i}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         self.copy(
-            &sql::copy(&table, &names, Form::Binary),
-            Form::Binary,
+            &sql::copy(&table, &names, ValueEncoding::Binary),
+            ValueEncoding::Binary,
             rows,
             &forms,
         )
         .await?;
-        let feed = Feed {
+        let feed = StatementInput {
             columns,
             temporary: Some(&table),
             constants: &binding.backfills,
@@ -253,10 +271,10 @@ impl Sender<'_> {
     pub(crate) async fn copy(
         &mut self,
         text: &str,
-        form: Form,
-        rows: &dyn Rows,
-        forms: &[Form],
-    ) -> Result<(), Failure> {
+        form: ValueEncoding,
+        rows: &dyn OutgoingRows,
+        forms: &[ValueEncoding],
+    ) -> Result<(), TransactionFailure> {
         // After a failed statement the server refuses COPY, and the session would become unusable. So wait for the
         // answers first.
         if self.pipeline.writes_rows() {
@@ -264,11 +282,11 @@ impl Sender<'_> {
         }
         let statement = self
             .pipeline
-            .check(self.session.prepare(text).await, Step::Data)
+            .check(self.session.prepare(text).await, StatementPurpose::Data)
             .await?;
         let sink = self.session.client.copy_in::<_, Bytes>(&statement).await;
         self.out_of_sync |= sink.is_err();
-        let mut sink = Box::pin(self.pipeline.check(sink, Step::Data).await?);
+        let mut sink = Box::pin(self.pipeline.check(sink, StatementPurpose::Data).await?);
         let columns = forms.len();
         let mut out = BytesMut::with_capacity(COPY_BYTES + COPY_BYTES / 4);
         copy_header(&mut out, form);
@@ -299,7 +317,7 @@ impl Sender<'_> {
         // flush, later requests could wait forever.
         drop(sink.flush().await);
         let pending = start(async move { sink.as_mut().finish().await }).await;
-        self.pipeline.push(Step::Data, pending);
+        self.pipeline.push(StatementPurpose::Data, pending);
         Ok(())
     }
 }

@@ -12,11 +12,11 @@
 
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use tokio_postgres::Client;
 
 use super::session::{get, unsigned};
-use crate::conn::{Query as _, translate};
+use crate::conn::{TypedQueries as _, translate};
 
 /// LIMIT: how long to wait for the end of a terminated session. A session normally ends within milliseconds, unless its
 /// server process hangs in the kernel.
@@ -119,7 +119,7 @@ pub(crate) async fn rejoin(
             "cannot write to the destination: it has lost commits of lane {lane} of pipeline {pipeline}, as after a \
              failover to a replica that lagged"
         );
-        return Err(Error::new(Fault::StageLost, what));
+        return Err(Error::new(ErrorKind::StageLost, what));
     }
     number.ok_or_else(|| fenced(pipeline, lane))
 }

@@ -11,24 +11,24 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use driftless_core::error::Error;
-use driftless_core::model::Commit;
-use driftless_core::source::Fut;
+use driftless_core::model::LaneCommit;
+use driftless_core::source::BoxedFuture;
 use tokio::sync::mpsc;
 
 use super::lane::PgLane;
-use super::pipeline::Failure;
-use super::{Done, Job};
+use super::pipeline::TransactionFailure;
+use super::{JobResultSender, WriterJob};
 
 /// LIMIT: commits in flight. The second commit is sent while the server makes the first one durable. A third commit
 /// would only wait: one full commit is larger than TCP's window.
 pub(crate) const IN_FLIGHT: usize = 2;
 
 /// A commit that was sent, or that waits for earlier ones.
-struct Flight {
-    commit: Arc<Commit>,
-    done: Done,
+struct InFlightCommit {
+    commit: Arc<LaneCommit>,
+    done: JobResultSender,
     /// The server's answer, when it comes; `None` if the commit was not sent.
-    answer: Option<Fut<'static, Outcome>>,
+    answer: Option<BoxedFuture<'static, SentCommitOutcome>>,
     /// Whether all statements of the commit were sent. Then its transaction is sure to end, with success or failure, so
     /// the lane may already send the next commit.
     whole: bool,
@@ -36,7 +36,7 @@ struct Flight {
 }
 
 /// The result of a commit that was sent.
-enum Outcome {
+enum SentCommitOutcome {
     Landed,
     /// The commit did not land. The lane retries it with no other commit in flight, to learn the reason and perhaps
     /// write the rows in another way.
@@ -46,7 +46,7 @@ enum Outcome {
 }
 
 /// Runs the jobs of a lane until the channel is closed.
-pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job>) {
+pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<WriterJob>) {
     lane.warm_up().await;
     let mut flights = VecDeque::new();
     loop {
@@ -63,13 +63,13 @@ pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job
                 // The writer was dropped. Wait for the commits in flight before this task ends the session.
                 for answer in flights
                     .iter_mut()
-                    .filter_map(|flight: &mut Flight| flight.answer.as_mut())
+                    .filter_map(|flight: &mut InFlightCommit| flight.answer.as_mut())
                 {
                     drop(answer.await);
                 }
                 return;
             }
-            Some(Job::Commit(commit, done)) => {
+            Some(WriterJob::Commit(commit, done)) => {
                 // Send nothing after a transaction that was left open: the commit would become part of it.
                 let before = flights
                     .iter()
@@ -78,7 +78,7 @@ pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job
                 let flight = send(&mut lane, commit, done, before).await;
                 flights.push_back(flight);
             }
-            Some(Job::Stage(changes, done)) => {
+            Some(WriterJob::Stage(changes, done)) => {
                 while !flights.is_empty() {
                     let end = oldest_answer(&mut flights).await;
                     handle_answer(&mut lane, &mut flights, end).await;
@@ -91,14 +91,19 @@ pub(super) async fn work(mut lane: PgLane, mut jobs: mpsc::UnboundedReceiver<Job
 
 /// Sends a commit. `before` is the number of earlier commits in flight. If `before` is `None`, sends nothing: the
 /// commit then waits until the earlier commits are answered.
-async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option<usize>) -> Flight {
+async fn send(
+    lane: &mut PgLane,
+    commit: Arc<LaneCommit>,
+    done: JobResultSender,
+    before: Option<usize>,
+) -> InFlightCommit {
     let sent = match before {
         Some(before) => Box::pin(lane.send_pipelined(&commit, before)).await,
         None => Ok(None),
     };
     // If the commit cannot be sent now, it is retried after the earlier commits, and reports its error then.
     let Ok(Some(sent)) = sent else {
-        return Flight {
+        return InFlightCommit {
             commit,
             done,
             answer: None,
@@ -107,14 +112,14 @@ async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option
         };
     };
     let (whole, out_of_sync) = (sent.applied.is_ok(), sent.out_of_sync);
-    let answer: Fut<'static, Outcome> = Box::pin(async move {
+    let answer: BoxedFuture<'static, SentCommitOutcome> = Box::pin(async move {
         Ok(match sent.answer().await {
-            Ok(()) => Outcome::Landed,
-            Err(Failure::Lost(error)) if !out_of_sync => Outcome::Lost(error),
-            Err(_) => Outcome::Refused,
+            Ok(()) => SentCommitOutcome::Landed,
+            Err(TransactionFailure::Lost(error)) if !out_of_sync => SentCommitOutcome::Lost(error),
+            Err(_) => SentCommitOutcome::Refused,
         })
     });
-    Flight {
+    InFlightCommit {
         commit,
         done,
         answer: Some(answer),
@@ -125,20 +130,24 @@ async fn send(lane: &mut PgLane, commit: Arc<Commit>, done: Done, before: Option
 
 /// Waits for the answer to the oldest commit. Returns at once if that commit was not sent; waits forever if there is no
 /// commit. Cancel-safe.
-async fn oldest_answer(flights: &mut VecDeque<Flight>) -> Outcome {
+async fn oldest_answer(flights: &mut VecDeque<InFlightCommit>) -> SentCommitOutcome {
     match flights.front_mut() {
         None => std::future::pending().await,
-        Some(Flight {
+        Some(InFlightCommit {
             answer: Some(answer),
             ..
-        }) => answer.await.unwrap_or_else(Outcome::Lost),
-        Some(Flight { answer: None, .. }) => Outcome::Refused,
+        }) => answer.await.unwrap_or_else(SentCommitOutcome::Lost),
+        Some(InFlightCommit { answer: None, .. }) => SentCommitOutcome::Refused,
     }
 }
 
 /// Handles the answer to the oldest commit. After a refusal, that commit and all later ones are tried again one by one.
-async fn handle_answer(lane: &mut PgLane, flights: &mut VecDeque<Flight>, end: Outcome) {
-    if matches!(end, Outcome::Landed) {
+async fn handle_answer(
+    lane: &mut PgLane,
+    flights: &mut VecDeque<InFlightCommit>,
+    end: SentCommitOutcome,
+) {
+    if matches!(end, SentCommitOutcome::Landed) {
         let Some(flight) = flights.pop_front() else {
             return;
         };
@@ -155,10 +164,10 @@ async fn handle_answer(lane: &mut PgLane, flights: &mut VecDeque<Flight>, end: O
         }
     }
     if sent {
-        lane.clean_up(out_of_sync || matches!(end, Outcome::Lost(_)))
+        lane.clean_up(out_of_sync || matches!(end, SentCommitOutcome::Lost(_)))
             .await;
     }
-    let mut failed = if let Outcome::Lost(error) = end {
+    let mut failed = if let SentCommitOutcome::Lost(error) = end {
         Some(error)
     } else {
         None

@@ -2,19 +2,19 @@
 //!
 //! The error of the destination's server does not name the row, so driftless searches the commit itself.
 
-use driftless_core::model::{Changes, shown};
+use driftless_core::model::{ChangeSelection, shown};
 
 use crate::name;
-use crate::rowcodec::{Columns, Value};
-use crate::shape::{Column, Shape, Shapes};
+use crate::rowcodec::{ColumnValue, ColumnValueIter};
+use crate::shape::{ColumnShape, TableShape, TableShapeCache};
 
 /// The OIDs of `json` and `xml`, whose binary form is their text.
 const TEXTS: [u32; 2] = [114, 142];
 
 /// Describes the first value of a commit that is not valid UTF-8, and how to find its row at the source. Does not show
 /// the value.
-pub(crate) fn describe_invalid_text(changes: &Changes) -> Option<String> {
-    let shapes = Shapes::default();
+pub(crate) fn describe_invalid_text(changes: &ChangeSelection) -> Option<String> {
+    let shapes = TableShapeCache::default();
     changes.iter().filter(|row| !row.body.is_empty()).find_map(|row| {
         let shape = shapes.get(row.table).ok()?;
         let column = &shape.columns[invalid_column(&shape, row.body)?];
@@ -32,16 +32,16 @@ pub(crate) fn describe_invalid_text(changes: &Changes) -> Option<String> {
 }
 
 /// Returns the index of the first column whose text is not valid UTF-8.
-fn invalid_column(shape: &Shape, body: &[u8]) -> Option<usize> {
-    let is_text = |column: &Column| column.category == 'S' || TEXTS.contains(&column.base_oid);
-    let is_invalid = |(column, value): (&Column, _)| match value {
-        Ok(Value::Text(bytes)) => std::str::from_utf8(bytes).is_err(),
-        Ok(Value::Binary(bytes)) => is_text(column) && std::str::from_utf8(bytes).is_err(),
-        Ok(Value::Null | Value::Unchanged) | Err(_) => false,
+fn invalid_column(shape: &TableShape, body: &[u8]) -> Option<usize> {
+    let is_text = |column: &ColumnShape| column.category == 'S' || TEXTS.contains(&column.base_oid);
+    let is_invalid = |(column, value): (&ColumnShape, _)| match value {
+        Ok(ColumnValue::Text(bytes)) => std::str::from_utf8(bytes).is_err(),
+        Ok(ColumnValue::Binary(bytes)) => is_text(column) && std::str::from_utf8(bytes).is_err(),
+        Ok(ColumnValue::Null | ColumnValue::Unchanged) | Err(_) => false,
     };
     shape
         .columns
         .iter()
-        .zip(Columns::of(body).ok()?)
+        .zip(ColumnValueIter::of(body).ok()?)
         .position(is_invalid)
 }

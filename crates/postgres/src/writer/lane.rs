@@ -7,28 +7,30 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault, Result};
+use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::ledger::CommitState;
 use driftless_core::model::CheckpointEntry::{self, Settled, Stale, Walk};
-use driftless_core::model::{Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, WalkId};
+use driftless_core::model::{
+    ChangeSelection, Checkpoint, DataLayout, LaneClaim, LaneCommit, LaneRecord, WalkId,
+};
 
-use super::apply::Way;
-use super::arrays::{BufferPool, Parameter};
-use super::bindings::Bindings;
-use super::destination::Destination;
-use super::feed::Sender;
+use super::apply::WriteMethod;
+use super::arrays::{BufferPool, EncodedParameter};
+use super::bindings::TableBindingCache;
+use super::destination::DestinationDatabase;
+use super::feed::RowSender;
 use super::locks::LockWait;
-use super::pipeline::{Failure, Pipeline, Sent, Step};
-use super::session::{Session, unsigned};
-use super::sort::Sorted;
+use super::pipeline::{SentTransaction, StatementPipeline, StatementPurpose, TransactionFailure};
+use super::session::{WriterSession, unsigned};
+use super::sort::SortedChanges;
 use super::target::refuse_unlogged;
 use super::{fence, sql, types};
-use crate::conn::Query;
+use crate::conn::TypedQueries;
 use crate::conn::translate;
 
 /// Whether a transaction is open with staged changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Staged {
+enum StagingState {
     Nothing,
     Open,
     /// The connection was lost, or it is unknown whether the commit landed.
@@ -38,15 +40,15 @@ enum Staged {
 /// One lane of a pipeline, under the epoch of one claim.
 pub(crate) struct PgLane {
     /// The destination.
-    pub destination: Arc<Destination>,
+    pub destination: Arc<DestinationDatabase>,
     /// Name of the pipeline.
     pub pipeline: String,
     lane: i32,
     epoch: i64,
     /// Whether the destination's tables may hold rows that the pipeline did not write.
     foreign: bool,
-    session: Option<Session>,
-    bindings: Bindings,
+    session: Option<WriterSession>,
+    bindings: TableBindingCache,
     generation: u64,
     buffers: BufferPool,
     number: u64,
@@ -54,16 +56,16 @@ pub(crate) struct PgLane {
     highest: u64,
     /// The engine's entries that say in which state the copy is: see [`PgLane::is_unsettled`].
     entries: Checkpoint,
-    staged: Staged,
+    staged: StagingState,
 }
 
 impl PgLane {
     /// Creates the lane that `session` has claimed, in the state that `record` describes.
     pub(crate) fn new(
-        destination: &Arc<Destination>,
-        claim: &Claim,
+        destination: &Arc<DestinationDatabase>,
+        claim: &LaneClaim,
         foreign: bool,
-        session: Session,
+        session: WriterSession,
         record: &LaneRecord,
     ) -> Self {
         Self {
@@ -73,46 +75,46 @@ impl PgLane {
             epoch: record.epoch.cast_signed(),
             foreign,
             session: Some(session),
-            bindings: Bindings::default(),
+            bindings: TableBindingCache::default(),
             generation: destination.generation(),
             buffers: BufferPool::default(),
             number: record.number,
             highest: record.number,
             entries: record.checkpoint.clone(),
-            staged: Staged::Nothing,
+            staged: StagingState::Nothing,
         }
     }
 
     /// Looks up Teleport's table while the lane is still idle, so that the first change does not wait for that.
     pub(crate) async fn warm_up(&mut self) {
-        if let (Some(session), Layout::Cluster) = (&self.session, self.destination.layout) {
+        if let (Some(session), DataLayout::Cluster) = (&self.session, self.destination.layout) {
             // The first commit would try again, and report the error.
             drop(self.bindings.target(session, &session.schema, "kv").await);
         }
     }
 
-    /// Commits changes together with their checkpoint: see [`driftless_core::sink::Writer::commit`].
-    pub(crate) async fn commit(&mut self, commit: &Commit) -> Result<()> {
+    /// Commits changes together with their checkpoint: see [`driftless_core::sink::SinkWriter::commit`].
+    pub(crate) async fn commit(&mut self, commit: &LaneCommit) -> Result<()> {
         self.record_commit(commit);
         self.ready().await?;
         // Compare the commit numbers first. If the commit has already landed, it does not matter that the staged
         // changes are lost.
         match self.commit_state(commit.number) {
             Ok(CommitState::Landed) => {
-                self.staged = Staged::Nothing;
+                self.staged = StagingState::Nothing;
                 return Ok(());
             }
-            _ if self.staged == Staged::Lost => return Err(self.stage_lost()),
+            _ if self.staged == StagingState::Lost => return Err(self.stage_lost()),
             other => drop(other?),
         }
         match self.staged {
-            Staged::Open => self.finish(commit).await,
+            StagingState::Open => self.finish(commit).await,
             _ => self.commit_whole(commit).await,
         }
     }
 
     /// Updates `highest` and `entries` from a commit that the lane is about to write.
-    fn record_commit(&mut self, commit: &Commit) {
+    fn record_commit(&mut self, commit: &LaneCommit) {
         self.highest = self.highest.max(commit.number);
         self.entries
             .retain(|partition| !commit.forget.contains(partition));
@@ -147,13 +149,13 @@ impl PgLane {
         state.map_err(|error| error.during(attempt()))
     }
 
-    /// Adds changes to the open transaction: see [`driftless_core::sink::Writer::stage`].
-    pub(crate) async fn stage(&mut self, changes: &Changes) -> Result<()> {
+    /// Adds changes to the open transaction: see [`driftless_core::sink::SinkWriter::stage`].
+    pub(crate) async fn stage(&mut self, changes: &ChangeSelection) -> Result<()> {
         self.ready().await?;
-        if self.staged == Staged::Lost {
+        if self.staged == StagingState::Lost {
             return Err(self.stage_lost());
         }
-        if self.staged == Staged::Nothing {
+        if self.staged == StagingState::Nothing {
             self.open_stage().await?;
         }
         self.apply_staged(changes).await
@@ -166,12 +168,12 @@ impl PgLane {
             .as_ref()
             .is_none_or(|session| session.client.is_closed())
         {
-            if self.staged == Staged::Open {
-                self.staged = Staged::Lost;
+            if self.staged == StagingState::Open {
+                self.staged = StagingState::Lost;
             }
             self.session = None;
             self.destination.endpoint.close_idle();
-            let session = Session::open(&self.destination).await?;
+            let session = WriterSession::open(&self.destination).await?;
             // A crash of the server empties unlogged tables.
             refuse_unlogged(&session, &self.destination).await?;
             self.number = fence::rejoin(
@@ -182,13 +184,13 @@ impl PgLane {
                 self.number,
             )
             .await?;
-            self.bindings = Bindings::default();
+            self.bindings = TableBindingCache::default();
             self.session = Some(session);
         }
         let generation = self.destination.generation();
         if self.generation != generation {
             self.generation = generation;
-            self.bindings = Bindings::default();
+            self.bindings = TableBindingCache::default();
             if let Some(session) = &mut self.session {
                 session.forget_statements();
             }
@@ -197,17 +199,17 @@ impl PgLane {
     }
 
     fn stage_lost(&mut self) -> Error {
-        self.staged = Staged::Nothing;
+        self.staged = StagingState::Nothing;
         let attempt = format!("write to lane {} of pipeline {}", self.lane, self.pipeline);
         Error::new(
-            Fault::StageLost,
+            ErrorKind::StageLost,
             "the open transaction was lost with its connection",
         )
         .during(attempt)
     }
 
-    async fn commit_whole(&mut self, commit: &Commit) -> Result<()> {
-        let mut way = Way::Direct;
+    async fn commit_whole(&mut self, commit: &LaneCommit) -> Result<()> {
+        let mut way = WriteMethod::Direct;
         loop {
             let next = match self.attempt(&commit.changes, Some(commit), way).await {
                 Ok(()) => {
@@ -216,14 +218,16 @@ impl PgLane {
                 }
                 Err(failure) => self.another_way(&commit.changes, way, failure).await,
             };
-            if matches!(next, Err(Failure::Lost(_))) {
+            if matches!(next, Err(TransactionFailure::Lost(_))) {
                 self.session = None;
             } else {
                 self.command("rollback").await?;
             }
             match next {
                 Ok(next) => way = next,
-                Err(Failure::Stale) => return self.check_refused_commit(commit.number).await,
+                Err(TransactionFailure::Stale) => {
+                    return self.check_refused_commit(commit.number).await;
+                }
                 Err(failure) => return Err(failure.into_error()),
             }
             self.ready().await?;
@@ -234,13 +238,16 @@ impl PgLane {
         let parameters = self.identity();
         let mut sender = self.sender()?;
         sender.control("begin").await;
-        let opened = match sender.execute(sql::OWNED, parameters, Step::Advance).await {
+        let opened = match sender
+            .execute(sql::OWNED, parameters, StatementPurpose::Advance)
+            .await
+        {
             Ok(()) => sender.pipeline.drain().await,
             Err(failure) => Err(failure),
         };
         match opened {
-            Ok(()) => self.staged = Staged::Open,
-            Err(Failure::Stale) => return Err(fence::fenced(&self.pipeline, self.lane)),
+            Ok(()) => self.staged = StagingState::Open,
+            Err(TransactionFailure::Stale) => return Err(fence::fenced(&self.pipeline, self.lane)),
             Err(failure) => {
                 self.session = None;
                 return Err(failure.into_error());
@@ -250,13 +257,13 @@ impl PgLane {
     }
 
     /// Applies changes in the open transaction.
-    async fn apply_staged(&mut self, changes: &Changes) -> Result<()> {
-        let (mut way, mut wait) = (Way::Direct, LockWait::begin());
+    async fn apply_staged(&mut self, changes: &ChangeSelection) -> Result<()> {
+        let (mut way, mut wait) = (WriteMethod::Direct, LockWait::begin());
         loop {
             let next = match self.attempt(changes, None, way).await {
                 Ok(()) => return Ok(()),
                 // Retry: an error would lose the staged changes, and the source would have to send them all again.
-                Err(Failure::Locked(error, _)) => {
+                Err(TransactionFailure::Locked(error, _)) => {
                     wait.pause(&error).await;
                     Ok(way)
                 }
@@ -276,8 +283,8 @@ impl PgLane {
             };
             // After any other error the transaction is useless.
             self.session = None;
-            self.staged = Staged::Nothing;
-            return Err(if failure.fault() == Fault::Transient {
+            self.staged = StagingState::Nothing;
+            return Err(if failure.fault() == ErrorKind::Transient {
                 self.stage_lost().because(failure)
             } else {
                 failure
@@ -286,14 +293,14 @@ impl PgLane {
     }
 
     /// Commits the open transaction.
-    async fn finish(&mut self, commit: &Commit) -> Result<()> {
+    async fn finish(&mut self, commit: &LaneCommit) -> Result<()> {
         if !commit.changes.is_empty() {
             self.apply_staged(&commit.changes).await?;
         }
         let parameters = self.advance(commit)?;
         let mut sender = self.sender()?;
         let ended = match sender
-            .execute(sql::ADVANCE, parameters, Step::Advance)
+            .execute(sql::ADVANCE, parameters, StatementPurpose::Advance)
             .await
         {
             Ok(()) => {
@@ -305,24 +312,24 @@ impl PgLane {
         match ended {
             Ok(()) => {
                 self.number = commit.number;
-                self.staged = Staged::Nothing;
+                self.staged = StagingState::Nothing;
                 Ok(())
             }
-            Err(Failure::Stale) => {
-                self.staged = Staged::Nothing;
+            Err(TransactionFailure::Stale) => {
+                self.staged = StagingState::Nothing;
                 self.command("rollback").await?;
                 self.check_refused_commit(commit.number).await
             }
             Err(failure) => {
                 // Whether the commit landed is unknown until the record is read back.
                 self.session = None;
-                self.staged = Staged::Lost;
+                self.staged = StagingState::Lost;
                 self.ready()
                     .await
                     .map_err(|error| error.about(failure.into_error()))?;
                 match self.commit_state(commit.number)? {
                     CommitState::Landed => {
-                        self.staged = Staged::Nothing;
+                        self.staged = StagingState::Nothing;
                         Ok(())
                     }
                     CommitState::Next => Err(self.stage_lost()),
@@ -334,10 +341,10 @@ impl PgLane {
     /// Sends changes like [`PgLane::send`], and waits for the answers.
     async fn attempt(
         &mut self,
-        changes: &Changes,
-        whole: Option<&Commit>,
-        way: Way,
-    ) -> Result<(), Failure> {
+        changes: &ChangeSelection,
+        whole: Option<&LaneCommit>,
+        way: WriteMethod,
+    ) -> Result<(), TransactionFailure> {
         let sent = self.send(changes, whole, way).await?;
         let out_of_sync = sent.out_of_sync;
         let result = match sent.answer().await {
@@ -353,7 +360,12 @@ impl PgLane {
 
     /// Sends the statements that write `changes`, and does not wait for the answers. If `whole` is given, sends that
     /// commit's complete transaction, from BEGIN to COMMIT. Otherwise the statements join the open transaction.
-    async fn send(&mut self, changes: &Changes, whole: Option<&Commit>, way: Way) -> Result<Sent> {
+    async fn send(
+        &mut self,
+        changes: &ChangeSelection,
+        whole: Option<&LaneCommit>,
+        way: WriteMethod,
+    ) -> Result<SentTransaction> {
         let advance = whole.map(|commit| self.advance(commit)).transpose()?;
         let to = Arc::clone(&self.destination);
         let mut sender = self.sender()?;
@@ -361,8 +373,13 @@ impl PgLane {
         if whole.is_none() {
             sender.control("savepoint driftless").await;
         }
-        let mut sorted =
-            Box::pin(Sorted::new(changes, sender.session, &to, sender.bindings)).await?;
+        let mut sorted = Box::pin(SortedChanges::new(
+            changes,
+            sender.session,
+            &to,
+            sender.bindings,
+        ))
+        .await?;
         if whole.is_some() {
             sender.control("begin").await;
         } else if sender.bindings.widened != widened {
@@ -375,7 +392,7 @@ impl PgLane {
         let mut applied = match advance {
             Some(parameters) => {
                 sender
-                    .execute(sql::ADVANCE, parameters, Step::Advance)
+                    .execute(sql::ADVANCE, parameters, StatementPurpose::Advance)
                     .await
             }
             None => Ok(()),
@@ -393,12 +410,12 @@ impl PgLane {
                 })
                 .await;
         }
-        let Sender {
+        let RowSender {
             pipeline,
             out_of_sync,
             ..
         } = sender;
-        Ok(Sent {
+        Ok(SentTransaction {
             pipeline,
             applied,
             out_of_sync,
@@ -413,9 +430,9 @@ impl PgLane {
     /// As [`PgLane::commit`]. The transaction that was begun may still be open.
     pub(crate) async fn send_pipelined(
         &mut self,
-        commit: &Commit,
+        commit: &LaneCommit,
         before: usize,
-    ) -> Result<Option<Sent>> {
+    ) -> Result<Option<SentTransaction>> {
         if before == 0 {
             self.ready().await?;
         }
@@ -425,17 +442,17 @@ impl PgLane {
             .as_ref()
             .is_some_and(|session| !session.client.is_closed());
         let is_current = self.generation == self.destination.generation();
-        if !(follows && usable && is_current && self.staged == Staged::Nothing) {
+        if !(follows && usable && is_current && self.staged == StagingState::Nothing) {
             return Ok(None);
         }
         self.record_commit(commit);
-        self.send(&commit.changes, Some(commit), Way::Direct)
+        self.send(&commit.changes, Some(commit), WriteMethod::Direct)
             .await
             .map(Some)
     }
 
     /// Records that `commit`, which [`PgLane::send_pipelined`] has sent, has landed.
-    pub(crate) fn landed(&mut self, commit: &Commit) {
+    pub(crate) fn landed(&mut self, commit: &LaneCommit) {
         self.number = commit.number;
     }
 
@@ -456,27 +473,27 @@ impl PgLane {
     /// `failure`, if no other way is left.
     async fn another_way(
         &mut self,
-        changes: &Changes,
-        way: Way,
-        failure: Failure,
-    ) -> Result<Way, Failure> {
+        changes: &ChangeSelection,
+        way: WriteMethod,
+        failure: TransactionFailure,
+    ) -> Result<WriteMethod, TransactionFailure> {
         match failure {
-            Failure::Conflict(ref error) => {
+            TransactionFailure::Conflict(ref error) => {
                 self.way_after_conflict(way, error.tables()).ok_or(failure)
             }
-            Failure::InvalidValue(_) => {
+            TransactionFailure::InvalidValue(_) => {
                 let added = types::add_missing(&self.destination, changes)
                     .await
-                    .map_err(Failure::Other)?;
+                    .map_err(TransactionFailure::Other)?;
                 if added { Ok(way) } else { Err(failure) }
             }
             // The next session begins by creating the missing partition.
-            Failure::Other(error)
+            TransactionFailure::Other(error)
                 if self.destination.schema().is_some()
                     && crate::conn::errors::lacks_partition(&error) =>
             {
-                Err(Failure::Other(Error::new(
-                    Fault::StageLost,
+                Err(TransactionFailure::Other(Error::new(
+                    ErrorKind::StageLost,
                     error.to_string(),
                 )))
             }
@@ -485,32 +502,32 @@ impl PgLane {
     }
 
     /// Returns the way to try after `way` met a conflict with a unique constraint; `None` if no way is left.
-    fn way_after_conflict(&mut self, way: Way, tables: &[String]) -> Option<Way> {
+    fn way_after_conflict(&mut self, way: WriteMethod, tables: &[String]) -> Option<WriteMethod> {
         let copied = self.bindings.record_collision();
         match way {
-            Way::Direct if copied => Some(Way::Upsert),
-            Way::Direct | Way::Upsert => Some(Way::Replace),
+            WriteMethod::Direct if copied => Some(WriteMethod::Upsert),
+            WriteMethod::Direct | WriteMethod::Upsert => Some(WriteMethod::Replace),
             // driftless may remove an existing row only if it wrote all rows itself. It may do so only until the copy
             // is consistent. After that, such a conflict means that the source has dropped the constraint.
-            Way::Replace
+            WriteMethod::Replace
                 if !self.foreign
                     && self.is_unsettled(tables)
-                    && self.destination.layout == Layout::Raw =>
+                    && self.destination.layout == DataLayout::Raw =>
             {
-                Some(Way::MakeRoom)
+                Some(WriteMethod::MakeRoom)
             }
-            Way::Replace | Way::MakeRoom => None,
+            WriteMethod::Replace | WriteMethod::MakeRoom => None,
         }
     }
 
-    fn sender(&mut self) -> Result<Sender<'_>> {
+    fn sender(&mut self) -> Result<RowSender<'_>> {
         let closed = || Error::transient("cannot write to the destination: no session is open");
         let session = self.session.as_mut().ok_or_else(closed)?;
         self.bindings.copied_into.clear();
-        Ok(Sender {
+        Ok(RowSender {
             session,
             bindings: &mut self.bindings,
-            pipeline: Pipeline::default(),
+            pipeline: StatementPipeline::default(),
             buffers: self.buffers.clone(),
             source: self.destination.source(),
             follows_changes: !self
@@ -532,20 +549,20 @@ impl PgLane {
         })
     }
 
-    fn identity(&self) -> Vec<Parameter> {
+    fn identity(&self) -> Vec<EncodedParameter> {
         let buffers = &self.buffers;
         vec![
-            Parameter::raw(self.pipeline.as_bytes(), buffers),
-            Parameter::raw(&self.lane.to_be_bytes(), buffers),
-            Parameter::raw(&self.epoch.to_be_bytes(), buffers),
+            EncodedParameter::raw(self.pipeline.as_bytes(), buffers),
+            EncodedParameter::raw(&self.lane.to_be_bytes(), buffers),
+            EncodedParameter::raw(&self.epoch.to_be_bytes(), buffers),
         ]
     }
 
-    fn advance(&self, commit: &Commit) -> Result<Vec<Parameter>> {
+    fn advance(&self, commit: &LaneCommit) -> Result<Vec<EncodedParameter>> {
         let buffers = &self.buffers;
         let mut parameters = self.identity();
-        parameters.push(Parameter::raw(&commit.number.to_be_bytes(), buffers));
-        parameters.push(Parameter::texts(
+        parameters.push(EncodedParameter::raw(&commit.number.to_be_bytes(), buffers));
+        parameters.push(EncodedParameter::texts(
             commit.forget.iter().map(|partition| partition.as_str()),
             buffers,
         )?);
@@ -554,11 +571,11 @@ impl PgLane {
             .iter()
             .map(|(_, position)| position.to_string())
             .collect();
-        parameters.push(Parameter::texts(
+        parameters.push(EncodedParameter::texts(
             commit.upto.iter().map(|(partition, _)| partition.as_str()),
             buffers,
         )?);
-        parameters.push(Parameter::texts(
+        parameters.push(EncodedParameter::texts(
             positions.iter().map(String::as_str),
             buffers,
         )?);
@@ -593,7 +610,7 @@ impl PgLane {
 }
 
 /// Whether a commit holds only pages of a first copy.
-fn copies_only(commit: &Commit) -> bool {
+fn copies_only(commit: &LaneCommit) -> bool {
     !commit.upto.is_empty()
         && commit
             .upto

@@ -8,16 +8,16 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::telemetry::waits::Waiting;
+use driftless_core::telemetry::waits::WaitGuard;
 
-use super::destination::Destination;
-use super::session::Session;
+use super::destination::DestinationDatabase;
+use super::session::WriterSession;
 use crate::conn::errors::LOCKED;
-use crate::conn::{self, Query as _, translate};
+use crate::conn::{self, TypedQueries as _, translate};
 
 /// LIMIT: how long readers of a table may wait behind a statement that needs an exclusive lock.
 pub(crate) const SET_SHORT_TIMEOUT: &str = "set lock_timeout = '1s'";
-/// Restores the lock timeout of [`conn::Session::WRITE`] after [`SET_SHORT_TIMEOUT`].
+/// Restores the lock timeout of [`conn::SessionSettings::WRITE`] after [`SET_SHORT_TIMEOUT`].
 pub(crate) const RESTORE_TIMEOUT: &str = "set lock_timeout = '60s'";
 /// LIMIT: how long a statement that only reads waits for a lock, before it fails.
 pub(crate) const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
@@ -76,7 +76,7 @@ pub(crate) fn is_locked(error: &Error) -> bool {
 
 /// Adds the names of the sessions that hold a lock on `table` to `error`, which reports a lock timeout.
 pub(crate) async fn with_lock_holder(
-    destination: &Destination,
+    destination: &DestinationDatabase,
     error: Error,
     table: &str,
 ) -> Error {
@@ -90,8 +90,11 @@ pub(crate) async fn with_lock_holder(
 
 const ATTEMPT: &str = "ask the destination which session holds a lock";
 
-async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<String>> {
-    let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
+async fn lock_holders(destination: &DestinationDatabase, table: &str) -> Result<Option<String>> {
+    let client = destination
+        .endpoint
+        .session(&conn::SessionSettings::ADMIN)
+        .await?;
     let holders = client
         .value(&format!("{TABLE_USERS} {NAMES}"), &[&table])
         .await;
@@ -99,8 +102,11 @@ async fn lock_holders(destination: &Destination, table: &str) -> Result<Option<S
 }
 
 /// Describes why driftless' sessions at the destination are waiting: for a lock, or for a slow statement.
-async fn describe_blocker(destination: &Destination) -> Result<Option<String>> {
-    let client = destination.endpoint.session(&conn::Session::ADMIN).await?;
+async fn describe_blocker(destination: &DestinationDatabase) -> Result<Option<String>> {
+    let client = destination
+        .endpoint
+        .session(&conn::SessionSettings::ADMIN)
+        .await?;
     let broken = |error| translate(&error, ATTEMPT);
     let holder: Option<String> = client
         .value(&format!("{BLOCKING} {NAMES}"), &[])
@@ -118,7 +124,7 @@ async fn describe_blocker(destination: &Destination) -> Result<Option<String>> {
 /// Measures the time that one statement waits for its exclusive lock, over all its tries.
 pub(crate) struct LockWait {
     begun: Instant,
-    waits: Option<Waiting>,
+    waits: Option<WaitGuard>,
 }
 
 impl LockWait {
@@ -133,7 +139,7 @@ impl LockWait {
     /// Pauses after a try that did not get the lock, to let readers through.
     pub(crate) async fn pause(&mut self, error: &Error) {
         let waits = self.waits.get_or_insert_with(|| {
-            Waiting::since(self.begun, "a lock on a table of the destination")
+            WaitGuard::since(self.begun, "a lock on a table of the destination")
         });
         waits.describe(format!("a lock on a table of the destination: {error}"));
         tokio::time::sleep(PAUSE).await;
@@ -145,8 +151,8 @@ impl LockWait {
 /// # Errors
 /// The server's errors, except lock timeouts.
 pub(crate) async fn run_exclusive(
-    session: &Session,
-    destination: &Destination,
+    session: &WriterSession,
+    destination: &DestinationDatabase,
     table: &str,
     sql: &str,
 ) -> Result<(), tokio_postgres::Error> {
@@ -169,7 +175,7 @@ pub(crate) async fn run_exclusive(
 /// # Errors
 /// The errors of `work`.
 pub(crate) async fn watched<T>(
-    destination: &Destination,
+    destination: &DestinationDatabase,
     what: &'static str,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
@@ -186,7 +192,7 @@ pub(crate) async fn watched<T>(
 }
 
 async fn poll_blockers(
-    destination: &Destination,
+    destination: &DestinationDatabase,
     what: &'static str,
     holder: &mut Option<String>,
 ) -> Infallible {
@@ -202,7 +208,7 @@ async fn poll_blockers(
             None => waits = None,
             Some(why) => {
                 waits
-                    .get_or_insert_with(|| Waiting::since(begun, what))
+                    .get_or_insert_with(|| WaitGuard::since(begun, what))
                     .describe(format!("{what}: {why}"));
             }
         }

@@ -33,28 +33,28 @@ pub(crate) mod widen;
 
 use std::sync::Arc;
 
-use destination::Destination;
+use destination::DestinationDatabase;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Changes, Commit};
-use driftless_core::sink::Writer;
-use driftless_core::source::Fut;
+use driftless_core::model::{ChangeSelection, LaneCommit};
+use driftless_core::sink::SinkWriter;
+use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::waits::of_pipeline;
 use lane::PgLane;
 use tokio::sync::{mpsc, oneshot};
 
 /// Sends a job's result to the caller, which may have stopped waiting for it.
-type Done = oneshot::Sender<Result<()>>;
+type JobResultSender = oneshot::Sender<Result<()>>;
 
-enum Job {
-    Commit(Arc<Commit>, Done),
-    Stage(Arc<Changes>, Done),
+enum WriterJob {
+    Commit(Arc<LaneCommit>, JobResultSender),
+    Stage(Arc<ChangeSelection>, JobResultSender),
 }
 
 /// Writes one lane: passes each call to the task that owns the lane.
 pub(crate) struct PgWriter {
-    // Needs no bound: the caller keeps at most `Limits::in_flight` commits in progress.
-    jobs: mpsc::UnboundedSender<Job>,
-    destination: Arc<Destination>,
+    // Needs no bound: the caller keeps at most `CommitLimits::in_flight` commits in progress.
+    jobs: mpsc::UnboundedSender<WriterJob>,
+    destination: Arc<DestinationDatabase>,
 }
 
 impl PgWriter {
@@ -69,7 +69,11 @@ impl PgWriter {
         Self { jobs, destination }
     }
 
-    fn hand_over(&self, job: impl FnOnce(Done) -> Job, what: &'static str) -> Fut<'static, ()> {
+    fn hand_over(
+        &self,
+        job: impl FnOnce(JobResultSender) -> WriterJob,
+        what: &'static str,
+    ) -> BoxedFuture<'static, ()> {
         let (done, answer) = oneshot::channel();
         let destination = Arc::clone(&self.destination);
         let stopped =
@@ -83,15 +87,15 @@ impl PgWriter {
     }
 }
 
-impl Writer for PgWriter {
-    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl SinkWriter for PgWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         let what = "the destination to take a part of a large transaction";
-        self.hand_over(|done| Job::Stage(Arc::clone(changes), done), what)
+        self.hand_over(|done| WriterJob::Stage(Arc::clone(changes), done), what)
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         self.hand_over(
-            |done| Job::Commit(commit, done),
+            |done| WriterJob::Commit(commit, done),
             "the destination to take a commit",
         )
     }

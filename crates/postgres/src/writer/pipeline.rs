@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::Changes;
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::ChangeSelection;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
-use super::destination::Destination;
+use super::destination::DestinationDatabase;
 use super::invalid_text::describe_invalid_text;
 use super::locks;
-use super::session::{Pending, answer};
-use super::target::Target;
+use super::session::{PendingStatement, answer};
+use super::target::DestinationTable;
 use crate::conn::{translate, translate_of_rows};
 use crate::name::quoted;
 
 /// The purpose of a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum StatementPurpose {
     /// Transaction control and settings: BEGIN, SAVEPOINT, SET and so on.
     Control,
     /// Raising the commit number in the lane's record.
@@ -31,7 +31,7 @@ pub(crate) enum Step {
 
 /// Why a transaction failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum TransactionFailure {
     /// The lane's record does not have the expected owner and commit number.
     Stale,
     /// A row to patch does not exist.
@@ -39,8 +39,8 @@ pub(crate) enum Failure {
     /// A unique or exclusion constraint refused a row. Writing the rows in another order may help.
     Conflict(Error),
     /// A statement could not lock a table, because another session uses it. The second field is the table, if known.
-    /// [`Failure::explained`] needs the table to name the other session in the error.
-    Locked(Error, Option<Arc<Target>>),
+    /// [`TransactionFailure::explained`] needs the table to name the other session in the error.
+    Locked(Error, Option<Arc<DestinationTable>>),
     /// A value does not fit its type, perhaps because an enum has a new label at the source.
     InvalidValue(Error),
     /// A text value cannot be stored in the destination's character encoding.
@@ -51,12 +51,12 @@ pub(crate) enum Failure {
     Other(Error),
 }
 
-impl Failure {
+impl TransactionFailure {
     /// Translates the driver's error for a statement. `about` is the table that the statement uses, if any.
     pub(crate) fn of(
         error: &tokio_postgres::Error,
-        step: Step,
-        about: Option<&Arc<Target>>,
+        step: StatementPurpose,
+        about: Option<&Arc<DestinationTable>>,
     ) -> Self {
         let attempt = match about {
             Some(target) => format!("write to table {:?} of the destination", target.name),
@@ -84,9 +84,9 @@ impl Failure {
             ));
         }
         match (db.code(), step) {
-            (&SqlState::DIVISION_BY_ZERO, Step::Advance) => Self::Stale,
-            (&SqlState::DIVISION_BY_ZERO, Step::Patch) => Self::MissingRow,
-            (&SqlState::LOCK_NOT_AVAILABLE, Step::Clear) => {
+            (&SqlState::DIVISION_BY_ZERO, StatementPurpose::Advance) => Self::Stale,
+            (&SqlState::DIVISION_BY_ZERO, StatementPurpose::Patch) => Self::MissingRow,
+            (&SqlState::LOCK_NOT_AVAILABLE, StatementPurpose::Clear) => {
                 Self::Locked(translated(), about.cloned())
             }
             (&SqlState::UNIQUE_VIOLATION | &SqlState::EXCLUSION_VIOLATION, _) => {
@@ -101,7 +101,11 @@ impl Failure {
     }
 
     /// Adds details to the server's error: which row holds the invalid text, or which session locks the table.
-    pub(crate) async fn explained(self, changes: &Changes, destination: &Destination) -> Self {
+    pub(crate) async fn explained(
+        self,
+        changes: &ChangeSelection,
+        destination: &DestinationDatabase,
+    ) -> Self {
         match self {
             Self::Locked(error, Some(target)) => Self::Locked(
                 locks::with_lock_holder(destination, error, &target.sql).await,
@@ -139,7 +143,7 @@ impl Failure {
 }
 
 /// Returns the statement that removes the constraint which has refused a row.
-fn removal(error: &DbError, target: &Target) -> Option<String> {
+fn removal(error: &DbError, target: &DestinationTable) -> Option<String> {
     let (table, schema) = (&target.sql, error.table().and(error.schema())?);
     Some(match *error.code() {
         SqlState::NOT_NULL_VIOLATION => {
@@ -157,7 +161,7 @@ fn removal(error: &DbError, target: &Target) -> Option<String> {
 }
 
 /// The same for a unique constraint or index.
-pub(super) fn unique_removal(target: &Target, schema: &str, name: &str) -> String {
+pub(super) fn unique_removal(target: &DestinationTable, schema: &str, name: &str) -> String {
     let (schema, name) = (quoted(schema), quoted(name));
     format!(
         "alter table {} drop constraint if exists {name}; drop index if exists {schema}.{name}",
@@ -165,11 +169,11 @@ pub(super) fn unique_removal(target: &Target, schema: &str, name: &str) -> Strin
     )
 }
 
-impl From<Error> for Failure {
+impl From<Error> for TransactionFailure {
     fn from(error: Error) -> Self {
         match error.fault() {
-            Fault::Transient if locks::is_locked(&error) => Self::Locked(error, None),
-            Fault::Transient => Self::Lost(error),
+            ErrorKind::Transient if locks::is_locked(&error) => Self::Locked(error, None),
+            ErrorKind::Transient => Self::Lost(error),
             _ => Self::Other(error),
         }
     }
@@ -177,36 +181,43 @@ impl From<Error> for Failure {
 
 /// Statements that were sent and not yet answered, in order.
 #[derive(Default)]
-pub(crate) struct Pipeline {
-    pending: Vec<(Step, Option<Arc<Target>>, Pending)>,
+pub(crate) struct StatementPipeline {
+    pending: Vec<(
+        StatementPurpose,
+        Option<Arc<DestinationTable>>,
+        PendingStatement,
+    )>,
     /// The table that the next statements are about, for their errors.
-    pub about: Option<Arc<Target>>,
+    pub about: Option<Arc<DestinationTable>>,
 }
 
-impl Pipeline {
+impl StatementPipeline {
     /// Adds a statement that was sent. `pending` is its answer.
-    pub(crate) fn push(&mut self, step: Step, pending: Pending) {
+    pub(crate) fn push(&mut self, step: StatementPurpose, pending: PendingStatement) {
         self.pending.push((step, self.about.clone(), pending));
     }
 
     /// Whether a statement that writes rows is unanswered. A constraint may still refuse it.
     pub(crate) fn writes_rows(&self) -> bool {
-        self.pending
-            .iter()
-            .any(|(step, ..)| matches!(step, Step::Clear | Step::Data | Step::Patch))
+        self.pending.iter().any(|(step, ..)| {
+            matches!(
+                step,
+                StatementPurpose::Clear | StatementPurpose::Data | StatementPurpose::Patch
+            )
+        })
     }
 
     /// Waits for the answers to all statements.
     ///
     /// # Errors
     /// The first failure in the order of sending. Later ones only say that the transaction is aborted.
-    pub(crate) async fn drain(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn drain(&mut self) -> Result<(), TransactionFailure> {
         let mut first = Ok(());
         for (step, about, pending) in self.pending.drain(..) {
             if let Err(error) = answer(pending).await
                 && first.is_ok()
             {
-                first = Err(Failure::of(&error, step, about.as_ref()));
+                first = Err(TransactionFailure::of(&error, step, about.as_ref()));
             }
         }
         first
@@ -220,31 +231,31 @@ impl Pipeline {
     pub(crate) async fn check<T>(
         &mut self,
         answer: Result<T, tokio_postgres::Error>,
-        step: Step,
-    ) -> Result<T, Failure> {
+        step: StatementPurpose,
+    ) -> Result<T, TransactionFailure> {
         match answer {
             Ok(value) => Ok(value),
             Err(error) => {
                 self.drain().await?;
-                Err(Failure::of(&error, step, self.about.as_ref()))
+                Err(TransactionFailure::of(&error, step, self.about.as_ref()))
             }
         }
     }
 }
 
 /// A transaction whose statements were sent.
-pub(crate) struct Sent {
+pub(crate) struct SentTransaction {
     /// The statements, and their answers.
-    pub pipeline: Pipeline,
+    pub pipeline: StatementPipeline,
     /// `Ok` if all statements were sent, including the end of the transaction; otherwise the error that prevented it.
-    pub applied: Result<(), Failure>,
-    /// Whether the server refused to start a COPY, see [`super::feed::Sender::out_of_sync`].
+    pub applied: Result<(), TransactionFailure>,
+    /// Whether the server refused to start a COPY, see [`super::feed::RowSender::out_of_sync`].
     pub out_of_sync: bool,
 }
 
-impl Sent {
+impl SentTransaction {
     /// Waits for the answers to all statements.
-    pub(crate) async fn answer(mut self) -> Result<(), Failure> {
+    pub(crate) async fn answer(mut self) -> Result<(), TransactionFailure> {
         // If a statement failed, that may have caused the error in `applied`. So the statement's error comes first.
         self.pipeline.drain().await.and(self.applied)
     }

@@ -6,8 +6,8 @@
 //!
 //! The settings keep foreign keys and triggers from firing, and limit how long an abandoned session can hold locks.
 //! They also keep the secrets of failing statements out of the server's log. If the role may not change a setting, that is
-//! no error: [`Session::refused`] lists it. If the server's log still shows the parameters of statements, driftless
-//! sends Teleport's items as COPY data, which no server logs ([`Session::must_hide`]).
+//! no error: [`WriterSession::refused`] lists it. If the server's log still shows the parameters of statements, driftless
+//! sends Teleport's items as COPY data, which no server logs ([`WriterSession::must_hide`]).
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -19,9 +19,9 @@ use driftless_core::error::{Error, Result};
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Statement};
 
-use super::destination::Destination;
-use crate::conn::{self, Query as _, translate};
-use crate::shape::Shape;
+use super::destination::DestinationDatabase;
+use crate::conn::{self, TypedQueries as _, translate};
+use crate::shape::TableShape;
 
 /// Settings that every role may change.
 ///
@@ -67,7 +67,7 @@ const LOGS_PARAMETERS: &str = "\
         or coalesce(current_setting('log_transaction_sample_rate', true), '0') <> '0')";
 
 /// A statement that was sent, and its answer.
-pub(crate) enum Pending {
+pub(crate) enum PendingStatement {
     /// The statement was answered at once.
     Answered(Result<u64, tokio_postgres::Error>),
     /// A task reads the statement's answer.
@@ -75,7 +75,7 @@ pub(crate) enum Pending {
 }
 
 /// A database session at the destination, with its prepared statements.
-pub(crate) struct Session {
+pub(crate) struct WriterSession {
     /// The driver's client. Shared, because a started statement outlives the call that started it.
     pub client: Arc<Client>,
     statements: HashMap<String, Statement>,
@@ -92,7 +92,7 @@ pub(crate) struct Session {
     pub schema: String,
 }
 
-impl Session {
+impl WriterSession {
     /// LIMIT: cached prepared statements. Each version of a table's definition needs a few. driftless clears a full
     /// cache.
     const STATEMENTS: usize = 512;
@@ -101,10 +101,10 @@ impl Session {
     ///
     /// # Errors
     /// Transient if the server is a standby, otherwise the server's error.
-    pub(crate) async fn open(destination: &Destination) -> Result<Self> {
+    pub(crate) async fn open(destination: &DestinationDatabase) -> Result<Self> {
         let client = destination
             .endpoint
-            .borrow_as(conn::Session::WRITE)
+            .borrow_as(conn::SessionSettings::WRITE)
             .await?
             .keep();
         let broken = |error| translate(&error, "set up a session at the destination");
@@ -146,7 +146,7 @@ impl Session {
     }
 
     /// The same for work on whole tables and catalogs, where lookups by key would be slow.
-    pub(crate) async fn for_schema(destination: &Destination) -> Result<Self> {
+    pub(crate) async fn for_schema(destination: &DestinationDatabase) -> Result<Self> {
         Self::open(destination).await.inspect(|session| {
             session
                 .client
@@ -159,7 +159,7 @@ impl Session {
     /// each table would need its own temporary table.
     ///
     /// Always false if the role may not create temporary tables.
-    pub(crate) fn must_hide(&self, shape: &Shape) -> bool {
+    pub(crate) fn must_hide(&self, shape: &TableShape) -> bool {
         self.logs_parameters && self.temporaries && shape.flat_key
     }
 
@@ -213,20 +213,20 @@ pub(crate) async fn refuse_standby(client: &Client) -> Result<()> {
 /// forever.
 pub(crate) async fn start(
     future: impl Future<Output = Result<u64, tokio_postgres::Error>> + Send + 'static,
-) -> Pending {
+) -> PendingStatement {
     let mut future: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(future);
     // Poll once now: the driver then queues the statement, so that all statements keep their order.
     match std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await {
-        Poll::Ready(answer) => Pending::Answered(answer),
-        Poll::Pending => Pending::Running(tokio::spawn(future)),
+        Poll::Ready(answer) => PendingStatement::Answered(answer),
+        Poll::Pending => PendingStatement::Running(tokio::spawn(future)),
     }
 }
 
 /// Waits for the answer to a statement that [`start`] has sent. Returns the number of rows.
-pub(crate) async fn answer(pending: Pending) -> Result<u64, tokio_postgres::Error> {
+pub(crate) async fn answer(pending: PendingStatement) -> Result<u64, tokio_postgres::Error> {
     match pending {
-        Pending::Answered(answer) => answer,
-        Pending::Running(task) => match task.await {
+        PendingStatement::Answered(answer) => answer,
+        PendingStatement::Running(task) => match task.await {
             Ok(answer) => answer,
             // The runtime is shutting down, and will drop this future, too.
             Err(error) if error.is_cancelled() => std::future::pending().await,

@@ -8,18 +8,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Changes, Op};
+use driftless_core::model::{ChangeOp, ChangeSelection};
 
-use super::bindings::Bindings;
-use super::destination::Destination;
-use super::session::Session;
-use super::target::Binding;
-use crate::rowcodec::{Columns, Value, begin, push};
+use super::bindings::TableBindingCache;
+use super::destination::DestinationDatabase;
+use super::session::WriterSession;
+use super::target::TableBinding;
+use crate::rowcodec::{ColumnValue, ColumnValueIter, begin, push};
 
 /// A commit's changes to one version of a table's definition. The lists hold indexes into the commit's changes.
-pub(crate) struct Group {
+pub(crate) struct TableChangeGroup {
     /// How the table's rows are written.
-    pub binding: Arc<Binding>,
+    pub binding: Arc<TableBinding>,
     /// Whether all rows of the table are removed first.
     pub clear: bool,
     /// Changes that delete a key.
@@ -35,27 +35,27 @@ pub(crate) struct Group {
 }
 
 /// A commit's changes, sorted by table and by what to do with them.
-pub(crate) struct Sorted<'a> {
+pub(crate) struct SortedChanges<'a> {
     /// The changes, in their original order.
-    pub changes: &'a Changes,
+    pub changes: &'a ChangeSelection,
     /// One group per table and definition, in order of appearance.
-    pub groups: Vec<Group>,
+    pub groups: Vec<TableChangeGroup>,
     /// Changes that set a sequence to a value.
     pub sequences: Vec<u32>,
     /// Bodies whose missing values were read from the destination, by the index of their change.
     pub filled: HashMap<u32, Vec<u8>>,
 }
 
-impl<'a> Sorted<'a> {
+impl<'a> SortedChanges<'a> {
     /// Sorts the changes of a commit.
     ///
     /// # Errors
-    /// Those of [`Bindings::get`].
+    /// Those of [`TableBindingCache::get`].
     pub(crate) async fn new(
-        changes: &'a Changes,
-        session: &Session,
-        to: &Destination,
-        cache: &mut Bindings,
+        changes: &'a ChangeSelection,
+        session: &WriterSession,
+        to: &DestinationDatabase,
+        cache: &mut TableBindingCache,
     ) -> Result<Self> {
         let widened = cache.widened;
         let mut sorted = Self {
@@ -86,19 +86,19 @@ impl<'a> Sorted<'a> {
                         let binding = cache.get(session, to, row.table).await;
                         let binding =
                             binding.map_err(|error| error.in_tables([&row.table.name]))?;
-                        sorted.groups.push(Group::new(binding));
+                        sorted.groups.push(TableChangeGroup::new(binding));
                         sorted.groups.len() - 1
                     }
                 };
             }
             let group = &mut sorted.groups[last];
             match row.op {
-                Op::Clear => group.clear = true,
-                Op::Delete => group.deletes.push(index),
-                Op::Patch if row.from.is_some() => group.moved.push(index),
-                Op::Patch => group.patches.push(index),
-                Op::Put if row.fresh => group.fresh.push(index),
-                Op::Put => group.puts.push(index),
+                ChangeOp::Clear => group.clear = true,
+                ChangeOp::Delete => group.deletes.push(index),
+                ChangeOp::Patch if row.from.is_some() => group.moved.push(index),
+                ChangeOp::Patch => group.patches.push(index),
+                ChangeOp::Put if row.fresh => group.fresh.push(index),
+                ChangeOp::Put => group.puts.push(index),
             }
         }
         if cache.widened != widened {
@@ -130,7 +130,7 @@ impl<'a> Sorted<'a> {
         self.changes.row(index as usize).key
     }
 
-    /// Returns the body of change `index`, including the values that [`Sorted::fill`] has added.
+    /// Returns the body of change `index`, including the values that [`SortedChanges::fill`] has added.
     pub(crate) fn body(&self, index: u32) -> &[u8] {
         match self.filled.get(&index) {
             Some(filled) => filled,
@@ -145,17 +145,17 @@ impl<'a> Sorted<'a> {
     pub(crate) fn fill<'v>(
         &mut self,
         index: u32,
-        value: impl Fn(usize) -> Value<'v>,
+        value: impl Fn(usize) -> ColumnValue<'v>,
     ) -> Result<()> {
         let body = self.changes.row(index as usize).body;
-        let columns = Columns::of(body)?;
+        let columns = ColumnValueIter::of(body)?;
         let mut filled = Vec::with_capacity(body.len());
         begin(&mut filled, columns.len());
         for (column, own) in columns.enumerate() {
             let own = own?;
             push(
                 &mut filled,
-                if own == Value::Unchanged {
+                if own == ColumnValue::Unchanged {
                     value(column)
                 } else {
                     own
@@ -167,8 +167,8 @@ impl<'a> Sorted<'a> {
     }
 }
 
-impl Group {
-    fn new(binding: Arc<Binding>) -> Self {
+impl TableChangeGroup {
+    fn new(binding: Arc<TableBinding>) -> Self {
         let (deletes, puts, fresh, patches, moved) = Default::default();
         Self {
             binding,

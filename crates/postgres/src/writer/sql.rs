@@ -9,7 +9,7 @@ use std::ops::Range;
 
 /// The form in which a column's values are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Form {
+pub(crate) enum ValueEncoding {
     /// In the type's binary form.
     Binary,
     /// In the type's text form.
@@ -28,12 +28,12 @@ pub(crate) struct FeedColumn<'a> {
     /// The type's equality operator.
     pub equality: &'a str,
     /// The form of the values. Text values have type text in the feed; the statement casts them.
-    pub form: Form,
+    pub form: ValueEncoding,
 }
 
 /// Rows as the input of a statement.
 #[derive(Clone, Debug)]
-pub(crate) struct Feed<'a> {
+pub(crate) struct StatementInput<'a> {
     /// The columns of the rows.
     pub columns: Vec<FeedColumn<'a>>,
     /// The temporary table that holds the rows, quoted; `None` for array parameters.
@@ -42,7 +42,7 @@ pub(crate) struct Feed<'a> {
     pub constants: &'a [(String, String)],
 }
 
-impl Feed<'_> {
+impl StatementInput<'_> {
     /// Returns the SQL that names the feed in a FROM clause. For a feed of arrays, `numbered` adds the row number as
     /// the column `ord`.
     fn relation(&self, numbered: bool) -> String {
@@ -50,8 +50,8 @@ impl Feed<'_> {
             return format!("{table} s");
         }
         let arrays = list(0..self.columns.len(), |i| match self.columns[i].form {
-            Form::Binary => format!("${}::{}[]", i + 1, self.columns[i].type_sql),
-            Form::Text => format!("${}::text[]", i + 1),
+            ValueEncoding::Binary => format!("${}::{}[]", i + 1, self.columns[i].type_sql),
+            ValueEncoding::Text => format!("${}::text[]", i + 1),
         });
         let names = list(0..self.columns.len(), |i| format!("c{i}"));
         let end = if numbered {
@@ -65,7 +65,7 @@ impl Feed<'_> {
     /// Returns column `i` of the feed, cast to the type of the destination's column.
     fn value(&self, i: usize) -> String {
         match self.columns[i].form {
-            Form::Text => format!("s.c{i}::{}", self.columns[i].type_sql),
+            ValueEncoding::Text => format!("s.c{i}::{}", self.columns[i].type_sql),
             _ => format!("s.c{i}"),
         }
     }
@@ -89,7 +89,7 @@ fn list(items: impl IntoIterator<Item = usize>, one: impl Fn(usize) -> String) -
 }
 
 /// Returns the statement that inserts all rows of the feed. Their keys must not exist yet.
-pub(crate) fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
+pub(crate) fn insert(table: &str, feed: &StatementInput<'_>, overriding: bool) -> String {
     let all = || 0..feed.columns.len();
     let (mut names, mut values) = (
         list(all(), |i| feed.columns[i].name.to_owned()),
@@ -114,7 +114,7 @@ pub(crate) fn insert(table: &str, feed: &Feed<'_>, overriding: bool) -> String {
 /// `skip_equal`, the statement does not write rows that are already equal.
 pub(crate) fn upsert(
     table: &str,
-    feed: &Feed<'_>,
+    feed: &StatementInput<'_>,
     key: &[usize],
     overriding: bool,
     skip_equal: bool,
@@ -142,7 +142,7 @@ pub(crate) fn upsert(
 }
 
 /// Returns the statement that deletes the rows that match a row of the feed in all its columns.
-pub(crate) fn delete(table: &str, feed: &Feed<'_>) -> String {
+pub(crate) fn delete(table: &str, feed: &StatementInput<'_>) -> String {
     format!(
         "delete from {table} t using {} where {}",
         feed.relation(false),
@@ -153,7 +153,7 @@ pub(crate) fn delete(table: &str, feed: &Feed<'_>) -> String {
 /// Returns the statement that updates rows. The first `key` columns of the feed identify a row, and the other columns
 /// hold its new values. The last parameter is the expected number of rows. If the statement updates another number of
 /// rows, it fails with a division by zero. Only an error can stop the COMMIT, which the writer has already sent.
-pub(crate) fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
+pub(crate) fn update(table: &str, feed: &StatementInput<'_>, key: usize) -> String {
     let sets = list(key..feed.columns.len(), |i| {
         format!("{} = {}", feed.columns[i].name, feed.value(i))
     });
@@ -172,7 +172,11 @@ pub(crate) fn update(table: &str, feed: &Feed<'_>, key: usize) -> String {
 
 /// Returns the statement that reads `columns` of the rows whose keys are in the feed. Its result has the row's number
 /// in the feed, then the columns, each in the requested form.
-pub(crate) fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> String {
+pub(crate) fn read(
+    table: &str,
+    feed: &StatementInput<'_>,
+    columns: &[(&str, ValueEncoding)],
+) -> String {
     let all = 0..feed.columns.len();
     format!(
         "select s.ord{} from {} join {table} t on {}",
@@ -184,12 +188,12 @@ pub(crate) fn read(table: &str, feed: &Feed<'_>, columns: &[(&str, Form)]) -> St
 
 /// Returns `columns` of table `t` as the end of a select list, such as `, t.a, t.b`. Converts a column to the text form
 /// with SQL's `format`, because a cast to text changes the values of some types.
-fn select_list(columns: &[(&str, Form)]) -> String {
+fn select_list(columns: &[(&str, ValueEncoding)]) -> String {
     columns
         .iter()
         .fold(String::new(), |out, (name, form)| match form {
-            Form::Binary => format!("{out}, t.{name}"),
-            Form::Text => format!(
+            ValueEncoding::Binary => format!("{out}, t.{name}"),
+            ValueEncoding::Text => format!(
                 "{out}, case when t.{name} is not null then pg_catalog.format('%s', t.{name}) end"
             ),
         })
@@ -200,10 +204,10 @@ fn select_list(columns: &[(&str, Form)]) -> String {
 /// expressions, each with its operator. `within` is the constraint's WHERE condition, if it has one.
 pub(crate) fn conflicts(
     table: &str,
-    feed: &Feed<'_>,
+    feed: &StatementInput<'_>,
     elements: &[(String, String)],
     within: Option<&str>,
-    columns: &[(&str, Form)],
+    columns: &[(&str, ValueEncoding)],
 ) -> String {
     // The subquery computes the constraint's values for the incoming rows. So in the rest of the statement, column
     // names can only mean those of the table.
@@ -231,10 +235,10 @@ pub(crate) fn conflicts(
 }
 
 /// Returns the statement that writes rows into `columns` of a table by COPY.
-pub(crate) fn copy(table: &str, columns: &[&str], form: Form) -> String {
+pub(crate) fn copy(table: &str, columns: &[&str], form: ValueEncoding) -> String {
     let format = match form {
-        Form::Binary => "binary",
-        Form::Text => "text",
+        ValueEncoding::Binary => "binary",
+        ValueEncoding::Text => "text",
     };
     format!(
         "copy {table} ({}) from stdin (format {format})",
@@ -274,7 +278,7 @@ mod tests {
     use super::*;
     use crate::name;
 
-    fn feed(temporary: Option<&str>) -> Feed<'_> {
+    fn feed(temporary: Option<&str>) -> StatementInput<'_> {
         let column = |name, type_sql, form| FeedColumn {
             name,
             type_sql,
@@ -283,10 +287,10 @@ mod tests {
             form,
         };
         let columns = vec![
-            column("\"k\"", "bigint", Form::Binary),
-            column("\"v\"", "jsonb", Form::Text),
+            column("\"k\"", "bigint", ValueEncoding::Binary),
+            column("\"v\"", "jsonb", ValueEncoding::Text),
         ];
-        Feed {
+        StatementInput {
             columns,
             temporary,
             constants: &[],
@@ -315,7 +319,7 @@ mod tests {
         assert_eq!(
             upsert(
                 "x",
-                &Feed {
+                &StatementInput {
                     constants: &constants,
                     ..feed(None)
                 },
@@ -345,7 +349,7 @@ mod tests {
                 &feed(None),
                 &elements,
                 Some("v > 0"),
-                &[("\"k\"", Form::Binary)]
+                &[("\"k\"", ValueEncoding::Binary)]
             ),
             "select driftless_ord, t.\"k\" from (select driftless_ord, (lower(k)) as driftless_0 \
              from (select s.ord as driftless_ord, s.c0 as \"k\", s.c1::jsonb as \"v\" \

@@ -1,22 +1,22 @@
 //! Looks up the destination's tables, and maps each column of a source's table to a column of the destination.
 //!
-//! Columns are matched by name, so their order may differ. Invariant: a [`Binding`] exists only if every column of the
+//! Columns are matched by name, so their order may differ. Invariant: a [`TableBinding`] exists only if every column of the
 //! source's shape has a writable column of the same name in the destination.
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Table;
+use driftless_core::model::SourceTable;
 
-use super::destination::Destination;
-use super::session::{Session, get};
-use super::sql::{FeedColumn, Form};
+use super::destination::DestinationDatabase;
+use super::session::{WriterSession, get};
+use super::sql::{FeedColumn, ValueEncoding};
 use super::widen;
 use crate::catalog::equality;
-use crate::conn::{Parameters, Query as _, translate};
+use crate::conn::{QueryParameters, TypedQueries as _, translate};
 use crate::name;
 use crate::name::{qualified, quoted};
-use crate::shape::{Column, Shape};
+use crate::shape::{ColumnShape, TableShape};
 
 /// A column of a table in the destination.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub(crate) struct TargetColumn {
 
 /// A table of the destination.
 #[derive(Debug)]
-pub(crate) struct Target {
+pub(crate) struct DestinationTable {
     /// The table's name as text, see [`name::text`].
     pub name: String,
     /// The table's qualified and quoted name, for inserts.
@@ -108,12 +108,16 @@ const UNIQUE: &str = "\
         where k.place <= i.indnkeyatts order by k.place) \
     from pg_index i where i.indrelid = $1 and i.indisunique and i.indimmediate and i.indisvalid and i.indpred is null and i.indexprs is null";
 
-impl Target {
+impl DestinationTable {
     /// Looks up a table in the destination. Returns `None` if it does not exist.
     ///
     /// # Errors
     /// Config for something that is not a table.
-    pub(crate) async fn find(session: &Session, schema: &str, name: &str) -> Result<Option<Self>> {
+    pub(crate) async fn find(
+        session: &WriterSession,
+        schema: &str,
+        name: &str,
+    ) -> Result<Option<Self>> {
         let full = name::text(schema, name);
         let attempt = format!("look up table {full:?} in the destination");
         let broken = |error: tokio_postgres::Error| translate(&error, &attempt);
@@ -141,7 +145,7 @@ impl Target {
             format!("only {sql}")
         };
         let empty = format!("select not exists (select from {rows})");
-        let table: Parameters<'_> = &[&oid];
+        let table: QueryParameters<'_> = &[&oid];
         let (found, unique, was_empty) = tokio::join!(
             client.rows(COLUMNS, table),
             client.values(UNIQUE, table),
@@ -194,8 +198,8 @@ impl Target {
 
     /// Lists the reasons why this table cannot take rows of the source's table `shape`. Each reason is a sentence
     /// without its subject, such as `lacks column "a"`. `filled` lists the columns that `shape` lacks and that
-    /// driftless fills with a constant: see [`Binding::backfills`].
-    pub(crate) fn misfits(&self, shape: &Shape, filled: &[(String, String)]) -> Vec<String> {
+    /// driftless fills with a constant: see [`TableBinding::backfills`].
+    pub(crate) fn misfits(&self, shape: &TableShape, filled: &[(String, String)]) -> Vec<String> {
         let mut out = Vec::new();
         if self.unlogged && !shape.unlogged {
             out.push(format!(
@@ -233,8 +237,8 @@ impl Target {
         out
     }
 
-    /// Fails if rows of the source's table `shape` cannot be written to this table; see [`Target::misfits`].
-    fn fit(&self, shape: &Shape, filled: &[(String, String)]) -> Result<()> {
+    /// Fails if rows of the source's table `shape` cannot be written to this table; see [`DestinationTable::misfits`].
+    fn fit(&self, shape: &TableShape, filled: &[(String, String)]) -> Result<()> {
         let misfits = self.misfits(shape, filled);
         if misfits.is_empty() {
             return Ok(());
@@ -252,7 +256,10 @@ impl Target {
 ///
 /// # Errors
 /// Config if a table of the stream is unlogged, but the source's table is not.
-pub(crate) async fn refuse_unlogged(session: &Session, to: &Destination) -> Result<()> {
+pub(crate) async fn refuse_unlogged(
+    session: &WriterSession,
+    to: &DestinationDatabase,
+) -> Result<()> {
     let found = session.client.rows(UNLOGGED, &[]).await;
     for row in
         found.map_err(|error| translate(&error, "look for unlogged tables in the destination"))?
@@ -261,28 +268,28 @@ pub(crate) async fn refuse_unlogged(session: &Session, to: &Destination) -> Resu
         let Some(shape) = to.fitted(&name::text(&schema, &name)) else {
             continue;
         };
-        if let Some(target) = Target::find(session, &schema, &name).await? {
+        if let Some(target) = DestinationTable::find(session, &schema, &name).await? {
             target.fit(&shape, &[])?;
         }
     }
     Ok(())
 }
 
-fn same_type(existing: &TargetColumn, column: &Column) -> bool {
+fn same_type(existing: &TargetColumn, column: &ColumnShape) -> bool {
     // The source prints types with an empty search path. So its `public.mood` may be `mood` at the destination.
     existing.full_type.rsplit('.').next() == column.type_name.rsplit('.').next()
 }
 
 /// Says how rows of a source's table are written to the destination's table.
 #[derive(Debug)]
-pub(crate) struct Binding {
+pub(crate) struct TableBinding {
     /// The source's table.
-    pub table: Arc<Table>,
+    pub table: Arc<SourceTable>,
     /// The definition of the source's table.
-    pub shape: Arc<Shape>,
+    pub shape: Arc<TableShape>,
     /// The destination's table.
-    pub target: Arc<Target>,
-    /// For each column of the source's table, the index of the destination's column in [`Target::columns`].
+    pub target: Arc<DestinationTable>,
+    /// For each column of the source's table, the index of the destination's column in [`DestinationTable::columns`].
     pub map: Vec<usize>,
     /// Whether a unique index covers the table's key. Without such an index, as during the first copy, driftless can
     /// only insert rows.
@@ -294,23 +301,23 @@ pub(crate) struct Binding {
     pub backfills: Vec<(String, String)>,
 }
 
-impl Binding {
+impl TableBinding {
     /// Matches a source's table with the destination's table. `latest` is the source's table as it is now, if that is
     /// known.
     ///
     /// # Errors
     /// Config if the tables do not fit.
     pub(crate) fn new(
-        table: &Arc<Table>,
-        shape: Arc<Shape>,
-        target: Arc<Target>,
+        table: &Arc<SourceTable>,
+        shape: Arc<TableShape>,
+        target: Arc<DestinationTable>,
         skip_equal: bool,
-        latest: Option<&Shape>,
+        latest: Option<&TableShape>,
     ) -> Result<Self> {
         let backfills =
             latest.map_or_else(Vec::new, |latest| widen::backfills(&target, &shape, latest));
         target.fit(&shape, &backfills)?;
-        let index = |column: &Column| {
+        let index = |column: &ColumnShape| {
             target
                 .columns
                 .iter()
@@ -344,19 +351,19 @@ impl Binding {
     }
 
     /// Returns the form of the values in column `index` of the source's table.
-    pub(crate) fn form(&self, index: usize) -> Form {
+    pub(crate) fn form(&self, index: usize) -> ValueEncoding {
         if self.shape.columns[index].binary {
-            Form::Binary
+            ValueEncoding::Binary
         } else {
-            Form::Text
+            ValueEncoding::Text
         }
     }
 
     /// Returns the form of the values in column `index` when they come from a key. Teleport's keys are plain bytes,
     /// which is also their binary form.
-    pub(crate) fn key_form(&self, index: usize) -> Form {
+    pub(crate) fn key_form(&self, index: usize) -> ValueEncoding {
         if self.shape.flat_key {
-            Form::Binary
+            ValueEncoding::Binary
         } else {
             self.form(index)
         }
@@ -364,7 +371,7 @@ impl Binding {
 
     /// Returns the form (text or binary) of each of `columns`, which are indexes into the source's table. The first
     /// `keys` columns take their values from the row's key.
-    pub(crate) fn forms(&self, columns: &[usize], keys: usize) -> Vec<Form> {
+    pub(crate) fn forms(&self, columns: &[usize], keys: usize) -> Vec<ValueEncoding> {
         let form = |(position, &index)| {
             if position < keys {
                 self.key_form(index)
@@ -376,7 +383,7 @@ impl Binding {
     }
 
     /// Returns the quoted name and the form of each of `columns` of the source's table, for a select list.
-    pub(crate) fn selection(&self, columns: &[usize]) -> Vec<(&str, Form)> {
+    pub(crate) fn selection(&self, columns: &[usize]) -> Vec<(&str, ValueEncoding)> {
         columns
             .iter()
             .map(|&index| (&*self.column(index).quoted, self.form(index)))
@@ -384,7 +391,7 @@ impl Binding {
     }
 
     /// Describes column `index` of the source's table as an input column of a statement, with values in `form`.
-    pub(crate) fn feed_column(&self, index: usize, form: Form) -> FeedColumn<'_> {
+    pub(crate) fn feed_column(&self, index: usize, form: ValueEncoding) -> FeedColumn<'_> {
         let TargetColumn {
             quoted,
             type_sql,
@@ -406,12 +413,12 @@ impl Binding {
         // Text values always fit: the server casts each element.
         columns
             .iter()
-            .all(|&index| self.form(index) == Form::Text || self.column(index).in_arrays)
+            .all(|&index| self.form(index) == ValueEncoding::Text || self.column(index).in_arrays)
     }
 
     /// Returns the form in which COPY can write rows into the table itself. `None` if the columns have different forms,
     /// or if there are `backfills`.
-    pub(crate) fn one_form(&self) -> Option<Form> {
+    pub(crate) fn one_form(&self) -> Option<ValueEncoding> {
         let first = self.form(0);
         let same = (1..self.map.len()).all(|index| self.form(index) == first);
         (same && self.backfills.is_empty()).then_some(first)

@@ -6,17 +6,17 @@
 
 use std::collections::HashSet;
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::Changes;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::ChangeSelection;
 
-use super::destination::Destination;
-use super::session::Session;
-use crate::conn::{Query as _, translate};
+use super::destination::DestinationDatabase;
+use super::session::WriterSession;
+use crate::conn::{TypedQueries as _, translate};
 use crate::name::{collate, literal, qualified, quoted};
-use crate::shape::{Shape, UserTypeKind};
+use crate::shape::{TableShape, UserTypeKind};
 
 /// Name, type and collation of an attribute of a composite type.
-type Field = (String, String, Option<String>);
+type CompositeField = (String, String, Option<String>);
 
 const LABELS: &str = "\
     select array(select enumlabel::text from pg_catalog.pg_enum where enumtypid = pg_catalog.to_regtype($1) order by enumsortorder)";
@@ -30,7 +30,10 @@ const ATTRIBUTES: &str = "\
 ///
 /// # Errors
 /// Refused if the role may not add them, Config if one of them may have been renamed; also errors of the source.
-pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) -> Result<bool> {
+pub(crate) async fn add_missing(
+    destination: &DestinationDatabase,
+    changes: &ChangeSelection,
+) -> Result<bool> {
     let Some(source) = destination.source() else {
         return Ok(false);
     };
@@ -40,7 +43,7 @@ pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) ->
         .filter(|table| !table.is_pseudo());
     let written: HashSet<&str> = tables.map(|table| table.name.as_str()).collect();
     // Use a separate session: a new label is usable only after the transaction that adds it has ended.
-    let session = Session::open(destination).await?;
+    let session = WriterSession::open(destination).await?;
     let mut any = false;
     for table in source
         .tables()
@@ -48,7 +51,7 @@ pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) ->
         .iter()
         .filter(|table| written.contains(table.name.as_str()))
     {
-        any |= extend(&session, &*Shape::of(table)?)
+        any |= extend(&session, &*TableShape::of(table)?)
             .await
             .map_err(|error| error.in_tables([&table.name]))?;
     }
@@ -56,7 +59,7 @@ pub(crate) async fn add_missing(destination: &Destination, changes: &Changes) ->
 }
 
 /// The same for the types of one table.
-pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
+pub(crate) async fn extend(session: &WriterSession, shape: &TableShape) -> Result<bool> {
     let mut any = false;
     for one in &shape.types {
         let parts = match &one.kind {
@@ -87,7 +90,7 @@ pub(crate) async fn extend(session: &Session, shape: &Shape) -> Result<bool> {
                     "cannot {attempt} lacks a label or an attribute that this role may not add; run `{statement}` \
                          there as the type's owner"
                 );
-                return Err(if error.fault() == Fault::Refused {
+                return Err(if error.fault() == ErrorKind::Refused {
                     Error::refused(by_hand)
                 } else {
                     error
@@ -139,7 +142,11 @@ pub(crate) fn additions(
 
 /// Returns the statements that add the source's attributes `fields` to the composite type `name`, which has the
 /// attributes `there`. New ones must come last: a composite value stores its attributes in order, without names.
-fn attributes(name: &str, fields: &[Field], there: &[String]) -> Result<Vec<String>, String> {
+fn attributes(
+    name: &str,
+    fields: &[CompositeField],
+    there: &[String],
+) -> Result<Vec<String>, String> {
     let ours: Vec<&str> = fields.iter().map(|(field, ..)| field.as_str()).collect();
     if !ours.iter().take(there.len()).eq(there) {
         let lost: Vec<_> = there
@@ -165,7 +172,7 @@ fn attributes(name: &str, fields: &[Field], there: &[String]) -> Result<Vec<Stri
             ours.join(", ")
         ));
     }
-    let add = |(field, kind, collation): &Field| {
+    let add = |(field, kind, collation): &CompositeField| {
         format!(
             "alter type {name} add attribute {} {kind}{}",
             quoted(field),

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use tokio_postgres::error::SqlState;
 
-use super::destination::Destination;
+use super::destination::DestinationDatabase;
 use super::locks;
-use super::session::Session;
-use super::target::{Target, TargetColumn};
+use super::session::WriterSession;
+use super::target::{DestinationTable, TargetColumn};
 use crate::conn::translate;
 use crate::name;
-use crate::schema::Stage;
-use crate::shape::{Column, Shape};
+use crate::schema::SchemaStage;
+use crate::shape::{ColumnShape, TableShape};
 use crate::sink::create;
 
 /// The end of some errors: what an operator must do after adding a column by hand.
@@ -32,10 +32,10 @@ const THEN: &str = "start again, and run `driftless verify --repair`";
 /// Config if the source may have renamed a column instead of adding one, or if the value for existing rows is unknown.
 /// PositionLost if the destination has had the column.
 pub(crate) async fn widen(
-    session: &Session,
-    destination: &Destination,
-    target: &Target,
-    shape: &Arc<Shape>,
+    session: &WriterSession,
+    destination: &DestinationDatabase,
+    target: &DestinationTable,
+    shape: &Arc<TableShape>,
 ) -> Result<bool> {
     let (new, before) = (
         additions(destination, target, shape, false)?,
@@ -63,11 +63,11 @@ pub(crate) async fn widen(
 
 /// The same for the result of [`additions`].
 pub(crate) async fn add_columns(
-    session: &Session,
-    destination: &Destination,
-    target: &Target,
-    shape: &Arc<Shape>,
-    additions: Vec<(&Column, Option<&str>)>,
+    session: &WriterSession,
+    destination: &DestinationDatabase,
+    target: &DestinationTable,
+    shape: &Arc<TableShape>,
+    additions: Vec<(&ColumnShape, Option<&str>)>,
 ) -> Result<bool> {
     if additions.is_empty() {
         return Ok(false);
@@ -121,18 +121,18 @@ pub(crate) async fn add_columns(
 
 /// Creates the types and functions that a table needs. If the destination refuses one, the statement that names it fails.
 pub(crate) async fn create_types(
-    session: &Session,
-    destination: &Destination,
-    shape: &Arc<Shape>,
+    session: &WriterSession,
+    destination: &DestinationDatabase,
+    shape: &Arc<TableShape>,
 ) -> Result<()> {
     if let Some(schema) = destination.schema() {
         let shapes = [Arc::clone(shape)];
         let restored = Box::pin(async {
             schema
                 .restore(
-                    &Session::for_schema(destination).await?,
+                    &WriterSession::for_schema(destination).await?,
                     &shapes,
-                    Stage::Types,
+                    SchemaStage::Types,
                 )
                 .await
         });
@@ -166,7 +166,7 @@ pub(crate) async fn create_types(
 }
 
 /// Whether a column names something outside of `pg_catalog`.
-pub(crate) fn needs_objects(column: &Column) -> bool {
+pub(crate) fn needs_objects(column: &ColumnShape) -> bool {
     column
         .default
         .iter()
@@ -180,11 +180,11 @@ pub(crate) fn needs_objects(column: &Column) -> bool {
 /// # Errors
 /// As [`widen`].
 pub(crate) fn additions<'s>(
-    destination: &Destination,
-    target: &Target,
-    shape: &'s Shape,
+    destination: &DestinationDatabase,
+    target: &DestinationTable,
+    shape: &'s TableShape,
     is_resynced: bool,
-) -> Result<Vec<(&'s Column, Option<&'s str>)>> {
+) -> Result<Vec<(&'s ColumnShape, Option<&'s str>)>> {
     let missing = missing(target, shape);
     let before = destination.fitted(&target.name);
     if let Some(table_and_reason) = renamed(target, shape, before.as_deref()) {
@@ -194,7 +194,7 @@ pub(crate) fn additions<'s>(
         // There are other differences too. Add nothing; the caller reports all of them.
         return Ok(Vec::new());
     }
-    let with_older = |column: &'s Column| match older(column, shape, before.as_deref()) {
+    let with_older = |column: &'s ColumnShape| match older(column, shape, before.as_deref()) {
         Some(older) if !column.type_name.is_empty() => Ok((column, older)),
         None if is_resynced => Ok((column, None)),
         _ => Err(Error::config(format!(
@@ -210,7 +210,11 @@ pub(crate) fn additions<'s>(
 ///
 /// # Errors
 /// PositionLost if older rows lack the source's values in these columns.
-pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Shape>) -> Result<()> {
+pub(crate) fn accept(
+    destination: &DestinationDatabase,
+    target: &DestinationTable,
+    shape: &Arc<TableShape>,
+) -> Result<()> {
     let Some(before) = destination.fitted(&target.name) else {
         return Ok(());
     };
@@ -237,9 +241,13 @@ pub(crate) fn accept(destination: &Destination, target: &Target, shape: &Arc<Sha
 
 /// Lists the columns in which the destination's rows may lack the source's values: those that it has lost since the
 /// earlier definition `before`, and new ones to which it has given another value in older rows.
-pub(crate) fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<String> {
+pub(crate) fn unfilled(
+    target: &DestinationTable,
+    shape: &TableShape,
+    before: &TableShape,
+) -> Vec<String> {
     let is_unfilled =
-        |column: &&Column| match (target.column(&column.name), before.column(&column.name)) {
+        |column: &&ColumnShape| match (target.column(&column.name), before.column(&column.name)) {
             (Some(existing), None) => {
                 older(column, shape, Some(before)) != Some(existing.older.as_deref())
             }
@@ -254,7 +262,7 @@ pub(crate) fn unfilled(target: &Target, shape: &Shape, before: &Shape) -> Vec<St
         .collect()
 }
 
-fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
+fn missing<'s>(target: &DestinationTable, shape: &'s TableShape) -> Vec<&'s ColumnShape> {
     shape
         .columns
         .iter()
@@ -267,7 +275,11 @@ fn missing<'s>(target: &Target, shape: &'s Shape) -> Vec<&'s Column> {
 ///
 /// `before` is the source's definition at the last time that the two tables matched. An extra column of the destination
 /// suggests a rename only if `before` has that column too.
-pub(crate) fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) -> Option<String> {
+pub(crate) fn renamed(
+    target: &DestinationTable,
+    shape: &TableShape,
+    before: Option<&TableShape>,
+) -> Option<String> {
     let missing = missing(target, shape);
     let computed = |name: &str| {
         shape
@@ -307,7 +319,11 @@ pub(crate) fn renamed(target: &Target, shape: &Shape, before: Option<&Shape>) ->
 
 /// Returns the value of `column` in rows that are older than the column: text, or `Some(None)` for NULL. Returns `None`
 /// if the value cannot be known.
-fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Option<Option<&'c str>> {
+fn older<'c>(
+    column: &'c ColumnShape,
+    shape: &TableShape,
+    before: Option<&TableShape>,
+) -> Option<Option<&'c str>> {
     if column.older.is_some() {
         return Some(column.older.as_deref());
     }
@@ -320,7 +336,7 @@ fn older<'c>(column: &'c Column, shape: &Shape, before: Option<&Shape>) -> Optio
 }
 
 /// Returns the statements that add `column` to `table`. `older` is the column's value in existing rows.
-fn add(table: &str, column: &Column, older: Option<&str>) -> String {
+fn add(table: &str, column: &ColumnShape, older: Option<&str>) -> String {
     let name = name::quoted(&column.name);
     let collation = name::collate(column.collation.as_deref());
     let mut out = format!(
@@ -348,7 +364,11 @@ fn add(table: &str, column: &Column, older: Option<&str>) -> String {
 /// Returns the columns that the current definition `latest` has and the old definition `shape` lacks. Each entry is the
 /// quoted name, and the SQL value to write for rows that still arrive in the old definition. Leaves out a column that
 /// the destination lacks, or whose value is unknown. Lists a NULL value only for a nullable column with a default.
-pub(crate) fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(String, String)> {
+pub(crate) fn backfills(
+    target: &DestinationTable,
+    shape: &TableShape,
+    latest: &TableShape,
+) -> Vec<(String, String)> {
     let mut out = Vec::new();
     for column in latest
         .columns
@@ -375,23 +395,23 @@ pub(crate) fn backfills(target: &Target, shape: &Shape, latest: &Shape) -> Vec<(
 mod tests {
     use super::*;
 
-    fn column(name: &str) -> Column {
-        Column {
+    fn column(name: &str) -> ColumnShape {
+        ColumnShape {
             name: name.into(),
             type_name: "integer".into(),
-            ..Column::default()
+            ..ColumnShape::default()
         }
     }
 
-    fn shape(names: &[&str]) -> Shape {
-        Shape {
+    fn shape(names: &[&str]) -> TableShape {
+        TableShape {
             columns: names.iter().map(|name| column(name)).collect(),
             rewritten: Some("7".into()),
-            ..Shape::default()
+            ..TableShape::default()
         }
     }
 
-    fn target(names: &[&str]) -> Target {
+    fn target(names: &[&str]) -> DestinationTable {
         let existing = |name: &&str| TargetColumn {
             name: (*name).to_owned(),
             quoted: name::quoted(name),
@@ -407,7 +427,7 @@ mod tests {
             not_null: false,
             older: None,
         };
-        Target {
+        DestinationTable {
             name: "public.t".into(),
             sql: "x".into(),
             rows: "only x".into(),
@@ -422,7 +442,7 @@ mod tests {
 
     #[test]
     fn new_column_fills_existing_rows_with_the_sources_value() {
-        let with = |older: Option<&str>, default: Option<&str>, not_null| Column {
+        let with = |older: Option<&str>, default: Option<&str>, not_null| ColumnShape {
             older: older.map(str::to_owned),
             default: default.map(str::to_owned),
             not_null,

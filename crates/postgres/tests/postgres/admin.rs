@@ -2,12 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::Checkpoint;
 use driftless_core::source::Source as _;
 use driftless_postgres::admin::{TableName, head, prove, publication, slot, snapshot_position};
 use driftless_postgres::wire::lsn::Lsn;
-use driftless_postgres::{Endpoint, Options, PostgresSource, ReplicationConn, Session};
+use driftless_postgres::{
+    PostgresConnector, PostgresOptions, PostgresSource, ReplicationConn, SessionSettings,
+};
 use driftless_testkit::pg;
 use driftless_testkit::until::{PATIENCE, until};
 use tokio_postgres::Client;
@@ -15,17 +17,17 @@ use tokio_postgres::Client;
 use crate::pg_options;
 
 /// A database with one table, and the options of a stream that reads it.
-struct Fixture {
+struct OneTableDatabase {
     database: String,
-    options: Options,
-    endpoint: Endpoint,
+    options: PostgresOptions,
+    endpoint: PostgresConnector,
 }
 
-impl Fixture {
+impl OneTableDatabase {
     fn new(hint: &str) -> Self {
         let database = pg::primary().database(hint);
         let options = pg_options(database.clone(), pg::primary().url(&database));
-        let endpoint = Endpoint::new(&options).unwrap();
+        let endpoint = PostgresConnector::new(&options).unwrap();
         let this = Self {
             database,
             options,
@@ -51,7 +53,10 @@ impl Fixture {
     }
 
     async fn client(&self) -> Client {
-        self.endpoint.session(&Session::ADMIN).await.unwrap()
+        self.endpoint
+            .session(&SessionSettings::ADMIN)
+            .await
+            .unwrap()
     }
 
     async fn prove(&self, from: &Checkpoint) -> Result<Lsn, Error> {
@@ -61,7 +66,7 @@ impl Fixture {
         );
         let identity = head::identify(&mut conn).await.unwrap();
         let ancestors = head::ancestors(&mut conn, identity.timeline).await.unwrap();
-        let server = prove::Server {
+        let server = prove::ServerResumeState {
             identity: &identity,
             flushed: head::flushed(&client).await.unwrap(),
             ancestors: &ancestors,
@@ -71,7 +76,7 @@ impl Fixture {
     }
 }
 
-impl Drop for Fixture {
+impl Drop for OneTableDatabase {
     fn drop(&mut self) {
         let sql = format!(
             "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = '{}' and not active",
@@ -90,7 +95,7 @@ fn names(tables: &[&str]) -> Vec<TableName> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pin_creates_publication_and_slot_only_once() {
-    let f = Fixture::new("pinned");
+    let f = OneTableDatabase::new("pinned");
     let first = f.snapshot_position().await.unwrap();
     assert!(first.made_slot);
     assert_eq!(
@@ -119,9 +124,9 @@ async fn a_pin_creates_publication_and_slot_only_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pin_waits_only_for_transactions_that_were_already_open() {
-    let f = Fixture::new("waiting");
+    let f = OneTableDatabase::new("waiting");
     f.snapshot_position().await.unwrap();
-    let writer = f.endpoint.session(&Session::WRITE).await.unwrap();
+    let writer = f.endpoint.session(&SessionSettings::WRITE).await.unwrap();
     writer
         .batch_execute("begin; insert into a values (7, 'open')")
         .await
@@ -134,7 +139,7 @@ async fn a_pin_waits_only_for_transactions_that_were_already_open() {
             .is_err(),
         "the pin must wait for the open transaction"
     );
-    let other = f.endpoint.session(&Session::WRITE).await.unwrap();
+    let other = f.endpoint.session(&SessionSettings::WRITE).await.unwrap();
     other
         .batch_execute("begin; insert into a values (8, 'later')")
         .await
@@ -152,7 +157,7 @@ async fn a_pin_waits_only_for_transactions_that_were_already_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
     // A separate server, because each transaction on a server moves its head, whatever the database.
-    let server = pg::Pg::start("quiet", &["autovacuum=off"]);
+    let server = pg::PostgresServer::start("quiet", &["autovacuum=off"]);
     let database = server.database("quiet");
     server.psql(&database, "create table a (id int primary key, v text)");
     let options = pg_options(database.clone(), server.url(&database));
@@ -169,9 +174,9 @@ async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
     };
     head().await;
     let before = server.psql(&database, "select pg_current_wal_insert_lsn()");
-    let writer = Endpoint::new(&options)
+    let writer = PostgresConnector::new(&options)
         .unwrap()
-        .session(&Session::WRITE)
+        .session(&SessionSettings::WRITE)
         .await
         .unwrap();
     let rows = "begin; insert into a select i, repeat('x', 100) from generate_series(1, 500) i";
@@ -190,8 +195,8 @@ async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
-    let f = Fixture::new("blocked");
-    let writer = f.endpoint.session(&Session::WRITE).await.unwrap();
+    let f = OneTableDatabase::new("blocked");
+    let writer = f.endpoint.session(&SessionSettings::WRITE).await.unwrap();
     writer
         .batch_execute("begin; insert into a values (7, 'open')")
         .await
@@ -202,7 +207,7 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
         .unwrap()
         .get(0);
     let (client, mut conn) = (f.client().await, f.endpoint.replication().await.unwrap());
-    let lines = driftless_testkit::log::Lines::default();
+    let lines = driftless_testkit::log::CapturedLog::default();
     let made = lines.during(async {
         let create = slot::create(
             &mut conn,
@@ -241,25 +246,25 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_foreign_or_busy_slot_is_refused() {
-    let f = Fixture::new("foreign");
+    let f = OneTableDatabase::new("foreign");
     let name = f.options.slot();
     f.psql(&format!(
         "select pg_create_logical_replication_slot('{name}', 'test_decoding')"
     ));
     let error = f.snapshot_position().await.unwrap_err();
     assert!(
-        error.fault() == Fault::Refused && error.to_string().contains("test_decoding"),
+        error.fault() == ErrorKind::Refused && error.to_string().contains("test_decoding"),
         "{error}"
     );
     f.psql(&format!("select pg_drop_replication_slot('{name}')"));
     f.snapshot_position().await.unwrap();
     // First a reader with another application name, then one with ours.
     for (stream, fault) in [
-        ("another", Fault::Refused),
-        (f.options.pipeline.as_str(), Fault::Transient),
+        ("another", ErrorKind::Refused),
+        (f.options.pipeline.as_str(), ErrorKind::Transient),
     ] {
         let options = pg_options(stream, f.options.conn_string.clone());
-        let mut reader = Endpoint::new(&options)
+        let mut reader = PostgresConnector::new(&options)
             .unwrap()
             .replication()
             .await
@@ -278,7 +283,7 @@ async fn a_foreign_or_busy_slot_is_refused() {
 }
 
 /// Starts streaming and waits for the server's confirmation.
-async fn start(conn: &mut ReplicationConn, options: &Options) {
+async fn start(conn: &mut ReplicationConn, options: &PostgresOptions) {
     let sql = format!(
         "START_REPLICATION SLOT \"{}\" LOGICAL 0/0 (proto_version '1', publication_names '\"{}\"')",
         options.slot(),
@@ -296,7 +301,7 @@ async fn start(conn: &mut ReplicationConn, options: &Options) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recreated_or_missing_slot_is_a_gap() {
-    let f = Fixture::new("lost");
+    let f = OneTableDatabase::new("lost");
     let checkpoint = f
         .snapshot_position()
         .await
@@ -305,17 +310,17 @@ async fn a_recreated_or_missing_slot_is_a_gap() {
     let client = f.client().await;
     slot::drop(&client, &f.options.slot()).await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     f.psql("insert into a select g, 'x' from generate_series(10, 20) g");
     f.snapshot_position().await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     assert!(error.to_string().contains("created again"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
-    let server = pg::Pg::start(
+    let server = pg::PostgresServer::start(
         "small-wal",
         &[
             "max_slot_wal_keep_size=1MB",
@@ -324,12 +329,12 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
         ],
     );
     let options = pg_options("small", server.url("postgres"));
-    let endpoint = Endpoint::new(&options).unwrap();
+    let endpoint = PostgresConnector::new(&options).unwrap();
     server.psql("postgres", "create table a (id int primary key, v text)");
     let first = take_position(&endpoint, &options, &names(&["a"]), false)
         .await
         .unwrap();
-    let client = endpoint.session(&Session::ADMIN).await.unwrap();
+    let client = endpoint.session(&SessionSettings::ADMIN).await.unwrap();
     let deadline = Instant::now() + PATIENCE;
     let state = loop {
         server.psql(
@@ -364,7 +369,7 @@ async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publication_has_the_wanted_tables_and_never_breaks_an_update() {
-    let f = Fixture::new("published");
+    let f = OneTableDatabase::new("published");
     let client = f.client().await;
     let name = f.options.publication();
     f.psql("create table b (id int primary key); create table nokey (v int); create table late (id int primary key deferrable)");
@@ -395,7 +400,7 @@ async fn a_publication_has_the_wanted_tables_and_never_breaks_an_update() {
             .await
             .unwrap_err();
         assert!(
-            error.fault() == Fault::Config && error.to_string().contains(bad),
+            error.fault() == ErrorKind::Config && error.to_string().contains(bad),
             "{error}"
         );
         assert_eq!(published(), "a,b", "a refused change must be rolled back");
@@ -423,14 +428,14 @@ async fn a_publication_has_the_wanted_tables_and_never_breaks_an_update() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn printed_statements_create_what_driftless_may_not() {
-    let f = Fixture::new("by_hand");
+    let f = OneTableDatabase::new("by_hand");
     let client = f.client().await;
     let (name, tables) = (f.options.publication(), names(&["a"]));
     let error = publication::ensure(&client, &name, &tables, false)
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Config);
-    let unmanaged = Options {
+    assert_eq!(error.fault(), ErrorKind::Config);
+    let unmanaged = PostgresOptions {
         manage_slot: false,
         manage_publication: false,
         ..f.options.clone()
@@ -455,7 +460,7 @@ async fn printed_statements_create_what_driftless_may_not() {
         f.database
     );
     let weak = pg_options(f.options.pipeline.clone(), conn_string);
-    let endpoint = Endpoint::new(&weak).unwrap();
+    let endpoint = PostgresConnector::new(&weak).unwrap();
     let error = take_position(&endpoint, &weak, &tables, false)
         .await
         .unwrap_err()
@@ -482,11 +487,11 @@ async fn printed_statements_create_what_driftless_may_not() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_failover_only_positions_before_the_fork_are_valid() {
-    let server = pg::Pg::start("failover", &[]);
+    let server = pg::PostgresServer::start("failover", &[]);
     let options = pg_options("failover", server.url("postgres"));
-    let f = Fixture {
+    let f = OneTableDatabase {
         database: "postgres".into(),
-        endpoint: Endpoint::new(&options).unwrap(),
+        endpoint: PostgresConnector::new(&options).unwrap(),
         options,
     };
     server.psql("postgres", "create table a (id int primary key, v text)");
@@ -531,7 +536,7 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
         .await
         .unwrap_err();
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("timeline 1"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("timeline 1"),
         "{error}"
     );
     let ahead = snapshot_position::SnapshotPosition {
@@ -558,8 +563,8 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
 }
 
 async fn take_position(
-    endpoint: &Endpoint,
-    options: &Options,
+    endpoint: &PostgresConnector,
+    options: &PostgresOptions,
     tables: &[TableName],
     followed: bool,
 ) -> driftless_core::error::Result<snapshot_position::SnapshotPosition> {

@@ -1,15 +1,15 @@
 //! `check` against a real PostgreSQL server: each test provokes findings, and the printed statements repair them.
 
-use driftless_core::model::{Finding, Layout, Level};
+use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use driftless_core::source::Source;
-use driftless_postgres::Options;
+use driftless_postgres::PostgresOptions;
 use driftless_postgres::admin::check;
 use driftless_postgres::stream::PostgresSource;
 use driftless_testkit::pg;
 
 use crate::pg_options;
 
-fn errors(findings: &[Finding]) -> Vec<&Finding> {
+fn errors(findings: &[CheckFinding]) -> Vec<&CheckFinding> {
     for finding in findings {
         let text = format!("{finding:?}");
         assert!(
@@ -19,22 +19,22 @@ fn errors(findings: &[Finding]) -> Vec<&Finding> {
     }
     findings
         .iter()
-        .filter(|finding| finding.level == Level::Error)
+        .filter(|finding| finding.level == FindingSeverity::Error)
         .collect()
 }
 
-fn has(findings: &[Finding], level: Level, words: &str) -> bool {
+fn has(findings: &[CheckFinding], level: FindingSeverity, words: &str) -> bool {
     findings
         .iter()
         .any(|finding| finding.level == level && finding.what.contains(words))
 }
 
-fn raw(database: &str, user: &str, password: &str) -> Options {
+fn raw(database: &str, user: &str, password: &str) -> PostgresOptions {
     let port = pg::primary().port;
     let conn_string =
         format!("host=127.0.0.1 port={port} dbname={database} user={user} password={password}");
-    Options {
-        layout: Layout::Raw,
+    PostgresOptions {
+        layout: DataLayout::Raw,
         tables: vec!["public.*".into()],
         ..pg_options(database, conn_string)
     }
@@ -47,11 +47,15 @@ async fn a_correct_source_has_no_errors() {
     let findings = check::source(&raw(&database, "postgres", pg::PASSWORD)).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     assert!(
-        has(&findings, Level::Warning, "max_slot_wal_keep_size is -1"),
+        has(
+            &findings,
+            FindingSeverity::Warning,
+            "max_slot_wal_keep_size is -1"
+        ),
         "{findings:?}"
     );
     assert!(
-        has(&findings, Level::Note, "will be created"),
+        has(&findings, FindingSeverity::Note, "will be created"),
         "{findings:?}"
     );
     assert_eq!(
@@ -72,7 +76,7 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
     assert!(
         has(
             &findings,
-            Level::Note,
+            FindingSeverity::Note,
             "publishes exactly the replicated tables"
         ),
         "{findings:?}"
@@ -85,13 +89,13 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
     assert!(
         has(
             &findings,
-            Level::Warning,
+            FindingSeverity::Warning,
             "does not publish \"public\".\"a\""
         ),
         "{findings:?}"
     );
     assert!(
-        !has(&findings, Level::Note, "will be created"),
+        !has(&findings, FindingSeverity::Note, "will be created"),
         "{findings:?}"
     );
     drop(source);
@@ -113,7 +117,11 @@ async fn check_refuses_a_slot_of_another_database_as_run_does() {
         &format!("select pg_create_logical_replication_slot('{slot}', 'pgoutput')"),
     );
     let belongs = format!("it belongs to database \"{other}\"");
-    assert!(has(&check::source(&options).await, Level::Error, &belongs));
+    assert!(has(
+        &check::source(&options).await,
+        FindingSeverity::Error,
+        &belongs
+    ));
     let refused = PostgresSource::new(&options)
         .unwrap()
         .snapshot_position()
@@ -147,7 +155,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     let options = raw(&database, &role, "planted-check");
     assert!(has(
         &check::source(&options).await,
-        Level::Warning,
+        FindingSeverity::Warning,
         "sequence \"public\".\"a_id_seq\": the role may not"
     ));
     for words in [
@@ -156,7 +164,11 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
         "table \"public\".\"a\": the role may not read it",
     ] {
         assert!(
-            has(&check::source(&options).await, Level::Error, words),
+            has(
+                &check::source(&options).await,
+                FindingSeverity::Error,
+                words
+            ),
             "{words}"
         );
     }
@@ -180,7 +192,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
     server.psql(&database, &sequence.advice.clone());
     assert!(!has(
         &check::source(&options).await,
-        Level::Warning,
+        FindingSeverity::Warning,
         "sequence"
     ));
     server.psql(
@@ -207,19 +219,19 @@ async fn missing_write_permissions_at_the_destination_are_found() {
         &database,
         "create table a (id int primary key); create table b (id int references a)",
     );
-    let options = Options {
+    let options = PostgresOptions {
         is_audit: true,
         ..raw(&database, &role, "planted-check")
     };
     let findings = check::destination(&options).await;
     assert!(
-        has(&findings, Level::Error, "schema driftless"),
+        has(&findings, FindingSeverity::Error, "schema driftless"),
         "{findings:?}"
     );
     assert!(
         has(
             &findings,
-            Level::Error,
+            FindingSeverity::Error,
             "table \"public\".\"a\": the role may not write it"
         ),
         "{findings:?}"
@@ -227,13 +239,17 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     assert!(
         has(
             &findings,
-            Level::Warning,
+            FindingSeverity::Warning,
             "triggers and foreign keys will act"
         ),
         "{findings:?}"
     );
     assert!(
-        has(&findings, Level::Warning, "can appear in its server's log"),
+        has(
+            &findings,
+            FindingSeverity::Warning,
+            "can appear in its server's log"
+        ),
         "{findings:?}"
     );
     for finding in errors(&findings) {
@@ -246,7 +262,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     if version >= 150_000 {
         for finding in findings
             .iter()
-            .filter(|finding| finding.level == Level::Warning)
+            .filter(|finding| finding.level == FindingSeverity::Warning)
         {
             if finding.advice.starts_with("grant set") {
                 let grant = &finding.advice;
@@ -257,12 +273,17 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     let findings = check::destination(&options).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     assert!(
-        version < 150_000 || has(&findings, Level::Note, "will show no replicated rows"),
+        version < 150_000
+            || has(
+                &findings,
+                FindingSeverity::Note,
+                "will show no replicated rows"
+            ),
         "{findings:?}"
     );
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
     assert!(
-        errors(&findings).is_empty() && !has(&findings, Level::Warning, "triggers"),
+        errors(&findings).is_empty() && !has(&findings, FindingSeverity::Warning, "triggers"),
         "{findings:?}"
     );
     server.psql(
@@ -272,7 +293,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
          create rule log as on delete to a do also notify a; alter table a enable replica rule log",
     );
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
-    let acting: Vec<&Finding> = findings
+    let acting: Vec<&CheckFinding> = findings
         .iter()
         .filter(|finding| finding.what.contains("may change them"))
         .collect();
@@ -282,7 +303,11 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     }
     let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
     assert!(
-        has(&findings, Level::Note, "from acting on replicated rows"),
+        has(
+            &findings,
+            FindingSeverity::Note,
+            "from acting on replicated rows"
+        ),
         "{findings:?}"
     );
     server.psql(
@@ -305,7 +330,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
         &database,
         &format!("alter role {role} set log_min_duration_statement = '1h'"),
     );
-    let options = Options {
+    let options = PostgresOptions {
         is_audit: true,
         ..raw(&database, &role, "planted-check")
     };
@@ -313,19 +338,19 @@ async fn a_server_log_that_would_show_rows_is_found() {
     assert!(
         has(
             &findings,
-            Level::Error,
+            FindingSeverity::Error,
             "the server's log will contain all replicated rows"
         ),
         "{findings:?}"
     );
-    let teleport = Options {
-        layout: Layout::Cluster,
+    let teleport = PostgresOptions {
+        layout: DataLayout::Cluster,
         tables: Vec::new(),
         ..options.clone()
     };
     assert!(has(
         &check::destination(&teleport).await,
-        Level::Warning,
+        FindingSeverity::Warning,
         "driftless writes items by COPY"
     ));
     let found = findings
@@ -335,7 +360,7 @@ async fn a_server_log_that_would_show_rows_is_found() {
     server.psql(&database, &found.advice);
     let findings = check::destination(&options).await;
     assert!(
-        has(&findings, Level::Note, "shows no parameters"),
+        has(&findings, FindingSeverity::Note, "shows no parameters"),
         "{findings:?}"
     );
     server.psql(
@@ -355,10 +380,16 @@ async fn an_unreachable_server_is_a_single_error() {
         check::destination(&options).await,
     ] {
         assert_eq!(errors(&findings).len(), 1, "{findings:?}");
-        assert!(has(&findings, Level::Error, "127.0.0.1:1"), "{findings:?}");
+        assert!(
+            has(&findings, FindingSeverity::Error, "127.0.0.1:1"),
+            "{findings:?}"
+        );
     }
     let broken = pg_options("s", "host=h pasword=planted-2");
     let findings = check::source(&broken).await;
-    assert!(has(&findings, Level::Error, "`pasword`"), "{findings:?}");
+    assert!(
+        has(&findings, FindingSeverity::Error, "`pasword`"),
+        "{findings:?}"
+    );
     errors(&findings);
 }

@@ -4,40 +4,44 @@ use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use driftless_postgres::conn::ConnInfo;
-use driftless_postgres::{AuthMode, Endpoint, Session};
-use driftless_testkit::etcd::Proxy;
+use driftless_postgres::{AuthMode, PostgresConnector, SessionSettings};
+use driftless_testkit::etcd::FaultProxy;
 use driftless_testkit::pg::{self};
 use driftless_testkit::pg_tls::{SECRET, elsewhere, secure, secured};
 use driftless_testkit::port;
 
-fn endpoint_in(conn_string: &str, env: &HashMap<&str, String>) -> Result<Endpoint, Error> {
+fn endpoint_in(conn_string: &str, env: &HashMap<&str, String>) -> Result<PostgresConnector, Error> {
     let lookup = |name: &str| env.get(name).cloned();
     let info = ConnInfo::parse(conn_string, &lookup, &|_| {
         Err(Error::config("no service file"))
     })?;
-    Ok(Endpoint::from_info(info, AuthMode::Password, "it's a test"))
+    Ok(PostgresConnector::from_info(
+        info,
+        AuthMode::Password,
+        "it's a test",
+    ))
 }
 
-fn endpoint(conn_string: &str) -> Endpoint {
+fn endpoint(conn_string: &str) -> PostgresConnector {
     endpoint_in(conn_string, &HashMap::new()).unwrap()
 }
 
 /// What the server reports about a connection.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
+struct ReportedConnection {
     user: String,
     encrypted: bool,
     application: String,
 }
 
 /// Opens a replication connection and a session, and checks that the server reports the same for both.
-async fn connect(endpoint: &Endpoint) -> Result<Seen, Error> {
+async fn connect(endpoint: &PostgresConnector) -> Result<ReportedConnection, Error> {
     let sql = "select usename, coalesce(ssl, false)::text, application_name from pg_stat_activity \
                left join pg_stat_ssl using (pid) where pid = pg_backend_pid()";
     let wire = endpoint.replication().await;
-    let session = endpoint.session(&Session::ADMIN).await;
+    let session = endpoint.session(&SessionSettings::ADMIN).await;
     let (mut wire, session) = match (wire, session) {
         (Ok(wire), Ok(session)) => (wire, session),
         (Err(wire), Err(session)) => {
@@ -54,7 +58,7 @@ async fn connect(endpoint: &Endpoint) -> Result<Seen, Error> {
         ),
     };
     let row = session.query_one(sql, &[]).await.unwrap();
-    let seen = Seen {
+    let seen = ReportedConnection {
         user: row.get(0),
         encrypted: row.get::<_, String>(1) == "true",
         application: row.get(2),
@@ -63,7 +67,7 @@ async fn connect(endpoint: &Endpoint) -> Result<Seen, Error> {
     let text = |column: usize| rows[0][column].clone().unwrap();
     assert_eq!(
         seen,
-        Seen {
+        ReportedConnection {
             user: text(0),
             encrypted: text(1) == "true",
             application: text(2)
@@ -156,7 +160,7 @@ async fn each_sslmode_encrypts_and_verifies_as_libpq_says() {
                 assert_eq!(seen.application, "driftless it's a test");
             }
             (None, Err(error)) => {
-                assert_eq!(error.fault(), Fault::Refused, "{user} {more}: {error}")
+                assert_eq!(error.fault(), ErrorKind::Refused, "{user} {more}: {error}")
             }
             (expected, seen) => panic!("{user} {more}: expected {expected:?}, saw {seen:?}"),
         }
@@ -167,7 +171,7 @@ async fn each_sslmode_encrypts_and_verifies_as_libpq_says() {
 async fn a_remote_server_is_verified_by_default() {
     let port = pg::primary().port;
     let error = connect(&endpoint(&elsewhere(port, ""))).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Refused);
+    assert_eq!(error.fault(), ErrorKind::Refused);
     let said = error.to_string();
     assert!(
         said.contains("has no TLS") && said.contains("set sslmode explicitly"),
@@ -189,7 +193,7 @@ async fn a_remote_server_is_verified_by_default() {
 
     let (port, certs) = (secure().pg.port, secure().certs.display());
     let error = connect(&endpoint(&elsewhere(port, ""))).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Refused);
+    assert_eq!(error.fault(), ErrorKind::Refused);
     assert!(
         error
             .to_string()
@@ -301,7 +305,7 @@ async fn each_login_method_works_and_a_wrong_password_is_reported() {
         let error = connect(&endpoint(&secured(user, "password=planted-wrong")))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::Refused);
+        assert_eq!(error.fault(), ErrorKind::Refused);
         assert!(
             error
                 .to_string()
@@ -336,7 +340,7 @@ async fn a_client_certificate_logs_in_without_a_password() {
         let error = connect(&endpoint(&secured("cert_user", &more)))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::Refused, "{more}: {error}");
+        assert_eq!(error.fault(), ErrorKind::Refused, "{more}: {error}");
     }
 }
 
@@ -351,7 +355,7 @@ async fn an_unreachable_server_is_named_and_the_next_one_is_tried() {
     let error = connect(&endpoint(&format!("host=127.0.0.1 port={free} {user}")))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient);
+    assert_eq!(error.fault(), ErrorKind::Transient);
     assert!(
         error.to_string().contains(&format!("127.0.0.1:{free}")),
         "{error}"
@@ -359,7 +363,7 @@ async fn an_unreachable_server_is_named_and_the_next_one_is_tried() {
     let error = connect(&endpoint(&format!("host=no-such-host.invalid {user}")))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient);
+    assert_eq!(error.fault(), ErrorKind::Transient);
     assert!(
         error.to_string().contains("no-such-host.invalid"),
         "{error}"
@@ -410,7 +414,7 @@ async fn target_session_attrs_picks_the_server() {
     ] {
         let endpoint = endpoint(&format!("{hosts} {base} target_session_attrs={attrs}"));
         let row = endpoint
-            .session(&Session::ADMIN)
+            .session(&SessionSettings::ADMIN)
             .await
             .unwrap()
             .query_one(port, &[])
@@ -431,7 +435,7 @@ async fn target_session_attrs_picks_the_server() {
         );
     }
     let error = endpoint(&format!("{hosts} {base} target_session_attrs=standby"))
-        .session(&Session::ADMIN)
+        .session(&SessionSettings::ADMIN)
         .await
         .unwrap_err();
     assert!(
@@ -444,7 +448,7 @@ async fn target_session_attrs_picks_the_server() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_timeout_covers_the_question_for_the_servers_role() {
     let attempts = (1..=32).map(|hundreds| async move {
-        let proxy = Proxy::to(pg::primary().port);
+        let proxy = FaultProxy::to(pg::primary().port);
         proxy.silent_after(100 * hundreds);
         let login = format!(
             "user=postgres password={} sslmode=disable connect_timeout=3",
@@ -502,7 +506,7 @@ async fn passfile_socket_and_environment_complete_the_connection_string() {
     assert_eq!(seen.application, "named by the environment");
     let endpoint = endpoint_in("hostaddr=127.0.0.1", &env).unwrap();
     let row = endpoint
-        .session(&Session::READ)
+        .session(&SessionSettings::READ)
         .await
         .unwrap()
         .query_one("show search_path", &[])

@@ -3,11 +3,11 @@
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use driftless_postgres::catalog::{Need, Scope};
+use driftless_postgres::catalog::{CatalogPurpose, TableScope};
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{Endpoint, PgSink, PostgresSource};
-use driftless_testkit::conformance::{Rig, Write};
-use driftless_testkit::pg::{self, Pg};
+use driftless_postgres::{PgSink, PostgresConnector, PostgresSource};
+use driftless_testkit::conformance::{ConformanceRig, SourceWrite};
+use driftless_testkit::pg::{self, PostgresServer};
 
 use crate::pg_options;
 
@@ -21,7 +21,7 @@ insert into backend_version (version) values (2);
 ";
 
 /// Runs SQL that is too long for a command-line argument.
-fn run(server: &Pg, database: &str, sql: &str) {
+fn run(server: &PostgresServer, database: &str, sql: &str) {
     use std::io::Write as _;
     let mut psql = Command::new(server.psql_program())
         .args(["-X", "-q", "-v", "ON_ERROR_STOP=1", &server.url(database)])
@@ -38,9 +38,9 @@ fn run(server: &Pg, database: &str, sql: &str) {
 }
 
 /// The SQL of Teleport's backend for these writes, in one transaction.
-fn writes(all: &[Write]) -> String {
+fn writes(all: &[SourceWrite]) -> String {
     let hex = |bytes: &[u8]| -> String { bytes.iter().map(|byte| format!("{byte:02x}")).collect() };
-    let one = |(key, value): &Write| match value {
+    let one = |(key, value): &SourceWrite| match value {
         Some(value) => format!(
             "insert into kv (key, value, revision) values ('\\x{}', '\\x{}', gen_random_uuid()) \
              on conflict (key) do update set value = excluded.value, revision = excluded.revision;\n",
@@ -55,7 +55,7 @@ fn writes(all: &[Write]) -> String {
     )
 }
 
-async fn rig() -> Rig {
+async fn rig() -> ConformanceRig {
     let (source, sink) = (pg::primary(), pg::secondary());
     let (from, to) = (
         source.database("contracts_from"),
@@ -63,22 +63,22 @@ async fn rig() -> Rig {
     );
     source.psql(&from, TELEPORT);
     let state = tempfile::tempdir().unwrap();
-    let options = |server: &Pg, database: &str| {
+    let options = |server: &PostgresServer, database: &str| {
         let mut options = pg_options(&from, server.url(database));
         options.state_dir = state.path().to_owned();
         options
     };
     let (source_options, sink_options) = (options(source, &from), options(sink, &to));
-    let endpoint = Endpoint::new(&source_options).unwrap();
-    let scope = Scope::of(&source_options).unwrap();
-    Rig {
+    let endpoint = PostgresConnector::new(&source_options).unwrap();
+    let scope = TableScope::of(&source_options).unwrap();
+    ConformanceRig {
         pipeline: driftless_testkit::conformance::pipeline(),
         source: Arc::new(PostgresSource::new(&source_options).unwrap()),
-        store: Arc::new(PgStore::source(&endpoint, scope, Need::Scan)),
+        store: Arc::new(PgStore::source(&endpoint, scope, CatalogPurpose::Scan)),
         sink: Arc::new(PgSink::new(&sink_options).unwrap()),
         control: Some(Arc::new(PgSink::new(&sink_options).unwrap())),
         sink_store: Arc::new(PgStore::teleport_sink(
-            &Endpoint::new(&sink_options).unwrap(),
+            &PostgresConnector::new(&sink_options).unwrap(),
         )),
         write: Box::new(move |all| run(source, &from, &writes(all))),
         held: <[u8]>::to_vec,

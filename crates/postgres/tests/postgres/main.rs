@@ -10,13 +10,13 @@ mod store;
 mod stream;
 mod watch;
 
-use driftless_postgres::Options;
+use driftless_postgres::PostgresOptions;
 use driftless_testkit::timing::timing;
 
 /// The default options of a PostgreSQL side, with [`timing`].
-fn pg_options(stream: impl Into<String>, conn_string: impl Into<String>) -> Options {
-    Options {
+fn pg_options(stream: impl Into<String>, conn_string: impl Into<String>) -> PostgresOptions {
+    PostgresOptions {
         timing: timing(),
-        ..Options::new(stream, conn_string)
+        ..PostgresOptions::new(stream, conn_string)
     }
 }

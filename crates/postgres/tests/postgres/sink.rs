@@ -4,20 +4,21 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::{Error, Fault};
+use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Layout, Level, Op, Owner, PartitionId,
-    PipelineId, Position, Scope, Steps, Table,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, DataLayout, FindingSeverity, LaneClaim,
+    LaneCommit, LaneRecord, OwnerId, PartitionId, PipelineId, PipelineScope, Position,
+    PositionStepping, SourceTable,
 };
-use driftless_core::sink::{Sink, Writer};
-use driftless_core::store::Store;
+use driftless_core::sink::{Sink, SinkWriter};
+use driftless_core::store::RowStore;
 use driftless_postgres::admin::check;
-use driftless_postgres::catalog::{self, Need};
-use driftless_postgres::shape::{Column, Constraint, Shape};
+use driftless_postgres::catalog::{self, CatalogPurpose};
+use driftless_postgres::shape::{ColumnShape, TableConstraint, TableShape};
 use driftless_postgres::sink::PgSink;
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{Endpoint, Options, PostgresSource, kvrow};
-use driftless_testkit::pg::{self, Pg};
+use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kvrow};
+use driftless_testkit::pg::{self, PostgresServer};
 use driftless_testkit::until::{PATIENCE, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -27,31 +28,31 @@ use crate::pg_options;
 
 const PIPELINE: &str = "s";
 
-fn options(server: &Pg, database: &str, layout: Layout) -> Options {
+fn options(server: &PostgresServer, database: &str, layout: DataLayout) -> PostgresOptions {
     let mut options = pg_options(PIPELINE, server.url(database));
     options.layout = layout;
     options
 }
 
-pub(crate) fn raw_sink(server: &Pg, database: &str) -> PgSink {
-    PgSink::new(&options(server, database, Layout::Raw)).unwrap()
+pub(crate) fn raw_sink(server: &PostgresServer, database: &str) -> PgSink {
+    PgSink::new(&options(server, database, DataLayout::Raw)).unwrap()
 }
 
 /// A sink of tables whose values must stay out of the server's log.
-fn secret_sink(server: &Pg, database: &str) -> PgSink {
-    PgSink::new(&Options {
+fn secret_sink(server: &PostgresServer, database: &str) -> PgSink {
+    PgSink::new(&PostgresOptions {
         is_audit: true,
-        ..options(server, database, Layout::Raw)
+        ..options(server, database, DataLayout::Raw)
     })
     .unwrap()
 }
 
-fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
-    Claim {
+fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> LaneClaim {
+    LaneClaim {
         pipeline: PipelineId::new(PIPELINE),
         lane,
-        owner: Owner("owner".into()),
-        scope: Scope {
+        owner: OwnerId("owner".into()),
+        scope: PipelineScope {
             layout: "test".into(),
             extent: "all".into(),
             lanes,
@@ -66,12 +67,12 @@ fn claim(lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
 pub(crate) async fn claimed(
     sink: &PgSink,
     seen_epoch: Option<u64>,
-) -> (LaneRecord, Box<dyn Writer>) {
+) -> (LaneRecord, Box<dyn SinkWriter>) {
     sink.claim(&claim(0, 1, seen_epoch)).await.unwrap()
 }
 
 /// The shape of a table, read with psql. Bodies are text unless `binary` is set.
-fn shape(server: &Pg, database: &str, name: &str, binary: bool) -> Shape {
+fn shape(server: &PostgresServer, database: &str, name: &str, binary: bool) -> TableShape {
     let listed = server.psql(
         database,
         &format!(
@@ -82,21 +83,21 @@ fn shape(server: &Pg, database: &str, name: &str, binary: bool) -> Shape {
              and attgenerated = '' order by attnum"
         ),
     );
-    let mut shape = Shape {
+    let mut shape = TableShape {
         schema: "public".into(),
         name: name.into(),
         binary,
-        ..Shape::default()
+        ..TableShape::default()
     };
     let mut key = Vec::new();
     for (index, line) in listed.lines().enumerate() {
         let fields: Vec<&str> = line.split('|').collect();
-        shape.columns.push(Column {
+        shape.columns.push(ColumnShape {
             name: fields[0].into(),
             type_oid: fields[1].parse().unwrap(),
             type_name: fields[2].into(),
             binary,
-            ..Column::default()
+            ..ColumnShape::default()
         });
         let place: i32 = fields[3].parse().unwrap();
         if place >= 0 {
@@ -109,16 +110,19 @@ fn shape(server: &Pg, database: &str, name: &str, binary: bool) -> Shape {
 }
 
 /// Returns all tables as a topic or a journal gets them.
-pub(crate) async fn recorded_tables(server: &Pg, database: &str) -> Vec<Arc<Table>> {
-    let options = Options {
+pub(crate) async fn recorded_tables(
+    server: &PostgresServer,
+    database: &str,
+) -> Vec<Arc<SourceTable>> {
+    let options = PostgresOptions {
         records_schema: true,
         tables: vec!["*.*".into()],
-        ..options(server, database, Layout::Raw)
+        ..options(server, database, DataLayout::Raw)
     };
     let store = PgStore::source(
-        &Endpoint::new(&options).unwrap(),
-        catalog::Scope::of(&options).unwrap(),
-        Need::Scan,
+        &PostgresConnector::new(&options).unwrap(),
+        catalog::TableScope::of(&options).unwrap(),
+        CatalogPurpose::Scan,
     );
     let tables = store
         .with_scripts_of(&PostgresSource::new(&options).unwrap())
@@ -131,7 +135,7 @@ pub(crate) async fn recorded_tables(server: &Pg, database: &str) -> Vec<Arc<Tabl
         .collect()
 }
 
-fn text_table(server: &Pg, database: &str, name: &str) -> Arc<Table> {
+fn text_table(server: &PostgresServer, database: &str, name: &str) -> Arc<SourceTable> {
     shape(server, database, name, false).table()
 }
 
@@ -160,22 +164,27 @@ fn key(values: &[&str]) -> Vec<u8> {
 }
 
 /// One change of a commit.
-struct Do {
-    op: Op,
+struct ScriptedChange {
+    op: ChangeOp,
     fresh: bool,
-    table: Arc<Table>,
+    table: Arc<SourceTable>,
     key: Vec<u8>,
     body: Vec<u8>,
     from: Option<Vec<u8>>,
 }
 
-fn act(op: Op, table: &Arc<Table>, key_values: &[&str], values: &[Option<&str>]) -> Do {
+fn act(
+    op: ChangeOp,
+    table: &Arc<SourceTable>,
+    key_values: &[&str],
+    values: &[Option<&str>],
+) -> ScriptedChange {
     let body = if values.is_empty() {
         Vec::new()
     } else {
         body(values)
     };
-    Do {
+    ScriptedChange {
         op,
         fresh: false,
         table: Arc::clone(table),
@@ -185,39 +194,39 @@ fn act(op: Op, table: &Arc<Table>, key_values: &[&str], values: &[Option<&str>])
     }
 }
 
-fn put(table: &Arc<Table>, values: &[Option<&str>]) -> Do {
-    act(Op::Put, table, &[values[0].unwrap()], values)
+fn put(table: &Arc<SourceTable>, values: &[Option<&str>]) -> ScriptedChange {
+    act(ChangeOp::Put, table, &[values[0].unwrap()], values)
 }
 
-fn insert(table: &Arc<Table>, values: &[Option<&str>]) -> Do {
-    Do {
+fn insert(table: &Arc<SourceTable>, values: &[Option<&str>]) -> ScriptedChange {
+    ScriptedChange {
         fresh: true,
         ..put(table, values)
     }
 }
 
-fn delete(table: &Arc<Table>, key: &str) -> Do {
-    act(Op::Delete, table, &[key], &[])
+fn delete(table: &Arc<SourceTable>, key: &str) -> ScriptedChange {
+    act(ChangeOp::Delete, table, &[key], &[])
 }
 
-fn patch(table: &Arc<Table>, values: &[Option<&str>], from: Option<&str>) -> Do {
-    Do {
+fn patch(table: &Arc<SourceTable>, values: &[Option<&str>], from: Option<&str>) -> ScriptedChange {
+    ScriptedChange {
         from: from.map(|from| key(&[from])),
-        ..act(Op::Patch, table, &[values[0].unwrap()], values)
+        ..act(ChangeOp::Patch, table, &[values[0].unwrap()], values)
     }
 }
 
-fn clear(table: &Arc<Table>) -> Do {
-    act(Op::Clear, table, &[], &[])
+fn clear(table: &Arc<SourceTable>) -> ScriptedChange {
+    act(ChangeOp::Clear, table, &[], &[])
 }
 
 fn partition() -> PartitionId {
     PartitionId::new("pg/1/1/slot")
 }
 
-fn changes(all: Vec<Do>) -> Changes {
-    let mut batch = Batch::unpooled();
-    batch.begin(&partition(), Position::Start, Steps::Ordinal);
+fn changes(all: Vec<ScriptedChange>) -> ChangeSelection {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(&partition(), Position::Start, PositionStepping::Ordinal);
     for one in &all {
         let table = batch.table(&one.table);
         batch.push_moved(
@@ -231,7 +240,7 @@ fn changes(all: Vec<Do>) -> Changes {
         );
     }
     let batch = Arc::new(batch);
-    let mut changes = Changes::default();
+    let mut changes = ChangeSelection::default();
     let held = changes.hold(&batch);
     for index in 0..all.len() {
         changes.pick(held, index as u32);
@@ -239,11 +248,11 @@ fn changes(all: Vec<Do>) -> Changes {
     changes
 }
 
-fn commit(number: u64, all: Vec<Do>) -> Arc<Commit> {
+fn commit(number: u64, all: Vec<ScriptedChange>) -> Arc<LaneCommit> {
     let upto = [(partition(), Position::at(format!("{number:08}")))]
         .into_iter()
         .collect();
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number,
         changes: changes(all),
         forget: Vec::new(),
@@ -251,7 +260,7 @@ fn commit(number: u64, all: Vec<Do>) -> Arc<Commit> {
     })
 }
 
-fn position(server: &Pg, database: &str) -> String {
+fn position(server: &PostgresServer, database: &str) -> String {
     server.psql(
         database,
         "select l.number || ' ' || coalesce(string_agg(partition || position, ','), '') from driftless.lane l \
@@ -260,7 +269,7 @@ fn position(server: &Pg, database: &str) -> String {
 }
 
 /// Creates a database on the secondary server, with a table of two columns.
-fn plain_table() -> (&'static Pg, String, Arc<Table>) {
+fn plain_table() -> (&'static PostgresServer, String, Arc<SourceTable>) {
     let server = pg::secondary();
     let database = server.database("sink");
     server.psql(&database, "create table t (id int primary key, v text)");
@@ -301,7 +310,7 @@ async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
         .unwrap()
         .unwrap();
     assert_eq!(known.lanes, [record]);
-    assert_eq!(known.owner, Owner("owner".into()));
+    assert_eq!(known.owner, OwnerId("owner".into()));
     assert_eq!(sink.inspect(&PipelineId::new("other")).await.unwrap(), None);
 }
 
@@ -336,7 +345,7 @@ async fn a_commit_lands_once_and_together_with_its_checkpoint() {
         .commit(commit(3, vec![delete(&table, "1")]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Bug, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Bug, "{error}");
     writer
         .commit(commit(
             2,
@@ -349,7 +358,7 @@ async fn a_commit_lands_once_and_together_with_its_checkpoint() {
 }
 
 /// Starts a proxy that passes a server's answers on in small pieces; returns its port.
-async fn in_pieces(server: &'static Pg) -> u16 {
+async fn in_pieces(server: &'static PostgresServer) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -384,7 +393,7 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
         &in_pieces(server).await.to_string(),
     );
     let mut options = pg_options(PIPELINE, through);
-    options.layout = Layout::Raw;
+    options.layout = DataLayout::Raw;
     let (_, mut writer) = claimed(&PgSink::new(&options).unwrap(), None).await;
     let row = [Some("1"), Some("a")];
     let commits = [
@@ -411,10 +420,10 @@ async fn answers_in_small_pieces_do_not_block_a_commit() {
 /// Ends the lane's session and retries commit 3 until a new session has read the lane's record. Returns that
 /// session's error.
 async fn error_of_a_new_session(
-    writer: &mut Box<dyn Writer>,
-    server: &Pg,
+    writer: &mut Box<dyn SinkWriter>,
+    server: &PostgresServer,
     database: &str,
-    table: &Arc<Table>,
+    table: &Arc<SourceTable>,
 ) -> Error {
     let backend = "select backend_pid from driftless.lane";
     let ended = server.psql(database, backend);
@@ -458,16 +467,16 @@ async fn the_server_itself_refuses_a_duplicate_commit() {
         .commit(commit(3, vec![put(&table, &[Some("1"), Some("lost")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Bug, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Bug, "{error}");
     let refused = error_of_a_new_session(&mut writer, server, &database, &table).await;
-    assert_eq!(refused.fault(), Fault::Bug, "{refused}");
+    assert_eq!(refused.fault(), ErrorKind::Bug, "{refused}");
     assert_eq!(server.psql(&database, "select v from t"), "a");
 
     // The server has fewer commits than it has confirmed, so it has lost some. The pipeline continues from
     // what the server has.
     server.psql(&database, "update driftless.lane set number = 0");
     let refused = error_of_a_new_session(&mut writer, server, &database, &table).await;
-    assert_eq!(refused.fault(), Fault::StageLost, "{refused}");
+    assert_eq!(refused.fault(), ErrorKind::StageLost, "{refused}");
     assert_eq!(server.psql(&database, "select v from t"), "a");
 }
 
@@ -485,7 +494,7 @@ async fn a_failed_commit_leaves_neither_rows_nor_a_checkpoint() {
         put(&table, &[Some("2"), Some("planted-value-in-a-row")]),
     ];
     let error = writer.commit(commit(1, bad)).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Rejected, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Rejected, "{error}");
     assert!(
         error.to_string().contains("short") && !error.to_string().contains("planted"),
         "{error}"
@@ -548,8 +557,8 @@ async fn commits_sent_after_a_refused_one_do_not_land() {
     let (_, mut writer) = claimed(&sink, None).await;
     let first = writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("too long")])]));
     let second = writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]));
-    assert_eq!(first.await.unwrap_err().fault(), Fault::Rejected);
-    assert_eq!(second.await.unwrap_err().fault(), Fault::Transient);
+    assert_eq!(first.await.unwrap_err().fault(), ErrorKind::Rejected);
+    assert_eq!(second.await.unwrap_err().fault(), ErrorKind::Transient);
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
     assert_eq!(position(server, &database), "0");
     writer
@@ -578,7 +587,7 @@ async fn a_partly_sent_commit_does_not_land_with_the_next_one() {
         vec![put(&table, &[Some("1"), Some("half")]), broken],
     ));
     let second = writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]));
-    assert_eq!(first.await.unwrap_err().fault(), Fault::Corrupt);
+    assert_eq!(first.await.unwrap_err().fault(), ErrorKind::Corrupt);
     assert!(second.await.is_err());
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
     assert_eq!(position(server, &database), "0");
@@ -633,9 +642,9 @@ async fn partitions_are_forgotten_before_positions_are_written() {
             .collect()
     };
     let send = |number, forget, upto| {
-        Arc::new(Commit {
+        Arc::new(LaneCommit {
             number,
-            changes: Changes::default(),
+            changes: ChangeSelection::default(),
             forget,
             upto,
         })
@@ -670,7 +679,7 @@ async fn an_older_epoch_is_fenced_and_a_stale_claim_is_refused() {
         .unwrap();
 
     let error = sink.claim(&claim(0, 1, None)).await.err().unwrap();
-    assert_eq!(error.fault(), Fault::Fenced, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
     old.commit(commit(2, vec![put(&table, &[Some("1"), Some("still")])]))
         .await
         .unwrap();
@@ -685,7 +694,7 @@ async fn an_older_epoch_is_fenced_and_a_stale_claim_is_refused() {
         .commit(commit(3, vec![put(&table, &[Some("1"), Some("zombie")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Fenced, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
     let owner = "select count(*) from pg_stat_activity join driftless.lane on backend_pid = pid";
     assert_eq!(
         server.psql(&database, owner),
@@ -720,7 +729,7 @@ async fn a_claim_ends_an_owner_with_an_open_transaction() {
         .await
         .unwrap();
     let error = old.commit(commit(1, vec![])).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Fenced, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
     assert_eq!(server.psql(&database, "select v from t"), "new");
 }
 
@@ -736,11 +745,14 @@ async fn only_one_of_two_concurrent_first_claims_succeeds() {
     // Both may have created the records at the same moment. The server refuses one of them, and it claims again.
     if lost
         .as_ref()
-        .is_err_and(|error| error.fault() == Fault::Transient)
+        .is_err_and(|error| error.fault() == ErrorKind::Transient)
     {
         lost = one.claim(&asked).await;
     }
-    assert_eq!(lost.err().map(|error| error.fault()), Some(Fault::Fenced));
+    assert_eq!(
+        lost.err().map(|error| error.fault()),
+        Some(ErrorKind::Fenced)
+    );
 }
 
 #[tokio::test]
@@ -751,7 +763,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     let mut other = claim(0, 1, Some(1));
     other.scope.layout = "another".into();
     let error = sink.claim(&other).await.err().unwrap();
-    assert_eq!(error.fault(), Fault::Config, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
     server.psql(
         &database,
         "update driftless.pipeline set manifest = json_build_object('format', 0)",
@@ -761,7 +773,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
             .await
             .unwrap_err()
             .fault(),
-        Fault::Config
+        ErrorKind::Config
     );
     server.psql(
         &database,
@@ -769,7 +781,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     );
     let error = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap_err();
     assert!(
-        error.fault() == Fault::Config && error.to_string().contains("format 9"),
+        error.fault() == ErrorKind::Config && error.to_string().contains("format 9"),
         "{error}"
     );
     assert_eq!(
@@ -778,12 +790,17 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
             .err()
             .unwrap()
             .fault(),
-        Fault::Config
+        ErrorKind::Config
     );
 }
 
 /// A sink with its own role, which may write to table `t`. With `maker`, it may also create schemas.
-fn sink_of(server: &Pg, database: &str, role: &str, maker: bool) -> (PgSink, Options) {
+fn sink_of(
+    server: &PostgresServer,
+    database: &str,
+    role: &str,
+    maker: bool,
+) -> (PgSink, PostgresOptions) {
     server.psql(
         database,
         &format!("create role {role} login password 'planted-role'"),
@@ -801,7 +818,7 @@ fn sink_of(server: &Pg, database: &str, role: &str, maker: bool) -> (PgSink, Opt
         &format!("{role}:planted-role"),
     );
     let mut options = pg_options(PIPELINE, url);
-    options.layout = Layout::Raw;
+    options.layout = DataLayout::Raw;
     (PgSink::new(&options).unwrap(), options)
 }
 
@@ -850,7 +867,9 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
     let (second, options) = sink_of(server, &database, &format!("{database}_two"), false);
     let errors = async || {
         let mut found = check::destination(&options).await;
-        found.retain(|finding| finding.level == Level::Error && !finding.what.contains("log_"));
+        found.retain(|finding| {
+            finding.level == FindingSeverity::Error && !finding.what.contains("log_")
+        });
         found
     };
     let found = errors().await;
@@ -869,7 +888,7 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
         .commit(commit(2, vec![put(&table, &[Some("1"), Some("late")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Fenced, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
     assert_eq!(server.psql(&database, "select v from t"), "two");
 }
 
@@ -886,7 +905,7 @@ async fn a_destination_that_lost_commits_restarts_the_lane() {
     // As after the promotion of a replica that was behind.
     server.psql(&database, "update driftless.lane set number = 1");
     let error = error_of_a_new_session(&mut writer, server, &database, &table).await;
-    assert_eq!(error.fault(), Fault::StageLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::StageLost, "{error}");
 }
 
 #[tokio::test]
@@ -931,7 +950,7 @@ async fn a_commit_applies_clears_deletes_patches_and_puts_in_order() {
     for (from, id) in [(None, "77"), (Some("77"), "78")] {
         let lost = vec![patch(&wide, &[Some(id), Some("\0"), Some("5")], from)];
         let error = writer.commit(commit(3, lost)).await.unwrap_err();
-        assert_eq!(error.fault(), Fault::Corrupt, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
     }
     assert_eq!(position(server, &database), "2 pg/1/1/slot@00000002");
 }
@@ -1016,19 +1035,19 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
     let points = |number, forget: &[&str], upto: &str, position| {
         let forget = forget.iter().map(|name| PartitionId::new(*name)).collect();
         let upto = [(PartitionId::new(upto), position)].into_iter().collect();
-        Arc::new(Commit {
+        Arc::new(LaneCommit {
             number,
-            changes: Changes::default(),
+            changes: ChangeSelection::default(),
             forget,
             upto,
         })
     };
-    let refused = async |writer: &mut Box<dyn Writer>, number, table: &Arc<Table>| {
+    let refused = async |writer: &mut Box<dyn SinkWriter>, number, table: &Arc<SourceTable>| {
         let error = writer
             .commit(commit(number, vec![put(table, &[Some("2"), Some("mail")])]))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::Rejected, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Rejected, "{error}");
         assert!(
             error.to_string().contains("u_email_key")
                 && error.to_string().contains("drop constraint if exists"),
@@ -1069,9 +1088,10 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
         "create table u (id int primary key, mail text); create unique index only_here on u (lower(mail)) where id > 0; \
          insert into u values (1, 'a')",
     );
-    let endpoint = Endpoint::new(&options(source, &from, Layout::Raw)).unwrap();
-    let scope = catalog::Scope::Raw(vec!["public.u".parse().unwrap()]);
-    let store: Arc<dyn Store> = Arc::new(PgStore::source(&endpoint, scope, Need::Scan));
+    let endpoint = PostgresConnector::new(&options(source, &from, DataLayout::Raw)).unwrap();
+    let scope = catalog::TableScope::Raw(vec!["public.u".parse().unwrap()]);
+    let store: Arc<dyn RowStore> =
+        Arc::new(PgStore::source(&endpoint, scope, CatalogPurpose::Scan));
     let table = store.tables().await.unwrap().remove(0);
     let row = |id: i32, mail: &str| {
         let key = [&4_u32.to_be_bytes()[..], &id.to_be_bytes()].concat();
@@ -1082,8 +1102,8 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
         ]
         .concat();
         let body = [&2_u16.to_be_bytes()[..], b"b", &key, &mail].concat();
-        Do {
-            op: Op::Put,
+        ScriptedChange {
+            op: ChangeOp::Put,
             fresh: false,
             table: Arc::clone(&table),
             key,
@@ -1117,7 +1137,7 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
         .await
         .unwrap_err();
     assert!(
-        error.fault() == Fault::Rejected && error.to_string().contains("only_here"),
+        error.fault() == ErrorKind::Rejected && error.to_string().contains("only_here"),
         "{error}"
     );
     assert_eq!(
@@ -1133,7 +1153,7 @@ async fn existing_rows_do_not_fail_a_commit_that_copies_twice() {
     let mut later = shape(server, &database, "t", false);
     later.oid += 1;
     let later = later.table();
-    let rows = |from: u32, value: &str| -> Vec<Do> {
+    let rows = |from: u32, value: &str| -> Vec<ScriptedChange> {
         let row = |id: u32| {
             insert(
                 if id < from + 600 { &table } else { &later },
@@ -1165,7 +1185,7 @@ async fn staged_changes_are_invisible_until_the_commit() {
     let (server, database, table) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let rows = |from: i32| -> Vec<Do> {
+    let rows = |from: i32| -> Vec<ScriptedChange> {
         (from..from + 1000)
             .map(|i| insert(&table, &[Some(&i.to_string()), Some("x")]))
             .collect()
@@ -1189,7 +1209,7 @@ async fn staged_changes_are_invisible_until_the_commit() {
         .commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::StageLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::StageLost, "{error}");
     assert_eq!(server.psql(&database, "select count(*) from t"), "1999");
     writer
         .commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])]))
@@ -1210,7 +1230,7 @@ async fn inserts_overwrite_existing_rows() {
     );
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let rows = |tag: &str| -> Vec<Do> {
+    let rows = |tag: &str| -> Vec<ScriptedChange> {
         (1000..3000)
             .map(|i| insert(&table, &[Some(&i.to_string()), Some(tag)]))
             .collect()
@@ -1288,7 +1308,7 @@ async fn a_mismatched_table_is_refused_with_all_its_problems() {
         .commit(commit(1, vec![put(&table, &[Some("1"), None, None])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Config, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
     for wrong in ["\"id\"", "\"a\"", "\"c\""] {
         assert!(error.to_string().contains(wrong), "{error}");
     }
@@ -1304,13 +1324,13 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
         .await
         .unwrap();
     let mut wider = shape(server, &database, "t", false);
-    let column = |name: &str, type_name: &str, default: Option<&str>| Column {
+    let column = |name: &str, type_name: &str, default: Option<&str>| ColumnShape {
         name: name.into(),
         type_name: type_name.into(),
         default: default.map(str::to_owned),
         older: default.map(str::to_owned),
         not_null: default.is_some(),
-        ..Column::default()
+        ..ColumnShape::default()
     };
     wider.columns.push(column("w", "text", None));
     wider.columns.push(column("n", "integer", Some("5")));
@@ -1339,7 +1359,7 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
     );
 
     // The source gave each existing row its own value when it added this column.
-    wider.columns.push(Column {
+    wider.columns.push(ColumnShape {
         older: None,
         ..column("u", "uuid", Some("gen_random_uuid()"))
     });
@@ -1354,7 +1374,7 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
         .await;
     let error = error.unwrap_err();
     assert!(
-        error.fault() == Fault::Config && error.to_string().contains("verify --repair"),
+        error.fault() == ErrorKind::Config && error.to_string().contains("verify --repair"),
         "{error}"
     );
     sink.prepare(&[table], false).await.unwrap();
@@ -1364,7 +1384,7 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
 async fn a_constraint_only_at_the_destination_is_named_before_the_copy() {
     let (server, database, _) = plain_table();
     let mut source = shape(server, &database, "t", false);
-    let key = Constraint {
+    let key = TableConstraint {
         name: "other_name".into(),
         kind: 'p',
         definition: "PRIMARY KEY (id)".into(),
@@ -1393,17 +1413,17 @@ async fn an_error_for_a_missing_column_contains_its_statement() {
     );
     let (_, mut writer) = claimed(&sink, None).await;
     let mut wider = shape(server, &database, "t", false);
-    wider.columns.push(Column {
+    wider.columns.push(ColumnShape {
         name: "w".into(),
         type_name: "text".into(),
-        ..Column::default()
+        ..ColumnShape::default()
     });
     let one = commit(
         1,
         vec![put(&wider.table(), &[Some("1"), Some("a"), Some("b")])],
     );
     let error = writer.commit(Arc::clone(&one)).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Refused, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
     server.psql(&database, error.to_string().split('`').nth(1).unwrap());
     writer.commit(one).await.unwrap();
     assert_eq!(server.psql(&database, "select * from t"), "1|a|b");
@@ -1421,7 +1441,7 @@ async fn a_truncate_blocked_by_a_reader_fails_and_names_the_reader() {
     let reader = locked(server, &database, "t in access share mode").await;
     let one = commit(2, vec![clear(&table), put(&table, &[Some("2"), Some("b")])]);
     let error = writer.commit(Arc::clone(&one)).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     let pid = server.psql(
         &database,
         "select pid from pg_locks where relation = 't'::regclass",
@@ -1454,12 +1474,12 @@ async fn a_new_session_refuses_a_table_that_became_unlogged() {
     let error = loop {
         // No row for the table arrives, so no other check would notice.
         match writer.commit(commit(2, vec![])).await {
-            Err(error) if error.fault() == Fault::Transient => {}
+            Err(error) if error.fault() == ErrorKind::Transient => {}
             ended => break ended.unwrap_err(),
         }
     };
     assert!(
-        error.fault() == Fault::Config && error.to_string().contains("set logged"),
+        error.fault() == ErrorKind::Config && error.to_string().contains("set logged"),
         "{error}"
     );
     server.psql(&database, "alter table t set logged");
@@ -1519,7 +1539,7 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
         ))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), Fault::Config, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
     for name in ["\"public.t\"", "\"u\"", "\"v\""] {
         assert!(error.to_string().contains(name), "{error}");
     }
@@ -1534,10 +1554,10 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
     );
     let (_, mut writer) = claimed(&sink, Some(1)).await;
     sink.prepare(&[renamed.table()], false).await.unwrap();
-    renamed.columns.push(Column {
+    renamed.columns.push(ColumnShape {
         name: "w".into(),
         type_name: "text".into(),
-        ..Column::default()
+        ..ColumnShape::default()
     });
     writer
         .commit(commit(
@@ -1560,14 +1580,14 @@ async fn sequences_are_set_to_the_sources_values() {
         &database,
         "create sequence q; create schema \"Odd.name\"; create sequence \"Odd.name\".\"Q\"",
     );
-    let table = Arc::new(Table {
+    let table = Arc::new(SourceTable {
         name: "!sequences".into(),
         shape: Vec::new(),
     });
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let set = |name: &str, value: &str| Do {
-        op: Op::Put,
+    let set = |name: &str, value: &str| ScriptedChange {
+        op: ChangeOp::Put,
         fresh: false,
         table: Arc::clone(&table),
         key: name.into(),
@@ -1590,7 +1610,7 @@ async fn sequences_are_set_to_the_sources_values() {
 }
 
 /// Reads a table's rows through `COPY … (format binary)`, as bodies.
-fn binary_rows(server: &Pg, database: &str, name: &str) -> Vec<Vec<u8>> {
+fn binary_rows(server: &PostgresServer, database: &str, name: &str) -> Vec<Vec<u8>> {
     let output = Command::new("psql")
         .args(["-X", "-q", "-h"])
         .arg(server.data.parent().unwrap())
@@ -1664,9 +1684,9 @@ async fn all_types(binary: bool, rows: usize) {
         false => text_rows(server, &from, "a"),
     };
     let ids: Vec<Vec<u8>> = bodies.iter().map(|body| first_column(body)).collect();
-    let all = |fresh: bool| -> Vec<Do> {
-        let one = |(body, id): (&Vec<u8>, &Vec<u8>)| Do {
-            op: Op::Put,
+    let all = |fresh: bool| -> Vec<ScriptedChange> {
+        let one = |(body, id): (&Vec<u8>, &Vec<u8>)| ScriptedChange {
+            op: ChangeOp::Put,
             fresh,
             table: Arc::clone(&table),
             key: [&(id.len() as u32).to_be_bytes()[..], id].concat(),
@@ -1683,10 +1703,10 @@ async fn all_types(binary: bool, rows: usize) {
     server.psql(&to, "update a set tx = 'changed', ia = null");
     writer.commit(commit(2, all(false))).await.unwrap();
     assert_eq!(server.psql(&to, look), server.psql(&from, look));
-    let gone: Vec<Do> = all(false)
+    let gone: Vec<ScriptedChange> = all(false)
         .into_iter()
-        .map(|put| Do {
-            op: Op::Delete,
+        .map(|put| ScriptedChange {
+            op: ChangeOp::Delete,
             body: Vec::new(),
             ..put
         })
@@ -1700,7 +1720,7 @@ fn first_column(body: &[u8]) -> Vec<u8> {
     body[7..7 + len].to_vec()
 }
 
-fn text_rows(server: &Pg, database: &str, name: &str) -> Vec<Vec<u8>> {
+fn text_rows(server: &PostgresServer, database: &str, name: &str) -> Vec<Vec<u8>> {
     // Reads each field in hexadecimal, so that no value can contain a separator.
     let columns = shape(server, database, name, false).columns;
     let fields: Vec<String> = columns
@@ -1754,13 +1774,13 @@ async fn values_of_all_types_arrive_in_text_form() {
 
 /// A row of `kv` as the writer gets it from another backend.
 fn kv_row(key: &str, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    let item = driftless_core::model::Item {
+    let item = driftless_core::model::BackendItem {
         value: value.to_vec(),
         expires: Some(1_775_045_430_000_000_000),
         revision: vec![],
     };
     let mut body = Vec::new();
-    kvrow::Kv::of(&kvrow::shape("public"))
+    kvrow::KvColumnIndexes::of(&kvrow::shape("public"))
         .unwrap()
         .from_item(key.as_bytes(), &item, &mut body);
     (key.as_bytes().to_vec(), body)
@@ -1778,7 +1798,7 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
          CREATE INDEX kv_expires_idx ON kv (expires) WHERE expires IS NOT NULL; \
          ALTER TABLE kv REPLICA IDENTITY FULL",
     );
-    let sink = PgSink::new(&options(server, &ours, Layout::Cluster)).unwrap();
+    let sink = PgSink::new(&options(server, &ours, DataLayout::Cluster)).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
     let dump = |database: &str| {
         let output = Command::new(server.bin.join("pg_dump"))
@@ -1800,14 +1820,14 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
         "2"
     );
 
-    let other_kind = Arc::new(Table {
+    let other_kind = Arc::new(SourceTable {
         name: String::new(),
         shape: b"another table's".to_vec(),
     });
     let put = |key: &str, value: &[u8]| {
         let (key, body) = kv_row(key, value);
-        Do {
-            op: Op::Put,
+        ScriptedChange {
+            op: ChangeOp::Put,
             fresh: false,
             table: Arc::clone(&other_kind),
             key,
@@ -1823,8 +1843,8 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
         .await
         .unwrap();
     let before = server.psql(&ours, "select xmin from kv where key = '/a'");
-    let gone = Do {
-        op: Op::Delete,
+    let gone = ScriptedChange {
+        op: ChangeOp::Delete,
         body: Vec::new(),
         ..put("/b", b"")
     };
@@ -1863,7 +1883,7 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
              grant create on database {database} to {role}; grant create on schema public to {role}"
         ),
     );
-    let mut weak = options(server, &database, Layout::Cluster);
+    let mut weak = options(server, &database, DataLayout::Cluster);
     weak.conn_string = weak.conn_string.replace(
         &format!("postgres:{}@", pg::PASSWORD),
         &format!("{role}:planted-role@"),
@@ -1873,8 +1893,8 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
     let table = kvrow::shape("public").table();
     let put = |key: &str, value: &[u8]| {
         let (key, body) = kv_row(key, value);
-        Do {
-            op: Op::Put,
+        ScriptedChange {
+            op: ChangeOp::Put,
             fresh: false,
             table: Arc::clone(&table),
             key,
@@ -1887,8 +1907,8 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
         .commit(commit(1, vec![put("/a", secret), put("/b", b"1")]))
         .await
         .unwrap();
-    let gone = Do {
-        op: Op::Delete,
+    let gone = ScriptedChange {
+        op: ChangeOp::Delete,
         body: Vec::new(),
         ..put("/b", b"")
     };
@@ -1919,7 +1939,7 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_server_killed_during_commits_gets_each_of_them_once() {
-    let server = Pg::start("sink-crash", &["fsync=on"]);
+    let server = PostgresServer::start("sink-crash", &["fsync=on"]);
     let database = server.database("crash");
     server.psql(
         &database,
@@ -1963,7 +1983,7 @@ async fn a_server_killed_during_commits_gets_each_of_them_once() {
             match sent.await {
                 Ok(()) => break,
                 Err(error) => {
-                    assert_eq!(error.fault(), Fault::Transient, "{error}");
+                    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
                     lost += 1;
                     server.wait_ready();
                     sent = writer.commit(Arc::clone(&one));
@@ -1980,7 +2000,7 @@ async fn a_server_killed_during_commits_gets_each_of_them_once() {
 }
 
 /// Locks a table until the returned client is dropped.
-async fn locked(server: &Pg, database: &str, table: &str) -> tokio_postgres::Client {
+async fn locked(server: &PostgresServer, database: &str, table: &str) -> tokio_postgres::Client {
     let (holder, connection) =
         tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls)
             .await
@@ -1994,7 +2014,7 @@ async fn locked(server: &Pg, database: &str, table: &str) -> tokio_postgres::Cli
 }
 
 /// A proxy that closes its connections to clients when `cut` changes. Its connections to the server stay open.
-async fn proxy(server: &Pg) -> (u16, watch::Sender<u32>) {
+async fn proxy(server: &PostgresServer) -> (u16, watch::Sender<u32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, to) = (listener.local_addr().unwrap().port(), server.port);
     let (cut, watched) = watch::channel(0);
@@ -2030,7 +2050,7 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
          alter table t enable always trigger hit",
     );
     let (port, cut) = proxy(server).await;
-    let mut through = options(server, &database, Layout::Raw);
+    let mut through = options(server, &database, DataLayout::Raw);
     through.conn_string = through
         .conn_string
         .replace(&format!(":{}/", server.port), &format!(":{port}/"));
@@ -2055,7 +2075,7 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     }
     cut.send_modify(|count| *count += 1);
     let error = sent.await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
 
     let again = writer.commit(Arc::clone(&one));
     let gone = format!("select count(*) from pg_stat_activity where pid = {old}");
@@ -2079,7 +2099,7 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     assert_eq!(position(server, &database), "3 pg/1/1/slot@00000003");
 }
 
-fn schema_of(server: &Pg, database: &str) -> String {
+fn schema_of(server: &PostgresServer, database: &str) -> String {
     let output = Command::new(server.bin.join("pg_dump"))
         .args([
             "--schema-only",
@@ -2099,14 +2119,14 @@ fn schema_of(server: &Pg, database: &str) -> String {
 }
 
 /// A page of a first copy.
-fn page(number: u64, all: Vec<Do>) -> Arc<Commit> {
+fn page(number: u64, all: Vec<ScriptedChange>) -> Arc<LaneCommit> {
     let upto = [(
         PartitionId::new("!snapshot/1/t"),
         Position::at(format!("{number:08}")),
     )]
     .into_iter()
     .collect();
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number,
         changes: changes(all),
         forget: Vec::new(),
@@ -2128,8 +2148,8 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
          insert into m (email, n) select 'mail' || i, i from generate_series(1, 3000) i",
     );
     let table = recorded_tables(source, &from).await.remove(0);
-    assert!(Shape::of(&table).unwrap().binary);
-    let rows = |condition: &str| -> Vec<Do> {
+    assert!(TableShape::of(&table).unwrap().binary);
+    let rows = |condition: &str| -> Vec<ScriptedChange> {
         source.psql(
             &from,
             "drop view if exists v; create view v as select id, email, m, n from m",
@@ -2143,8 +2163,8 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
         .map(|body| {
             let id = first_column(&body);
             let key = [&(id.len() as u32).to_be_bytes()[..], &id].concat();
-            Do {
-                op: Op::Put,
+            ScriptedChange {
+                op: ChangeOp::Put,
                 fresh: false,
                 table: Arc::clone(&table),
                 key,
@@ -2205,15 +2225,15 @@ async fn tables_with_arrays_keep_separate_temporary_tables() {
     );
     let tables = recorded_tables(source, &from).await;
     assert!(
-        Shape::of(&tables[0]).unwrap().binary,
+        TableShape::of(&tables[0]).unwrap().binary,
         "this test needs binary bodies: text uses no temporary table"
     );
-    let row = |table: &Arc<Table>| -> Do {
+    let row = |table: &Arc<SourceTable>| -> ScriptedChange {
         let body = binary_rows(source, &from, &table.name).remove(0);
         let id = first_column(&body);
         let key = [&(id.len() as u32).to_be_bytes()[..], &id].concat();
-        Do {
-            op: Op::Put,
+        ScriptedChange {
+            op: ChangeOp::Put,
             fresh: false,
             table: Arc::clone(table),
             key,
@@ -2251,7 +2271,7 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     let sink = raw_sink(server, &to);
     let (_, _writer) = claimed(&sink, None).await;
     let error = sink.prepare(&tables, true).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Config, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
     assert!(
         error.to_string().contains("\"v\"") && error.to_string().contains("\"public.b\""),
         "{error}"

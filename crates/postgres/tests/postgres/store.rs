@@ -5,21 +5,21 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, Op, PartitionId, Position, Steps};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping};
 use driftless_core::sink::Sink as _;
-use driftless_core::store::{Range, Store};
-use driftless_postgres::catalog::{self, Need, Pattern, Scope};
-use driftless_postgres::shape::{Identity, Shape};
+use driftless_core::store::{RowStore, ScanRange};
+use driftless_postgres::catalog::{self, CatalogPurpose, TablePattern, TableScope};
+use driftless_postgres::shape::{ReplicaIdentity, TableShape};
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{Endpoint, PgSink, kvrow, rowcodec};
-use driftless_testkit::pg::{self, Pg};
+use driftless_postgres::{PgSink, PostgresConnector, kvrow, rowcodec};
+use driftless_testkit::pg::{self, PostgresServer};
 use tokio_postgres::Client;
 
 use crate::pg_options;
 use crate::sink::{claimed, raw_sink, recorded_tables};
 
-async fn connect(server: &Pg, database: &str) -> Client {
+async fn connect(server: &PostgresServer, database: &str) -> Client {
     let (client, connection) =
         tokio_postgres::connect(&server.url(database), tokio_postgres::NoTls)
             .await
@@ -28,18 +28,18 @@ async fn connect(server: &Pg, database: &str) -> Client {
     client
 }
 
-fn raw(patterns: &[&str]) -> Scope {
-    Scope::Raw(
+fn raw(patterns: &[&str]) -> TableScope {
+    TableScope::Raw(
         patterns
             .iter()
-            .map(|pattern| pattern.parse::<Pattern>().unwrap())
+            .map(|pattern| pattern.parse::<TablePattern>().unwrap())
             .collect(),
     )
 }
 
-async fn shapes(server: &Pg, database: &str, patterns: &[&str]) -> Vec<Shape> {
+async fn shapes(server: &PostgresServer, database: &str, patterns: &[&str]) -> Vec<TableShape> {
     let client = connect(server, database).await;
-    catalog::find(&client, &raw(patterns), Need::Scan)
+    catalog::find(&client, &raw(patterns), CatalogPurpose::Scan)
         .await
         .unwrap()
         .all()
@@ -47,7 +47,7 @@ async fn shapes(server: &Pg, database: &str, patterns: &[&str]) -> Vec<Shape> {
 }
 
 /// The schema of a database, without the lines that differ between runs.
-fn dump_schema(server: &Pg, database: &str) -> Vec<String> {
+fn dump_schema(server: &PostgresServer, database: &str) -> Vec<String> {
     let mut command = Command::new(server.bin.join("pg_dump"));
     let output = command
         .args([
@@ -158,7 +158,7 @@ async fn values_of_older_rows_in_added_columns_are_read_until_a_rewrite() {
          alter table p add b int; alter table p alter b set default 0; \
          alter table p add c text[] default array['x,y', null]",
     );
-    let older = |shape: &Shape| -> Vec<Option<String>> {
+    let older = |shape: &TableShape| -> Vec<Option<String>> {
         shape.columns.iter().map(|c| c.older.clone()).collect()
     };
     let some = |text: &str| Some(text.to_owned());
@@ -218,9 +218,9 @@ async fn teleports_table_is_found_along_the_search_path() {
     let server = pg::primary();
     let database = server.database("kv_path");
     let client = connect(server, &database).await;
-    let find = async |need| catalog::find(&client, &Scope::Teleport, need).await;
-    let error = find(Need::Tail).await.unwrap_err();
-    assert_eq!(error.fault(), Fault::Refused);
+    let find = async |need| catalog::find(&client, &TableScope::Teleport, need).await;
+    let error = find(CatalogPurpose::Tail).await.unwrap_err();
+    assert_eq!(error.fault(), ErrorKind::Refused);
     assert!(error.to_string().contains("no Teleport backend"), "{error}");
 
     server.psql(
@@ -235,7 +235,7 @@ async fn teleports_table_is_found_along_the_search_path() {
         .batch_execute("set search_path to teleport, other")
         .await
         .unwrap();
-    let found = find(Need::Tail).await.unwrap().all().unwrap();
+    let found = find(CatalogPurpose::Tail).await.unwrap().all().unwrap();
     assert_eq!(found.len(), 1);
     let (shape, expected) = (&found[0], kvrow::shape("teleport"));
     assert_eq!(
@@ -245,7 +245,7 @@ async fn teleports_table_is_found_along_the_search_path() {
     assert_eq!(shape.table().name, "");
     assert_eq!(
         (&shape.key, shape.identity),
-        (&expected.key, Identity::Full)
+        (&expected.key, ReplicaIdentity::Full)
     );
     assert!(shape.aligned(&expected));
     let setting = client.query_one("show search_path", &[]).await.unwrap();
@@ -259,7 +259,7 @@ async fn teleports_table_is_found_along_the_search_path() {
         .batch_execute("set search_path to other, teleport")
         .await
         .unwrap();
-    let error = find(Need::Scan).await.unwrap().all().unwrap_err();
+    let error = find(CatalogPurpose::Scan).await.unwrap().all().unwrap_err();
     assert!(error.to_string().contains("other.kv"), "{error}");
 }
 
@@ -293,7 +293,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
     let client = connect(server, &database).await;
     let find =
         async |patterns: &[&str], need| catalog::find(&client, &raw(patterns), need).await.unwrap();
-    let names = |found: &catalog::Found| {
+    let names = |found: &catalog::FoundTables| {
         let tables: Vec<_> = found
             .tables
             .iter()
@@ -306,7 +306,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
             .collect();
         (tables.join(" "), refused.join(" "))
     };
-    let found = find(&["public.*"], Need::Tail).await;
+    let found = find(&["public.*"], CatalogPurpose::Tail).await;
     assert_eq!(
         names(&found),
         (
@@ -315,7 +315,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         )
     );
     let error = found.all().unwrap_err();
-    assert_eq!(error.fault(), Fault::Config);
+    assert_eq!(error.fault(), ErrorKind::Config);
     for words in [
         "public.keyless",
         "public.deferred",
@@ -327,7 +327,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         let words = words.trim_start_matches("public.");
         assert!(error.to_string().contains(words), "{words}: {error}");
     }
-    let found = find(&["public.*"], Need::Scan).await;
+    let found = find(&["public.*"], CatalogPurpose::Scan).await;
     assert_eq!(
         names(&found),
         (
@@ -338,7 +338,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
     // A wildcard skips views and partitions. Named explicitly, they are refused.
     let found = find(
         &["public.seen", "public.parts_1", "public.fine"],
-        Need::Scan,
+        CatalogPurpose::Scan,
     )
     .await;
     assert_eq!(
@@ -346,7 +346,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         ("fine".into(), "parts_1 seen child".into()),
         "a child table comes with its parent"
     );
-    let error = catalog::find(&client, &raw(&["public.absent"]), Need::Scan)
+    let error = catalog::find(&client, &raw(&["public.absent"]), CatalogPurpose::Scan)
         .await
         .unwrap_err();
     assert!(error.to_string().contains("public.absent"), "{error}");
@@ -465,28 +465,45 @@ async fn sequences_are_read_as_far_as_the_role_may() {
     source.psql(&from, &format!("drop owned by {role}; drop role {role}"));
 }
 
-fn endpoint(server: &Pg, database: &str) -> Endpoint {
-    Endpoint::new(&pg_options("pgstore", server.url(database))).unwrap()
+fn endpoint(server: &PostgresServer, database: &str) -> PostgresConnector {
+    PostgresConnector::new(&pg_options("pgstore", server.url(database))).unwrap()
 }
 
-fn raw_source(server: &Pg, database: &str, patterns: &[&str]) -> PgStore {
-    PgStore::source(&endpoint(server, database), raw(patterns), Need::Scan)
+fn raw_source(server: &PostgresServer, database: &str, patterns: &[&str]) -> PgStore {
+    PgStore::source(
+        &endpoint(server, database),
+        raw(patterns),
+        CatalogPurpose::Scan,
+    )
 }
 
-async fn page(store: &dyn Store, range: &Range, after: &Position, fill: usize) -> Batch {
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("!snapshot/1"), after.clone(), Steps::Key);
+async fn page(
+    store: &dyn RowStore,
+    range: &ScanRange,
+    after: &Position,
+    fill: usize,
+) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("!snapshot/1"),
+        after.clone(),
+        PositionStepping::Key,
+    );
     store.scan(range, after, batch, fill).await.unwrap()
 }
 
 /// Reads every row of a range, page by page. Also returns the number of pages.
-async fn scan(store: &dyn Store, range: &Range, fill: usize) -> (Vec<(Vec<u8>, Vec<u8>)>, usize) {
+async fn scan(
+    store: &dyn RowStore,
+    range: &ScanRange,
+    fill: usize,
+) -> (Vec<(Vec<u8>, Vec<u8>)>, usize) {
     let (mut rows, mut pages, mut after) = (Vec::new(), 0, Position::Start);
     while after != Position::End {
         let batch = page(store, range, &after, fill).await;
         let mut last = after.clone();
         for (index, row) in batch.rows().enumerate() {
-            assert_eq!((row.op, row.table), (Op::Put, &range.table));
+            assert_eq!((row.op, row.table), (ChangeOp::Put, &range.table));
             let position = batch.position(index);
             assert!(position > last, "{position} after {last}");
             last = position;
@@ -502,7 +519,7 @@ async fn scan(store: &dyn Store, range: &Range, fill: usize) -> (Vec<(Vec<u8>, V
 
 /// Reads every row of a store. Checks that no key comes twice and that `get` finds each one.
 async fn all(
-    store: &dyn Store,
+    store: &dyn RowStore,
     ranges: usize,
     fill: usize,
 ) -> BTreeMap<(String, Vec<u8>), Vec<u8>> {
@@ -512,7 +529,7 @@ async fn all(
         let (rows, _) = scan(store, &range, fill).await;
         let keys: Vec<&[u8]> = rows.iter().map(|(key, _)| &key[..]).collect();
         let found = store
-            .get(&range.table, &keys, Batch::unpooled())
+            .get(&range.table, &keys, ChangeBatch::unpooled())
             .await
             .unwrap();
         let found: BTreeSet<_> = found
@@ -583,7 +600,7 @@ const ODD_KEYS: &[(&str, &str, &str)] = &[
     ("mixed", "a numeric, b int, primary key (a, b)", "(10, -1), (10, 1), (9, 0), (-1, 5), (-1, -5)"),
 ];
 
-fn make_odd_keys(server: &Pg, database: &str) {
+fn make_odd_keys(server: &PostgresServer, database: &str) {
     let types = "create extension citext; create type mood as enum ('z', 'm', 'a'); create domain percent as int";
     server.psql(database, types);
     for (name, columns, rows) in ODD_KEYS {
@@ -626,7 +643,10 @@ async fn every_key_is_scanned_once_for_any_type_and_page_size() {
                 .parse()
                 .unwrap();
             for table in store.tables().await.unwrap() {
-                assert_eq!(Shape::decode(&table.shape).unwrap().binary, !forced_text);
+                assert_eq!(
+                    TableShape::decode(&table.shape).unwrap().binary,
+                    !forced_text
+                );
             }
             for fill in [1, 60, 1 << 20] {
                 let rows_seen = all(&store, 1, fill).await;
@@ -904,11 +924,11 @@ async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
     let store = raw_source(server, &database, &["public.t"]);
     let range = store.ranges(1).await.unwrap().remove(0);
     server.psql(&database, "alter table t rename v to w");
-    let failed = driftless_core::pages::Pages::new(&store, &range, 1000)
+    let failed = driftless_core::pages::PageReader::new(&store, &range, 1000)
         .next()
         .await
         .map(drop);
-    assert_eq!(failed.unwrap_err().fault(), Fault::Transient);
+    assert_eq!(failed.unwrap_err().fault(), ErrorKind::Transient);
     let range = store.range(&range.name).await.unwrap();
     assert_eq!(page(&store, &range, &Position::Start, 1000).await.len(), 1);
 }
@@ -961,7 +981,7 @@ async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
         .get(
             &range.table,
             &rest.rows().map(|row| row.key).collect::<Vec<_>>(),
-            Batch::unpooled(),
+            ChangeBatch::unpooled(),
         )
         .await
         .unwrap();
@@ -988,7 +1008,7 @@ async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
             let batch = page(frozen.as_ref(), range, after, 300_000).await;
             let first: Vec<&[u8]> = batch.rows().take(1).map(|row| row.key).collect();
             let found = frozen
-                .get(&range.table, &first, Batch::unpooled())
+                .get(&range.table, &first, ChangeBatch::unpooled())
                 .await
                 .unwrap();
             assert_eq!(found.len(), first.len());
@@ -1165,7 +1185,7 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
         );
         let store = raw_source(server, &database, &["public.t"]);
         let table = store.tables().await.unwrap().remove(0);
-        assert_eq!(Shape::decode(&table.shape).unwrap().binary, binary);
+        assert_eq!(TableShape::decode(&table.shape).unwrap().binary, binary);
         let rows = all(&store, 1, 1000).await;
         let body: String = rows
             .values()
@@ -1198,7 +1218,7 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
     // A missing table reads as an empty one.
     assert!(held.tables().await.unwrap().is_empty() && held.ranges(4).await.unwrap().is_empty());
     assert!(
-        held.get(&table, &keys, Batch::unpooled())
+        held.get(&table, &keys, ChangeBatch::unpooled())
             .await
             .unwrap()
             .is_empty()
@@ -1213,11 +1233,14 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
         copies.keys().collect::<Vec<_>>(),
         originals.keys().collect::<Vec<_>>()
     );
-    let found = held.get(&table, &keys, Batch::unpooled()).await.unwrap();
+    let found = held
+        .get(&table, &keys, ChangeBatch::unpooled())
+        .await
+        .unwrap();
     assert_eq!(found.len(), 3);
     let (shape, like) = (
-        Shape::of(&table).unwrap(),
-        Shape::of(&held.tables().await.unwrap()[0]).unwrap(),
+        TableShape::of(&table).unwrap(),
+        TableShape::of(&held.tables().await.unwrap()[0]).unwrap(),
     );
     for row in found.rows() {
         let original = &originals[&("public.t".to_owned(), row.key.to_vec())];
@@ -1253,7 +1276,10 @@ async fn rows_read_with_a_newer_column_contain_it() {
     server.psql(&database, "alter table t add v int default 7");
     let table = other.tables().await.unwrap().remove(0);
     let ((_, key), _) = old.iter().next().unwrap();
-    let found = store.get(&table, &[key], Batch::unpooled()).await.unwrap();
+    let found = store
+        .get(&table, &[key], ChangeBatch::unpooled())
+        .await
+        .unwrap();
     assert_eq!(found.row(0).table, &table);
     assert!(found.row(0).body.ends_with(&[0, 0, 0, 7]));
 }
@@ -1265,7 +1291,11 @@ async fn a_missing_teleport_table_at_the_sink_reads_as_empty() {
     let store = PgStore::teleport_sink(&endpoint(server, &database));
     assert!(store.ranges(4).await.unwrap().is_empty());
     let found = store
-        .get(&kvrow::shape("public").table(), &[b"/a"], Batch::unpooled())
+        .get(
+            &kvrow::shape("public").table(),
+            &[b"/a"],
+            ChangeBatch::unpooled(),
+        )
         .await
         .unwrap();
     assert!(found.is_empty());

@@ -3,21 +3,23 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Fault, Result};
-use driftless_core::model::{Batch, Checkpoint, Layout, Op, PartitionId, Position, Row};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Source, Tail};
-use driftless_postgres::Options;
-use driftless_postgres::rowcodec::{self, Columns, Value};
-use driftless_postgres::shape::Shape;
+use driftless_core::error::{ErrorKind, Result};
+use driftless_core::model::{
+    ChangeBatch, ChangeOp, Checkpoint, DataLayout, PartitionId, Position, RowChange,
+};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{ChangeStream, Source};
+use driftless_postgres::PostgresOptions;
+use driftless_postgres::rowcodec::{self, ColumnValue, ColumnValueIter};
+use driftless_postgres::shape::TableShape;
 use driftless_postgres::stream::PostgresSource;
-use driftless_testkit::pg::{self, Pg};
+use driftless_testkit::pg::{self, PostgresServer};
 use driftless_testkit::until::PATIENCE;
 
 use crate::pg_options;
 
 /// A server that streams transactions before their commit.
-fn streaming() -> &'static Pg {
+fn streaming() -> &'static PostgresServer {
     pg::own(
         "streaming",
         &["logical_decoding_work_mem=64kB", "wal_sender_timeout=2s"],
@@ -25,14 +27,14 @@ fn streaming() -> &'static Pg {
 }
 
 /// A new database, a source on it, and everything that has arrived so far.
-struct Stream {
-    server: &'static Pg,
+struct StreamFixture {
+    server: &'static PostgresServer,
     database: String,
-    options: Options,
+    options: PostgresOptions,
     source: PostgresSource,
-    pool: Pool,
+    pool: BatchPool,
     pinned: Checkpoint,
-    tail: Option<Box<dyn Tail>>,
+    tail: Option<Box<dyn ChangeStream>>,
     /// One line per change, with its position.
     lines: Vec<String>,
     /// Every position at which the stream can be resumed, and how many lines come before it.
@@ -44,21 +46,21 @@ struct Stream {
     _state: tempfile::TempDir,
 }
 
-impl Stream {
+impl StreamFixture {
     /// Runs `schema`, pins, and opens the tail there.
-    async fn begin(server: &'static Pg, hint: &str, schema: &str) -> Self {
+    async fn begin(server: &'static PostgresServer, hint: &str, schema: &str) -> Self {
         let mut stream = Self::closed(server, hint, schema);
         stream.pinned = stream.source.snapshot_position().await.unwrap();
         stream.reopen(&stream.pinned.clone()).await.unwrap();
         stream
     }
 
-    fn closed(server: &'static Pg, hint: &str, schema: &str) -> Self {
+    fn closed(server: &'static PostgresServer, hint: &str, schema: &str) -> Self {
         let database = server.database(hint);
         server.psql(&database, schema);
         let state = tempfile::tempdir().unwrap();
         let mut options = pg_options(&database, server.url(&database));
-        options.layout = Layout::Raw;
+        options.layout = DataLayout::Raw;
         options.tables = vec!["public.*".into()];
         options.state_dir = state.path().to_owned();
         options.memory = 64 << 20;
@@ -69,7 +71,7 @@ impl Stream {
             source: PostgresSource::new(&options).unwrap(),
             options,
             database,
-            pool: Pool::for_memory(64 << 20),
+            pool: BatchPool::for_memory(64 << 20),
             pinned: Checkpoint::default(),
             tail: None,
             lines: Vec::new(),
@@ -90,7 +92,7 @@ impl Stream {
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<Batch> {
+    async fn next(&mut self) -> Result<ChangeBatch> {
         let tail = self.tail.as_mut().expect("the tail is open");
         let batch = tokio::time::timeout(PATIENCE, tail.next())
             .await
@@ -99,7 +101,7 @@ impl Stream {
         Ok(batch)
     }
 
-    fn take(&mut self, batch: &Batch) {
+    fn take(&mut self, batch: &ChangeBatch) {
         let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
             while let Some(point) = points.next_if(|point| point.changes == index) {
@@ -119,14 +121,14 @@ impl Stream {
         }
     }
 
-    fn apply(&mut self, row: &Row<'_>) {
+    fn apply(&mut self, row: &RowChange<'_>) {
         let table = self.mirror.entry(row.table.name.clone()).or_default();
         match row.op {
-            Op::Clear => table.clear(),
-            Op::Delete => drop(table.remove(row.key)),
-            Op::Put | Op::Patch => {
+            ChangeOp::Clear => table.clear(),
+            ChangeOp::Delete => drop(table.remove(row.key)),
+            ChangeOp::Put | ChangeOp::Patch => {
                 let mut values = values(row);
-                if row.op == Op::Patch {
+                if row.op == ChangeOp::Patch {
                     let older = table
                         .get(row.from.unwrap_or(row.key))
                         .cloned()
@@ -200,25 +202,27 @@ impl Stream {
 }
 
 /// The columns of a body: integers and texts.
-fn values(row: &Row<'_>) -> Vec<String> {
-    let shape = Shape::of(row.table).unwrap();
-    let columns = Columns::expect(row.body, shape.columns.len())
+fn values(row: &RowChange<'_>) -> Vec<String> {
+    let shape = TableShape::of(row.table).unwrap();
+    let columns = ColumnValueIter::expect(row.body, shape.columns.len())
         .unwrap()
         .zip(&shape.columns);
     columns
         .map(|(value, column)| match value.unwrap() {
-            Value::Null => String::new(),
-            Value::Unchanged => "?".into(),
-            Value::Binary(bytes) if column.type_oid == 23 => {
+            ColumnValue::Null => String::new(),
+            ColumnValue::Unchanged => "?".into(),
+            ColumnValue::Binary(bytes) if column.type_oid == 23 => {
                 i32::from_be_bytes(bytes.try_into().unwrap()).to_string()
             }
-            Value::Text(bytes) | Value::Binary(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
+            ColumnValue::Text(bytes) | ColumnValue::Binary(bytes) => {
+                String::from_utf8(bytes.to_vec()).unwrap()
+            }
         })
         .collect()
 }
 
-fn key(row: &Row<'_>, key: &[u8]) -> String {
-    let shape = Shape::of(row.table).unwrap();
+fn key(row: &RowChange<'_>, key: &[u8]) -> String {
+    let shape = TableShape::of(row.table).unwrap();
     let column = |(bytes, index): (Result<&[u8]>, &usize)| match (
         bytes.unwrap(),
         shape.columns[*index].type_oid,
@@ -234,7 +238,7 @@ fn key(row: &Row<'_>, key: &[u8]) -> String {
 }
 
 /// `op table key body from`, with long values shortened.
-fn line(row: &Row<'_>) -> String {
+fn line(row: &RowChange<'_>) -> String {
     let short = |value: String| {
         if value.len() > 20 {
             format!("{}*{}", &value[..1], value.len())
@@ -244,10 +248,10 @@ fn line(row: &Row<'_>) -> String {
     };
     let fresh = if row.fresh { "!" } else { "" };
     let mut line = format!("{:?}{fresh} {}", row.op, row.table.name);
-    if row.op != Op::Clear {
+    if row.op != ChangeOp::Clear {
         line += &format!(" {}", key(row, row.key));
     }
-    if matches!(row.op, Op::Put | Op::Patch) {
+    if matches!(row.op, ChangeOp::Put | ChangeOp::Patch) {
         let body: Vec<_> = values(row).into_iter().map(short).collect();
         line += &format!(" [{}]", body.join("|"));
     }
@@ -260,7 +264,7 @@ fn line(row: &Row<'_>) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_stream_resumed_anywhere_continues_exactly_there() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         pg::primary(),
         "resume",
         "create table t (id int primary key, v text, w text)",
@@ -336,7 +340,7 @@ async fn unchanged_long_values_are_omitted_unless_the_old_row_has_them() {
     let schema = "create table d (id int primary key, n int, big text); alter table d alter big set storage external; \
                   create table f (id int primary key, n int, big text); alter table f alter big set storage external; \
                   alter table f replica identity full";
-    let mut stream = Stream::begin(pg::primary(), "toast", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "toast", schema).await;
     for table in ["d", "f"] {
         stream.sql(&format!(
             "insert into {table} values (1, 1, repeat('x', 9000)), (2, 2, repeat('y', 9000))"
@@ -369,7 +373,7 @@ async fn keys_are_those_of_the_replica_identity() {
                   alter table i replica identity using index i_code; \
                   create table p (b text, n int, a int, primary key (a, b)); \
                   create table f (n int, id int primary key); alter table f replica identity full";
-    let mut stream = Stream::begin(pg::primary(), "identity", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "identity", schema).await;
     stream.sql(
         "insert into i values (1, 'one', 0); update i set id = 5; update i set code = 'five'; delete from i; \
          insert into p values ('b', 0, 1); update p set n = 1; update p set b = 'c'; delete from p; \
@@ -400,7 +404,7 @@ async fn keys_are_those_of_the_replica_identity() {
 async fn truncates_arrive_in_order_with_the_other_changes() {
     let schema =
         "create table a (id int primary key); create table b (id int primary key references a)";
-    let mut stream = Stream::begin(pg::primary(), "truncate", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "truncate", schema).await;
     stream.sql(
         "begin; insert into a values (1); truncate a cascade; insert into a values (2); commit",
     );
@@ -419,7 +423,7 @@ async fn truncates_arrive_in_order_with_the_other_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sequences_of_replicated_tables_arrive() {
     let schema = "create table s (id int generated always as identity primary key); insert into s select from generate_series(1, 40)";
-    let mut stream = Stream::begin(pg::primary(), "sequences", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "sequences", schema).await;
     let deadline = Instant::now() + PATIENCE;
     // The first reading happens beside the stream, so its place in the stream is not known.
     while !stream.seen.contains_key("public.s_id_seq") {
@@ -437,7 +441,7 @@ async fn sequences_of_replicated_tables_arrive() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_sequence_does_not_block_the_others() {
     let schema = "create table s (id int generated always as identity primary key); create table gone (id serial primary key)";
-    let mut stream = Stream::begin(pg::primary(), "fewer", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "fewer", schema).await;
     // A new identity column would rewrite the table, which is a gap.
     stream.sql("drop table gone; alter table s add n int; create sequence s_n_seq owned by s.n");
     stream
@@ -461,8 +465,8 @@ async fn a_dropped_sequence_does_not_block_the_others() {
 async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
     let schema = "create table kv (key bytea not null primary key, value bytea not null, expires timestamptz, \
                   revision uuid not null); create table other (id int primary key)";
-    let mut stream = Stream::closed(pg::primary(), "teleport", schema);
-    stream.options.layout = Layout::Cluster;
+    let mut stream = StreamFixture::closed(pg::primary(), "teleport", schema);
+    stream.options.layout = DataLayout::Cluster;
     stream.options.tables.clear();
     stream.source = PostgresSource::new(&stream.options).unwrap();
     stream.pinned = stream.source.snapshot_position().await.unwrap();
@@ -478,15 +482,15 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
             .unwrap();
         for row in batch.rows() {
             assert_eq!(row.table.name, "");
-            assert!(Shape::of(row.table).unwrap().flat_key);
+            assert!(TableShape::of(row.table).unwrap().flat_key);
             seen.push((row.op, String::from_utf8(row.key.to_vec()).unwrap()));
         }
     }
     let expected = [
-        (Op::Put, "/nodes/a"),
-        (Op::Delete, "/nodes/a"),
-        (Op::Put, "/nodes/b"),
-        (Op::Delete, "/nodes/b"),
+        (ChangeOp::Put, "/nodes/a"),
+        (ChangeOp::Delete, "/nodes/a"),
+        (ChangeOp::Put, "/nodes/b"),
+        (ChangeOp::Delete, "/nodes/b"),
     ];
     assert_eq!(seen, expected.map(|(op, key)| (op, key.to_owned())));
 }
@@ -494,7 +498,7 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn types_with_a_server_specific_binary_form_arrive_as_text() {
     let schema = "create type mood as enum ('sad', 'fine'); create table e (id int primary key, m mood[], n numeric)";
-    let mut stream = Stream::begin(pg::primary(), "text", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "text", schema).await;
     stream.sql("insert into e values (1, '{sad,fine}', 1.50)");
     let batch = loop {
         let tail = stream.tail.as_mut().unwrap();
@@ -506,16 +510,16 @@ async fn types_with_a_server_specific_binary_form_arrive_as_text() {
             break batch;
         }
     };
-    let values: Vec<_> = Columns::of(batch.row(0).body)
+    let values: Vec<_> = ColumnValueIter::of(batch.row(0).body)
         .unwrap()
         .map(Result::unwrap)
         .collect();
     assert_eq!(
         values,
         [
-            Value::Text(b"1"),
-            Value::Text(b"{sad,fine}"),
-            Value::Text(b"1.50")
+            ColumnValue::Text(b"1"),
+            ColumnValue::Text(b"{sad,fine}"),
+            ColumnValue::Text(b"1.50")
         ]
     );
 }
@@ -525,7 +529,7 @@ async fn rows_of_partitions_arrive_under_the_root_tables_name() {
     let schema = "create table m (id int, day int, v text, primary key (id, day)) partition by range (day); \
                   create table m1 partition of m for values from (0) to (10); \
                   create table m2 partition of m for values from (10) to (20)";
-    let mut stream = Stream::begin(pg::primary(), "partition", schema).await;
+    let mut stream = StreamFixture::begin(pg::primary(), "partition", schema).await;
     stream.sql("insert into m values (1, 1, 'a'), (2, 15, 'b'); update m set day = 16 where id = 1; delete from m2 where id = 2");
     stream.catch_up().await;
     assert!(
@@ -541,7 +545,7 @@ async fn rows_of_partitions_arrive_under_the_root_tables_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         pg::primary(),
         "ddl",
         "create table t (id int primary key, v text)",
@@ -566,7 +570,7 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
     };
     assert_eq!(
         (error.fault(), error.tables()),
-        (Fault::PositionLost, &["public.t".to_owned()][..])
+        (ErrorKind::PositionLost, &["public.t".to_owned()][..])
     );
     assert!(error.to_string().contains("\"v\""), "{error}");
     assert_eq!(
@@ -598,7 +602,7 @@ async fn a_changed_primary_key_is_a_gap() {
             "create table t (id int primary key, tenant int not null default 0);
              alter table t replica identity {identity}"
         );
-        let mut stream = Stream::begin(pg::primary(), hint, &schema).await;
+        let mut stream = StreamFixture::begin(pg::primary(), hint, &schema).await;
         if written {
             stream.sql("insert into t values (7, 1); update t set tenant = 2");
             stream.catch_up().await;
@@ -611,7 +615,7 @@ async fn a_changed_primary_key_is_a_gap() {
                 Err(error) => break error,
             }
         };
-        assert_eq!(error.fault(), Fault::PositionLost, "{hint}: {error}");
+        assert_eq!(error.fault(), ErrorKind::PositionLost, "{hint}: {error}");
         assert_eq!(error.tables(), ["public.t"]);
         assert!(
             !stream.said().iter().any(|line| line.ends_with("[7|3]")),
@@ -623,7 +627,7 @@ async fn a_changed_primary_key_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_reader_that_cancels_most_reads_gets_everything() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         streaming(),
         "impatient",
         "create table t (id int primary key, v text)",
@@ -650,7 +654,7 @@ async fn a_reader_that_cancels_most_reads_gets_everything() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streamed_transactions_arrive_whole_without_rolled_back_changes() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         streaming(),
         "streamed",
         "create table t (id int primary key, v text)",
@@ -730,7 +734,7 @@ async fn streamed_transactions_arrive_whole_without_rolled_back_changes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn concurrent_streamed_transactions_arrive_one_after_the_other() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         streaming(),
         "sidebyside",
         "create table t (id int primary key, v text)",
@@ -785,7 +789,7 @@ async fn concurrent_streamed_transactions_arrive_one_after_the_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
     let mut stream =
-        Stream::begin(pg::primary(), "idle", "create table t (id int primary key)").await;
+        StreamFixture::begin(pg::primary(), "idle", "create table t (id int primary key)").await;
     let before = stream.slot("confirmed_flush_lsn");
     stream.sql("insert into t values (1)");
     stream.catch_up().await;
@@ -823,7 +827,7 @@ async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
     let pinned = stream.pinned.clone();
     assert_eq!(
         stream.reopen(&pinned).await.unwrap_err().fault(),
-        Fault::PositionLost
+        ErrorKind::PositionLost
     );
     stream.reopen(&upto).await.unwrap();
 }
@@ -831,7 +835,7 @@ async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_tail_that_is_not_read_for_long_keeps_its_connection() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         streaming(),
         "stall",
         "create table t (id int primary key, v text)",
@@ -854,7 +858,7 @@ async fn a_tail_that_is_not_read_for_long_keeps_its_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
     let mut stream =
-        Stream::begin(pg::primary(), "lost", "create table t (id int primary key)").await;
+        StreamFixture::begin(pg::primary(), "lost", "create table t (id int primary key)").await;
     stream.sql("insert into t values (1)");
     let at = stream.catch_up().await;
     stream.sql("select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name like '%lost%'");
@@ -864,7 +868,7 @@ async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     stream.sql("insert into t values (2)");
     stream.reopen(&stream.checkpoint(&at)).await.unwrap();
     stream.catch_up().await;
@@ -876,7 +880,7 @@ async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
-    let mut stream = Stream::closed(
+    let mut stream = StreamFixture::closed(
         pg::primary(),
         "large",
         "create table t (id int primary key, v text)",
@@ -893,7 +897,7 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), Fault::Rejected);
+    assert_eq!(error.fault(), ErrorKind::Rejected);
     let text = error.to_string();
     assert!(
         text.contains("\"public.t\"") && text.contains("3145") && text.contains("memory"),
@@ -905,7 +909,7 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
 #[tokio::test(flavor = "multi_thread")]
 #[cfg(feature = "prove")]
 async fn a_commit_arrives_without_delay() {
-    let mut stream = Stream::begin(
+    let mut stream = StreamFixture::begin(
         pg::primary(),
         "delay",
         "create table t (id int primary key)",

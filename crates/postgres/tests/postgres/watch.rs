@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Error, Fault};
-use driftless_core::model::{Batch, Checkpoint, Layout};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Source, Tail};
-use driftless_postgres::Options;
+use driftless_core::error::{Error, ErrorKind};
+use driftless_core::model::{ChangeBatch, Checkpoint, DataLayout};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{ChangeStream, Source};
+use driftless_postgres::PostgresOptions;
 use driftless_postgres::stream::PostgresSource;
-use driftless_testkit::pg::{self, Pg};
+use driftless_testkit::pg::{self, PostgresServer};
 use driftless_testkit::scale::figure;
 use driftless_testkit::timing::timing;
 use driftless_testkit::until::PATIENCE;
@@ -20,18 +20,18 @@ const LIMIT: u64 = 16 << 20;
 
 const SETTINGS: &[&str] = &["max_wal_size=32MB", "min_wal_size=32MB", "autovacuum=off"];
 
-struct Watched {
-    server: Pg,
+struct SlotMonitorFixture {
+    server: PostgresServer,
     database: String,
-    options: Options,
+    options: PostgresOptions,
     source: PostgresSource,
-    pool: Pool,
+    pool: BatchPool,
     _state: tempfile::TempDir,
 }
 
-impl Watched {
+impl SlotMonitorFixture {
     fn new(name: &str) -> Self {
-        let server = Pg::start(name, SETTINGS);
+        let server = PostgresServer::start(name, SETTINGS);
         let database = server.database(name);
         server.psql(
             &database,
@@ -39,7 +39,7 @@ impl Watched {
         );
         let state = tempfile::tempdir().unwrap();
         let mut options = pg_options(&database, server.url(&database));
-        options.layout = Layout::Raw;
+        options.layout = DataLayout::Raw;
         options.tables = vec!["public.*".into()];
         options.state_dir = state.path().to_owned();
         options.memory = 64 << 20;
@@ -50,13 +50,13 @@ impl Watched {
             database,
             options,
             source,
-            pool: Pool::new(4, 16 << 10),
+            pool: BatchPool::new(4, 16 << 10),
             _state: state,
         }
     }
 
     /// The same with changed options, and with a limit above everything that a test writes.
-    fn with(mut self, change: impl FnOnce(&mut Options)) -> Self {
+    fn with(mut self, change: impl FnOnce(&mut PostgresOptions)) -> Self {
         self.options.max_retained = 1 << 30;
         change(&mut self.options);
         self.source = PostgresSource::new(&self.options).unwrap();
@@ -97,7 +97,7 @@ impl Watched {
     }
 }
 
-async fn pass(tail: &mut dyn Tail, batch: Batch) {
+async fn pass(tail: &mut dyn ChangeStream, batch: ChangeBatch) {
     let upto: Checkpoint = [(batch.partition.clone(), batch.upto().clone())]
         .into_iter()
         .collect();
@@ -106,7 +106,7 @@ async fn pass(tail: &mut dyn Tail, batch: Batch) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
-    let site = Watched::new("limited");
+    let site = SlotMonitorFixture::new("limited");
     let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     let oldest = site.sql("select pg_walfile_name(restart_lsn) from pg_replication_slots");
@@ -134,7 +134,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     };
     let ended = written.elapsed();
     assert_eq!(site.pool.free(), 0, "the tail was waiting for a credit");
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     assert!(
         error
             .to_string()
@@ -164,7 +164,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     // The stream cannot continue where it was, but it can start at a new pin.
     drop((tail, held));
     let again = site.source.tail(&pinned, &site.pool).await.err().unwrap();
-    assert_eq!(again.fault(), Fault::PositionLost, "{again}");
+    assert_eq!(again.fault(), ErrorKind::PositionLost, "{again}");
     let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     assert!(tail.next().await.is_ok());
@@ -198,11 +198,11 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .url(&database)
         .replace("//postgres:", &format!("//{role}:"));
     let mut options = pg_options(&database, url);
-    options.layout = Layout::Raw;
+    options.layout = DataLayout::Raw;
     options.tables = vec!["public.*".into()];
     options.state_dir = state.path().to_owned();
     let source = PostgresSource::new(&options).unwrap();
-    let pool = Pool::new(4, 16 << 10);
+    let pool = BatchPool::new(4, 16 << 10);
     let pinned = source.snapshot_position().await.unwrap();
     sql(&format!(
         "create table theirs (id int primary key); grant select on theirs to {role}"
@@ -221,7 +221,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .await
         .err()
         .expect("the new table needs a new pin");
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     assert!(
         error.to_string().contains("beside") && !error.to_string().contains("theirs"),
         "{error}"
@@ -253,7 +253,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .await
         .err()
         .expect("the rows of this table were never copied");
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     assert!(
         error.to_string().contains("theirs") && source.problem().is_none(),
         "{error}"
@@ -269,7 +269,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .await
         .err()
         .expect("the new table needs a new pin");
-    assert_eq!(error.fault(), Fault::PositionLost, "{error}");
+    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
     source.snapshot_position().await.unwrap();
     assert_eq!(
         sql("select count(*) from pg_publication_tables where tablename = 'later'"),
@@ -283,7 +283,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_reader_that_releases_keeps_its_slot() {
-    let site = Watched::new("released");
+    let site = SlotMonitorFixture::new("released");
     let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     let begun = Instant::now();
@@ -316,7 +316,7 @@ async fn a_reader_that_releases_keeps_its_slot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_can_shut_down_while_the_sink_is_down() {
-    let site = Watched::new("stopped");
+    let site = SlotMonitorFixture::new("stopped");
     let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     site.sql("insert into t (v) select 'before' from generate_series(1, 1000)");
@@ -329,7 +329,7 @@ async fn a_server_can_shut_down_while_the_sink_is_down() {
             break error;
         }
     };
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     drop(tail);
     site.server.spawn(SETTINGS);
     site.server.wait_ready();
@@ -352,7 +352,7 @@ async fn a_server_can_shut_down_while_the_sink_is_down() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_long_transaction_at_the_source_does_not_cost_the_slot() {
-    let site = Watched::new("held");
+    let site = SlotMonitorFixture::new("held");
     let (other, connection) =
         tokio_postgres::connect(&site.server.url(&site.database), tokio_postgres::NoTls)
             .await
@@ -400,7 +400,7 @@ async fn a_long_transaction_at_the_source_does_not_cost_the_slot() {
 }
 
 /// Takes and releases every batch that is ready.
-async fn continue_while_there(tail: &mut dyn Tail) {
+async fn continue_while_there(tail: &mut dyn ChangeStream) {
     while let Ok(batch) = tokio::time::timeout(Duration::from_millis(20), tail.next()).await {
         let batch = batch.expect("a reader that releases keeps its stream");
         let empty = batch.is_empty();
@@ -412,7 +412,7 @@ async fn continue_while_there(tail: &mut dyn Tail) {
 }
 
 /// Reads until the watchdog ends the stream, and returns the error.
-async fn ended(tail: &mut dyn Tail) -> Error {
+async fn ended(tail: &mut dyn ChangeStream) -> Error {
     let wait = async {
         loop {
             match tail.next().await {
@@ -431,8 +431,8 @@ const KV: &str = "create table kv (key bytea primary key, value bytea not null, 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_table_dropped_from_the_publication_is_a_gap() {
-    let site = Watched::new("made_again").with(|options| {
-        options.layout = Layout::Cluster;
+    let site = SlotMonitorFixture::new("made_again").with(|options| {
+        options.layout = DataLayout::Cluster;
         options.tables.clear();
     });
     site.sql(KV);
@@ -442,13 +442,13 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
     site.sql(&format!("drop table kv; {KV}"));
     let error = ended(tail.as_mut()).await;
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("kv"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("kv"),
         "{error}"
     );
     drop(tail);
     let error = site.refused(&pinned).await;
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("kv"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("kv"),
         "{error}"
     );
     // A new process, which does not know the earlier state, must not continue either.
@@ -459,7 +459,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
         .err()
         .expect("a restart must not hide the gap");
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("kv"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("kv"),
         "{error}"
     );
 
@@ -476,7 +476,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
     site.sql(&format!("drop publication {publication}"));
     let error = site.refused(&pinned).await;
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("publication"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("publication"),
         "{error}"
     );
     let pinned = site.source.resync_position().await.unwrap();
@@ -486,17 +486,17 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn an_unmanaged_publication_error_contains_a_working_statement() {
-    let site = Watched::new("unmanaged").with(|_| {});
+    let site = SlotMonitorFixture::new("unmanaged").with(|_| {});
     let pinned = site.source.snapshot_position().await.unwrap();
     let site = site.with(|options| options.manage_publication = false);
     site.sql(&format!("drop publication {}", site.options.publication()));
-    assert_eq!(site.refused(&pinned).await.fault(), Fault::PositionLost);
+    assert_eq!(site.refused(&pinned).await.fault(), ErrorKind::PositionLost);
     let error = site
         .source
         .resync_position()
         .await
         .expect_err("driftless must not create an unmanaged publication");
-    assert_eq!(error.fault(), Fault::Config, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
     let text = error.to_string();
     site.sql(
         text.split_once("run: ")
@@ -510,7 +510,7 @@ async fn an_unmanaged_publication_error_contains_a_working_statement() {
         "alter publication {} drop table t",
         site.options.publication()
     ));
-    assert_eq!(site.refused(&pinned).await.fault(), Fault::PositionLost);
+    assert_eq!(site.refused(&pinned).await.fault(), ErrorKind::PositionLost);
     let error = site
         .source
         .resync_position()
@@ -523,7 +523,7 @@ async fn an_unmanaged_publication_error_contains_a_working_statement() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
-    let site = Watched::new("patient").with(|_| {});
+    let site = SlotMonitorFixture::new("patient").with(|_| {});
     let pinned = site.source.snapshot_position().await.unwrap();
     let url = site.server.url(&site.database);
     let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls)
@@ -548,7 +548,7 @@ async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
     client.batch_execute("commit").await.unwrap();
     let error = ended(tail.as_mut()).await;
     assert!(
-        error.fault() == Fault::PositionLost && error.to_string().contains("later"),
+        error.fault() == ErrorKind::PositionLost && error.to_string().contains("later"),
         "{error}"
     );
 }
@@ -556,7 +556,7 @@ async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn partitions_that_come_or_go_with_rows_are_a_gap_and_others_are_not() {
-    let site = Watched::new("regrouped").with(|_| {});
+    let site = SlotMonitorFixture::new("regrouped").with(|_| {});
     site.sql(
         "create table m (id int primary key) partition by range (id);
          create table m0 partition of m for values from (0) to (10); insert into m values (1)",
@@ -620,7 +620,7 @@ async fn partitions_that_come_or_go_with_rows_are_a_gap_and_others_are_not() {
     ] {
         statements.iter().for_each(|sql| drop(site.sql(sql)));
         let error = site.refused(&pinned).await;
-        assert_eq!(error.fault(), Fault::PositionLost, "{what}: {error}");
+        assert_eq!(error.fault(), ErrorKind::PositionLost, "{what}: {error}");
         assert!(
             error
                 .to_string()

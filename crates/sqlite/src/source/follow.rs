@@ -12,45 +12,45 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Batch, PartitionId, Position, Steps, Table};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, SourceTable};
 
 use crate::clock::now;
 use crate::events::{
-    Page, {self},
+    EventTablePage, {self},
 };
-use crate::log::{GAP, LogPosition, LogState, SeenEnd, Verdict, judge};
-use crate::options::Options;
-use crate::reader::{FileReader, View};
+use crate::log::{EventLogContinuity, EventLogPosition, GAP, LogState, SeenEnd, judge};
+use crate::options::SqliteOptions;
+use crate::reader::{FileReader, ReadTransaction};
 use crate::source::{SourceHandle, partition};
-use crate::watch::{FileId, Signature};
+use crate::watch::{FileId, FileSignature};
 
 /// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
 /// last saw the end of the log. After a restart, only a recent time proves that no event was missed.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
 /// How long the tail retries if it cannot read the file, before it reports the error.
 const RETRY_FOR: Duration = Duration::from_secs(10);
-/// How long SQLite waits for the lock on the file. After that, [`Follower::next`] checks whether it should stop.
+/// How long SQLite waits for the lock on the file. After that, [`EventLogFollower::next`] checks whether it should stop.
 const LOCK_WAIT: Duration = Duration::from_millis(50);
 
 /// Follows the log for one tail.
-pub(crate) struct Follower {
+pub(crate) struct EventLogFollower {
     reader: FileReader,
     shared: SourceHandle,
-    table: Arc<Table>,
+    table: Arc<SourceTable>,
     fill: usize,
     every: Duration,
     file: FileId,
     generation: u64,
     /// The last event that was read.
-    cursor: LogPosition,
+    cursor: EventLogPosition,
     /// The last position from which a tail can resume. `since_point` counts the changes that were read after it.
     boundary: Position,
     since_point: u64,
     /// When the log was last seen to end at `cursor`.
     looked: Option<Instant>,
     /// The file's signature when the log was last seen to end at `cursor`; `None` if unknown.
-    signature: Option<Signature>,
+    signature: Option<FileSignature>,
     counter: Option<u32>,
     /// The id of the oldest event at the last read.
     first: Option<u64>,
@@ -59,13 +59,13 @@ pub(crate) struct Follower {
     ended: Option<(PartitionId, Position)>,
 }
 
-impl Follower {
+impl EventLogFollower {
     pub(crate) fn new(
-        options: &Options,
+        options: &SqliteOptions,
         shared: SourceHandle,
         file: FileId,
         generation: u64,
-        cursor: LogPosition,
+        cursor: EventLogPosition,
         fill: usize,
     ) -> Self {
         // Only the wall clock tells how long ago an earlier process saw the end of the log. If the clock was set back
@@ -100,14 +100,14 @@ impl Follower {
         let (_, verdict) = reader.read("check whether the log can be followed", |view| {
             self.judge(view)
         })?;
-        if let Verdict::Lost(why) = verdict {
+        if let EventLogContinuity::Lost(why) = verdict {
             return Err(self.shared.position_lost(why));
         }
         self.publish();
         Ok(())
     }
 
-    fn judge(&self, view: &View<'_>) -> Result<(LogState, Verdict)> {
+    fn judge(&self, view: &ReadTransaction<'_>) -> Result<(LogState, EventLogContinuity)> {
         let elapsed = self.looked.map(|at| at.elapsed().as_nanos().cast_signed());
         let state = events::log_state(view, &self.cursor, now())?;
         Ok((state, judge(&self.cursor, elapsed, &state)))
@@ -116,10 +116,10 @@ impl Follower {
     /// Moves the changes of `page` into `batch`. Returns true if the batch has something to send.
     fn take(
         &mut self,
-        page: &Page,
-        stable: Option<Signature>,
+        page: &EventTablePage,
+        stable: Option<FileSignature>,
         counter: u32,
-        batch: &mut Batch,
+        batch: &mut ChangeBatch,
     ) -> Result<bool> {
         if page.gap {
             return Err(self.shared.position_lost(GAP));
@@ -130,7 +130,7 @@ impl Follower {
             batch.begin(
                 &partition(self.file, self.generation),
                 base.clone(),
-                Steps::Ordinal,
+                PositionStepping::Ordinal,
             );
             let table = batch.table(&self.table);
             page.rows.push_to(batch, table);
@@ -143,7 +143,11 @@ impl Follower {
             self.signature = stable;
             if self.since_point > 0 {
                 if count == 0 {
-                    batch.begin(&partition(self.file, self.generation), base, Steps::Ordinal);
+                    batch.begin(
+                        &partition(self.file, self.generation),
+                        base,
+                        PositionStepping::Ordinal,
+                    );
                 }
                 self.resume_at(batch, counter);
                 self.publish();
@@ -169,7 +173,7 @@ impl Follower {
     }
 
     /// Marks the cursor in `batch` as a position from which a tail can resume. Call it only at the end of the log.
-    fn resume_at(&mut self, batch: &mut Batch, counter: u32) {
+    fn resume_at(&mut self, batch: &mut ChangeBatch, counter: u32) {
         self.note_log_end(counter);
         self.boundary = Position::at(self.cursor.text());
         self.since_point = 0;
@@ -177,14 +181,14 @@ impl Follower {
         batch.resume_at(self.boundary.clone());
     }
 
-    fn keepalive(&mut self, batch: &mut Batch, counter: u32) -> bool {
+    fn keepalive(&mut self, batch: &mut ChangeBatch, counter: u32) -> bool {
         if self.since_point > 0 {
             return false;
         }
         batch.begin(
             &partition(self.file, self.generation),
             self.boundary.clone(),
-            Steps::Ordinal,
+            PositionStepping::Ordinal,
         );
         self.resume_at(batch, counter);
         true
@@ -193,16 +197,16 @@ impl Follower {
     /// Starts a new generation of the log, after Teleport has emptied the idle log. Each generation is a partition.
     /// `batch` begins the new partition, and the next batch ends the old partition. With this order, the checkpoint
     /// names the new partition even after a crash between the two batches.
-    fn begin_generation(&mut self, counter: u32, batch: &mut Batch) {
+    fn begin_generation(&mut self, counter: u32, batch: &mut ChangeBatch) {
         self.ended = Some((partition(self.file, self.generation), self.boundary.clone()));
         self.generation += 1;
-        self.cursor = LogPosition {
+        self.cursor = EventLogPosition {
             seen: Some(SeenEnd {
                 at: now(),
                 counter,
                 first: Some(1),
             }),
-            ..LogPosition::BEFORE
+            ..EventLogPosition::BEFORE
         };
         self.boundary = Position::at(self.cursor.text());
         self.looked = Some(Instant::now());
@@ -211,7 +215,7 @@ impl Follower {
         batch.begin(
             &partition(self.file, self.generation),
             Position::Start,
-            Steps::Ordinal,
+            PositionStepping::Ordinal,
         );
         batch.resume_at(self.boundary.clone());
         self.publish();
@@ -225,7 +229,11 @@ impl Follower {
     }
 
     /// Waits for the next changes, and fills `batch` with them. Returns `None` if `stop` was set.
-    pub(crate) fn next(&mut self, mut batch: Batch, stop: &AtomicBool) -> Result<Option<Batch>> {
+    pub(crate) fn next(
+        &mut self,
+        mut batch: ChangeBatch,
+        stop: &AtomicBool,
+    ) -> Result<Option<ChangeBatch>> {
         let mut failing_since: Option<Instant> = None;
         // ORDERING: Relaxed: no other memory depends on the flag, and the next round of the loop sees it.
         while !stop.load(Ordering::Relaxed) {
@@ -233,7 +241,7 @@ impl Follower {
                 Ok(true) => return Ok(Some(batch)),
                 Ok(false) => failing_since = None,
                 // A writer is in the middle of its commit, or the file is being replaced.
-                Err(error) if error.fault() == Fault::Transient => {
+                Err(error) if error.fault() == ErrorKind::Transient => {
                     if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
                         return Err(error);
                     }
@@ -246,9 +254,9 @@ impl Follower {
     }
 
     /// Looks for changes once, and reads them into `batch`. Returns true if the batch has something to send.
-    fn step(&mut self, batch: &mut Batch) -> Result<bool> {
+    fn step(&mut self, batch: &mut ChangeBatch) -> Result<bool> {
         if let Some((partition, base)) = self.ended.take() {
-            batch.begin(&partition, base, Steps::Ordinal);
+            batch.begin(&partition, base, PositionStepping::Ordinal);
             batch.resume_at(Position::End);
             return Ok(true);
         }
@@ -269,7 +277,7 @@ impl Follower {
             self.reader.read("follow the log", |view| {
                 let (state, verdict) = self.judge(view)?;
                 let page = match verdict {
-                    Verdict::Continues => {
+                    EventLogContinuity::Continues => {
                         Some(events::page(view, &self.cursor, &state, self.fill)?)
                     }
                     _ => None,
@@ -293,15 +301,15 @@ impl Follower {
         }
         (self.counter, self.first) = (Some(counter), first);
         match verdict {
-            Verdict::Lost(why) => Err(self.shared.position_lost(why)),
-            Verdict::Emptied if self.since_point > 0 => Err(self
+            EventLogContinuity::Lost(why) => Err(self.shared.position_lost(why)),
+            EventLogContinuity::Emptied if self.since_point > 0 => Err(self
                 .shared
                 .position_lost("Teleport emptied its change log (table `events`) before driftless had read all of it")),
-            Verdict::Emptied => {
+            EventLogContinuity::Emptied => {
                 self.begin_generation(counter, batch);
                 Ok(true)
             }
-            Verdict::Continues => {
+            EventLogContinuity::Continues => {
                 let page = page.ok_or_else(|| Error::bug("cannot follow a SQLite log: no events were read"))?;
                 self.take(&page, stable, counter, batch)
             }

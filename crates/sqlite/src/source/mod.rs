@@ -15,19 +15,19 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Spectator, Tail, TailSpectator};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::now;
 use crate::events;
-use crate::log::{LogPosition, SeenEnd, Verdict, judge};
+use crate::log::{EventLogContinuity, EventLogPosition, SeenEnd, judge};
 use crate::open::locate_early;
-use crate::options::{Options, Role};
+use crate::options::{SqliteOptions, SqliteRole};
 use crate::reader::{FileReader, blocking, no_table};
-use crate::source::follow::Follower;
+use crate::source::follow::EventLogFollower;
 use crate::source::tail::SqliteTail;
-use crate::watch::{FileId, Signature};
+use crate::watch::{FileId, FileSignature};
 
 /// The state that a source shares with its tail.
 #[derive(Default)]
@@ -36,9 +36,9 @@ pub(crate) struct SourceState {
     /// Whether a position was lost. If so, the next call of `snapshot_position` starts a new generation of the log.
     pub(crate) lost: bool,
     /// The tail's position, and when the tail last saw the log end at this position. `None` while no tail is open.
-    pub(crate) cursor: Option<(LogPosition, Option<Instant>)>,
+    pub(crate) cursor: Option<(EventLogPosition, Option<Instant>)>,
     /// The cached head. It is valid until the file's signature changes.
-    head: Option<(Signature, Checkpoint)>,
+    head: Option<(FileSignature, Checkpoint)>,
 }
 
 #[derive(Clone)]
@@ -61,7 +61,7 @@ impl SourceHandle {
 
 /// The log of one SQLite file as a source.
 pub struct SqliteSource {
-    options: Arc<Options>,
+    options: Arc<SqliteOptions>,
     reader: Arc<FileReader>,
     shared: SourceHandle,
 }
@@ -69,8 +69,8 @@ pub struct SqliteSource {
 impl SqliteSource {
     /// Creates the source for the backend in `options.path`. The file may be missing now, but must exist when it is
     /// read.
-    pub fn open(options: &Options) -> Result<Self> {
-        locate_early(options, Role::Source)?;
+    pub fn open(options: &SqliteOptions) -> Result<Self> {
+        locate_early(options, SqliteRole::Source)?;
         let reader = FileReader::new(&options.file(), options.busy_timeout, false);
         let shared = Arc::new(Mutex::new(SourceState {
             generation: 1,
@@ -118,7 +118,7 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
                 let elapsed = looked.map(|at| at.elapsed().as_nanos().cast_signed());
                 judge(cursor, elapsed, &events::log_state(view, cursor, wall)?)
             }
-            None => Verdict::Continues,
+            None => EventLogContinuity::Continues,
         };
         Ok((
             view.before.file,
@@ -128,14 +128,14 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
         ))
     })?;
     let generation = match verdict {
-        Verdict::Continues => known_generation,
+        EventLogContinuity::Continues => known_generation,
         // At its next read, the tail will begin the same generation.
-        Verdict::Emptied => known_generation + 1,
-        Verdict::Lost(why) => return Err(shared.position_lost(why)),
+        EventLogContinuity::Emptied => known_generation + 1,
+        EventLogContinuity::Lost(why) => return Err(shared.position_lost(why)),
     };
     let position = match last {
         Some(event) => Position::at(
-            LogPosition {
+            EventLogPosition {
                 id: event.id,
                 created: event.created,
                 seen: None,
@@ -148,8 +148,9 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
         .into_iter()
         .collect();
     let mut state = shared.lock();
-    state.head = (stable && verdict == Verdict::Continues && state.generation == generation)
-        .then(|| (signature, head.clone()));
+    state.head =
+        (stable && verdict == EventLogContinuity::Continues && state.generation == generation)
+            .then(|| (signature, head.clone()));
     Ok(head)
 }
 
@@ -175,12 +176,12 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
     }
     state.cursor = None;
     state.head = None;
-    let cursor = last.map_or(LogPosition::BEFORE, |event| LogPosition {
+    let cursor = last.map_or(EventLogPosition::BEFORE, |event| EventLogPosition {
         id: event.id,
         created: event.created,
         seen: None,
     });
-    let cursor = LogPosition {
+    let cursor = EventLogPosition {
         seen: Some(seen),
         ..cursor
     };
@@ -203,7 +204,7 @@ pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Opti
         .iter()
         .filter_map(|(partition, at)| Some((parse(partition)?.1, at)))
         .max();
-    let Some(cursor) = newest.and_then(|(_, at)| LogPosition::parse(at.boundary()?)) else {
+    let Some(cursor) = newest.and_then(|(_, at)| EventLogPosition::parse(at.boundary()?)) else {
         return Ok(None);
     };
     reader.read("read the log", |view| {
@@ -215,7 +216,11 @@ pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Opti
 }
 
 /// Returns where a tail resumes: the newest generation in the checkpoint `from`, and its position.
-fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64, LogPosition)> {
+fn resume(
+    from: &Checkpoint,
+    file: FileId,
+    shared: &SourceHandle,
+) -> Result<(u64, EventLogPosition)> {
     let newest = from
         .iter()
         .filter_map(|(partition, position)| {
@@ -235,9 +240,9 @@ fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64
             let why = "the log has restarted, and the checkpoint has no position in the new log";
             return Err(shared.position_lost(why));
         }
-        Position::Start => LogPosition::BEFORE,
-        Position::At { at, .. } if at.is_empty() => LogPosition::BEFORE,
-        Position::At { at, .. } => LogPosition::parse(at).ok_or_else(|| {
+        Position::Start => EventLogPosition::BEFORE,
+        Position::At { at, .. } if at.is_empty() => EventLogPosition::BEFORE,
+        Position::At { at, .. } => EventLogPosition::parse(at).ok_or_else(|| {
             Error::corrupt(format!(
                 "cannot read position {position}: it is not from a SQLite log"
             ))
@@ -247,21 +252,25 @@ fn resume(from: &Checkpoint, file: FileId, shared: &SourceHandle) -> Result<(u64
 }
 
 impl Source for SqliteSource {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
         Box::pin(blocking(move || head(&reader, &shared)))
     }
 
-    fn spectate(&self) -> Fut<'_, Box<dyn Spectator>> {
+    fn spectate(&self) -> BoxedFuture<'_, Box<dyn ChangeObserver>> {
         Box::pin(TailSpectator::open(self))
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
         Box::pin(blocking(move || snapshot_position(&reader, &shared)))
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         let (reader, shared, options) = (
             Arc::clone(&self.reader),
             self.shared.clone(),
@@ -273,13 +282,17 @@ impl Source for SqliteSource {
             let follower = blocking(move || {
                 let file = reader.signature()?.file;
                 let (generation, cursor) = resume(&from, file, &shared)?;
-                let follower = Follower::new(&options, shared, file, generation, cursor, fill);
+                let follower =
+                    EventLogFollower::new(&options, shared, file, generation, cursor, fill);
                 // The tail's first read makes the same check. Here it reports a lost position before the tail starts.
                 follower.check_position(&reader)?;
                 Ok(follower)
             })
             .await?;
-            Ok(Box::new(SqliteTail::start(follower, self.shared.clone(), pool)?) as Box<dyn Tail>)
+            Ok(
+                Box::new(SqliteTail::start(follower, self.shared.clone(), pool)?)
+                    as Box<dyn ChangeStream>,
+            )
         })
     }
 }

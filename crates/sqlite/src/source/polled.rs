@@ -1,23 +1,27 @@
-//! Follows a backend that keeps no log (`events_off`), by [`Passes`]. A pass runs only after a commit.
+//! Follows a backend that keeps no log (`events_off`), by [`PollingSource`]. A pass runs only after a commit.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::passes::{Look, Pace, Passes, Polled};
-use driftless_core::source::Fut;
-use driftless_core::store::Store;
+use driftless_core::passes::{PolledStore, PollingInterval, PollingSource, StoreProbe};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::RowStore;
 
-use crate::options::Options;
+use crate::options::SqliteOptions;
 use crate::reader::{FileReader, blocking};
 
-pub(crate) fn passes(name: String, options: &Options, store: Arc<dyn Store>) -> Passes {
+pub(crate) fn passes(
+    name: String,
+    options: &SqliteOptions,
+    store: Arc<dyn RowStore>,
+) -> PollingSource {
     let reader = Arc::new(FileReader::new(
         &options.file(),
         options.busy_timeout,
         false,
     ));
-    Passes::new(
+    PollingSource::new(
         name,
         store,
         Arc::new(PolledFile {
@@ -32,13 +36,13 @@ struct PolledFile {
     least: Duration,
 }
 
-impl Polled for PolledFile {
+impl PolledStore for PolledFile {
     /// The stamp is the file's change counter, which shows a rollback.
-    fn look(&self) -> Fut<'_, Look> {
+    fn look(&self) -> BoxedFuture<'_, StoreProbe> {
         let reader = Arc::clone(&self.reader);
         Box::pin(blocking(move || {
             let signature = reader.signature()?;
-            Ok(Look {
+            Ok(StoreProbe {
                 lineage: format!("sqlite/{}", signature.file),
                 version: signature
                     .is_settled()
@@ -49,8 +53,8 @@ impl Polled for PolledFile {
     }
 
     /// A read can make Teleport wait, so passes take at most a tenth of the time.
-    fn pace(&self, _bytes: u64, took: Duration) -> Pace {
-        Pace {
+    fn pace(&self, _bytes: u64, took: Duration) -> PollingInterval {
+        PollingInterval {
             interval: self.least.max(took * 10),
             dollars_a_month: None,
         }

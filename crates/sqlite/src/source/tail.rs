@@ -9,19 +9,19 @@ use std::thread;
 
 use crossbeam_channel::{Receiver, Sender};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Tail};
+use driftless_core::model::{ChangeBatch, Checkpoint};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::mpsc;
 
 use crate::source::SourceHandle;
-use crate::source::follow::Follower;
+use crate::source::follow::EventLogFollower;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
 pub(crate) struct SqliteTail {
-    pool: Pool,
-    empty: Sender<Batch>,
-    filled: mpsc::Receiver<Result<Batch>>,
+    pool: BatchPool,
+    empty: Sender<ChangeBatch>,
+    filled: mpsc::Receiver<Result<ChangeBatch>>,
     /// Whether the reading thread has been given a batch to fill, and has not returned it yet.
     asked: bool,
     stop: Arc<AtomicBool>,
@@ -29,7 +29,11 @@ pub(crate) struct SqliteTail {
 }
 
 impl SqliteTail {
-    pub(crate) fn start(follower: Follower, shared: SourceHandle, pool: &Pool) -> Result<Self> {
+    pub(crate) fn start(
+        follower: EventLogFollower,
+        shared: SourceHandle,
+        pool: &BatchPool,
+    ) -> Result<Self> {
         let (empty, asks) = crossbeam_channel::bounded(1);
         let (answers, filled) = mpsc::channel(1);
         let stop = Arc::new(AtomicBool::new(false));
@@ -53,9 +57,9 @@ impl SqliteTail {
 }
 
 fn run(
-    mut follower: Follower,
-    asks: &Receiver<Batch>,
-    answers: &mpsc::Sender<Result<Batch>>,
+    mut follower: EventLogFollower,
+    asks: &Receiver<ChangeBatch>,
+    answers: &mpsc::Sender<Result<ChangeBatch>>,
     stop: &AtomicBool,
 ) {
     for batch in asks {
@@ -68,8 +72,8 @@ fn run(
     }
 }
 
-impl Tail for SqliteTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for SqliteTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async move {
             let ended =
                 || Error::bug("cannot follow a SQLite backend: the reader thread has ended");
@@ -87,7 +91,7 @@ impl Tail for SqliteTail {
     }
 
     /// Does nothing: Teleport trims the log by its own rules.
-    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, _upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }

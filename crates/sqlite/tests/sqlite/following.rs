@@ -4,28 +4,28 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout};
 use std::time::Duration;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Checkpoint, Op, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Source, Tail};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeOp, Checkpoint, Position};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{ChangeStream, Source};
 use driftless_sqlite::SqliteSource;
 use driftless_testkit::until::PATIENCE;
 
 use super::*;
 
 /// What a tail has delivered so far.
-struct Followed {
-    tail: Box<dyn Tail>,
+struct DeliveredChanges {
+    tail: Box<dyn ChangeStream>,
     at: Checkpoint,
     rows: std::collections::BTreeMap<String, Option<Vec<u8>>>,
     changes: usize,
 }
 
-impl Followed {
+impl DeliveredChanges {
     async fn from(
         source: &dyn driftless_core::source::Source,
         at: Checkpoint,
-        pool: &Pool,
+        pool: &BatchPool,
     ) -> Self {
         let tail = source.tail(&at, pool).await.unwrap();
         Self {
@@ -55,7 +55,7 @@ impl Followed {
             self.changes += 1;
             self.rows.insert(
                 key,
-                (row.op == Op::Put).then(|| body::to_item(row.body).unwrap().value),
+                (row.op == ChangeOp::Put).then(|| body::to_item(row.body).unwrap().value),
             );
         }
         if batch.upto() != batch.base() {
@@ -65,7 +65,7 @@ impl Followed {
     }
 
     /// Reads until an error, and returns its fault.
-    async fn fault(&mut self) -> Fault {
+    async fn fault(&mut self) -> ErrorKind {
         let read = async {
             loop {
                 if let Err(error) = self.one().await {
@@ -79,11 +79,11 @@ impl Followed {
     }
 }
 
-fn source(backend: &Lite) -> SqliteSource {
+fn source(backend: &SqliteFixture) -> SqliteSource {
     SqliteSource::open(&backend.options()).unwrap()
 }
 
-fn write(backend: &Lite, key: &str, value: &str) {
+fn write(backend: &SqliteFixture, key: &str, value: &str) {
     backend.sql(&teleport_writes(&[(key.into(), Some(value.into()))]));
 }
 
@@ -94,7 +94,7 @@ fn names(at: &Checkpoint) -> Vec<String> {
 }
 
 /// Makes all events in the log older, as waiting would.
-fn age(backend: &Lite, minutes: u32) {
+fn age(backend: &SqliteFixture, minutes: u32) {
     backend.sql(&format!(
         "update events set created = strftime('%Y-%m-%d %H:%M:%f+00:00', substr(created, 1, 23), '-{minutes} minutes')"
     ));
@@ -102,10 +102,10 @@ fn age(backend: &Lite, minutes: u32) {
 
 #[test]
 fn the_value_comes_from_the_row_and_not_from_the_event() {
-    let backend = Lite::teleport("delete");
+    let backend = SqliteFixture::teleport("delete");
     runtime().block_on(async {
         let source = source(&backend);
-        let mut followed = Followed::from(&source, source.snapshot_position().await.unwrap(), &Pool::new(4, 1 << 16)).await;
+        let mut followed = DeliveredChanges::from(&source, source.snapshot_position().await.unwrap(), &BatchPool::new(4, 1 << 16)).await;
         // A keep-alive: the event has another revision, and in this test also another value.
         backend.sql(&teleport_writes(&[(b"/k".to_vec(), Some(b"first".to_vec()))]));
         backend.sql(
@@ -123,12 +123,13 @@ fn the_value_comes_from_the_row_and_not_from_the_event() {
 #[test]
 fn a_log_emptied_after_idle_time_is_no_gap() {
     for seen_empty in [true, false] {
-        let backend = Lite::teleport("delete");
+        let backend = SqliteFixture::teleport("delete");
         runtime().block_on(async {
             let source = source(&backend);
-            let pool = Pool::new(4, 1 << 16);
+            let pool = BatchPool::new(4, 1 << 16);
             let mut followed =
-                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+                DeliveredChanges::from(&source, source.snapshot_position().await.unwrap(), &pool)
+                    .await;
             for n in 0..20 {
                 write(&backend, &format!("/k/{n}"), "1");
             }
@@ -147,7 +148,7 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
                 ));
             }
             let source = super::SqliteSource::open(&backend.options()).unwrap();
-            let mut followed = Followed::from(&source, at, &pool).await;
+            let mut followed = DeliveredChanges::from(&source, at, &pool).await;
             if seen_empty {
                 followed.one().await.unwrap();
                 followed.one().await.unwrap();
@@ -166,7 +167,7 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
             // After a restart, the tail and the head continue in the second generation.
             drop(followed.tail);
             let source = super::SqliteSource::open(&backend.options()).unwrap();
-            let mut again = Followed::from(&source, followed.at, &pool).await;
+            let mut again = DeliveredChanges::from(&source, followed.at, &pool).await;
             write(&backend, "/newer", "3");
             again.reach(&source.head().await.unwrap()).await;
             assert_eq!(again.rows.keys().collect::<Vec<_>>(), ["/newer"]);
@@ -176,10 +177,10 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
 
 /// The same checkpoint, as if its last event were this much older. The end of the log was seen just now.
 fn aged(at: &Checkpoint, minutes: i128) -> Checkpoint {
-    use driftless_sqlite::log::LogPosition;
+    use driftless_sqlite::log::EventLogPosition;
     at.iter()
         .map(|(partition, position)| {
-            let mut place = LogPosition::parse(position.boundary().unwrap()).unwrap();
+            let mut place = EventLogPosition::parse(position.boundary().unwrap()).unwrap();
             place.created -= minutes * 60_000_000_000;
             (partition.clone(), Position::at(place.text()))
         })
@@ -206,21 +207,22 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
         ("an older log", "delete from events where id = 3"),
     ];
     for (what, sql) in cases {
-        let backend = Lite::teleport("delete");
+        let backend = SqliteFixture::teleport("delete");
         runtime().block_on(async {
             let source = source(&backend);
-            let pool = Pool::new(4, 1 << 16);
+            let pool = BatchPool::new(4, 1 << 16);
             for n in 0..3 {
                 write(&backend, &format!("/k/{n}"), "1");
             }
             let mut followed =
-                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+                DeliveredChanges::from(&source, source.snapshot_position().await.unwrap(), &pool)
+                    .await;
             let damage = sql.replace(
                 "{write}",
                 &teleport_writes(&[(b"/x".to_vec(), Some(b"1".to_vec()))]),
             );
             // All in one transaction, because a read in between would see another state.
-            let lock = Locked::by_another_process(&backend.file(), "begin exclusive");
+            let lock = SqliteLockHolder::by_another_process(&backend.file(), "begin exclusive");
             drop(lock);
             backend.sql(&format!(
                 "begin immediate; {} commit;",
@@ -229,7 +231,7 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
                     .replace("commit;", "")
                     + ";"
             ));
-            assert_eq!(followed.fault().await, Fault::PositionLost, "{what}");
+            assert_eq!(followed.fault().await, ErrorKind::PositionLost, "{what}");
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             let lost = restarted
                 .tail(&followed.at, &pool)
@@ -238,13 +240,13 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
                 .unwrap_err();
             assert_eq!(
                 lost.fault(),
-                Fault::PositionLost,
+                ErrorKind::PositionLost,
                 "{what}, after a restart: {lost}"
             );
             for source in [source, restarted] {
                 let snapshot_position = source.snapshot_position().await.unwrap();
                 assert_eq!(names(&snapshot_position), ["2"], "{what}");
-                let mut resynced = Followed::from(&source, snapshot_position, &pool).await;
+                let mut resynced = DeliveredChanges::from(&source, snapshot_position, &pool).await;
                 write(&backend, "/after", "1");
                 resynced.reach(&source.head().await.unwrap()).await;
                 assert_eq!(resynced.rows.keys().collect::<Vec<_>>(), ["/after"]);
@@ -257,16 +259,17 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
 #[test]
 fn rows_changed_by_hand_without_an_event_are_a_gap() {
     for is_idle in [false, true] {
-        let backend = Lite::teleport("delete");
+        let backend = SqliteFixture::teleport("delete");
         if is_idle {
             // The file was a copy once. A failover has emptied the records of its stream.
             backend.sql("create table driftless_lane (pipeline text)");
         }
         runtime().block_on(async {
             let source = source(&backend);
-            let pool = Pool::new(4, 1 << 16);
+            let pool = BatchPool::new(4, 1 << 16);
             let mut followed =
-                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+                DeliveredChanges::from(&source, source.snapshot_position().await.unwrap(), &pool)
+                    .await;
             if !is_idle {
                 for n in 0..3 {
                     write(&backend, &format!("/k/{n}"), "1");
@@ -278,7 +281,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
                 followed.reach(&source.head().await.unwrap()).await;
             }
             backend.sql("insert into kv (key, modified, value) values ('/by/hand', 1, 'v')");
-            assert_eq!(followed.fault().await, Fault::PositionLost);
+            assert_eq!(followed.fault().await, ErrorKind::PositionLost);
             // No replicator ran while the file was edited.
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             assert_eq!(
@@ -288,7 +291,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
                     .map(drop)
                     .unwrap_err()
                     .fault(),
-                Fault::PositionLost
+                ErrorKind::PositionLost
             );
         });
     }
@@ -297,13 +300,14 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
 #[test]
 fn a_replaced_or_restored_file_is_a_gap() {
     for in_place in [false, true] {
-        let backend = Lite::teleport("delete");
+        let backend = SqliteFixture::teleport("delete");
         runtime().block_on(async {
             let source = source(&backend);
-            let pool = Pool::new(4, 1 << 16);
+            let pool = BatchPool::new(4, 1 << 16);
             write(&backend, "/k", "1");
             let mut followed =
-                Followed::from(&source, source.snapshot_position().await.unwrap(), &pool).await;
+                DeliveredChanges::from(&source, source.snapshot_position().await.unwrap(), &pool)
+                    .await;
             let backup = backend.dir.join("backup.db");
             run("cp", &[&backend.file(), &backup]);
             write(&backend, "/k", "2");
@@ -313,7 +317,7 @@ fn a_replaced_or_restored_file_is_a_gap() {
                 if in_place { "cp" } else { "mv" },
                 &[&backup, &backend.file()],
             );
-            assert_eq!(followed.fault().await, Fault::PositionLost);
+            assert_eq!(followed.fault().await, ErrorKind::PositionLost);
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             assert_eq!(
                 restarted
@@ -322,7 +326,7 @@ fn a_replaced_or_restored_file_is_a_gap() {
                     .map(drop)
                     .unwrap_err()
                     .fault(),
-                Fault::PositionLost
+                ErrorKind::PositionLost
             );
         });
     }
@@ -330,10 +334,10 @@ fn a_replaced_or_restored_file_is_a_gap() {
 
 #[test]
 fn changes_larger_than_a_batch_have_one_mark_at_their_end() {
-    let backend = Lite::teleport("wal");
+    let backend = SqliteFixture::teleport("wal");
     runtime().block_on(async {
         let source = source(&backend);
-        let pool = Pool::new(64, 256);
+        let pool = BatchPool::new(64, 256);
         let snapshot_position = source.snapshot_position().await.unwrap();
         let all: Vec<_> = (0..40)
             .map(|n| (format!("/k/{n:02}").into_bytes(), Some(vec![b'v'; 50])))
@@ -365,8 +369,8 @@ fn changes_larger_than_a_batch_have_one_mark_at_their_end() {
 
 #[test]
 fn an_unread_wal_is_read_without_changing_it() {
-    let backend = Lite::teleport("wal");
-    let _writer = Script::start(&backend.file(), COMMITTED);
+    let backend = SqliteFixture::teleport("wal");
+    let _writer = PythonClient::start(&backend.file(), COMMITTED);
     let before = fingerprint(&backend.dir);
     assert_eq!(before.lines().count(), 3, "{before}");
     runtime().block_on(async {
@@ -386,13 +390,13 @@ fn reading_a_source_creates_and_changes_nothing() {
         ("wal", false),
         ("wal", true),
     ] {
-        let backend = Lite::teleport(journal);
+        let backend = SqliteFixture::teleport(journal);
         for (key, item) in vectors() {
             backend.sql(&put_sql(key, &item, 1));
         }
         write(&backend, "/logged", "1");
         // A writer keeps the file open, as a running Teleport does.
-        let writer = open.then(|| Script::start(&backend.file(), OPEN));
+        let writer = open.then(|| PythonClient::start(&backend.file(), OPEN));
         let before = fingerprint(&backend.dir);
         assert_eq!(
             before.lines().count(),
@@ -403,7 +407,7 @@ fn reading_a_source_creates_and_changes_nothing() {
             let source = source(&backend);
             let snapshot_position = source.snapshot_position().await.unwrap();
             let mut tail = source
-                .tail(&snapshot_position, &Pool::new(4, 1 << 16))
+                .tail(&snapshot_position, &BatchPool::new(4, 1 << 16))
                 .await
                 .unwrap();
             drop(tokio::time::timeout(Duration::from_millis(300), tail.next()).await);
@@ -467,12 +471,12 @@ const OPEN: &str =
     "c.execute('select 1 from kv').fetchall()\nprint('ready', flush=True)\ntime.sleep(60)";
 
 /// A Python process with the database open as `c`.
-struct Script {
+struct PythonClient {
     child: Child,
     out: BufReader<ChildStdout>,
 }
 
-impl Script {
+impl PythonClient {
     /// Starts a script and waits for its first line of output.
     fn start(file: &Path, script: &str) -> Self {
         Self::start_with(file, script, "")
@@ -510,7 +514,7 @@ impl Script {
     }
 }
 
-impl Drop for Script {
+impl Drop for PythonClient {
     fn drop(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -552,13 +556,13 @@ print(len(held), max(held, default=0.0), flush=True)
 /// The median delay from the end of a commit to the batch that contains it, and the longest time that a
 /// commit waited for our reader. Both are in milliseconds.
 fn pick_up(journal: &str, pause: &str) -> (f64, f64) {
-    let backend = Lite::teleport(journal);
-    let mut writer = Script::start_with(&backend.file(), WRITER, pause);
+    let backend = SqliteFixture::teleport(journal);
+    let mut writer = PythonClient::start_with(&backend.file(), WRITER, pause);
     let (seen, ended) = runtime().block_on(async {
         let source = source(&backend);
         let snapshot_position = source.snapshot_position().await.unwrap();
         let mut tail = source
-            .tail(&snapshot_position, &Pool::new(8, 1 << 16))
+            .tail(&snapshot_position, &BatchPool::new(8, 1 << 16))
             .await
             .unwrap();
         writer.go();
@@ -613,14 +617,14 @@ fn a_writer_that_never_pauses_is_followed_and_not_blocked() {
 #[cfg(feature = "prove")]
 fn following_an_idle_source_costs_almost_no_cpu() {
     for journal in ["delete", "wal"] {
-        let backend = Lite::teleport(journal);
+        let backend = SqliteFixture::teleport(journal);
         write(&backend, "/k", "1");
-        let _writer = Script::start(&backend.file(), OPEN);
+        let _writer = PythonClient::start(&backend.file(), OPEN);
         runtime().block_on(async {
             let source = source(&backend);
             let snapshot_position = source.snapshot_position().await.unwrap();
             let mut tail = source
-                .tail(&snapshot_position, &Pool::new(8, 1 << 16))
+                .tail(&snapshot_position, &BatchPool::new(8, 1 << 16))
                 .await
                 .unwrap();
             drop(tokio::time::timeout(Duration::from_millis(200), tail.next()).await);
@@ -664,12 +668,12 @@ fn following_threads() -> std::collections::BTreeMap<std::ffi::OsString, f64> {
 
 #[test]
 fn a_file_locked_by_its_writer_is_retried() {
-    let backend = Lite::teleport("delete");
+    let backend = SqliteFixture::teleport("delete");
     runtime().block_on(async {
         let source = source(&backend);
         let snapshot_position = source.snapshot_position().await.unwrap();
-        let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
-        let lock = Locked::by_another_process(&backend.file(), "begin exclusive; insert into kv values ('/k', 1, null, 'v', 'r'); insert into events values (1, '1', '2026-04-01 12:00:00+00:00', '/k', 1, null, 'v', 'r')");
+        let mut followed = DeliveredChanges::from(&source, snapshot_position, &BatchPool::new(4, 1 << 16)).await;
+        let lock = SqliteLockHolder::by_another_process(&backend.file(), "begin exclusive; insert into kv values ('/k', 1, null, 'v', 'r'); insert into events values (1, '1', '2026-04-01 12:00:00+00:00', '/k', 1, null, 'v', 'r')");
         let waited = tokio::time::timeout(Duration::from_millis(500), followed.one()).await;
         assert!(waited.is_err(), "an uncommitted change causes neither a batch nor an error");
         // The writer is killed in the middle of its transaction, so its changes never existed.
@@ -683,23 +687,28 @@ fn a_file_locked_by_its_writer_is_retried() {
 
 #[test]
 fn a_copy_can_itself_be_followed() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let sink = backend.sink();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
         let source = source(&backend);
         let snapshot_position = source.snapshot_position().await.unwrap();
-        let mut followed = Followed::from(&source, snapshot_position, &Pool::new(4, 1 << 16)).await;
+        let mut followed =
+            DeliveredChanges::from(&source, snapshot_position, &BatchPool::new(4, 1 << 16)).await;
         writer
             .commit(commit(1, &[(PUT, "/a", b"1"), (PUT, "/b", b"1")], "10"))
             .await
             .unwrap();
         writer
-            .commit(commit(2, &[(Op::Delete, "/a", b"")], "20"))
+            .commit(commit(2, &[(ChangeOp::Delete, "/a", b"")], "20"))
             .await
             .unwrap();
         writer
-            .commit(commit(3, &[(Op::Clear, "", b""), (PUT, "/c", b"1")], "30"))
+            .commit(commit(
+                3,
+                &[(ChangeOp::Clear, "", b""), (PUT, "/c", b"1")],
+                "30",
+            ))
             .await
             .unwrap();
         followed.reach(&source.head().await.unwrap()).await;
@@ -715,8 +724,8 @@ fn a_copy_can_itself_be_followed() {
 #[test]
 #[ignore = "make test-long"]
 fn a_backend_without_events_is_followed_by_difference() {
-    let backend = Lite::teleport("delete");
-    let options = Options {
+    let backend = SqliteFixture::teleport("delete");
+    let options = SqliteOptions {
         events_off: true,
         ..backend.options()
     };
@@ -730,14 +739,14 @@ fn a_backend_without_events_is_followed_by_difference() {
     );
     runtime().block_on(async {
         let source = driftless_sqlite::open_source(&options).unwrap().source;
-        let pool = Pool::new(16, 256);
+        let pool = BatchPool::new(16, 256);
         let snapshot_position = source.snapshot_position().await.unwrap();
         assert!(
             snapshot_position.covers(&source.head().await.unwrap()),
             "nothing was written, so the pin is still the head"
         );
         backend.sql(&put("/between", "pin and tail"));
-        let mut followed = Followed::from(&*source, snapshot_position, &pool).await;
+        let mut followed = DeliveredChanges::from(&*source, snapshot_position, &pool).await;
         backend.sql(&format!(
             "{} {} delete from kv where key = '/k/007' or key = '/k/499';",
             put("/k/003", "new"),
@@ -785,10 +794,10 @@ fn a_backend_without_events_is_followed_by_difference() {
             .await
             .map(drop)
             .unwrap_err();
-        assert_eq!(lost.fault(), Fault::PositionLost, "{lost}");
+        assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
         let snapshot_position = restarted.snapshot_position().await.unwrap();
         assert_ne!(names(&snapshot_position), names(&followed.at));
-        let mut resynced = Followed::from(&*restarted, snapshot_position, &pool).await;
+        let mut resynced = DeliveredChanges::from(&*restarted, snapshot_position, &pool).await;
         backend.sql("delete from kv where key = '/a'");
         resynced.reach(&restarted.head().await.unwrap()).await;
         assert_eq!(
@@ -800,8 +809,8 @@ fn a_backend_without_events_is_followed_by_difference() {
 
 #[test]
 fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
-    let backend = Lite::teleport("delete");
-    let options = Options {
+    let backend = SqliteFixture::teleport("delete");
+    let options = SqliteOptions {
         events_off: true,
         ..backend.options()
     };
@@ -823,7 +832,7 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
         );
         backend.sql(&gone("/copied"));
         let mut followed =
-            Followed::from(&*source, snapshot_position, &Pool::new(4, 1 << 16)).await;
+            DeliveredChanges::from(&*source, snapshot_position, &BatchPool::new(4, 1 << 16)).await;
         followed.reach(&source.head().await.unwrap()).await;
         assert_eq!(
             followed.rows.iter().collect::<Vec<_>>(),
@@ -835,7 +844,7 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
         let table = store.tables().await.unwrap().remove(0);
         assert_eq!(
             store
-                .get(&table, &[&b"/repaired"[..]], Batch::unpooled())
+                .get(&table, &[&b"/repaired"[..]], ChangeBatch::unpooled())
                 .await
                 .unwrap()
                 .len(),
@@ -854,18 +863,18 @@ fn a_short_lived_row_is_deleted_wherever_it_was_copied() {
 
 #[test]
 fn a_file_missing_for_a_moment_costs_no_change_and_no_gap() {
-    let backend = Lite::teleport("delete");
-    let options = Options {
+    let backend = SqliteFixture::teleport("delete");
+    let options = SqliteOptions {
         events_off: true,
         ..backend.options()
     };
     runtime().block_on(async {
         let source = driftless_sqlite::open_source(&options).unwrap().source;
         // A batch holds one row.
-        let mut followed = Followed::from(
+        let mut followed = DeliveredChanges::from(
             &*source,
             source.snapshot_position().await.unwrap(),
-            &Pool::new(4, 1),
+            &BatchPool::new(4, 1),
         )
         .await;
         backend.sql("insert into kv values ('/a', 1, null, 'x', 'r'), ('/b', 1, null, 'x', 'r')");
@@ -879,9 +888,12 @@ fn a_file_missing_for_a_moment_costs_no_change_and_no_gap() {
         // The second change is sent, but never committed.
         let at = followed.at.clone();
         followed.one().await.unwrap();
-        assert_eq!(followed.one().await.unwrap_err().fault(), Fault::Transient);
+        assert_eq!(
+            followed.one().await.unwrap_err().fault(),
+            ErrorKind::Transient
+        );
         std::fs::rename(&aside, &file).unwrap();
-        let mut followed = Followed::from(&*source, at, &Pool::new(4, 1)).await;
+        let mut followed = DeliveredChanges::from(&*source, at, &BatchPool::new(4, 1)).await;
         followed.reach(&source.head().await.unwrap()).await;
         assert_eq!(followed.rows.into_keys().collect::<Vec<_>>(), ["/b"]);
     });

@@ -8,15 +8,17 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::error::Fault;
+use driftless_core::error::ErrorKind;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, Item, Op, Owner, PartitionId, PipelineId, Position,
-    Scope, Steps, Table,
+    BackendItem, ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit,
+    OwnerId, PartitionId, PipelineId, PipelineScope, Position, PositionStepping, SourceTable,
 };
 use driftless_core::sink::Sink;
-use driftless_core::store::{Range, Store};
-use driftless_sqlite::{Journal, Options, Role, SqliteSink, SqliteSource, SqliteStore, body};
-use driftless_testkit::sqlite::{Locked, leave_hot_journal};
+use driftless_core::store::{RowStore, ScanRange};
+use driftless_sqlite::{
+    JournalMode, SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, body,
+};
+use driftless_testkit::sqlite::{SqliteLockHolder, leave_hot_journal};
 use driftless_testkit::timing::timing;
 
 /// Teleport's schema, as one of its releases creates it, written down independently of our code.
@@ -27,12 +29,12 @@ CREATE TABLE events (id INTEGER PRIMARY KEY, type TEXT NOT NULL, created INTEGER
 CREATE INDEX events_created ON events (created);
 "#;
 
-struct Lite {
+struct SqliteFixture {
     _keep: tempfile::TempDir,
     dir: PathBuf,
 }
 
-impl Lite {
+impl SqliteFixture {
     /// A directory without a database.
     fn missing() -> Self {
         let keep = tempfile::tempdir().unwrap();
@@ -52,11 +54,11 @@ impl Lite {
         self.dir.join("sqlite.db")
     }
 
-    fn options(&self) -> Options {
-        Options {
+    fn options(&self) -> SqliteOptions {
+        SqliteOptions {
             busy_timeout: Duration::from_secs(2),
             timing: timing(),
-            ..Options::new(&self.dir)
+            ..SqliteOptions::new(&self.dir)
         }
     }
 
@@ -66,7 +68,7 @@ impl Lite {
     }
 
     fn store(&self) -> SqliteStore {
-        SqliteStore::open(&self.options(), Role::Source).unwrap()
+        SqliteStore::open(&self.options(), SqliteRole::Source).unwrap()
     }
 
     fn sink(&self) -> SqliteSink {
@@ -108,10 +110,10 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// The test vectors of the format: key, value, expiry in nanoseconds, revision.
-fn vectors() -> Vec<(&'static str, Item)> {
+fn vectors() -> Vec<(&'static str, BackendItem)> {
     const E: i128 = 1_775_045_430_000_000_000;
     const R: &[u8] = b"6b1d2a5e-4c1f-4a9e-9a55-0f7c2f7d1b42";
-    let item = |value: &[u8], expires| Item {
+    let item = |value: &[u8], expires| BackendItem {
         value: value.to_vec(),
         expires,
         revision: R.to_vec(),
@@ -143,7 +145,7 @@ fn vectors() -> Vec<(&'static str, Item)> {
     ]
 }
 
-fn put_sql(key: &str, item: &Item, modified: i64) -> String {
+fn put_sql(key: &str, item: &BackendItem, modified: i64) -> String {
     let expires = item.expires.map_or("null".to_owned(), |at| {
         format!("'{}'", driftless_sqlite::time::format(at))
     });
@@ -158,16 +160,20 @@ fn put_sql(key: &str, item: &Item, modified: i64) -> String {
     )
 }
 
-async fn scan_all(store: &dyn Store, ranges: &[Range], fill: usize) -> Vec<(String, Vec<u8>)> {
+async fn scan_all(
+    store: &dyn RowStore,
+    ranges: &[ScanRange],
+    fill: usize,
+) -> Vec<(String, Vec<u8>)> {
     let mut all = Vec::new();
     for range in ranges {
         let mut after = Position::Start;
         while after != Position::End {
-            let mut batch = Batch::unpooled();
+            let mut batch = ChangeBatch::unpooled();
             batch.begin(
                 &PartitionId::new(format!("!snapshot/1/{}", range.name)),
                 after.clone(),
-                Steps::Key,
+                PositionStepping::Key,
             );
             let batch = store.scan(range, &after, batch, fill).await.unwrap();
             all.extend(batch.rows().map(|row| {
@@ -183,12 +189,12 @@ async fn scan_all(store: &dyn Store, ranges: &[Range], fill: usize) -> Vec<(Stri
     all
 }
 
-fn claim_of(pipeline: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> Claim {
-    Claim {
+fn claim_of(pipeline: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> LaneClaim {
+    LaneClaim {
         pipeline: PipelineId::new(pipeline),
         lane,
-        owner: Owner("tester".into()),
-        scope: Scope {
+        owner: OwnerId("tester".into()),
+        scope: PipelineScope {
             layout: "sqlite teleport".into(),
             extent: "all".into(),
             lanes,
@@ -200,14 +206,18 @@ fn claim_of(pipeline: &str, lane: u16, lanes: u16, seen_epoch: Option<u64>) -> C
     }
 }
 
-fn changes(all: &[(Op, &str, &[u8])]) -> Changes {
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
-    let table = batch.table(&Arc::<Table>::default());
+fn changes(all: &[(ChangeOp, &str, &[u8])]) -> ChangeSelection {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::Start,
+        PositionStepping::Ordinal,
+    );
+    let table = batch.table(&Arc::<SourceTable>::default());
     for (op, key, value) in all {
         let mut bytes = Vec::new();
-        if *op == Op::Put {
-            let item = Item {
+        if *op == ChangeOp::Put {
+            let item = BackendItem {
                 value: value.to_vec(),
                 expires: None,
                 revision: b"r".to_vec(),
@@ -218,7 +228,7 @@ fn changes(all: &[(Op, &str, &[u8])]) -> Changes {
     }
     batch.resume_at(Position::at("1"));
     let batch = Arc::new(batch);
-    let mut changes = Changes::default();
+    let mut changes = ChangeSelection::default();
     let held = changes.hold(&batch);
     for index in 0..all.len() {
         changes.pick(held, index as u32);
@@ -232,8 +242,8 @@ fn upto(position: &str) -> Checkpoint {
         .collect()
 }
 
-fn commit(number: u64, all: &[(Op, &str, &[u8])], position: &str) -> Arc<Commit> {
-    Arc::new(Commit {
+fn commit(number: u64, all: &[(ChangeOp, &str, &[u8])], position: &str) -> Arc<LaneCommit> {
+    Arc::new(LaneCommit {
         number,
         changes: changes(all),
         forget: Vec::new(),
@@ -241,12 +251,12 @@ fn commit(number: u64, all: &[(Op, &str, &[u8])], position: &str) -> Arc<Commit>
     })
 }
 
-const PUT: Op = Op::Put;
+const PUT: ChangeOp = ChangeOp::Put;
 
 #[test]
 fn every_test_vector_is_read_at_any_page_size() {
     for journal in ["delete", "wal"] {
-        let backend = Lite::teleport(journal);
+        let backend = SqliteFixture::teleport(journal);
         for (key, item) in vectors() {
             backend.sql(&put_sql(key, &item, 1_775_044_800_000_000_000));
         }
@@ -262,7 +272,7 @@ fn every_test_vector_is_read_at_any_page_size() {
                     assert_eq!(key, wanted_key);
                     assert_eq!(&body::to_item(body).unwrap(), wanted, "{key}");
                     assert_eq!(
-                        body::Body::decode(body).unwrap().modified_at(),
+                        body::SqliteRowBody::decode(body).unwrap().modified_at(),
                         1_775_044_800_000_000
                     );
                 }
@@ -272,7 +282,10 @@ fn every_test_vector_is_read_at_any_page_size() {
             }
             let table = store.tables().await.unwrap().remove(0);
             let keys: Vec<&[u8]> = vec![b"/apps/foo", b"/nowhere", b".locks/athena_lock"];
-            let got = store.get(&table, &keys, Batch::unpooled()).await.unwrap();
+            let got = store
+                .get(&table, &keys, ChangeBatch::unpooled())
+                .await
+                .unwrap();
             let got: Vec<_> = got.rows().map(|row| row.key.to_vec()).collect();
             assert_eq!(got, [b"/apps/foo".to_vec(), b".locks/athena_lock".to_vec()]);
         });
@@ -281,7 +294,7 @@ fn every_test_vector_is_read_at_any_page_size() {
 
 #[test]
 fn a_copy_is_identical_even_for_odd_rows() {
-    let source = Lite::teleport("delete");
+    let source = SqliteFixture::teleport("delete");
     for (key, item) in vectors() {
         source.sql(&put_sql(key, &item, 1_775_044_800_000_000_001));
     }
@@ -289,16 +302,16 @@ fn a_copy_is_identical_even_for_odd_rows() {
         "insert into kv values ('/null', 1, null, null, ''), ('/empty', 2, null, x'', 'r'), \
          ('/odd-time', 3, '2026-04-01T14:10:30.5+02:00', 'text', 'r'), ('/int-time', 4, 1775044800, x'00', 'r')",
     );
-    let sink = Lite::missing();
+    let sink = SqliteFixture::missing();
     runtime().block_on(async {
         let store = source.store();
         let (_, mut writer) = sink.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap();
         let ranges = store.ranges(1).await.unwrap();
-        let mut batch = Batch::unpooled();
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(
             &PartitionId::new("!snapshot/1/x"),
             Position::Start,
-            Steps::Key,
+            PositionStepping::Key,
         );
         let batch = Arc::new(
             store
@@ -306,13 +319,13 @@ fn a_copy_is_identical_even_for_odd_rows() {
                 .await
                 .unwrap(),
         );
-        let mut changes = Changes::default();
+        let mut changes = ChangeSelection::default();
         let held = changes.hold(&batch);
         for index in 0..batch.len() {
             changes.pick(held, index as u32);
         }
         writer
-            .commit(Arc::new(Commit {
+            .commit(Arc::new(LaneCommit {
                 number: 1,
                 changes,
                 forget: vec![],
@@ -328,12 +341,12 @@ fn a_copy_is_identical_even_for_odd_rows() {
 #[test]
 fn the_sink_creates_exactly_teleports_schema_and_file_modes() {
     use std::os::unix::fs::PermissionsExt;
-    let (wanted, ours) = (Lite::teleport("delete"), Lite::missing());
+    let (wanted, ours) = (SqliteFixture::teleport("delete"), SqliteFixture::missing());
     runtime().block_on(async {
         let sink = ours.sink();
         assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().is_none());
         assert!(!ours.dir.exists(), "`inspect` must not create the folder");
-        let store = SqliteStore::open(&ours.options(), Role::Sink).unwrap();
+        let store = SqliteStore::open(&ours.options(), SqliteRole::Sink).unwrap();
         assert!(
             store.tables().await.unwrap().is_empty() && store.ranges(4).await.unwrap().is_empty()
         );
@@ -362,10 +375,10 @@ fn the_sink_creates_exactly_teleports_schema_and_file_modes() {
 
 #[test]
 fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
-    for journal in [None, Some(Journal::Wal)] {
-        let backend = Lite::missing();
+    for journal in [None, Some(JournalMode::Wal)] {
+        let backend = SqliteFixture::missing();
         runtime().block_on(async {
-            let sink = SqliteSink::open(&Options {
+            let sink = SqliteSink::open(&SqliteOptions {
                 journal,
                 ..backend.options()
             })
@@ -379,8 +392,8 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
                     2,
                     &[
                         (PUT, "/a", b"2"),
-                        (Op::Delete, "/b", b""),
-                        (Op::Delete, "/none", b""),
+                        (ChangeOp::Delete, "/b", b""),
+                        (ChangeOp::Delete, "/none", b""),
                     ],
                     "20",
                 ))
@@ -401,7 +414,7 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
                     .await
                     .unwrap_err()
                     .fault(),
-                Fault::Bug
+                ErrorKind::Bug
             );
             // A position below the recorded one does not replace it.
             writer.commit(commit(3, &[], "15")).await.unwrap();
@@ -412,8 +425,8 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
                 ("tester", 1, false)
             );
             // If the table refuses a row, the whole commit fails.
-            let bad = changes(&[(PUT, "/c", b"1"), (Op::Patch, "/d", b"")]);
-            let bad = Arc::new(Commit {
+            let bad = changes(&[(PUT, "/c", b"1"), (ChangeOp::Patch, "/d", b"")]);
+            let bad = Arc::new(LaneCommit {
                 number: 4,
                 changes: bad,
                 forget: vec![],
@@ -421,7 +434,7 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
             });
             assert!(writer.commit(bad).await.is_err());
             assert_eq!(backend.sql("select key, value from kv"), "/a|2");
-            let gone = Commit {
+            let gone = LaneCommit {
                 number: 4,
                 changes: changes(&[]),
                 forget: vec![PartitionId::new("sqlite/x/1")],
@@ -457,7 +470,7 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
 
 #[test]
 fn staged_changes_are_invisible_until_the_commit() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let sink = backend.sink();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
@@ -498,29 +511,32 @@ fn staged_changes_are_invisible_until_the_commit() {
 
 #[test]
 fn a_replaced_writer_and_a_stale_claim_are_fenced() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let sink = backend.sink();
         let (_, mut old) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
         old.commit(commit(1, &[(PUT, "/k", b"old")], "10"))
             .await
             .unwrap();
-        let fault = |claim: Claim| {
+        let fault = |claim: LaneClaim| {
             let sink = &sink;
             async move { sink.claim(&claim).await.err().map(|error| error.fault()) }
         };
-        assert_eq!(fault(claim_of("s", 0, 1, None)).await, Some(Fault::Fenced));
+        assert_eq!(
+            fault(claim_of("s", 0, 1, None)).await,
+            Some(ErrorKind::Fenced)
+        );
         assert_eq!(
             fault(claim_of("s", 0, 1, Some(7))).await,
-            Some(Fault::Fenced)
+            Some(ErrorKind::Fenced)
         );
         assert_eq!(
             fault(claim_of("other", 0, 1, None)).await,
-            Some(Fault::Config)
+            Some(ErrorKind::Config)
         );
         let mut layout = claim_of("s", 0, 1, Some(1));
         layout.scope.layout = "sqlite raw".into();
-        assert_eq!(fault(layout).await, Some(Fault::Config));
+        assert_eq!(fault(layout).await, Some(ErrorKind::Config));
         // An owner with an open transaction blocks the claim for at most the busy timeout. The error names that lock.
         old.stage(&Arc::new(changes(&[(PUT, "/k", b"zombie")])))
             .await
@@ -530,7 +546,7 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
             .await
             .err()
             .unwrap();
-        assert_eq!(refused.fault(), Fault::Transient);
+        assert_eq!(refused.fault(), ErrorKind::Transient);
         assert!(
             refused
                 .to_string()
@@ -545,14 +561,14 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
                 .await
                 .unwrap_err()
                 .fault(),
-            Fault::Fenced
+            ErrorKind::Fenced
         );
         assert_eq!(
             old.stage(&Arc::new(changes(&[(PUT, "/k", b"late")])))
                 .await
                 .unwrap_err()
                 .fault(),
-            Fault::Fenced
+            ErrorKind::Fenced
         );
         new.commit(commit(3, &[(PUT, "/k", b"new")], "30"))
             .await
@@ -563,7 +579,7 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
 
 #[test]
 fn the_writer_of_a_removed_pipeline_is_fenced() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let (sink, claim) = (backend.sink(), claim_of("s", 0, 1, None));
         let (_, mut writer) = sink.claim(&claim).await.unwrap();
@@ -580,14 +596,14 @@ fn the_writer_of_a_removed_pipeline_is_fenced() {
                 .await
                 .unwrap_err()
                 .fault(),
-            Fault::Fenced
+            ErrorKind::Fenced
         );
     });
 }
 
 #[test]
 fn a_record_beyond_everything_that_was_sent_is_an_error() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let (_, mut writer) = backend
             .sink()
@@ -609,26 +625,26 @@ fn a_record_beyond_everything_that_was_sent_is_an_error() {
             .commit(commit(3, &[(PUT, "/k", b"3")], "30"))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), Fault::Bug, "{error}");
+        assert_eq!(error.fault(), ErrorKind::Bug, "{error}");
         assert_eq!(backend.sql("select value from kv"), "1");
     });
 }
 
 #[test]
 fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
-        let options = Options {
+        let options = SqliteOptions {
             busy_timeout: Duration::from_millis(100),
             ..backend.options()
         };
         let sink = SqliteSink::open(&options).unwrap();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
-        let lock = Locked::by_another_process(&backend.file(), "begin immediate");
+        let lock = SqliteLockHolder::by_another_process(&backend.file(), "begin immediate");
         let one = writer.commit(commit(1, &[(PUT, "/k", b"1")], "10"));
         let two = writer.commit(commit(2, &[(PUT, "/k", b"2")], "20"));
-        assert_eq!(one.await.unwrap_err().fault(), Fault::Transient);
-        assert_eq!(two.await.unwrap_err().fault(), Fault::Transient);
+        assert_eq!(one.await.unwrap_err().fault(), ErrorKind::Transient);
+        assert_eq!(two.await.unwrap_err().fault(), ErrorKind::Transient);
         drop(lock);
         writer
             .commit(commit(1, &[(PUT, "/k", b"1")], "10"))
@@ -644,16 +660,16 @@ fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
 
 #[test]
 fn a_change_of_the_journal_mode_waits_for_the_lock() {
-    let backend = Lite::teleport("delete");
+    let backend = SqliteFixture::teleport("delete");
     let busy_timeout = Duration::from_millis(300);
-    let sink = SqliteSink::open(&Options {
+    let sink = SqliteSink::open(&SqliteOptions {
         busy_timeout,
-        journal: Some(Journal::Wal),
+        journal: Some(JournalMode::Wal),
         ..backend.options()
     })
     .unwrap();
     let (_lock, begun) = (
-        Locked::by_another_process(&backend.file(), "begin immediate"),
+        SqliteLockHolder::by_another_process(&backend.file(), "begin immediate"),
         std::time::Instant::now(),
     );
     let error = runtime()
@@ -661,19 +677,19 @@ fn a_change_of_the_journal_mode_waits_for_the_lock() {
         .map(drop)
         .unwrap_err();
     assert!(
-        error.fault() == Fault::Transient && begun.elapsed() >= busy_timeout,
+        error.fault() == ErrorKind::Transient && begun.elapsed() >= busy_timeout,
         "{error}"
     );
 }
 
 #[test]
 fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
-    let backend = Lite::teleport("delete");
+    let backend = SqliteFixture::teleport("delete");
     backend.sql("insert into kv (key, modified, value) values ('/stays', 1, 'v');");
     leave_hot_journal(&backend.file());
     let before = listing(&backend.dir);
     let error = runtime().block_on(backend.store().ranges(1)).unwrap_err();
-    assert_eq!(error.fault(), Fault::Transient, "{error}");
+    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
     assert!(
         error
             .to_string()
@@ -696,7 +712,7 @@ fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
 
 #[test]
 fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let sink = backend.sink();
         let (_, mut writer) = sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
@@ -718,7 +734,7 @@ fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
                 .await
                 .unwrap_err()
                 .fault(),
-            Fault::Bug
+            ErrorKind::Bug
         );
         std::fs::remove_file(backend.file()).unwrap();
         assert_eq!(
@@ -727,7 +743,7 @@ fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
                 .await
                 .unwrap_err()
                 .fault(),
-            Fault::Transient
+            ErrorKind::Transient
         );
         assert!(!backend.file().exists());
     });
@@ -735,7 +751,7 @@ fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
 
 #[test]
 fn events_of_a_copy_are_kept_ten_minutes_and_their_ids_continue() {
-    let backend = Lite::missing();
+    let backend = SqliteFixture::missing();
     runtime().block_on(async {
         let sink = backend.sink();
         sink.claim(&claim_of("s", 0, 1, None)).await.unwrap();
@@ -787,25 +803,25 @@ fn a_wrong_path_is_one_clear_error_and_creates_nothing() {
     ] {
         // A file that may appear later is an error only when it is read.
         let read = async {
-            SqliteStore::open(&Options::new(&path), Role::Source)?
+            SqliteStore::open(&SqliteOptions::new(&path), SqliteRole::Source)?
                 .tables()
                 .await
         };
         let error = runtime().block_on(read).unwrap_err();
         assert!(
-            matches!(error.fault(), Fault::Config | Fault::Refused),
+            matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused),
             "{error}"
         );
         assert!(error.to_string().contains(&says), "{error}");
     }
-    let error = SqliteSink::open(&Options::new(&data)).err().unwrap();
-    assert_eq!(error.fault(), Fault::Config);
+    let error = SqliteSink::open(&SqliteOptions::new(&data)).err().unwrap();
+    assert_eq!(error.fault(), ErrorKind::Config);
     let empty = keep.path().join("empty");
     std::fs::create_dir(&empty).unwrap();
     std::fs::write(empty.join("sqlite.db"), "").unwrap();
     let error = runtime()
         .block_on(async {
-            SqliteStore::open(&Options::new(&empty), Role::Source)
+            SqliteStore::open(&SqliteOptions::new(&empty), SqliteRole::Source)
                 .unwrap()
                 .tables()
                 .await
@@ -838,7 +854,7 @@ fn listing(dir: &Path) -> Vec<(PathBuf, u64, std::time::SystemTime, Vec<u8>)> {
 }
 
 /// The SQL for these writes as Teleport does them: rows and events in one transaction.
-fn teleport_writes(writes: &[driftless_testkit::conformance::Write]) -> String {
+fn teleport_writes(writes: &[driftless_testkit::conformance::SourceWrite]) -> String {
     let mut sql = String::from("begin immediate;");
     for (key, value) in writes {
         let key = String::from_utf8(key.clone()).unwrap().replace('\'', "''");
@@ -861,32 +877,32 @@ fn teleport_writes(writes: &[driftless_testkit::conformance::Write]) -> String {
     sql + "commit;"
 }
 
-fn rig(journal: &str) -> driftless_testkit::conformance::Rig {
-    let (source, sink) = (Lite::teleport(journal), Lite::missing());
+fn rig(journal: &str) -> driftless_testkit::conformance::ConformanceRig {
+    let (source, sink) = (SqliteFixture::teleport(journal), SqliteFixture::missing());
     let file = source.file();
-    let (_, mode) = Journal::ALL
+    let (_, mode) = JournalMode::ALL
         .into_iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(journal))
         .unwrap();
-    driftless_testkit::conformance::Rig {
+    driftless_testkit::conformance::ConformanceRig {
         pipeline: driftless_testkit::conformance::pipeline(),
         source: Arc::new(SqliteSource::open(&source.options()).unwrap()),
         store: Arc::new(source.store()),
         sink: Arc::new(
-            SqliteSink::open(&Options {
+            SqliteSink::open(&SqliteOptions {
                 journal: Some(mode),
                 ..sink.options()
             })
             .unwrap(),
         ),
         control: Some(Arc::new(
-            SqliteSink::open(&Options {
+            SqliteSink::open(&SqliteOptions {
                 journal: Some(mode),
                 ..sink.options()
             })
             .unwrap(),
         )),
-        sink_store: Arc::new(SqliteStore::open(&sink.options(), Role::Sink).unwrap()),
+        sink_store: Arc::new(SqliteStore::open(&sink.options(), SqliteRole::Sink).unwrap()),
         write: Box::new(move |writes| drop(sqlite3(&file, &teleport_writes(writes)))),
         held: <[u8]>::to_vec,
         guard: Box::new((source, sink)),
@@ -894,7 +910,7 @@ fn rig(journal: &str) -> driftless_testkit::conformance::Rig {
 }
 
 mod rollback_journals_keep_the_contracts {
-    async fn rig() -> driftless_testkit::conformance::Rig {
+    async fn rig() -> driftless_testkit::conformance::ConformanceRig {
         super::rig("DELETE")
     }
 
@@ -903,7 +919,7 @@ mod rollback_journals_keep_the_contracts {
 }
 
 mod write_ahead_logs_keep_the_contracts {
-    async fn rig() -> driftless_testkit::conformance::Rig {
+    async fn rig() -> driftless_testkit::conformance::ConformanceRig {
         super::rig("WAL")
     }
 
@@ -912,15 +928,15 @@ mod write_ahead_logs_keep_the_contracts {
 
 #[test]
 fn check_reports_problems_of_sources_and_sinks() {
-    use driftless_core::model::{Finding, Level};
+    use driftless_core::model::{CheckFinding, FindingSeverity};
     use driftless_sqlite::check;
-    let levels = |found: Vec<Finding>| {
+    let levels = |found: Vec<CheckFinding>| {
         found
             .into_iter()
             .map(|one| (one.level, one.what))
             .collect::<Vec<_>>()
     };
-    let backend = Lite::teleport("delete");
+    let backend = SqliteFixture::teleport("delete");
     assert_eq!(levels(check::source(&backend.options())), []);
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -930,7 +946,7 @@ fn check_reports_problems_of_sources_and_sinks() {
         "insert into kv values ('/k', {now}, null, x'', 'r')"
     ));
     let found = check::source(&backend.options()).remove(0);
-    assert_eq!(found.level, Level::Warning);
+    assert_eq!(found.level, FindingSeverity::Warning);
     assert!(
         found.what.contains("events_off") && found.advice.contains("events_off: true"),
         "{found:?}"
@@ -943,7 +959,7 @@ fn check_reports_problems_of_sources_and_sinks() {
     assert_eq!(levels(check::source(&backend.options())), []);
     backend.sql(&teleport_writes(&[(b"/k".to_vec(), Some(b"v".to_vec()))]));
     assert_eq!(levels(check::source(&backend.options())), []);
-    let off = Options {
+    let off = SqliteOptions {
         events_off: true,
         ..backend.options()
     };
@@ -955,12 +971,12 @@ fn check_reports_problems_of_sources_and_sinks() {
             .contains("no table events")
     );
     assert!(
-        check::source(&Options::new("/nowhere/at/all"))[0]
+        check::source(&SqliteOptions::new("/nowhere/at/all"))[0]
             .what
             .contains("no such file")
     );
 
-    let sink = Lite::missing();
+    let sink = SqliteFixture::missing();
     assert_eq!(levels(check::sink(&sink.options())), []);
     assert!(!sink.dir.exists());
     runtime()
@@ -974,15 +990,15 @@ fn check_reports_problems_of_sources_and_sinks() {
         refused.to_string().contains("belongs to pipeline s"),
         "{refused}"
     );
-    let risky = Options {
-        sync: driftless_sqlite::Sync::Off,
-        journal: Some(Journal::Off),
+    let risky = SqliteOptions {
+        sync: driftless_sqlite::SynchronousMode::Off,
+        journal: Some(JournalMode::Off),
         ..sink.options()
     };
     let found = levels(check::sink(&risky));
     assert_eq!(
         found.iter().map(|(level, _)| *level).collect::<Vec<_>>(),
-        [Level::Warning, Level::Error]
+        [FindingSeverity::Warning, FindingSeverity::Error]
     );
     Command::new("chmod")
         .arg("0644")

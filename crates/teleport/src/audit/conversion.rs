@@ -9,9 +9,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::convert::{Converter, Events, LeftOut, Verdict};
+use driftless_core::convert::{AuditEventCodec, ConversionResult, RowConverter, UnstorableReason};
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Changes, Draft, Edit, Micros, Op, Row, Table};
+use driftless_core::model::{
+    ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, ChangeSelection, RowChange, SourceTable,
+    UnixMicros,
+};
 
 /// The reasons to skip an event. The converted row of a skipped event has one of these bytes as its body.
 const EXPIRED: u8 = b'x';
@@ -20,14 +23,14 @@ const MALFORMED: u8 = b'm';
 const DELETED_EARLY: u8 = b'd';
 
 /// LIMIT: how far an event's own time may be after its creation, in microseconds. It comes from an agent's clock.
-const AGENT_CLOCK_SKEW: Micros = 86_400_000_000;
+const AGENT_CLOCK_SKEW: UnixMicros = 86_400_000_000;
 
 /// Converts the events of one backend to another.
-pub struct Conversion {
+pub struct AuditEventConverter {
     /// Reads the source's rows.
-    pub source: Arc<dyn Events>,
+    pub source: Arc<dyn AuditEventCodec>,
     /// Reads and writes the destination's rows.
-    pub sink: Arc<dyn Events>,
+    pub sink: Arc<dyn AuditEventCodec>,
     /// How long the destination keeps an event. Set only if the destination stores an expiry time with each event.
     pub retention: Option<Duration>,
     /// How long the source keeps an event; `None` for ever.
@@ -48,7 +51,7 @@ fn pair(sink: &[u8], source: &[u8]) -> Vec<u8> {
 }
 
 /// Returns why the event in a converted row is skipped; `None` if it is not skipped.
-fn skipped(row: Row<'_>) -> Option<u8> {
+fn skipped(row: RowChange<'_>) -> Option<u8> {
     row.body
         .first()
         .copied()
@@ -56,28 +59,33 @@ fn skipped(row: Row<'_>) -> Option<u8> {
 }
 
 /// Whether a converted row stands for the delete of an event that the source had to keep.
-pub(super) fn is_early_delete(row: Row<'_>) -> bool {
-    row.op == Op::Delete && skipped(row) == Some(DELETED_EARLY)
+pub(super) fn is_early_delete(row: RowChange<'_>) -> bool {
+    row.op == ChangeOp::Delete && skipped(row) == Some(DELETED_EARLY)
 }
 
-impl Conversion {
+impl AuditEventConverter {
     /// Converts a change of the source. Keeps puts, and what must raise the alarm. Leaves out the deletes of expired
     /// events, because each side has its own retention period.
     ///
     /// # Errors
     /// None in practice: a malformed event is left out, so that it cannot stop the stream.
-    pub(crate) fn edit(&self, row: Row<'_>, now: Micros, draft: &mut Draft) -> Result<Edit> {
+    pub(crate) fn edit(
+        &self,
+        row: RowChange<'_>,
+        now: UnixMicros,
+        draft: &mut ChangeDraft,
+    ) -> Result<ChangeEdit> {
         if row.table.name != self.source.table().name {
-            return Ok(Edit::LeaveOut);
+            return Ok(ChangeEdit::LeaveOut);
         }
 
         let converted = match row.op {
-            Op::Put => self.convert(row, now),
-            Op::Clear => return Ok(Edit::Keep),
-            Op::Delete if self.source.is_early_delete(row, self.kept_since(now)) => {
+            ChangeOp::Put => self.convert(row, now),
+            ChangeOp::Clear => return Ok(ChangeEdit::Keep),
+            ChangeOp::Delete if self.source.is_early_delete(row, self.kept_since(now)) => {
                 Err(DELETED_EARLY)
             }
-            Op::Delete | Op::Patch => return Ok(Edit::LeaveOut),
+            ChangeOp::Delete | ChangeOp::Patch => return Ok(ChangeEdit::LeaveOut),
         };
         let (key, body) = converted.unwrap_or_else(|why| (Vec::new(), vec![why]));
         draft.key(&pair(&key, row.key));
@@ -85,22 +93,22 @@ impl Conversion {
             out.extend_from_slice(&body);
             Ok(true)
         })?;
-        Ok(Edit::Draft)
+        Ok(ChangeEdit::Draft)
     }
 
     /// Returns the time after which no event of the source can have expired by `now`.
-    fn kept_since(&self, now: Micros) -> Micros {
+    fn kept_since(&self, now: UnixMicros) -> UnixMicros {
         self.source_retention
-            .and_then(|period| Micros::try_from(period.as_micros()).ok())
-            .map_or(Micros::MIN, |period| now - period + AGENT_CLOCK_SKEW)
+            .and_then(|period| UnixMicros::try_from(period.as_micros()).ok())
+            .map_or(UnixMicros::MIN, |period| now - period + AGENT_CLOCK_SKEW)
     }
 
     /// Returns the key and the body of an event in the destination, or why the destination does not get it.
-    fn convert(&self, row: Row<'_>, now: Micros) -> Result<(Vec<u8>, Vec<u8>), u8> {
+    fn convert(&self, row: RowChange<'_>, now: UnixMicros) -> Result<(Vec<u8>, Vec<u8>), u8> {
         let mut event = self.source.decode(row).ok_or(MALFORMED)?;
         let retention = self
             .retention
-            .map(|period| Micros::try_from(period.as_micros()).unwrap_or(Micros::MAX));
+            .map(|period| UnixMicros::try_from(period.as_micros()).unwrap_or(UnixMicros::MAX));
         event.expires = event
             .expires
             .or(retention.map(|period| event.created.saturating_add(period)));
@@ -108,7 +116,7 @@ impl Conversion {
             return Err(EXPIRED);
         }
         self.sink.encode(&event).map_err(|why| {
-            if why == LeftOut::TooLarge {
+            if why == UnstorableReason::TooLarge {
                 TOO_LARGE
             } else {
                 MALFORMED
@@ -117,18 +125,23 @@ impl Conversion {
     }
 }
 
-/// The rows passed to these methods are already converted, by `Conversion::edit`.
-impl Converter for Conversion {
-    fn translate(&self, row: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
+/// The rows passed to these methods are already converted, by `AuditEventConverter::edit`.
+impl RowConverter for AuditEventConverter {
+    fn translate(
+        &self,
+        row: RowChange<'_>,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
         Ok(match (self.left_out(row)?, skipped(row)) {
-            (Some(why), _) => Verdict::LeaveOut(why),
-            (None, Some(_)) => Verdict::Delete,
-            (None, None) => Verdict::AsIs,
+            (Some(why), _) => ConversionResult::LeaveOut(why),
+            (None, Some(_)) => ConversionResult::Delete,
+            (None, None) => ConversionResult::AsIs,
         })
     }
 
     /// `tables` is empty while the source does not answer.
-    fn sink_tables<'a>(&'a self, tables: &'a [Arc<Table>]) -> &'a [Arc<Table>] {
+    fn sink_tables<'a>(&'a self, tables: &'a [Arc<SourceTable>]) -> &'a [Arc<SourceTable>] {
         if tables.is_empty() {
             tables
         } else {
@@ -137,17 +150,17 @@ impl Converter for Conversion {
     }
 
     /// Keeps only the puts.
-    fn rekey(&self, changes: &Changes) -> Option<Changes> {
-        let (mut batch, mut seen) = (Batch::unpooled(), HashSet::new());
+    fn rekey(&self, changes: &ChangeSelection) -> Option<ChangeSelection> {
+        let (mut batch, mut seen) = (ChangeBatch::unpooled(), HashSet::new());
         let table = batch.table(self.sink.table());
-        for row in changes.iter().filter(|row| row.op == Op::Put) {
+        for row in changes.iter().filter(|row| row.op == ChangeOp::Put) {
             // A sink takes each key once. Two rows of the source share a key only if they are copies of one event.
             let key = split(row.key).0;
             if seen.insert(key) {
-                batch.push(Op::Put, row.fresh, table, key, row.body, row.at);
+                batch.push(ChangeOp::Put, row.fresh, table, key, row.body, row.at);
             }
         }
-        let (batch, mut puts) = (Arc::new(batch), Changes::default());
+        let (batch, mut puts) = (Arc::new(batch), ChangeSelection::default());
         let held = puts.hold(&batch);
         for change in (0..).take(batch.len()) {
             puts.pick(held, change);
@@ -155,41 +168,41 @@ impl Converter for Conversion {
         Some(puts)
     }
 
-    fn fill(&self, _: Row<'_>, _: Row<'_>, _: &mut Vec<u8>) -> Result<bool> {
+    fn fill(&self, _: RowChange<'_>, _: RowChange<'_>, _: &mut Vec<u8>) -> Result<bool> {
         Err(Error::bug(
             "cannot complete a partial row: only whole audit events are converted",
         ))
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         if source.body == sink.body {
             return Ok(true);
         }
         let key = split(source.key).0;
-        let wanted = self.sink.decode(Row {
+        let wanted = self.sink.decode(RowChange {
             table: self.sink.table(),
             key,
             ..source
         });
         Ok(wanted
-            .zip(self.sink.decode(Row { key, ..sink }))
+            .zip(self.sink.decode(RowChange { key, ..sink }))
             .is_some_and(|(wanted, found)| wanted.is_same(&found)))
     }
 
-    fn expired(&self, row: Row<'_>, from_sink: bool, _: Micros) -> Result<bool> {
+    fn expired(&self, row: RowChange<'_>, from_sink: bool, _: UnixMicros) -> Result<bool> {
         Ok(!from_sink && skipped(row).is_some())
     }
 
-    fn left_out(&self, row: Row<'_>) -> Result<Option<LeftOut>> {
+    fn left_out(&self, row: RowChange<'_>) -> Result<Option<UnstorableReason>> {
         Ok(match skipped(row) {
-            Some(TOO_LARGE) => Some(LeftOut::TooLarge),
-            Some(MALFORMED) => Some(LeftOut::Malformed),
+            Some(TOO_LARGE) => Some(UnstorableReason::TooLarge),
+            Some(MALFORMED) => Some(UnstorableReason::Malformed),
             _ => None,
         })
     }
 
     /// Always true: every event expires when its retention period ends.
-    fn expires(&self, _: Row<'_>, _: bool) -> Result<bool> {
+    fn expires(&self, _: RowChange<'_>, _: bool) -> Result<bool> {
         Ok(true)
     }
 }

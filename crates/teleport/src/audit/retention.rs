@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use driftless_core::append_only::{AppendOnly, EventAge};
-use driftless_core::convert::Events;
-use driftless_core::model::{Event, Micros, Retention, Row, Table};
+use driftless_core::convert::AuditEventCodec;
+use driftless_core::model::{AuditEvent, EventRetention, RowChange, SourceTable, UnixMicros};
 
 use super::conversion::{is_early_delete, split};
 
 /// LIMIT: how far the source's clock may be ahead of ours, in microseconds, before its expiry raises an alarm.
-const CLOCK_SKEW: Micros = 60_000_000;
+const CLOCK_SKEW: UnixMicros = 60_000_000;
 /// LIMIT: how long a comparison may take, in microseconds. Events that expire meanwhile are not missed.
-const LONGEST_COMPARISON: Micros = 86_400_000_000;
+const LONGEST_COMPARISON: UnixMicros = 86_400_000_000;
 
 /// One side of an audit pipeline.
 pub struct AuditSide {
     /// Reads the side's rows.
-    pub events: Arc<dyn Events>,
+    pub events: Arc<dyn AuditEventCodec>,
     /// How long it keeps an event that has no expiry of its own.
-    pub retention: Retention,
+    pub retention: EventRetention,
 }
 
 /// The audit log of a pipeline.
@@ -34,7 +34,7 @@ pub struct AuditRetention {
 }
 
 impl AuditRetention {
-    fn age_of(&self, event: &Event, now: Micros) -> EventAge {
+    fn age_of(&self, event: &AuditEvent, now: UnixMicros) -> EventAge {
         let expiry = |side: &AuditSide| {
             event
                 .expires
@@ -52,20 +52,20 @@ impl AuditRetention {
 }
 
 impl AppendOnly for AuditRetention {
-    fn covers(&self, table: &Table) -> bool {
+    fn covers(&self, table: &SourceTable) -> bool {
         table.name == self.source.events.table().name
     }
 
-    fn age(&self, row: Row<'_>, now: Micros) -> EventAge {
+    fn age(&self, row: RowChange<'_>, now: UnixMicros) -> EventAge {
         let key = self.sink_key(row.key);
-        match self.sink.events.decode(Row { key, ..row }) {
+        match self.sink.events.decode(RowChange { key, ..row }) {
             Some(event) => self.age_of(&event, now),
             // Nothing proves that an unreadable event has expired.
             None => EventAge::Current,
         }
     }
 
-    fn is_owed(&self, row: Row<'_>, now: Micros) -> bool {
+    fn is_owed(&self, row: RowChange<'_>, now: UnixMicros) -> bool {
         self.sink.events.decode(row).is_some_and(|event| {
             event.created <= now
                 && self.age_of(&event, now + LONGEST_COMPARISON) == EventAge::Current
@@ -76,7 +76,7 @@ impl AppendOnly for AuditRetention {
         if self.is_converted { split(key).0 } else { key }
     }
 
-    fn is_early_delete(&self, change: Row<'_>) -> bool {
+    fn is_early_delete(&self, change: RowChange<'_>) -> bool {
         self.is_converted && is_early_delete(change)
     }
 
@@ -89,9 +89,9 @@ impl AppendOnly for AuditRetention {
     }
 }
 
-fn end(created: Micros, retention: Retention) -> Micros {
+fn end(created: UnixMicros, retention: EventRetention) -> UnixMicros {
     let period = retention
         .period()
-        .and_then(|period| Micros::try_from(period.as_micros()).ok());
-    period.map_or(Micros::MAX, |period| created.saturating_add(period))
+        .and_then(|period| UnixMicros::try_from(period.as_micros()).ok());
+    period.map_or(UnixMicros::MAX, |period| created.saturating_add(period))
 }

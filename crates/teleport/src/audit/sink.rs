@@ -1,31 +1,31 @@
-//! The [`Transform`] of an audit pipeline's destination: looks up converted rows, whose keys are pairs.
+//! The [`RowTransform`] of an audit pipeline's destination: looks up converted rows, whose keys are pairs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Op, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::Store;
-use driftless_core::transform::Transform;
+use driftless_core::model::{ChangeBatch, ChangeOp, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::RowStore;
+use driftless_core::transform::RowTransform;
 
 use super::conversion::split;
 
 /// Looks up converted rows in this table of the destination.
-pub struct EventLookup(pub Arc<Table>);
+pub struct EventLookup(pub Arc<SourceTable>);
 
-impl Transform for EventLookup {
-    fn rows(&self, _: &mut Batch) -> Result<()> {
+impl RowTransform for EventLookup {
+    fn rows(&self, _: &mut ChangeBatch) -> Result<()> {
         Ok(())
     }
 
     fn get<'a>(
         &'a self,
-        store: &'a dyn Store,
-        _: &'a Arc<Table>,
+        store: &'a dyn RowStore,
+        _: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let mut pairs: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
             keys.iter()
@@ -35,11 +35,11 @@ impl Transform for EventLookup {
                 .copied()
                 .filter(|key| !key.is_empty())
                 .collect();
-            let found = store.get(&self.0, &wanted, Batch::unpooled()).await?;
+            let found = store.get(&self.0, &wanted, ChangeBatch::unpooled()).await?;
             for row in found.rows() {
                 let table = batch.table(row.table);
                 for pair in pairs.get(row.key).into_iter().flatten() {
-                    batch.push(Op::Put, false, table, pair, row.body, row.at);
+                    batch.push(ChangeOp::Put, false, table, pair, row.body, row.at);
                 }
             }
             Ok(batch)

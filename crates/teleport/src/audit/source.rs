@@ -1,17 +1,17 @@
-//! The [`Transform`] of an audit pipeline: announces uploaded recordings, and converts events for another backend.
+//! The [`RowTransform`] of an audit pipeline: announces uploaded recordings, and converts events for another backend.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use driftless_core::convert::Events;
+use driftless_core::convert::AuditEventCodec;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Event, Op, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
-use driftless_core::transform::Transform;
+use driftless_core::model::{AuditEvent, ChangeBatch, ChangeOp, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::transform::RowTransform;
 use parking_lot::Mutex;
 
-use super::conversion::{Conversion, split};
+use super::conversion::{AuditEventConverter, split};
 
 /// The events that a recording comes with, or some time after. An encrypted one has no `session.upload`.
 const ANNOUNCING: [&str; 7] = [
@@ -25,19 +25,22 @@ const ANNOUNCING: [&str; 7] = [
 ];
 
 /// A function that takes the id of a recording that was uploaded, or soon will be. It must not block.
-pub type Announce = Arc<dyn Fn(&str) + Send + Sync>;
+pub type RecordingCallback = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Announces the uploads in the source of an audit pipeline, and converts its events.
 pub struct EventTransform {
-    events: Arc<dyn Events>,
+    events: Arc<dyn AuditEventCodec>,
     /// `None` if both sides have the same backend.
-    conversion: Option<Arc<Conversion>>,
-    listeners: Mutex<Vec<Announce>>,
+    conversion: Option<Arc<AuditEventConverter>>,
+    listeners: Mutex<Vec<RecordingCallback>>,
 }
 
 impl EventTransform {
     /// Creates the transform. `events` decodes the source's rows.
-    pub fn new(events: Arc<dyn Events>, conversion: Option<Arc<Conversion>>) -> Arc<Self> {
+    pub fn new(
+        events: Arc<dyn AuditEventCodec>,
+        conversion: Option<Arc<AuditEventConverter>>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             events,
             conversion,
@@ -46,26 +49,26 @@ impl EventTransform {
     }
 
     /// Calls `announce` for each upload and each end of a recorded session that the tail reads from now on.
-    pub fn announce_to(&self, announce: Announce) {
+    pub fn announce_to(&self, announce: RecordingCallback) {
         self.listeners.lock().push(announce);
     }
 
-    fn is_events(&self, table: &Table) -> bool {
+    fn is_events(&self, table: &SourceTable) -> bool {
         table.name == self.events.table().name
     }
 
-    fn announce(&self, batch: &Batch) {
+    fn announce(&self, batch: &ChangeBatch) {
         let listeners = self.listeners.lock();
         if listeners.is_empty() {
             return;
         }
         let puts = batch
             .rows()
-            .filter(|row| row.op == Op::Put && self.is_events(row.table));
+            .filter(|row| row.op == ChangeOp::Put && self.is_events(row.table));
         let uploads = puts.filter(|row| self.events.has_kind(*row, &ANNOUNCING));
         for event in uploads.filter_map(|row| self.events.decode(row)) {
             let text = |name: &str| event.fields.get(name)?.as_str();
-            let sid = text("session_chunk_id").or(Event::sid(&event.fields));
+            let sid = text("session_chunk_id").or(AuditEvent::sid(&event.fields));
             if let Some(sid) = sid.filter(|_| text("session_recording") != Some("off")) {
                 listeners.iter().for_each(|announce| announce(sid));
             }
@@ -73,8 +76,8 @@ impl EventTransform {
     }
 }
 
-impl Transform for EventTransform {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for EventTransform {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         let Some(conversion) = &self.conversion else {
             return Ok(());
         };
@@ -82,12 +85,12 @@ impl Transform for EventTransform {
         batch.edit(|row, draft| conversion.edit(row, now, draft))
     }
 
-    fn changes(&self, batch: &mut Batch) -> Result<()> {
+    fn changes(&self, batch: &mut ChangeBatch) -> Result<()> {
         self.announce(batch);
         self.rows(batch)
     }
 
-    fn stored_key<'k>(&self, _: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+    fn stored_key<'k>(&self, _: &SourceTable, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
         Some(
             if self.conversion.is_some() {
                 split(key).1
@@ -98,7 +101,7 @@ impl Transform for EventTransform {
         )
     }
 
-    fn check_table(&self, table: &Table) -> Result<()> {
+    fn check_table(&self, table: &SourceTable) -> Result<()> {
         if self.is_events(table) {
             self.events.refuse_other(table)
         } else {
@@ -106,7 +109,11 @@ impl Transform for EventTransform {
         }
     }
 
-    fn ranges<'a>(&'a self, store: &'a dyn Store, count: usize) -> Fut<'a, Vec<Range>> {
+    fn ranges<'a>(
+        &'a self,
+        store: &'a dyn RowStore,
+        count: usize,
+    ) -> BoxedFuture<'a, Vec<ScanRange>> {
         Box::pin(async move {
             let mut ranges = store.ranges(count).await?;
             // Only events can be converted, so skip the source's other tables.

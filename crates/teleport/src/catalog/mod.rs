@@ -9,21 +9,21 @@ mod tests;
 
 use std::sync::LazyLock;
 
-use crate::filter::classes::{self, Class};
-use crate::filter::prefixes::Prefixes;
+use crate::filter::classes::{self, ItemClass};
+use crate::filter::prefixes::PrefixMap;
 
 /// A row of the catalog.
-pub(crate) struct Kind {
+pub(crate) struct ResourceKind {
     /// What its keys begin with.
     pub prefix: &'static str,
     /// The class of all keys below the prefix. Without one, that of a shorter prefix holds, if any does.
-    pub class: Option<Class>,
+    pub class: Option<ItemClass>,
     /// Its name in `tctl`, if its items are resources.
     pub name: Option<&'static str>,
     /// The rest of a resource's key, in which `*` stands for the resource's own name.
     pattern: &'static str,
-    pub secret: Secret,
-    pub access: Option<Access>,
+    pub secret: SecretContent,
+    pub access: Option<AccessEffect>,
     pub personal: Option<PersonalNames>,
     /// The kind whose resources take these with them when they are deleted. A name begins with its parent's.
     pub parent: Option<&'static str>,
@@ -34,12 +34,12 @@ pub(crate) struct Kind {
     /// Whether Teleport computes or collects it, and does without an old one.
     is_derived: bool,
     /// Set if `tctl create -f` takes it as it is stored.
-    pub stage: Option<Stage>,
+    pub stage: Option<CreationOrder>,
 }
 
 /// The order in which resources must be created, because later ones refer to earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
+pub(crate) enum CreationOrder {
     Base,
     Identity,
     Dependent,
@@ -49,7 +49,7 @@ pub(crate) enum Stage {
 
 /// What may be a credential in a resource.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Secret {
+pub(crate) enum SecretContent {
     Nothing,
     Value,
     NameAndValue,
@@ -57,7 +57,7 @@ pub(crate) enum Secret {
 
 /// What a resource does to someone's access, for as long as it exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum AccessEffect {
     Grants,
     Revokes,
     /// Recordings cannot be played without it.
@@ -74,7 +74,7 @@ pub(crate) enum PersonalNames {
 
 /// The resource that is stored under a key.
 pub(crate) struct ResourceKey<'k> {
-    pub kind: &'static Kind,
+    pub kind: &'static ResourceKind,
     pub kind_name: &'static str,
     /// `None` if a cluster has only one of its kind.
     pub name: Option<&'k str>,
@@ -83,26 +83,26 @@ pub(crate) struct ResourceKey<'k> {
 pub(crate) const USERS: &str = "/web/users/";
 
 /// All kinds, by their prefixes. After a change of a class, raise [`crate::filter::classes::VERSION`].
-pub(crate) const KINDS: &[Kind] = &[
-    at(".flags/").class(Class::Migrations),
+pub(crate) const KINDS: &[ResourceKind] = &[
+    at(".flags/").class(ItemClass::Migrations),
     at("/access_graph_ssh_authorized_keys/").derived(),
     at("/access_graph_ssh_private_keys/").derived(),
     at("/access_list/")
-        .class(Class::AccessLists)
+        .class(ItemClass::AccessLists)
         .named("access_list", "*")
         .public()
         .personal(PersonalNames::Whole)
         .guarded("access_lists")
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/access_list_member/")
-        .class(Class::AccessLists)
+        .class(ItemClass::AccessLists)
         .named("access_list_member", "*")
         .public()
         .personal(PersonalNames::FirstAndRest)
         .child_of("access_list")
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/access_list_review/")
-        .class(Class::AccessLists)
+        .class(ItemClass::AccessLists)
         .personal(PersonalNames::First)
         .named("access_list_review", "*")
         .public()
@@ -110,74 +110,74 @@ pub(crate) const KINDS: &[Kind] = &[
     at("/access_monitoring_rule/")
         .named("access_monitoring_rule", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/access_request_promotions/")
-        .class(Class::Requests)
+        .class(ItemClass::Requests)
         .derived(),
     at("/access_requests/")
-        .class(Class::Requests)
+        .class(ItemClass::Requests)
         .named("access_request", "*/params")
         .public()
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/alert-ack/").derived(),
     at("/appServers/")
-        .class(Class::Presence)
+        .class(ItemClass::Presence)
         .named("app_server", "default/*"),
     at("/app_auth_config/")
         .named("app_auth_config", "*")
         .public(),
     // An application may have credentials in the headers that it rewrites. Its server's heartbeat repeats them.
     at("/applications/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("app", "*")
-        .created(Stage::Dependent),
-    at("/apps/servers/").class(Class::Presence),
-    at("/apps/sessions/").class(Class::Sessions),
+        .created(CreationOrder::Dependent),
+    at("/apps/servers/").class(ItemClass::Presence),
+    at("/apps/sessions/").class(ItemClass::Sessions),
     at("/authentication/preference")
-        .class(Class::Settings)
+        .class(ItemClass::Settings)
         .named("cluster_auth_preference", "/general")
         .public()
-        .created(Stage::Restriction),
+        .created(CreationOrder::Restriction),
     at("/authorities/")
-        .class(Class::Authorities)
+        .class(ItemClass::Authorities)
         .named("cert_authority", "*")
         .vital(),
     at("/authservers/")
-        .class(Class::Presence)
+        .class(ItemClass::Presence)
         .named("auth_server", "*")
         .public(),
     at("/auto_update_agent_report/")
-        .class(Class::Updates)
+        .class(ItemClass::Updates)
         .named("autoupdate_agent_report", "*")
         .public()
         .derived(),
     at("/auto_update_agent_rollout")
-        .class(Class::Updates)
+        .class(ItemClass::Updates)
         .named("autoupdate_agent_rollout", "/autoupdate-agent-rollout")
         .public()
         .derived(),
     at("/auto_update_bot_instance_report/")
-        .class(Class::Updates)
+        .class(ItemClass::Updates)
         .named("autoupdate_bot_instance_report", "*")
         .public()
         .derived(),
     at("/auto_update_config")
-        .class(Class::Updates)
+        .class(ItemClass::Updates)
         .named("autoupdate_config", "/autoupdate-config")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/auto_update_version")
-        .class(Class::Updates)
+        .class(ItemClass::Updates)
         .named("autoupdate_version", "/autoupdate-version")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/backend_info/")
         .named("backend_info", "backend-info")
         .public()
         .derived(),
     at("/bot_instance/")
-        .class(Class::Bots)
+        .class(ItemClass::Bots)
         .named("bot_instance", "*")
         .public()
         .child_of("bot")
@@ -186,63 +186,63 @@ pub(crate) const KINDS: &[Kind] = &[
         .named("cert_authority_override", "cluster/*")
         .public(),
     at("/cluster-alerts/").derived(),
-    at("/cluster_configuration/").class(Class::Cluster),
+    at("/cluster_configuration/").class(ItemClass::Cluster),
     at("/cluster_configuration/audit").named("cluster_audit_config", ""),
     at("/cluster_configuration/maintenance")
-        .class(Class::Updates)
+        .class(ItemClass::Updates)
         .named("cluster_maintenance_config", "")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/cluster_configuration/name")
         .named("cluster_name", "")
         .public()
         .vital(),
     at("/cluster_configuration/networking")
-        .class(Class::Settings)
+        .class(ItemClass::Settings)
         .named("cluster_networking_config", "")
         .public()
-        .created(Stage::Restriction),
+        .created(CreationOrder::Restriction),
     at("/cluster_configuration/scripts/installer/")
         .named("installer", "*")
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/cluster_configuration/session_recording")
-        .class(Class::Settings)
+        .class(ItemClass::Settings)
         .named("session_recording_config", "")
         .public()
-        .created(Stage::Restriction),
+        .created(CreationOrder::Restriction),
     at("/cluster_configuration/static-scoped-tokens")
-        .class(Class::Tokens)
+        .class(ItemClass::Tokens)
         .named("static_scoped_tokens", ""),
     at("/cluster_configuration/static_tokens")
-        .class(Class::Tokens)
+        .class(ItemClass::Tokens)
         .named("static_tokens", ""),
     at("/cluster_configuration/ui")
-        .class(Class::Settings)
+        .class(ItemClass::Settings)
         .named("ui_config", "")
         .public()
-        .created(Stage::Dependent),
-    at("/connectionDiagnostic/").class(Class::Logins),
+        .created(CreationOrder::Dependent),
+    at("/connectionDiagnostic/").class(ItemClass::Logins),
     at("/crown_jewels/")
         .named("crown_jewel", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/databaseObjectImportRulePrefix/")
         .named("db_object_import_rule", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/databaseObjectPrefix/")
         .named("db_object", "*")
         .public()
         .derived(),
     at("/databaseServers/")
-        .class(Class::Presence)
+        .class(ItemClass::Presence)
         .named("db_server", "default/*"),
-    at("/databaseService/").class(Class::Presence),
+    at("/databaseService/").class(ItemClass::Presence),
     at("/db/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("db", "*")
-        .created(Stage::Dependent),
-    at("/devices/").class(Class::Devices),
+        .created(CreationOrder::Dependent),
+    at("/devices/").class(ItemClass::Devices),
     at("/devices/byTag/").derived(),
     at("/devices/by_user/")
         .derived()
@@ -251,31 +251,31 @@ pub(crate) const KINDS: &[Kind] = &[
     at("/devices/id/")
         .named("device", "*")
         .public()
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/discovery_config/")
-        .class(Class::Integrations)
+        .class(ItemClass::Integrations)
         .named("discovery_config", "*")
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/dynamicWindowsDesktop/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("dynamic_windows_desktop", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/embeddings/").derived(),
     at("/external_audit_storage/")
         .named("external_audit_storage", "*")
         .public(),
     at("/git_server/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("git_server", "*")
         .public()
-        .created(Stage::Dependent),
-    at("/headless_authentication/").class(Class::Logins),
+        .created(CreationOrder::Dependent),
+    at("/headless_authentication/").class(ItemClass::Logins),
     at("/health_check_config/")
         .named("health_check_config", "*")
         .public()
-        .created(Stage::Dependent),
-    at("/hostuser_interaction_time").class(Class::Presence),
+        .created(CreationOrder::Dependent),
+    at("/hostuser_interaction_time").class(ItemClass::Presence),
     at("/identity_center/account_assignments/")
         .named("aws_ic_account_assignment", "*")
         .public()
@@ -295,110 +295,110 @@ pub(crate) const KINDS: &[Kind] = &[
     at("/inference_models/")
         .named("inference_model", "*")
         .public()
-        .created(Stage::Identity),
+        .created(CreationOrder::Identity),
     at("/inference_policies/")
         .named("inference_policy", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/inference_secrets/")
-        .class(Class::Integrations)
+        .class(ItemClass::Integrations)
         .named("inference_secret", "*")
-        .created(Stage::Base),
-    at("/instances/").class(Class::Presence),
+        .created(CreationOrder::Base),
+    at("/instances/").class(ItemClass::Presence),
     at("/integrations/")
-        .class(Class::Integrations)
+        .class(ItemClass::Integrations)
         .named("integration", "*")
-        .created(Stage::Base),
+        .created(CreationOrder::Base),
     at("/key_attestations/").derived(),
     at("/kubeServers/")
-        .class(Class::Presence)
+        .class(ItemClass::Presence)
         .named("kube_server", "*"),
-    at("/kubeServices/").class(Class::Presence),
+    at("/kubeServices/").class(ItemClass::Presence),
     at("/kubernetes/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("kube_cluster", "*")
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/linux_desktop/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("linux_desktop", "*")
         .public(),
     at("/locks/")
-        .class(Class::Locks)
+        .class(ItemClass::Locks)
         .named("lock", "*")
         .public()
-        .access(Access::Revokes)
-        .created(Stage::Restriction),
+        .access(AccessEffect::Revokes)
+        .created(CreationOrder::Restriction),
     at("/login_rules/")
         .named("login_rule", "*")
         .public()
-        .access(Access::Grants),
-    at("/migrations/").class(Class::Migrations),
+        .access(AccessEffect::Grants),
+    at("/migrations/").class(ItemClass::Migrations),
     at("/namespaces/")
-        .class(Class::Namespaces)
+        .class(ItemClass::Namespaces)
         .named("namespace", "*/params")
         .public(),
     at("/nodes/")
-        .class(Class::Presence)
+        .class(ItemClass::Presence)
         .named("node", "default/*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/notification_unique_identifier/").derived(),
     at("/notifications/").derived(),
     at("/okta_assignment/")
         .named("okta_assignment", "*")
         .public()
-        .access(Access::Grants)
+        .access(AccessEffect::Grants)
         .derived(),
     at("/okta_import_rule/")
         .named("okta_import_rule", "*")
         .public()
-        .created(Stage::Dependent),
-    at("/plugin_data/").class(Class::Requests).derived(),
+        .created(CreationOrder::Dependent),
+    at("/plugin_data/").class(ItemClass::Requests).derived(),
     at("/plugin_static_credentials/")
-        .class(Class::Integrations)
+        .class(ItemClass::Integrations)
         .named("plugin_static_credentials", "*"),
     at("/plugins/")
-        .class(Class::Integrations)
+        .class(ItemClass::Integrations)
         .named("plugin", "*"),
     at("/provisioning_principal_state/")
         .named("provisioning_principal_state", "*")
         .public()
         .derived(),
     at("/proxies/")
-        .class(Class::Presence)
+        .class(ItemClass::Presence)
         .named("proxy", "*")
         .public(),
     at("/recognized_assertions/").derived(),
     at("/recording_encryption/")
         .named("recording_encryption", "recording-encryption")
-        .access(Access::Decrypts)
+        .access(AccessEffect::Decrypts)
         .vital(),
     at("/recording_encryption_rotated/")
         .named("rotated_key", "*")
-        .access(Access::Decrypts)
+        .access(AccessEffect::Decrypts)
         .vital(),
-    at("/relay_servers/").class(Class::Presence),
+    at("/relay_servers/").class(ItemClass::Presence),
     at("/remoteClusters/")
-        .class(Class::Clusters)
+        .class(ItemClass::Clusters)
         .named("remote_cluster", "*")
         .public()
         .derived(),
     at("/restrictions/network")
         .named("network_restrictions", "")
         .public()
-        .created(Stage::Dependent),
-    at("/reverseTunnels/").class(Class::Clusters).derived(),
+        .created(CreationOrder::Dependent),
+    at("/reverseTunnels/").class(ItemClass::Clusters).derived(),
     at("/roles/")
-        .class(Class::Roles)
+        .class(ItemClass::Roles)
         .named("role", "*/params")
         .public()
         .guarded("roles")
-        .created(Stage::Base),
-    at("/saml_idp/").class(Class::Sessions),
+        .created(CreationOrder::Base),
+    at("/saml_idp/").class(ItemClass::Sessions),
     at("/saml_idp_service_provider/")
         .named("saml_idp_service_provider", "*")
         .guarded("service_providers")
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/scoped/access_list/")
         .named("access_list", "*")
         .public()
@@ -407,104 +407,104 @@ pub(crate) const KINDS: &[Kind] = &[
         .named("access_list_member", "*")
         .public()
         .child_of("access_list")
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/scoped/access_list_review/")
         .named("access_list_review", "*")
         .public()
         .child_of("access_list"),
     at("/scoped/applications/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("app", "*"),
     at("/scoped/bot_instance/")
-        .class(Class::Bots)
+        .class(ItemClass::Bots)
         .named("bot_instance", "*")
         .public()
         .child_of("bot")
         .derived(),
     at("/scoped/integrations/")
-        .class(Class::Integrations)
+        .class(ItemClass::Integrations)
         .named("integration", "*"),
     at("/scoped/kubernetes/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("kube_cluster", "*"),
     at("/scoped/scoped_role/")
         .named("scoped_role", "*")
         .public()
         .guarded("scoped_roles")
-        .created(Stage::Base),
+        .created(CreationOrder::Base),
     at("/scoped/scoped_role_assignment/")
         .named("scoped_role_assignment", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/scoped/workload_identity/")
-        .class(Class::Bots)
+        .class(ItemClass::Bots)
         .named("workload_identity", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/scoped_role/assignment/")
         .named("scoped_role_assignment", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/scoped_role/role/")
         .named("scoped_role", "*")
         .public()
         .guarded("scoped_roles")
-        .created(Stage::Base),
+        .created(CreationOrder::Base),
     at("/scoped_role/role_lock/").derived(),
     at("/scoped_role/user_lock/")
         .derived()
         .personal(PersonalNames::Whole),
     at("/scoped_token/")
-        .class(Class::Tokens)
+        .class(ItemClass::Tokens)
         .named("scoped_token", "*")
         .with_secret_name()
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/security_report/audit_query/")
         .named("audit_query", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/security_report/cost_limiter/").derived(),
     at("/security_report/report/")
         .named("security_report", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/security_report/state/").derived(),
-    at("/semaphores/").class(Class::Presence),
-    at("/serverInfos/").class(Class::Presence),
-    at("/session_tracker/").class(Class::Presence),
+    at("/semaphores/").class(ItemClass::Presence),
+    at("/serverInfos/").class(ItemClass::Presence),
+    at("/session_tracker/").class(ItemClass::Presence),
     at("/sigstore_policy/")
         .named("sigstore_policy", "*")
         .public()
-        .created(Stage::Dependent),
-    at("/snowflake/").class(Class::Sessions),
+        .created(CreationOrder::Dependent),
+    at("/snowflake/").class(ItemClass::Sessions),
     at("/spiffe_federation/")
         .named("spiffe_federation", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/stable_unix_users/"),
     at("/static_host_user/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("static_host_user", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/system_role_assertions/").derived(),
     at("/tokens/")
-        .class(Class::Tokens)
+        .class(ItemClass::Tokens)
         .named("token", "*")
         .with_secret_name()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/trustedclusters/")
-        .class(Class::Clusters)
+        .class(ItemClass::Clusters)
         .named("trusted_cluster", "*")
         .guarded("trusted_clusters")
-        .created(Stage::Dependent),
-    at("/tunnelConnections/").class(Class::Presence),
+        .created(CreationOrder::Dependent),
+    at("/tunnelConnections/").class(ItemClass::Presence),
     at("/user_group/")
         .named("user_group", "*")
         .public()
@@ -522,86 +522,86 @@ pub(crate) const KINDS: &[Kind] = &[
         .public()
         .derived(),
     at("/usertoken/")
-        .class(Class::Tokens)
+        .class(ItemClass::Tokens)
         .named("user_token", "*/params")
         .with_secret_name()
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/vnet_config/")
         .named("vnet_config", "vnet-config")
         .public()
-        .created(Stage::Dependent),
-    at("/web/connectors/").class(Class::Connectors),
+        .created(CreationOrder::Dependent),
+    at("/web/connectors/").class(ItemClass::Connectors),
     at("/web/connectors/github/connectors/")
         .named("github", "*")
         .guarded("connectors")
-        .created(Stage::Identity),
+        .created(CreationOrder::Identity),
     at("/web/connectors/oidc/connectors/")
         .named("oidc", "*")
         .guarded("connectors")
-        .created(Stage::Identity),
+        .created(CreationOrder::Identity),
     at("/web/connectors/saml/connectors/")
         .named("saml", "*")
         .guarded("connectors")
-        .created(Stage::Identity),
+        .created(CreationOrder::Identity),
     at("/web/sessions/")
-        .class(Class::Sessions)
+        .class(ItemClass::Sessions)
         .named("web_session", "*")
         .with_secret_name()
-        .access(Access::Grants),
+        .access(AccessEffect::Grants),
     at("/web/tokens/")
-        .class(Class::Sessions)
+        .class(ItemClass::Sessions)
         .named("web_token", "*")
         .with_secret_name(),
     // A user's items that `OF_USERS` does not list may be secrets, so they count as passwords.
     at(USERS)
-        .class(Class::Passwords)
+        .class(ItemClass::Passwords)
         .named("user", "*/params")
         .public()
         .personal(PersonalNames::First)
         .guarded("users")
-        .created(Stage::Identity),
-    at("/webauthn/sessionData/").class(Class::Logins),
-    at("/webauthn/users/").class(Class::Mfa).derived(),
+        .created(CreationOrder::Identity),
+    at("/webauthn/sessionData/").class(ItemClass::Logins),
+    at("/webauthn/users/").class(ItemClass::Mfa).derived(),
     at("/windowsDesktop/")
-        .class(Class::Resources)
+        .class(ItemClass::Resources)
         .named("windows_desktop", "*")
         .public()
-        .created(Stage::Dependent),
-    at("/windowsDesktopServices/").class(Class::Presence),
+        .created(CreationOrder::Dependent),
+    at("/windowsDesktopServices/").class(ItemClass::Presence),
     at("/workload_identity/")
-        .class(Class::Bots)
+        .class(ItemClass::Bots)
         .named("workload_identity", "*")
         .public()
-        .access(Access::Grants)
-        .created(Stage::Dependent),
+        .access(AccessEffect::Grants)
+        .created(CreationOrder::Dependent),
     at("/workload_identity_x509_issuer_override/")
         .named("workload_identity_x509_issuer_override", "*")
         .public()
-        .created(Stage::Dependent),
+        .created(CreationOrder::Dependent),
     at("/workload_identity_x509_revocation/")
         .named("workload_identity_x509_revocation", "*")
         .public()
-        .access(Access::Revokes),
+        .access(AccessEffect::Revokes),
 ];
 
 /// The components that can follow a user's name in a key, with their classes.
-pub(crate) const OF_USERS: &[(&str, Class)] = &[
-    ("params", Class::Users),
-    ("pwd", Class::Passwords),
-    ("mfa", Class::Mfa),
-    ("hotp", Class::Mfa),
-    ("webauthnlocalauth", Class::Mfa),
-    ("recoverycodes", Class::Mfa),
-    ("webauthnsessiondata", Class::Logins),
-    ("u2fchallenge", Class::Logins),
-    ("attempts", Class::Logins),
-    ("recoveryattempts", Class::Logins),
-    ("used_totp", Class::Logins),
-    ("sessions", Class::Sessions),
+pub(crate) const OF_USERS: &[(&str, ItemClass)] = &[
+    ("params", ItemClass::Users),
+    ("pwd", ItemClass::Passwords),
+    ("mfa", ItemClass::Mfa),
+    ("hotp", ItemClass::Mfa),
+    ("webauthnlocalauth", ItemClass::Mfa),
+    ("recoverycodes", ItemClass::Mfa),
+    ("webauthnsessiondata", ItemClass::Logins),
+    ("u2fchallenge", ItemClass::Logins),
+    ("attempts", ItemClass::Logins),
+    ("recoveryattempts", ItemClass::Logins),
+    ("used_totp", ItemClass::Logins),
+    ("sessions", ItemClass::Sessions),
 ];
 
-static BY_PREFIX: LazyLock<Prefixes<&Kind>> = LazyLock::new(|| {
-    Prefixes::new(
+static BY_PREFIX: LazyLock<PrefixMap<&ResourceKind>> = LazyLock::new(|| {
+    PrefixMap::new(
         KINDS
             .iter()
             .map(|kind| (kind.prefix.as_bytes().to_vec(), kind)),
@@ -613,7 +613,7 @@ pub(crate) fn is_derived(key: &[u8]) -> bool {
     let is_transient = classes::of(key).is_some_and(|known| {
         matches!(
             known.class,
-            Class::Presence | Class::Sessions | Class::Logins | Class::Migrations
+            ItemClass::Presence | ItemClass::Sessions | ItemClass::Logins | ItemClass::Migrations
         )
     });
     BY_PREFIX.of(key).any(|(_, kind)| kind.is_derived)
@@ -633,7 +633,7 @@ impl<'k> ResourceKey<'k> {
 /// Returns the resource under `key`, if its kind `is_wanted`. For all other keys, that is quicker than [`resource_at`].
 pub(crate) fn resource_if(
     key: &[u8],
-    is_wanted: impl Fn(&Kind) -> bool,
+    is_wanted: impl Fn(&ResourceKind) -> bool,
 ) -> Option<ResourceKey<'_>> {
     BY_PREFIX.of(key).find(|(_, kind)| is_wanted(kind))?;
     resource_at(key).filter(|found| is_wanted(found.kind))
@@ -674,13 +674,13 @@ pub(crate) fn part_of_user(key: &[u8]) -> Option<(&str, &str)> {
 }
 
 /// Begins a row.
-const fn at(prefix: &'static str) -> Kind {
-    Kind {
+const fn at(prefix: &'static str) -> ResourceKind {
+    ResourceKind {
         prefix,
         class: None,
         name: None,
         pattern: "",
-        secret: Secret::Value,
+        secret: SecretContent::Value,
         access: None,
         personal: None,
         parent: None,
@@ -691,8 +691,8 @@ const fn at(prefix: &'static str) -> Kind {
     }
 }
 
-impl Kind {
-    const fn class(mut self, class: Class) -> Self {
+impl ResourceKind {
+    const fn class(mut self, class: ItemClass) -> Self {
         self.class = Some(class);
         self
     }
@@ -704,16 +704,16 @@ impl Kind {
     }
 
     const fn public(mut self) -> Self {
-        self.secret = Secret::Nothing;
+        self.secret = SecretContent::Nothing;
         self
     }
 
     const fn with_secret_name(mut self) -> Self {
-        self.secret = Secret::NameAndValue;
+        self.secret = SecretContent::NameAndValue;
         self
     }
 
-    const fn access(mut self, access: Access) -> Self {
+    const fn access(mut self, access: AccessEffect) -> Self {
         self.access = Some(access);
         self
     }
@@ -725,7 +725,7 @@ impl Kind {
 
     const fn guarded(mut self, class: &'static str) -> Self {
         self.guarded = Some(class);
-        self.access(Access::Grants)
+        self.access(AccessEffect::Grants)
     }
 
     const fn vital(mut self) -> Self {
@@ -738,7 +738,7 @@ impl Kind {
         self
     }
 
-    const fn created(mut self, stage: Stage) -> Self {
+    const fn created(mut self, stage: CreationOrder) -> Self {
         self.stage = Some(stage);
         self
     }

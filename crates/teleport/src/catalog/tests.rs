@@ -1,11 +1,11 @@
 //! Checks the catalog, and writes it as the table of docs/reference/kinds.md.
 
-use super::{Access, KINDS, Kind, Secret, is_derived, resource_at};
+use super::{AccessEffect, KINDS, ResourceKind, SecretContent, is_derived, resource_at};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/kinds.md");
 const HEADER: &str = "| key | kind | secret | access | brake | undo |\n|---|---|---|---|---|---|\n";
 
-fn table_row(kind: &Kind) -> String {
+fn table_row(kind: &ResourceKind) -> String {
     let key = format!("{}{}", kind.prefix, kind.pattern);
     let name = match (kind.name, kind.parent) {
         (Some(name), Some(parent)) => format!("`{name}`, part of `{parent}`"),
@@ -13,14 +13,14 @@ fn table_row(kind: &Kind) -> String {
         (None, _) => String::new(),
     };
     let secret = match (kind.name, kind.secret) {
-        (None, _) | (_, Secret::NameAndValue) => "name, value",
-        (_, Secret::Value) => "value",
-        (_, Secret::Nothing) => "",
+        (None, _) | (_, SecretContent::NameAndValue) => "name, value",
+        (_, SecretContent::Value) => "value",
+        (_, SecretContent::Nothing) => "",
     };
     let access = match kind.access {
-        Some(Access::Grants) => "grants",
-        Some(Access::Revokes) => "revokes",
-        Some(Access::Decrypts) => "decrypts",
+        Some(AccessEffect::Grants) => "grants",
+        Some(AccessEffect::Revokes) => "revokes",
+        Some(AccessEffect::Decrypts) => "decrypts",
         None => "",
     };
     let brake = match kind.guarded {

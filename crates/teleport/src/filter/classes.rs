@@ -9,7 +9,7 @@
 
 use std::sync::LazyLock;
 
-use super::prefixes::Prefixes;
+use super::prefixes::PrefixMap;
 use crate::catalog::{KINDS, OF_USERS, USERS};
 
 /// Version of the catalog's classes. Raise it with each edit: that changes which keys the rules on classes select.
@@ -17,7 +17,7 @@ pub const VERSION: u32 = 2;
 
 /// The kind of a Teleport item, such as a role or a token. The item's key determines it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Class {
+pub enum ItemClass {
     /// Certificate authorities, with their private keys.
     Authorities,
     /// Tokens with which a machine joins the cluster or a person signs up: join tokens, static tokens, invitations.
@@ -66,7 +66,7 @@ pub enum Class {
     Namespaces,
 }
 
-impl Class {
+impl ItemClass {
     /// All classes.
     pub const ALL: [Self; 23] = [
         Self::Authorities,
@@ -134,25 +134,25 @@ impl Class {
 
 /// The class of a key, and the part of the key that determines the class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Classified {
+pub struct ClassifiedKey {
     /// The class.
-    pub class: Class,
+    pub class: ItemClass,
     /// How many bytes at the beginning of the key determine the class.
     pub len: usize,
 }
 
-fn table() -> impl Iterator<Item = (&'static str, Class)> {
+fn table() -> impl Iterator<Item = (&'static str, ItemClass)> {
     KINDS
         .iter()
         .filter_map(|kind| Some((kind.prefix, kind.class?)))
 }
 
-static PREFIXES: LazyLock<Prefixes<(&str, Class)>> = LazyLock::new(|| {
-    Prefixes::new(table().map(|(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class))))
+static PREFIXES: LazyLock<PrefixMap<(&str, ItemClass)>> = LazyLock::new(|| {
+    PrefixMap::new(table().map(|(prefix, class)| (prefix.as_bytes().to_vec(), (prefix, class))))
 });
 
 /// Returns the class of a key, or `None` if the key matches no entry of the catalog.
-pub fn of(key: &[u8]) -> Option<Classified> {
+pub fn of(key: &[u8]) -> Option<ClassifiedKey> {
     let covers = |prefix: &str, len: usize| {
         prefix.ends_with('/') || matches!(key.get(len), None | Some(b'/'))
     };
@@ -162,12 +162,12 @@ pub fn of(key: &[u8]) -> Option<Classified> {
     Some(if prefix == USERS {
         of_user(key, len)
     } else {
-        Classified { class, len }
+        ClassifiedKey { class, len }
     })
 }
 
 /// Returns the prefixes of the keys of a class.
-pub fn prefixes(class: Class) -> impl Iterator<Item = &'static str> {
+pub fn prefixes(class: ItemClass) -> impl Iterator<Item = &'static str> {
     table()
         .filter(move |(_, of)| *of == class)
         .map(|(prefix, _)| prefix)
@@ -175,18 +175,18 @@ pub fn prefixes(class: Class) -> impl Iterator<Item = &'static str> {
 
 /// Returns whether nodes or servers announce themselves under a key.
 pub fn is_presence(key: &[u8]) -> bool {
-    of(key).is_some_and(|known| known.class == Class::Presence)
+    of(key).is_some_and(|known| known.class == ItemClass::Presence)
 }
 
 /// Returns whether a key belongs to a certificate authority. A destination that has such a key already holds a cluster.
 pub fn is_authority(key: &[u8]) -> bool {
-    of(key).is_some_and(|known| known.class == Class::Authorities)
+    of(key).is_some_and(|known| known.class == ItemClass::Authorities)
 }
 
 /// Classifies a key that begins with `/web/users/<name>/<what>` by `<what>`. Only the exact key `<name>/params` is the
 /// user record; keys below it count as secrets. A key with an unknown `<what>` counts as a secret too. Such a key can
 /// occur if the user's name contains a `/`.
-fn of_user(key: &[u8], len: usize) -> Classified {
+fn of_user(key: &[u8], len: usize) -> ClassifiedKey {
     let rest = &key[len..];
     let slash = |bytes: &[u8]| {
         bytes
@@ -197,13 +197,13 @@ fn of_user(key: &[u8], len: usize) -> Classified {
     let name = slash(rest);
     let what = rest.get(name + 1..).unwrap_or_default();
     let (what, below) = what.split_at(slash(what));
-    let secret = Classified {
-        class: Class::Passwords,
+    let secret = ClassifiedKey {
+        class: ItemClass::Passwords,
         len: key.len(),
     };
     match OF_USERS.iter().find(|(known, _)| known.as_bytes() == what) {
-        Some((_, Class::Users)) if !below.is_empty() || name == 0 => secret,
-        Some((_, class)) => Classified {
+        Some((_, ItemClass::Users)) if !below.is_empty() || name == 0 => secret,
+        Some((_, class)) => ClassifiedKey {
             class: *class,
             len: len + name + 1 + what.len(),
         },
@@ -215,7 +215,7 @@ fn of_user(key: &[u8], len: usize) -> Classified {
 mod tests {
     use super::*;
 
-    impl Class {
+    impl ItemClass {
         /// Returns whether items of the class may contain credentials.
         fn is_secret(self) -> bool {
             match self {
@@ -246,30 +246,39 @@ mod tests {
         }
     }
 
-    fn class(key: &str) -> Option<Class> {
+    fn class(key: &str) -> Option<ItemClass> {
         of(key.as_bytes()).map(|known| known.class)
     }
 
     #[test]
     fn teleport_keys_have_the_expected_class() {
         for (key, wanted) in [
-            ("/authorities/host/example.com", Class::Authorities),
-            ("/authorities/deactivated/user/leaf", Class::Authorities),
-            ("/cluster_configuration/name", Class::Cluster),
-            ("/cluster_configuration/audit", Class::Cluster),
-            ("/cluster_configuration/static_tokens", Class::Tokens),
-            ("/cluster_configuration/networking", Class::Settings),
-            ("/authentication/preference/general", Class::Settings),
-            ("/web/users/alice/params", Class::Users),
-            ("/web/users/alice/pwd", Class::Passwords),
-            ("/web/users/alice/mfa/4f1c", Class::Mfa),
-            ("/web/users/alice/webauthnlocalauth", Class::Mfa),
-            ("/web/users/alice/webauthnsessiondata/login", Class::Logins),
-            ("/web/connectors/oidc/connectors/okta", Class::Connectors),
-            ("/web/connectors/github/requests/4711", Class::Connectors),
-            ("/nodes/default/4f1c", Class::Presence),
-            ("/namespaces/default/params", Class::Namespaces),
-            (".flags/migrated", Class::Migrations),
+            ("/authorities/host/example.com", ItemClass::Authorities),
+            ("/authorities/deactivated/user/leaf", ItemClass::Authorities),
+            ("/cluster_configuration/name", ItemClass::Cluster),
+            ("/cluster_configuration/audit", ItemClass::Cluster),
+            ("/cluster_configuration/static_tokens", ItemClass::Tokens),
+            ("/cluster_configuration/networking", ItemClass::Settings),
+            ("/authentication/preference/general", ItemClass::Settings),
+            ("/web/users/alice/params", ItemClass::Users),
+            ("/web/users/alice/pwd", ItemClass::Passwords),
+            ("/web/users/alice/mfa/4f1c", ItemClass::Mfa),
+            ("/web/users/alice/webauthnlocalauth", ItemClass::Mfa),
+            (
+                "/web/users/alice/webauthnsessiondata/login",
+                ItemClass::Logins,
+            ),
+            (
+                "/web/connectors/oidc/connectors/okta",
+                ItemClass::Connectors,
+            ),
+            (
+                "/web/connectors/github/requests/4711",
+                ItemClass::Connectors,
+            ),
+            ("/nodes/default/4f1c", ItemClass::Presence),
+            ("/namespaces/default/params", ItemClass::Namespaces),
+            (".flags/migrated", ItemClass::Migrations),
         ] {
             assert_eq!(class(key), Some(wanted), "{key}");
         }
@@ -291,9 +300,12 @@ mod tests {
         }
         assert_eq!(
             class("/cluster_configuration/networking_secret"),
-            Some(Class::Cluster)
+            Some(ItemClass::Cluster)
         );
-        assert_eq!(class("/cluster_configuration/ui/x"), Some(Class::Settings));
+        assert_eq!(
+            class("/cluster_configuration/ui/x"),
+            Some(ItemClass::Settings)
+        );
     }
 
     #[test]
@@ -316,7 +328,7 @@ mod tests {
     #[test]
     fn filter_docs_list_prefixes_and_profile_of_each_class() {
         let text = include_str!("../../../../docs/reference/filters.md");
-        for class in Class::ALL {
+        for class in ItemClass::ALL {
             let row = format!("| `{}` |", class.name());
             let line = text
                 .lines()
@@ -346,14 +358,14 @@ mod tests {
     #[test]
     fn no_secret_class_is_for_tests_and_names_are_unique() {
         assert!(
-            Class::ALL
+            ItemClass::ALL
                 .iter()
                 .all(|class| !(class.is_secret() && class.is_for_tests()))
         );
         let names: std::collections::BTreeSet<_> =
-            Class::ALL.iter().map(|class| class.name()).collect();
-        assert_eq!(names.len(), Class::ALL.len());
-        for class in Class::ALL {
+            ItemClass::ALL.iter().map(|class| class.name()).collect();
+        assert_eq!(names.len(), ItemClass::ALL.len());
+        for class in ItemClass::ALL {
             let stands = table()
                 .chain(OF_USERS.iter().copied())
                 .any(|(_, known)| known == class);

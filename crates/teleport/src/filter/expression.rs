@@ -3,9 +3,9 @@
 //! Predicates, label expressions and templates all have the syntax of Go's expressions. A pattern is a regular
 //! expression between `^` and `$`, or else a text with `*` (`lib/utils/replace.go`).
 
-use super::Reason;
+use super::ExclusionReason;
 
-enum Token<'t> {
+enum ExpressionToken<'t> {
     /// An operand or a function, such as `user.spec.traits["team"]`, and its components.
     Path(&'t str, Vec<String>),
     /// A string, and its value.
@@ -18,35 +18,36 @@ enum Token<'t> {
 pub(super) fn replace_literals(
     text: &str,
     is_personal: impl Fn(&[String]) -> bool,
-    replace: impl Fn(&str) -> Result<String, Reason>,
-) -> Result<String, Reason> {
+    replace: impl Fn(&str) -> Result<String, ExclusionReason>,
+) -> Result<String, ExclusionReason> {
     let mut out = String::new();
-    for comparison in tokens(text).split_inclusive(|token| matches!(token, Token::Other("&" | "|")))
+    for comparison in
+        tokens(text).split_inclusive(|token| matches!(token, ExpressionToken::Other("&" | "|")))
     {
         let has_person = comparison
             .iter()
-            .any(|token| matches!(token, Token::Path(_, path) if is_personal(path)));
+            .any(|token| matches!(token, ExpressionToken::Path(_, path) if is_personal(path)));
         for token in comparison {
             match token {
-                Token::Literal(_, value) if has_person || value.contains('@') => {
+                ExpressionToken::Literal(_, value) if has_person || value.contains('@') => {
                     out.push_str(&serde_json::Value::from(replace(value)?).to_string())
                 }
-                Token::Path(text, _) | Token::Literal(text, _) | Token::Other(text) => {
-                    out.push_str(text)
-                }
+                ExpressionToken::Path(text, _)
+                | ExpressionToken::Literal(text, _)
+                | ExpressionToken::Other(text) => out.push_str(text),
             }
         }
     }
     Ok(out)
 }
 
-fn tokens(mut text: &str) -> Vec<Token<'_>> {
+fn tokens(mut text: &str) -> Vec<ExpressionToken<'_>> {
     let is_in_path = |c: char| c.is_alphanumeric() || "_.".contains(c);
     let mut all = Vec::new();
     while let Some(first) = text.chars().next() {
         let upto = |rest: &str| &text[..text.len() - rest.len()];
         let (token, rest) = if let Some((value, rest)) = literal(text) {
-            (Token::Literal(upto(rest), value), rest)
+            (ExpressionToken::Literal(upto(rest), value), rest)
         } else if is_in_path(first) {
             let mut rest = text.trim_start_matches(is_in_path);
             let mut path: Vec<_> = upto(rest).split('.').map(str::to_owned).collect();
@@ -63,10 +64,10 @@ fn tokens(mut text: &str) -> Vec<Token<'_>> {
                 path.push(index);
                 rest = after;
             }
-            (Token::Path(upto(rest), path), rest)
+            (ExpressionToken::Path(upto(rest), path), rest)
         } else {
             let rest = &text[first.len_utf8()..];
-            (Token::Other(upto(rest)), rest)
+            (ExpressionToken::Other(upto(rest)), rest)
         };
         all.push(token);
         text = rest;
@@ -105,7 +106,7 @@ pub(super) fn splits_a_word<'t>(parts: impl IntoIterator<Item = &'t str>) -> boo
 pub(super) fn replace_in_regex(
     mut rest: &str,
     replace: impl Fn(&str) -> String,
-) -> Result<String, Reason> {
+) -> Result<String, ExclusionReason> {
     let mut out = String::new();
     let mut plain = String::new();
     // The same without its groups, and with `*` for all that is unknown.
@@ -134,7 +135,7 @@ pub(super) fn replace_in_regex(
                     && first.is_alphanumeric()
                     && outline.ends_with(char::is_alphanumeric)
                 {
-                    return Err(Reason::PartOfName);
+                    return Err(ExclusionReason::PartOfName);
                 }
                 plain.push(first);
                 outline.push(first);
@@ -149,7 +150,7 @@ pub(super) fn replace_in_regex(
     }
 
     if splits_a_word(outline.split('*')) {
-        return Err(Reason::PartOfName);
+        return Err(ExclusionReason::PartOfName);
     }
     Ok(out + &replace(&plain))
 }

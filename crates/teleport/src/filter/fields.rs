@@ -2,11 +2,11 @@
 //!
 //! Only the data can tell: Teleport's fields differ between its versions, and traits and labels have any name.
 
-use driftless_core::convert::Bodies;
-use driftless_core::model::{Op, Row};
+use driftless_core::convert::ItemBodyEditor;
+use driftless_core::model::{ChangeOp, RowChange};
 
 use super::json;
-use super::rules::{Rules, Substitute};
+use super::rules::{FilterRules, ValueSubstitution};
 
 /// The rules whose field has not been found yet.
 pub struct MissingFields(Vec<MissingField>);
@@ -19,9 +19,9 @@ struct MissingField {
 
 impl MissingFields {
     /// Begins with all rules that name a field.
-    pub fn new(rules: &Rules) -> Self {
+    pub fn new(rules: &FilterRules) -> Self {
         let fields = rules.replace.iter().filter_map(|rule| {
-            let Substitute::Field { path, .. } = &rule.with else {
+            let ValueSubstitution::Field { path, .. } = &rule.with else {
                 return None;
             };
             Some(MissingField {
@@ -34,9 +34,9 @@ impl MissingFields {
     }
 
     /// Looks for the fields in a row of the source.
-    pub fn note(&mut self, row: Row<'_>, bodies: &dyn Bodies) {
+    pub fn note(&mut self, row: RowChange<'_>, bodies: &dyn ItemBodyEditor) {
         self.0.retain_mut(|rule| {
-            if row.op != Op::Put || !row.key.starts_with(rule.prefix.as_bytes()) {
+            if row.op != ChangeOp::Put || !row.key.starts_with(rule.prefix.as_bytes()) {
                 return true;
             }
             let Ok(Some(value)) = bodies.value(row) else {

@@ -9,40 +9,40 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use driftless_core::convert::Bodies;
+use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Draft, Edit, Op, Row};
+use driftless_core::model::{ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, RowChange};
 
-use super::{Filter, Needs, Reason, Verdict};
+use super::{ExclusionReason, FilterDecision, ItemFilter, ValueRequirement};
 
 /// LIMIT: how many unknown key prefixes, such as `/foo/`, to name in the log. Teleport has about a hundred prefixes.
 pub(super) const FAMILIES: usize = 64;
 
 /// A filter, together with the codecs for the row bodies of the source and the sink.
-pub(super) struct Image {
-    pub(super) filter: Filter,
+pub(super) struct RowFilter {
+    pub(super) filter: ItemFilter,
     /// Whether the filter has any rule.
     pub(super) has_rules: bool,
-    pub(super) source: Arc<dyn Bodies>,
-    pub(super) sink: Arc<dyn Bodies>,
+    pub(super) source: Arc<dyn ItemBodyEditor>,
+    pub(super) sink: Arc<dyn ItemBodyEditor>,
 }
 
 /// Counts of the changes that were left out, and scratch space.
 #[derive(Debug, Default)]
-pub(super) struct Pass {
-    pub(super) counts: Vec<(Reason, u64)>,
+pub(super) struct FilterPass {
+    pub(super) counts: Vec<(ExclusionReason, u64)>,
     pub(super) families: BTreeSet<String>,
     key: Vec<u8>,
     value: Vec<u8>,
 }
 
-impl Pass {
-    fn count(&mut self, why: Reason, key: &[u8]) {
+impl FilterPass {
+    fn count(&mut self, why: ExclusionReason, key: &[u8]) {
         match self.counts.iter_mut().find(|(known, _)| *known == why) {
             Some((_, count)) => *count += 1,
             None => self.counts.push((why, 1)),
         }
-        if why == Reason::Unknown
+        if why == ExclusionReason::Unknown
             && let Some(family) = family(key)
             && self.families.len() < FAMILIES
             && !self.families.contains(family)
@@ -65,55 +65,64 @@ fn family(key: &[u8]) -> Option<&str> {
     }
 }
 
-impl Image {
+impl RowFilter {
     /// Returns whether a batch can pass unchanged. That requires a filter without rules, and a batch free of the items
     /// that driftless always leaves out, such as Teleport's internal locks.
-    pub(super) fn passes(&self, batch: &Batch) -> bool {
-        let never =
-            |row: Row<'_>| row.op != Op::Clear && self.filter.verdict(row.key) != Verdict::Take;
+    pub(super) fn passes(&self, batch: &ChangeBatch) -> bool {
+        let never = |row: RowChange<'_>| {
+            row.op != ChangeOp::Clear && self.filter.verdict(row.key) != FilterDecision::Take
+        };
         !self.has_rules && !batch.rows().any(never)
     }
 
     /// Returns the edit that the filter makes to a change. `from_tail` is false if the row comes from a store.
     pub(super) fn of(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         from_tail: bool,
-        draft: &mut Draft,
-        pass: &mut Pass,
-    ) -> Result<Edit> {
-        if row.op == Op::Clear {
+        draft: &mut ChangeDraft,
+        pass: &mut FilterPass,
+    ) -> Result<ChangeEdit> {
+        if row.op == ChangeOp::Clear {
             return if self.has_rules {
                 Err(cleared())
             } else {
-                Ok(Edit::Keep)
+                Ok(ChangeEdit::Keep)
             };
         }
         let verdict = self.filter.verdict(row.key);
-        if let Verdict::Leave(why) = verdict {
+        if let FilterDecision::Leave(why) = verdict {
             pass.count(why, row.key);
-            return Ok(Edit::LeaveOut);
+            return Ok(ChangeEdit::LeaveOut);
         }
         pass.key.clear();
         let renamed = self.filter.rekey(row.key, &mut pass.key)?;
         if renamed {
             draft.key(&pass.key);
         }
-        if row.op == Op::Delete {
-            return Ok(if renamed { Edit::Draft } else { Edit::Keep });
+        if row.op == ChangeOp::Delete {
+            return Ok(if renamed {
+                ChangeEdit::Draft
+            } else {
+                ChangeEdit::Keep
+            });
         }
         match self.in_image(row, verdict, pass)? {
             Ok(masked) => {
                 let drafted = self.draft(row, renamed, masked, draft, pass)?;
-                Ok(if drafted { Edit::Draft } else { Edit::Keep })
+                Ok(if drafted {
+                    ChangeEdit::Draft
+                } else {
+                    ChangeEdit::Keep
+                })
             }
-            Err(Reason::PartOfName) => Err(part_of_name(row.key)),
+            Err(ExclusionReason::PartOfName) => Err(part_of_name(row.key)),
             Err(why) => {
                 pass.count(why, row.key);
                 Ok(if from_tail {
-                    Edit::Remove
+                    ChangeEdit::Remove
                 } else {
-                    Edit::LeaveOut
+                    ChangeEdit::LeaveOut
                 })
             }
         }
@@ -123,34 +132,38 @@ impl Image {
     /// reason. Otherwise returns whether the row's value was masked; `pass` then holds the masked value.
     fn in_image(
         &self,
-        row: Row<'_>,
-        verdict: Verdict,
-        pass: &mut Pass,
-    ) -> Result<Result<bool, Reason>> {
+        row: RowChange<'_>,
+        verdict: FilterDecision,
+        pass: &mut FilterPass,
+    ) -> Result<Result<bool, ExclusionReason>> {
         let needs = self.filter.needs(row.key);
         if let Some(from) = row.from {
             let plain = |key: &[u8]| {
-                self.filter.verdict(key) == Verdict::Take
-                    && self.filter.needs(key) == Needs::Nothing
+                self.filter.verdict(key) == FilterDecision::Take
+                    && self.filter.needs(key) == ValueRequirement::Nothing
             };
             if !(plain(row.key) && plain(from)) {
                 return Err(unknown_row());
             }
         }
-        if verdict == Verdict::TakeUnlessItExpires {
+        if verdict == FilterDecision::TakeUnlessItExpires {
             match self.source.expires(row)? {
                 None => return Err(unknown_row()),
-                Some(true) => return Ok(Err(Reason::Class(super::classes::Class::Presence))),
+                Some(true) => {
+                    return Ok(Err(ExclusionReason::Class(
+                        super::classes::ItemClass::Presence,
+                    )));
+                }
                 Some(false) => {}
             }
         }
-        if needs == Needs::Nothing {
+        if needs == ValueRequirement::Nothing {
             return Ok(Ok(false));
         }
         match self.source.value(row)? {
             Some(value) => Ok(self.filter.mask(row.key, &value, &mut pass.value)),
             // The patch does not change the value, and the sink's row already has the replacement.
-            None if needs == Needs::Presence => Ok(Ok(false)),
+            None if needs == ValueRequirement::Presence => Ok(Ok(false)),
             None => Err(unknown_row()),
         }
     }
@@ -158,11 +171,11 @@ impl Image {
     /// Writes the renamed key and the masked value from `pass` into `draft`. Returns false if the row stays unchanged.
     fn draft(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         renamed: bool,
         masked: bool,
-        draft: &mut Draft,
-        pass: &mut Pass,
+        draft: &mut ChangeDraft,
+        pass: &mut FilterPass,
     ) -> Result<bool> {
         let mut drafted = renamed || masked;
         if drafted {
@@ -183,11 +196,11 @@ impl Image {
     }
 
     /// Returns whether `row`, a row of the sink, could have come through the filter.
-    pub(super) fn holds(&self, row: Row<'_>, pass: &mut Pass) -> Result<bool> {
+    pub(super) fn holds(&self, row: RowChange<'_>, pass: &mut FilterPass) -> Result<bool> {
         match self.filter.verdict_of_image(row.key, &mut pass.key) {
-            None | Some(Verdict::Leave(_)) => Ok(false),
-            Some(Verdict::Take) => Ok(true),
-            Some(Verdict::TakeUnlessItExpires) => Ok(self.sink.expires(row)? != Some(true)),
+            None | Some(FilterDecision::Leave(_)) => Ok(false),
+            Some(FilterDecision::Take) => Ok(true),
+            Some(FilterDecision::TakeUnlessItExpires) => Ok(self.sink.expires(row)? != Some(true)),
         }
     }
 }

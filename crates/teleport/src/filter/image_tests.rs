@@ -3,11 +3,11 @@
 
 use std::borrow::Cow;
 
-use driftless_core::error::Fault;
-use driftless_core::model::{Batch, PartitionId, Position, Steps, Table};
+use driftless_core::error::ErrorKind;
+use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, SourceTable};
 
-use super::super::classes::Class;
-use super::super::rules::{Profile, Rename, Replace, Rules, Substitute};
+use super::super::classes::ItemClass;
+use super::super::rules::{FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution};
 use super::*;
 
 /// A body is `<key>|<expires: y, n, ?>|<value, or ? for a hole>`.
@@ -17,15 +17,15 @@ fn parts(body: &[u8]) -> Vec<&[u8]> {
     body.splitn(3, |&byte| byte == b'|').collect()
 }
 
-impl Bodies for Plain {
-    fn expires(&self, row: Row<'_>) -> Result<Option<bool>> {
+impl ItemBodyEditor for Plain {
+    fn expires(&self, row: RowChange<'_>) -> Result<Option<bool>> {
         Ok(match parts(row.body)[1] {
             b"?" => None,
             says => Some(says == b"y"),
         })
     }
 
-    fn value<'a>(&self, row: Row<'a>) -> Result<Option<Cow<'a, [u8]>>> {
+    fn value<'a>(&self, row: RowChange<'a>) -> Result<Option<Cow<'a, [u8]>>> {
         Ok(Some(parts(row.body)[2])
             .filter(|value| *value != b"?")
             .map(Cow::Borrowed))
@@ -33,7 +33,7 @@ impl Bodies for Plain {
 
     fn rewrite(
         &self,
-        row: Row<'_>,
+        row: RowChange<'_>,
         key: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut Vec<u8>,
@@ -46,22 +46,26 @@ impl Bodies for Plain {
     }
 }
 
-fn image(rules: Rules) -> Image {
+fn image(rules: FilterRules) -> RowFilter {
     let (source, sink) = (Arc::new(Plain), Arc::new(Plain));
-    Image {
+    RowFilter {
         has_rules: !rules.is_empty(),
-        filter: Filter::new(&rules).unwrap(),
+        filter: ItemFilter::new(&rules).unwrap(),
         source,
         sink,
     }
 }
 
-type Change<'a> = (Op, &'a str, &'a str, Option<&'a str>);
+type Change<'a> = (ChangeOp, &'a str, &'a str, Option<&'a str>);
 
-fn batch(changes: &[Change<'_>]) -> Batch {
-    let mut batch = Batch::unpooled();
-    batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
-    let table = batch.table(&Arc::new(Table::default()));
+fn batch(changes: &[Change<'_>]) -> ChangeBatch {
+    let mut batch = ChangeBatch::unpooled();
+    batch.begin(
+        &PartitionId::new("p"),
+        Position::Start,
+        PositionStepping::Ordinal,
+    );
+    let table = batch.table(&Arc::new(SourceTable::default()));
     for (op, key, body, from) in changes {
         batch.push_moved(
             *op,
@@ -81,9 +85,9 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Returns what a change becomes: `-` if left out, otherwise operation, key, body and older key.
-fn of(image: &Image, from_tail: bool, change: Change<'_>) -> Result<String> {
+fn of(image: &RowFilter, from_tail: bool, change: Change<'_>) -> Result<String> {
     let mut batch = batch(&[change]);
-    let mut pass = Pass::default();
+    let mut pass = FilterPass::default();
     batch.edit(|row, draft| image.of(row, from_tail, draft, &mut pass))?;
     let row = batch.row(0);
     if row.is_left_out() {
@@ -100,130 +104,143 @@ fn of(image: &Image, from_tail: bool, change: Change<'_>) -> Result<String> {
     )
 }
 
-fn rename() -> Vec<Rename> {
-    vec![Rename {
+fn rename() -> Vec<RenameRule> {
+    vec![RenameRule {
         from: "/a/".into(),
         to: "/b/".into(),
     }]
 }
 
-fn masks() -> Vec<Replace> {
-    let field = Substitute::Field {
+fn masks() -> Vec<ReplaceRule> {
+    let field = ValueSubstitution::Field {
         path: vec!["s".into()],
         json: None,
     };
     vec![
-        Replace {
+        ReplaceRule {
             prefix: "/json/".into(),
             with: field,
         },
-        Replace {
+        ReplaceRule {
             prefix: "/fixed/".into(),
-            with: Substitute::Value(b"X".to_vec()),
+            with: ValueSubstitution::Value(b"X".to_vec()),
         },
     ]
 }
 
 #[test]
 fn renaming_changes_key_body_and_old_key() {
-    let image = image(Rules {
+    let image = image(FilterRules {
         rename: rename(),
-        ..Rules::default()
+        ..FilterRules::default()
     });
     let of = |change| of(&image, true, change).unwrap();
-    assert_eq!(of((Op::Put, "/a/k", "/a/k|n|v", None)), "Put /b/k /b/k|n|v");
-    assert_eq!(of((Op::Delete, "/a/k", "", None)), "Delete /b/k");
     assert_eq!(
-        of((Op::Patch, "/a/k", "/a/k|n|?", Some("/a/old"))),
+        of((ChangeOp::Put, "/a/k", "/a/k|n|v", None)),
+        "Put /b/k /b/k|n|v"
+    );
+    assert_eq!(of((ChangeOp::Delete, "/a/k", "", None)), "Delete /b/k");
+    assert_eq!(
+        of((ChangeOp::Patch, "/a/k", "/a/k|n|?", Some("/a/old"))),
         "Patch /b/k /b/k|n|? from /b/old"
     );
     assert_eq!(
-        of((Op::Patch, "/c", "/c|n|?", Some("/a/old"))),
+        of((ChangeOp::Patch, "/c", "/c|n|?", Some("/a/old"))),
         "Patch /c /c|n|? from /b/old"
     );
     assert_eq!(
-        of((Op::Patch, "/a/k", "/a/k|n|?", Some("/c"))),
+        of((ChangeOp::Patch, "/a/k", "/a/k|n|?", Some("/c"))),
         "Patch /b/k /b/k|n|? from /c"
     );
-    assert_eq!(of((Op::Put, "/c", "/c|n|v", None)), "Put /c /c|n|v");
+    assert_eq!(of((ChangeOp::Put, "/c", "/c|n|v", None)), "Put /c /c|n|v");
 }
 
 #[test]
 fn possible_key_collision_stops_the_stream() {
-    let image = image(Rules {
+    let image = image(FilterRules {
         rename: rename(),
-        ..Rules::default()
+        ..FilterRules::default()
     });
-    for op in [Op::Put, Op::Delete] {
+    for op in [ChangeOp::Put, ChangeOp::Delete] {
         let error = of(&image, true, (op, "/b/k", "/b/k|n|v", None)).unwrap_err();
-        assert_eq!(error.fault(), Fault::Config);
+        assert_eq!(error.fault(), ErrorKind::Config);
     }
 }
 
 #[test]
 fn presence_row_that_gains_an_expiry_is_deleted() {
-    let image = image(Rules {
-        drop: vec![Class::Presence],
-        rename: vec![Rename {
+    let image = image(FilterRules {
+        drop: vec![ItemClass::Presence],
+        rename: vec![RenameRule {
             from: "/nodes/".into(),
             to: "/n/".into(),
         }],
-        ..Rules::default()
+        ..FilterRules::default()
     });
     let of = |from_tail, op, body| of(&image, from_tail, (op, "/nodes/x", body, None));
     assert_eq!(
-        of(true, Op::Put, "/nodes/x|n|v").unwrap(),
+        of(true, ChangeOp::Put, "/nodes/x|n|v").unwrap(),
         "Put /n/x /n/x|n|v"
     );
-    assert_eq!(of(true, Op::Put, "/nodes/x|y|v").unwrap(), "Delete /n/x");
     assert_eq!(
-        of(false, Op::Put, "/nodes/x|y|v").unwrap(),
+        of(true, ChangeOp::Put, "/nodes/x|y|v").unwrap(),
+        "Delete /n/x"
+    );
+    assert_eq!(
+        of(false, ChangeOp::Put, "/nodes/x|y|v").unwrap(),
         "-",
         "in a scan, the row is left out"
     );
-    assert_eq!(of(true, Op::Patch, "/nodes/x|y|?").unwrap(), "Delete /n/x");
     assert_eq!(
-        of(true, Op::Patch, "/nodes/x|?|v").unwrap_err().fault(),
-        Fault::Rejected
+        of(true, ChangeOp::Patch, "/nodes/x|y|?").unwrap(),
+        "Delete /n/x"
+    );
+    assert_eq!(
+        of(true, ChangeOp::Patch, "/nodes/x|?|v")
+            .unwrap_err()
+            .fault(),
+        ErrorKind::Rejected
     );
 }
 
 #[test]
 fn puts_and_patches_are_masked_or_removed() {
-    let image = image(Rules {
+    let image = image(FilterRules {
         replace: masks(),
-        ..Rules::default()
+        ..FilterRules::default()
     });
     let of = |from_tail, op, key: &str, value: &str| {
         of(&image, from_tail, (op, key, &format!("k|n|{value}"), None))
     };
     assert_eq!(
-        of(true, Op::Put, "/json/k", r#"{"s":1,"t":2}"#).unwrap(),
+        of(true, ChangeOp::Put, "/json/k", r#"{"s":1,"t":2}"#).unwrap(),
         r#"Put /json/k k|n|{"t":2}"#
     );
     assert_eq!(
-        of(true, Op::Patch, "/json/k", r#"{"s":1,"t":2}"#).unwrap(),
+        of(true, ChangeOp::Patch, "/json/k", r#"{"s":1,"t":2}"#).unwrap(),
         r#"Patch /json/k k|n|{"t":2}"#
     );
     assert_eq!(
-        of(true, Op::Put, "/json/k", "secret").unwrap(),
+        of(true, ChangeOp::Put, "/json/k", "secret").unwrap(),
         "Delete /json/k"
     );
-    assert_eq!(of(false, Op::Put, "/json/k", "secret").unwrap(), "-");
+    assert_eq!(of(false, ChangeOp::Put, "/json/k", "secret").unwrap(), "-");
     assert_eq!(
-        of(true, Op::Patch, "/json/k", "?").unwrap_err().fault(),
-        Fault::Rejected
+        of(true, ChangeOp::Patch, "/json/k", "?")
+            .unwrap_err()
+            .fault(),
+        ErrorKind::Rejected
     );
     assert_eq!(
-        of(true, Op::Put, "/fixed/k", "secret").unwrap(),
+        of(true, ChangeOp::Put, "/fixed/k", "secret").unwrap(),
         "Put /fixed/k k|n|X"
     );
     assert_eq!(
-        of(true, Op::Patch, "/fixed/k", "?").unwrap(),
+        of(true, ChangeOp::Patch, "/fixed/k", "?").unwrap(),
         "Patch /fixed/k k|n|?"
     );
     assert_eq!(
-        of(true, Op::Delete, "/json/k", "").unwrap(),
+        of(true, ChangeOp::Delete, "/json/k", "").unwrap(),
         "Delete /json/k ".trim_end().to_owned() + " k|n|"
     );
 }
@@ -232,16 +249,16 @@ fn puts_and_patches_are_masked_or_removed() {
 /// row.
 #[test]
 fn patch_that_moves_a_row_across_a_rule_is_refused() {
-    let image = image(Rules {
+    let image = image(FilterRules {
         replace: masks(),
         exclude: vec!["/out/".into()],
-        ..Rules::default()
+        ..FilterRules::default()
     });
     let of = |key, from| {
-        of(&image, true, (Op::Patch, key, "k|n|?", Some(from))).map_err(|error| error.fault())
+        of(&image, true, (ChangeOp::Patch, key, "k|n|?", Some(from))).map_err(|error| error.fault())
     };
     for (key, from) in [("/k", "/out/k"), ("/k", "/json/k"), ("/fixed/k", "/k")] {
-        assert_eq!(of(key, from), Err(Fault::Rejected), "{key} from {from}");
+        assert_eq!(of(key, from), Err(ErrorKind::Rejected), "{key} from {from}");
     }
     assert_eq!(of("/out/k", "/k"), Ok("-".to_owned()));
     assert_eq!(of("/k", "/l"), Ok("Patch /k k|n|? from /l".to_owned()));
@@ -249,27 +266,30 @@ fn patch_that_moves_a_row_across_a_rule_is_refused() {
 
 #[test]
 fn clear_of_a_filtered_source_is_a_gap() {
-    let clear = (Op::Clear, "", "", None);
-    assert_eq!(of(&image(Rules::default()), true, clear).unwrap(), "Clear");
+    let clear = (ChangeOp::Clear, "", "", None);
+    assert_eq!(
+        of(&image(FilterRules::default()), true, clear).unwrap(),
+        "Clear"
+    );
     let error = of(
-        &image(Rules {
+        &image(FilterRules {
             exclude: vec!["/a/".into()],
-            ..Rules::default()
+            ..FilterRules::default()
         }),
         true,
         clear,
     )
     .unwrap_err();
-    assert_eq!(error.fault(), Fault::PositionLost);
+    assert_eq!(error.fault(), ErrorKind::PositionLost);
 }
 
 #[test]
 fn stream_owns_only_sink_rows_that_its_filter_can_produce() {
-    let image = image(Rules {
+    let image = image(FilterRules {
         exclude: vec!["/out/".into()],
-        drop: vec![Class::Presence],
+        drop: vec![ItemClass::Presence],
         rename: rename(),
-        ..Rules::default()
+        ..FilterRules::default()
     });
     for (key, body, wanted) in [
         ("/b/k", "k|n|v", true),
@@ -280,9 +300,11 @@ fn stream_owns_only_sink_rows_that_its_filter_can_produce() {
         ("/nodes/k", "k|n|v", true),
         ("/c", "k|y|v", true),
     ] {
-        let batch = batch(&[(Op::Put, key, body, None)]);
+        let batch = batch(&[(ChangeOp::Put, key, body, None)]);
         assert_eq!(
-            image.holds(batch.row(0), &mut Pass::default()).unwrap(),
+            image
+                .holds(batch.row(0), &mut FilterPass::default())
+                .unwrap(),
             wanted,
             "{key} {body}"
         );
@@ -291,9 +313,9 @@ fn stream_owns_only_sink_rows_that_its_filter_can_produce() {
 
 #[test]
 fn left_out_rows_are_counted_by_reason_without_their_keys() {
-    let image = image(Rules {
-        profile: Some(Profile::TestCluster),
-        ..Rules::default()
+    let image = image(FilterRules {
+        profile: Some(FilterProfile::TestCluster),
+        ..FilterRules::default()
     });
     let keys = [
         "/tokens/1",
@@ -307,16 +329,20 @@ fn left_out_rows_are_counted_by_reason_without_their_keys() {
     ];
     let changes: Vec<Change<'_>> = keys
         .iter()
-        .map(|key| (Op::Put, *key, "k|n|v", None))
+        .map(|key| (ChangeOp::Put, *key, "k|n|v", None))
         .collect();
-    let mut pass = Pass::default();
+    let mut pass = FilterPass::default();
     batch(&changes)
         .edit(|row, draft| image.of(row, true, draft, &mut pass))
         .unwrap();
-    let tokens = Reason::Class(Class::Tokens);
+    let tokens = ExclusionReason::Class(ItemClass::Tokens);
     assert_eq!(
         pass.counts,
-        [(tokens, 2), (Reason::Unknown, 5), (Reason::Never, 1)]
+        [
+            (tokens, 2),
+            (ExclusionReason::Unknown, 5),
+            (ExclusionReason::Never, 1)
+        ]
     );
     assert_eq!(pass.families.into_iter().collect::<Vec<_>>(), ["/custom/"]);
 }

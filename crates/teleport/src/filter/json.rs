@@ -38,16 +38,16 @@ pub(crate) fn set(
     out: &mut Vec<u8>,
 ) -> Result<bool, NotJson> {
     let whole: &RawValue = serde_json::from_slice(text).map_err(|_| NotJson)?;
-    Setter { with, out }.value(whole, path, DEPTH_MAX)
+    JsonFieldSetter { with, out }.value(whole, path, DEPTH_MAX)
 }
 
 /// Sets a field to `with`, or removes it. `out` gets the new text.
-struct Setter<'a> {
+struct JsonFieldSetter<'a> {
     with: Option<&'a str>,
     out: &'a mut Vec<u8>,
 }
 
-impl Setter<'_> {
+impl JsonFieldSetter<'_> {
     /// Writes `value` with the field at `path` set. `left` is how many more levels the text may have.
     fn value(&mut self, value: &RawValue, path: &[String], left: usize) -> Result<bool, NotJson> {
         let (text, left) = (value.get(), left.checked_sub(1).ok_or(NotJson)?);
@@ -79,7 +79,7 @@ impl Setter<'_> {
 
     fn object(
         &mut self,
-        members: Members<'_>,
+        members: JsonMembers<'_>,
         name: &str,
         rest: &[String],
         left: usize,
@@ -128,9 +128,9 @@ impl Setter<'_> {
 }
 
 /// The members of an object in their order, including duplicates.
-struct Members<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
+struct JsonMembers<'a>(Vec<(Cow<'a, str>, &'a RawValue)>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Members<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for JsonMembers<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(MembersVisitor)
     }
@@ -139,7 +139,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Members<'a> {
 struct MembersVisitor;
 
 impl<'de> Visitor<'de> for MembersVisitor {
-    type Value = Members<'de>;
+    type Value = JsonMembers<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
@@ -147,17 +147,17 @@ impl<'de> Visitor<'de> for MembersVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut members = Vec::new();
-        while let Some((name, value)) = map.next_entry::<Name<'de>, &'de RawValue>()? {
+        while let Some((name, value)) = map.next_entry::<JsonMemberName<'de>, &'de RawValue>()? {
             members.push((name.0, value));
         }
-        Ok(Members(members))
+        Ok(JsonMembers(members))
     }
 }
 
 /// A member's name. Borrowed from the text if it has no escapes.
 #[derive(Deserialize)]
 #[serde(transparent)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+struct JsonMemberName<'a>(#[serde(borrow)] Cow<'a, str>);
 
 #[cfg(test)]
 mod tests {

@@ -29,54 +29,54 @@ mod rename;
 pub mod rules;
 mod transforms;
 
-use classes::Class;
+use classes::ItemClass;
 use driftless_core::error::{Error, Result};
 use json::NotJson;
 pub use one_way::OneWayKeys;
-use prefixes::Prefixes;
-use pseudonyms::Pseudonyms;
-use rename::Renaming;
-use rules::{NEVER, Profile, Rules, Substitute};
+use prefixes::PrefixMap;
+use pseudonyms::Pseudonymizer;
+use rename::PrefixRenamer;
+use rules::{FilterProfile, FilterRules, NEVER, ValueSubstitution};
 pub use transforms::transforms;
 
 use crate::vital::is_vital;
 
 /// The rules of a stream, prepared for fast decisions.
 #[derive(Debug)]
-pub struct Filter {
+pub struct ItemFilter {
     /// The prefixes in `include` (true) and `exclude` (false).
-    named: Prefixes<bool>,
+    named: PrefixMap<bool>,
     /// Whether the filter copies a key that matches no prefix in `include` or `exclude`.
     others: bool,
-    drop: Vec<Class>,
-    profile: Option<Profile>,
-    masks: Prefixes<Mask>,
-    removed: Vec<(Class, Field)>,
-    renaming: Renaming,
-    pseudonyms: Option<Pseudonyms>,
+    drop: Vec<ItemClass>,
+    profile: Option<FilterProfile>,
+    masks: PrefixMap<ValueMask>,
+    removed: Vec<(ItemClass, MaskedField)>,
+    renaming: PrefixRenamer,
+    pseudonyms: Option<Pseudonymizer>,
 }
 
 /// Whether the filter copies an item, judged by its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FilterDecision {
     /// The item is copied to the sink.
     Take,
     /// The item is copied to the sink, unless it expires.
     TakeUnlessItExpires,
     /// The item is left out.
-    Leave(Reason),
+    Leave(ExclusionReason),
 }
 
 /// Why an item is left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reason {
+pub enum ExclusionReason {
     /// The item is never replicated, whatever the configuration: its key is empty, or is one of Teleport's internal
     /// locks.
     Never,
     /// The item's prefix is excluded, or not included.
     Prefix,
     /// The item's class is excluded.
-    Class(Class),
+    Class(ItemClass),
     /// The item has no known class, and the profile copies only known classes.
     Unknown,
     /// A field of the value should be replaced, but the value is not JSON.
@@ -85,7 +85,7 @@ pub enum Reason {
     PartOfName,
 }
 
-impl Reason {
+impl ExclusionReason {
     /// Returns the name of the reason, in one word.
     pub fn name(self) -> &'static str {
         match self {
@@ -101,20 +101,20 @@ impl Reason {
 
 /// The replacement for values under a prefix.
 #[derive(Clone, Debug)]
-enum Mask {
+enum ValueMask {
     Value(Vec<u8>),
-    Fields(Vec<Field>),
+    Fields(Vec<MaskedField>),
 }
 
 #[derive(Clone, Debug)]
-struct Field {
+struct MaskedField {
     path: Vec<String>,
     json: Option<String>,
 }
 
 /// What a filter must know about an item's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
+pub enum ValueRequirement {
     /// The filter needs no part of the value.
     Nothing,
     /// The filter replaces the whole value, so it needs to know only whether the change includes a value.
@@ -123,12 +123,12 @@ pub enum Needs {
     Value,
 }
 
-impl Filter {
+impl ItemFilter {
     /// Prepares the rules of a stream.
     ///
     /// # Errors
     /// Config, if the rules contradict each other.
-    pub fn new(rules: &Rules) -> Result<Self> {
+    pub fn new(rules: &FilterRules) -> Result<Self> {
         rules.check().map_err(|(key, what)| {
             Error::config(format!("cannot use the filter: `{key}` {what}"))
         })?;
@@ -139,17 +139,17 @@ impl Filter {
                 .collect::<Vec<_>>()
         };
         let removed = rules.profile.iter().flat_map(|profile| {
-            Class::ALL.into_iter().filter_map(|class| {
+            ItemClass::ALL.into_iter().filter_map(|class| {
                 let path = profile
                     .removes(class)?
                     .iter()
                     .map(|&name| name.to_owned())
                     .collect();
-                Some((class, Field { path, json: None }))
+                Some((class, MaskedField { path, json: None }))
             })
         });
         Ok(Self {
-            named: Prefixes::new(
+            named: PrefixMap::new(
                 [named(&rules.include, true), named(&rules.exclude, false)].concat(),
             ),
             others: rules.profile.is_some() || rules.include.is_empty(),
@@ -157,19 +157,19 @@ impl Filter {
             profile: rules.profile,
             masks: masks(rules),
             removed: removed.collect(),
-            renaming: Renaming::new(&rules.rename),
+            renaming: PrefixRenamer::new(&rules.rename),
             pseudonyms: rules.pseudonyms.clone(),
         })
     }
 
     /// Decides whether to copy the item that has `key` at the source.
-    pub fn verdict(&self, key: &[u8]) -> Verdict {
+    pub fn verdict(&self, key: &[u8]) -> FilterDecision {
         if key.starts_with(NEVER.as_bytes()) || key.is_empty() {
-            return Verdict::Leave(Reason::Never);
+            return FilterDecision::Leave(ExclusionReason::Never);
         }
         let named = self.named.longest(key);
         if let Some((_, false)) = named {
-            return Verdict::Leave(Reason::Prefix);
+            return FilterDecision::Leave(ExclusionReason::Prefix);
         }
         if self.profile.is_some() || !self.drop.is_empty() {
             let classified = classes::of(key);
@@ -188,25 +188,25 @@ impl Filter {
             }
         }
         if named.is_some() || self.others {
-            Verdict::Take
+            FilterDecision::Take
         } else {
-            Verdict::Leave(Reason::Prefix)
+            FilterDecision::Leave(ExclusionReason::Prefix)
         }
     }
 
     /// Decides about the items of a class. Returns `None` if no rule covers the class.
-    fn verdict_of_class(&self, class: Option<Class>) -> Option<Verdict> {
+    fn verdict_of_class(&self, class: Option<ItemClass>) -> Option<FilterDecision> {
         match (class, self.profile) {
             (None, None) => None,
-            (None, Some(_)) => Some(Verdict::Leave(Reason::Unknown)),
+            (None, Some(_)) => Some(FilterDecision::Leave(ExclusionReason::Unknown)),
             (Some(class), Some(profile)) if !profile.takes(class) => {
-                Some(Verdict::Leave(Reason::Class(class)))
+                Some(FilterDecision::Leave(ExclusionReason::Class(class)))
             }
-            (Some(Class::Presence), _) if self.drop.contains(&Class::Presence) => {
-                Some(Verdict::TakeUnlessItExpires)
+            (Some(ItemClass::Presence), _) if self.drop.contains(&ItemClass::Presence) => {
+                Some(FilterDecision::TakeUnlessItExpires)
             }
             (Some(class), _) if self.drop.contains(&class) => {
-                Some(Verdict::Leave(Reason::Class(class)))
+                Some(FilterDecision::Leave(ExclusionReason::Class(class)))
             }
             (Some(_), _) => None,
         }
@@ -214,7 +214,7 @@ impl Filter {
 
     /// Like [`Self::verdict`], but for `image`, a key at the sink: undoes the renaming first. Returns `None` if no
     /// source key maps to `image`.
-    pub fn verdict_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<Verdict> {
+    pub fn verdict_of_image(&self, image: &[u8], scratch: &mut Vec<u8>) -> Option<FilterDecision> {
         Some(self.verdict(self.renaming.reverse(image, scratch)?))
     }
 
@@ -234,12 +234,14 @@ impl Filter {
     }
 
     /// Returns what the filter must know about the value of `key`. Call this only for a key that the filter takes.
-    pub fn needs(&self, key: &[u8]) -> Needs {
+    pub fn needs(&self, key: &[u8]) -> ValueRequirement {
         match self.masks.longest(key) {
-            Some((_, Mask::Value(_))) => Needs::Presence,
-            Some((_, Mask::Fields(_))) => Needs::Value,
-            None if self.pseudonyms.is_some() || self.removed(key).is_some() => Needs::Value,
-            None => Needs::Nothing,
+            Some((_, ValueMask::Value(_))) => ValueRequirement::Presence,
+            Some((_, ValueMask::Fields(_))) => ValueRequirement::Value,
+            None if self.pseudonyms.is_some() || self.removed(key).is_some() => {
+                ValueRequirement::Value
+            }
+            None => ValueRequirement::Nothing,
         }
     }
 
@@ -248,14 +250,19 @@ impl Filter {
     ///
     /// # Errors
     /// The reason, if the item must be left out.
-    pub fn mask(&self, key: &[u8], value: &[u8], out: &mut Vec<u8>) -> Result<bool, Reason> {
+    pub fn mask(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        out: &mut Vec<u8>,
+    ) -> Result<bool, ExclusionReason> {
         let fields = match self.masks.longest(key) {
-            Some((_, Mask::Value(fixed))) => {
+            Some((_, ValueMask::Value(fixed))) => {
                 out.clear();
                 out.extend_from_slice(fixed);
                 return Ok(value != fixed);
             }
-            Some((_, Mask::Fields(fields))) => fields.as_slice(),
+            Some((_, ValueMask::Fields(fields))) => fields.as_slice(),
             None => &[],
         };
         let mut masked = self
@@ -263,7 +270,7 @@ impl Filter {
             .as_ref()
             .map_or(Ok(false), |pseudonyms| pseudonyms.value(value, out))?;
         let mut next = Vec::new();
-        for Field { path, json } in self.removed(key).into_iter().chain(fields) {
+        for MaskedField { path, json } in self.removed(key).into_iter().chain(fields) {
             let now = if masked { out.as_slice() } else { value };
             next.clear();
             match json::set(now, path, json.as_deref(), &mut next) {
@@ -272,14 +279,14 @@ impl Filter {
                     masked = true;
                 }
                 Ok(false) => {}
-                Err(NotJson) => return Err(Reason::NotJson),
+                Err(NotJson) => return Err(ExclusionReason::NotJson),
             }
         }
         Ok(masked)
     }
 
     /// Returns the field that the profile removes from the item with this key.
-    fn removed(&self, key: &[u8]) -> Option<&Field> {
+    fn removed(&self, key: &[u8]) -> Option<&MaskedField> {
         let class = if self.removed.is_empty() {
             None
         } else {
@@ -296,26 +303,26 @@ impl Filter {
 /// Combines the `replace` rules into one mask for each prefix. Several rules can match one prefix. A rule that replaces
 /// the whole value wins; among such rules, the longest prefix wins. Otherwise each matching rule replaces its field, in
 /// the order of the configuration.
-fn masks(rules: &Rules) -> Prefixes<Mask> {
-    Prefixes::new(rules.replace.iter().map(|named| {
+fn masks(rules: &FilterRules) -> PrefixMap<ValueMask> {
+    PrefixMap::new(rules.replace.iter().map(|named| {
         let over = rules
             .replace
             .iter()
             .filter(|rule| named.prefix.starts_with(&rule.prefix));
         let whole = over.clone().filter_map(|rule| match &rule.with {
-            Substitute::Value(value) => Some((rule.prefix.len(), value)),
-            Substitute::Field { .. } => None,
+            ValueSubstitution::Value(value) => Some((rule.prefix.len(), value)),
+            ValueSubstitution::Field { .. } => None,
         });
         let fields = over.filter_map(|rule| match &rule.with {
-            Substitute::Value(_) => None,
-            Substitute::Field { path, json } => Some(Field {
+            ValueSubstitution::Value(_) => None,
+            ValueSubstitution::Field { path, json } => Some(MaskedField {
                 path: path.clone(),
                 json: json.clone(),
             }),
         });
         let mask = match whole.max_by_key(|(len, _)| *len) {
-            Some((_, value)) => Mask::Value(value.clone()),
-            None => Mask::Fields(fields.collect()),
+            Some((_, value)) => ValueMask::Value(value.clone()),
+            None => ValueMask::Fields(fields.collect()),
         };
         (named.prefix.clone().into_bytes(), mask)
     }))

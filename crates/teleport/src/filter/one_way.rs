@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Op, Position, Table};
-use driftless_core::pages::{Pages, each_row};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
-use driftless_core::transform::Transform;
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
+use driftless_core::pages::{PageReader, each_row};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
+use driftless_core::transform::RowTransform;
 
 /// LIMIT: the least size of a page, because each costs a scan. The image of 5 000 users fills about one.
 const PAGE_BYTES: usize = 4 << 20;
@@ -19,27 +19,27 @@ const PAGE_BYTES: usize = 4 << 20;
 /// Shows the rows of a filtered store of one table in the order of their new keys.
 pub struct OneWayKeys;
 
-impl Transform for OneWayKeys {
-    fn rows(&self, _: &mut Batch) -> Result<()> {
+impl RowTransform for OneWayKeys {
+    fn rows(&self, _: &mut ChangeBatch) -> Result<()> {
         Ok(())
     }
 
-    fn ranges<'a>(&'a self, store: &'a dyn Store, _: usize) -> Fut<'a, Vec<Range>> {
+    fn ranges<'a>(&'a self, store: &'a dyn RowStore, _: usize) -> BoxedFuture<'a, Vec<ScanRange>> {
         store.ranges(1)
     }
 
     fn scan<'a>(
         &'a self,
-        store: &'a dyn Store,
-        range: &'a Range,
+        store: &'a dyn RowStore,
+        range: &'a ScanRange,
         after: &'a Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let mut first = FirstRows::default();
             let mut left_out = 0;
-            let mut pages = Pages::new(store, range, PAGE_BYTES);
+            let mut pages = PageReader::new(store, range, PAGE_BYTES);
             while let Some(page) = pages.next().await? {
                 left_out += page.forgotten();
                 for row in page.rows().filter(|row| Position::at(row.key) > *after) {
@@ -49,7 +49,7 @@ impl Transform for OneWayKeys {
 
             let table = batch.table(&range.table);
             for (key, body) in &first.rows {
-                batch.push(Op::Put, false, table, key, body, 0);
+                batch.push(ChangeOp::Put, false, table, key, body, 0);
             }
             match first.end.and(first.rows.pop_last()) {
                 Some((last, _)) => batch.resume_at(Position::at(last)),
@@ -64,11 +64,11 @@ impl Transform for OneWayKeys {
 
     fn get<'a>(
         &'a self,
-        store: &'a dyn Store,
-        _: &'a Arc<Table>,
+        store: &'a dyn RowStore,
+        _: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
             let wanted: BTreeSet<&[u8]> = keys.iter().copied().collect();
             each_row(store, |row| {

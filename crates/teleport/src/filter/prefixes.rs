@@ -6,12 +6,12 @@
 
 /// A table of prefixes, each with a value.
 #[derive(Clone, Debug)]
-pub(crate) struct Prefixes<T> {
-    entries: Vec<Entry<T>>,
+pub(crate) struct PrefixMap<T> {
+    entries: Vec<PrefixMapEntry<T>>,
 }
 
 #[derive(Clone, Debug)]
-struct Entry<T> {
+struct PrefixMapEntry<T> {
     /// See [`head`].
     head: u64,
     prefix: Vec<u8>,
@@ -26,12 +26,12 @@ fn head(key: &[u8]) -> u64 {
     u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
-impl<T> Prefixes<T> {
+impl<T> PrefixMap<T> {
     /// Creates a table of the prefixes in `all`. If two are equal, only one of them can be found.
     pub(crate) fn new(all: impl IntoIterator<Item = (Vec<u8>, T)>) -> Self {
-        let mut entries: Vec<Entry<T>> = all
+        let mut entries: Vec<PrefixMapEntry<T>> = all
             .into_iter()
-            .map(|(prefix, value)| Entry {
+            .map(|(prefix, value)| PrefixMapEntry {
                 head: head(&prefix),
                 prefix,
                 within: None,
@@ -59,7 +59,8 @@ impl<T> Prefixes<T> {
             .entries
             .partition_point(|entry| (entry.head, entry.prefix.as_slice()) <= wanted)
             .checked_sub(1);
-        let up = move |entry: &&'a Entry<T>| entry.within.map(|outer| &self.entries[outer]);
+        let up =
+            move |entry: &&'a PrefixMapEntry<T>| entry.within.map(|outer| &self.entries[outer]);
         std::iter::successors(last.map(|last| &self.entries[last]), up)
             .filter(move |entry| key.starts_with(&entry.prefix))
             .map(|entry| (entry.prefix.len(), &entry.value))
@@ -88,7 +89,7 @@ mod tests {
         fn all_prefixes_of_a_key_are_found_longest_first(
             prefixes in proptest::collection::btree_set("[ab/]{0,4}", 0..12), key in "[ab/]{0,7}")
         {
-            let table = Prefixes::new(prefixes.iter().map(|prefix| (prefix.as_bytes().to_vec(), prefix.clone())));
+            let table = PrefixMap::new(prefixes.iter().map(|prefix| (prefix.as_bytes().to_vec(), prefix.clone())));
             let found: Vec<String> = table.of(key.as_bytes()).map(|(_, prefix)| prefix.clone()).collect();
             let mut wanted: Vec<String> = prefixes.into_iter().filter(|prefix| key.starts_with(prefix)).collect();
             wanted.sort_by_key(|prefix| std::cmp::Reverse(prefix.len()));

@@ -14,7 +14,7 @@ use std::fmt;
 use aws_lc_rs::hmac;
 use serde_json::Value;
 
-use super::Reason;
+use super::ExclusionReason;
 use super::expression::{replace_in_regex, replace_literals, splits_a_word};
 use crate::catalog::{KINDS, PersonalNames};
 
@@ -48,7 +48,7 @@ const SHARED_TRAITS: [&str; 8] = [
 ];
 
 /// What a string in a resource holds.
-enum Content {
+enum StringContentKind {
     Name,
     Prose,
     Predicate,
@@ -58,7 +58,7 @@ enum Content {
 }
 
 /// Classifies `field` of the object `parent`. `is_named` says whether the resource's own name gets a pseudonym.
-fn content(is_named: bool, parent: &str, field: &str) -> Content {
+fn content(is_named: bool, parent: &str, field: &str) -> StringContentKind {
     match (parent, field) {
         (
             "traits"
@@ -71,14 +71,16 @@ fn content(is_named: bool, parent: &str, field: &str) -> Content {
             _,
         ) => {
             if SHARED_TRAITS.contains(&field) {
-                Content::Other
+                StringContentKind::Other
             } else {
-                Content::Name
+                StringContentKind::Name
             }
         }
-        ("labels", "teleport.dev/origin" | "teleport.internal/resource-type") => Content::Other,
-        ("labels", _) if field.starts_with("teleport.internal/bot") => Content::Other,
-        ("metadata" | "spec", "name") | ("labels", _) if is_named => Content::Name,
+        ("labels", "teleport.dev/origin" | "teleport.internal/resource-type") => {
+            StringContentKind::Other
+        }
+        ("labels", _) if field.starts_with("teleport.internal/bot") => StringContentKind::Other,
+        ("metadata" | "spec", "name") | ("labels", _) if is_named => StringContentKind::Name,
         ("user" | "owners" | "access_list" | "reviewer" | "requester", "name")
         | (_, "participants" | "host_user" | "title")
         | (
@@ -104,30 +106,30 @@ fn content(is_named: bool, parent: &str, field: &str) -> Content {
             | "kubernetes_users"
             | "windows_desktop_logins",
         )
-        | (_, "access_list" | "member_of" | "owner_of") => Content::Name,
+        | (_, "access_list" | "member_of" | "owner_of") => StringContentKind::Name,
         (
             _,
             "description" | "message" | "locked_message" | "notes" | "reason" | "request_reason"
             | "resolve_reason",
-        ) => Content::Prose,
-        (_, "where" | "filter" | "condition") => Content::Predicate,
-        _ if field.ends_with("expression") => Content::Predicate,
-        _ if parent.ends_with("labels") => Content::Label,
-        _ => Content::Other,
+        ) => StringContentKind::Prose,
+        (_, "where" | "filter" | "condition") => StringContentKind::Predicate,
+        _ if field.ends_with("expression") => StringContentKind::Predicate,
+        _ if parent.ends_with("labels") => StringContentKind::Label,
+        _ => StringContentKind::Other,
     }
 }
 
 /// Makes pseudonyms with a secret key. They cannot be reversed, so no source can be asked for an item by its new key.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Pseudonyms(Vec<u8>);
+pub struct Pseudonymizer(Vec<u8>);
 
-impl fmt::Debug for Pseudonyms {
+impl fmt::Debug for Pseudonymizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Pseudonyms")
     }
 }
 
-impl Pseudonyms {
+impl Pseudonymizer {
     /// Returns `None` if `key` has fewer than 32 bytes.
     pub fn new(key: &[u8]) -> Option<Self> {
         (key.len() >= KEY_BYTES_MIN).then(|| Self(key.to_vec()))
@@ -146,12 +148,12 @@ impl Pseudonyms {
     }
 
     /// Returns the pseudonym of a name, or a template or pattern that leads to the pseudonyms of its names.
-    fn name(&self, name: &str) -> Result<String, Reason> {
+    fn name(&self, name: &str) -> Result<String, ExclusionReason> {
         if let Some((before, rest)) = name.split_once("{{")
             && let Some((expression, after)) = rest.rsplit_once("}}")
         {
             if splits_a_word([before, after]) {
-                return Err(Reason::PartOfName);
+                return Err(ExclusionReason::PartOfName);
             }
             let expression = self.predicate(expression, false)?;
             return Ok(format!(
@@ -168,7 +170,7 @@ impl Pseudonyms {
         if name.starts_with('^') || names_a_group {
             replace_in_regex(name, |plain| self.plain_name(plain))
         } else if splits_a_word(name.split('*')) {
-            Err(Reason::PartOfName)
+            Err(ExclusionReason::PartOfName)
         } else {
             Ok(self.plain_name(name))
         }
@@ -243,11 +245,12 @@ impl Pseudonyms {
     }
 
     /// Writes `value` with pseudonyms to `out`. Returns false if it is no resource, such as the hash of a password.
-    pub(super) fn value(&self, value: &[u8], out: &mut Vec<u8>) -> Result<bool, Reason> {
+    pub(super) fn value(&self, value: &[u8], out: &mut Vec<u8>) -> Result<bool, ExclusionReason> {
         if !value.trim_ascii_start().starts_with(b"{") {
             return Ok(false);
         }
-        let mut resource: Value = serde_json::from_slice(value).map_err(|_| Reason::NotJson)?;
+        let mut resource: Value =
+            serde_json::from_slice(value).map_err(|_| ExclusionReason::NotJson)?;
         let is_named = matches!(
             resource["kind"].as_str(),
             Some("user" | "user_login_state" | "access_list" | "access_list_member")
@@ -259,7 +262,7 @@ impl Pseudonyms {
 
     // Not recursive: if a call passes `field` on as `parent`, the constant propagation of LLVM 22.1.2 (Rust 1.95.0)
     // takes `parent` to be always empty, and an optimised build lets real names through.
-    fn walk(&self, resource: &mut Value, is_named: bool) -> Result<(), Reason> {
+    fn walk(&self, resource: &mut Value, is_named: bool) -> Result<(), ExclusionReason> {
         let mut pending = vec![(resource, "", "")];
         while let Some((value, parent, field)) = pending.pop() {
             match value {
@@ -293,14 +296,14 @@ impl Pseudonyms {
                         .map(|(name, one)| (one, field, name.as_str())),
                 ),
                 Value::String(text) if !text.is_empty() => match content(is_named, parent, field) {
-                    Content::Name => *text = self.name(text)?,
-                    Content::Prose => "redacted".clone_into(text),
-                    Content::Predicate => *text = self.predicate(text, false)?,
-                    Content::Label if text.contains('@') => *text = self.name(text)?,
-                    Content::Label | Content::Other if text.contains("{{") => {
+                    StringContentKind::Name => *text = self.name(text)?,
+                    StringContentKind::Prose => "redacted".clone_into(text),
+                    StringContentKind::Predicate => *text = self.predicate(text, false)?,
+                    StringContentKind::Label if text.contains('@') => *text = self.name(text)?,
+                    StringContentKind::Label | StringContentKind::Other if text.contains("{{") => {
                         *text = self.predicate(text, false)?
                     }
-                    Content::Label | Content::Other => {}
+                    StringContentKind::Label | StringContentKind::Other => {}
                 },
                 _ => {}
             }
@@ -310,7 +313,7 @@ impl Pseudonyms {
 
     /// Replaces the literals that a predicate compares with a user, or with a trait that gets pseudonyms.
     /// `is_about_users` says whether its `resource` is a user.
-    fn predicate(&self, text: &str, is_about_users: bool) -> Result<String, Reason> {
+    fn predicate(&self, text: &str, is_about_users: bool) -> Result<String, ExclusionReason> {
         let is_personal =
             |path: &[String]| match &path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
                 [subject, "metadata", "name" | "labels", ..]
@@ -328,9 +331,9 @@ impl Pseudonyms {
                             .any(|label| label.starts_with(word))
                     })
                 }
-                path => path
-                    .windows(2)
-                    .any(|pair| matches!(content(false, pair[0], pair[1]), Content::Name)),
+                path => path.windows(2).any(|pair| {
+                    matches!(content(false, pair[0], pair[1]), StringContentKind::Name)
+                }),
             };
         replace_literals(text, is_personal, |literal| self.name(literal))
     }
@@ -364,7 +367,7 @@ mod tests {
                 ]},
             }}})
         };
-        let key = Pseudonyms::new(&[7; 32]).unwrap();
+        let key = Pseudonymizer::new(&[7; 32]).unwrap();
 
         assert_ne!(key.plain_name("Sales"), key.plain_name("sales"));
         assert_eq!(
@@ -383,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_composed_name_keeps_its_match_or_is_refused() {
-        let key = Pseudonyms::new(&[7; 32]).unwrap();
+        let key = Pseudonymizer::new(&[7; 32]).unwrap();
         let [adm, bob] = ["adm", "bob"].map(|word| key.word(word));
 
         for name in [
@@ -408,7 +411,7 @@ mod tests {
             "^(adm|dev)bob$",
             "^bobs?$",
         ] {
-            assert_eq!(key.name(name), Err(Reason::PartOfName), "{name}");
+            assert_eq!(key.name(name), Err(ExclusionReason::PartOfName), "{name}");
         }
     }
 }

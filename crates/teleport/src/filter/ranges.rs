@@ -11,9 +11,9 @@ pub(super) fn hide_secret_bounds(
     names: &[String],
     may_show: impl Fn(&[u8]) -> bool,
 ) -> Option<Vec<String>> {
-    let mut joined: Vec<Name<'_>> = Vec::with_capacity(names.len());
+    let mut joined: Vec<FilteredRangeName<'_>> = Vec::with_capacity(names.len());
     for name in names {
-        let name = Name::read(name)?;
+        let name = FilteredRangeName::read(name)?;
         match joined.last_mut().filter(|last| {
             last.table == name.table && last.to == name.from && !name.from.is_empty()
         }) {
@@ -33,13 +33,13 @@ pub(super) fn hide_secret_bounds(
     })
 }
 
-struct Name<'a> {
+struct FilteredRangeName<'a> {
     table: &'a str,
     from: Vec<u8>,
     to: Vec<u8>,
 }
 
-impl<'a> Name<'a> {
+impl<'a> FilteredRangeName<'a> {
     fn read(name: &'a str) -> Option<Self> {
         let (table, keys) = name.split_at(name.rfind('/').map_or(0, |slash| slash + 1));
         let (from, to) = bounds(keys)?;

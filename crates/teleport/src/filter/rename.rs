@@ -6,22 +6,22 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::prefixes::Prefixes;
-use super::rules::Rename;
+use super::prefixes::PrefixMap;
+use super::rules::RenameRule;
 
 /// Renames prefixes of keys. The longest matching prefix decides.
 #[derive(Debug)]
-pub(super) struct Renaming {
-    rules: Vec<Rename>,
+pub(super) struct PrefixRenamer {
+    rules: Vec<RenameRule>,
     /// The old prefixes. Each value is the index of a rule.
-    from: Prefixes<usize>,
-    to: Prefixes<usize>,
+    from: PrefixMap<usize>,
+    to: PrefixMap<usize>,
 }
 
-impl Renaming {
-    pub(super) fn new(rules: &[Rename]) -> Self {
-        let table = |side: fn(&Rename) -> &String| {
-            Prefixes::new(
+impl PrefixRenamer {
+    pub(super) fn new(rules: &[RenameRule]) -> Self {
+        let table = |side: fn(&RenameRule) -> &String| {
+            PrefixMap::new(
                 rules
                     .iter()
                     .enumerate()
@@ -53,7 +53,7 @@ impl Renaming {
         let Some(index) = self.origin(key, &mut Vec::new()) else {
             return Ok(false);
         };
-        let Rename { from, to } = &self.rules[index];
+        let RenameRule { from, to } = &self.rules[index];
         Err(Error::config(format!(
             "cannot rename the keys under {from:?}: the source already has a key under the new prefix {to:?}, so two \
              keys could become one; leave the keys under {to:?} out with `exclude`, or rename them too"
@@ -91,21 +91,21 @@ impl Renaming {
 
 #[cfg(test)]
 mod tests {
-    use driftless_core::error::Fault;
+    use driftless_core::error::ErrorKind;
     use proptest::prelude::*;
 
     use super::*;
 
-    fn renaming(all: &[(&str, &str)]) -> Renaming {
+    fn renaming(all: &[(&str, &str)]) -> PrefixRenamer {
         let rules: Vec<_> = all
             .iter()
-            .map(|(from, to)| Rename {
+            .map(|(from, to)| RenameRule {
                 from: (*from).into(),
                 to: (*to).into(),
             })
             .collect();
-        let renaming = Renaming::new(&rules);
-        super::super::rules::Rules {
+        let renaming = PrefixRenamer::new(&rules);
+        super::super::rules::FilterRules {
             rename: rules,
             ..Default::default()
         }
@@ -114,7 +114,7 @@ mod tests {
         renaming
     }
 
-    fn image(renaming: &Renaming, key: &str) -> Result<String> {
+    fn image(renaming: &PrefixRenamer, key: &str) -> Result<String> {
         let mut out = Vec::new();
         let renamed = renaming.forward(key.as_bytes(), &mut out)?;
         Ok(if renamed {
@@ -124,7 +124,7 @@ mod tests {
         })
     }
 
-    fn origin(renaming: &Renaming, image: &str) -> Option<String> {
+    fn origin(renaming: &PrefixRenamer, image: &str) -> Option<String> {
         let mut scratch = Vec::new();
         renaming
             .reverse(image.as_bytes(), &mut scratch)
@@ -165,7 +165,7 @@ mod tests {
     fn colliding_key_is_refused_without_showing_it() {
         let renaming = renaming(&[("/a/", "/b/")]);
         let error = image(&renaming, "/b/secret").unwrap_err();
-        assert_eq!(error.fault(), Fault::Config);
+        assert_eq!(error.fault(), ErrorKind::Config);
         assert!(
             error.to_string().contains("\"/b/\"") && !error.to_string().contains("secret"),
             "{error}"
@@ -187,10 +187,10 @@ mod tests {
             rules in proptest::collection::vec(("/[ab]{1,3}", "/[ab]{1,3}"), 0..4),
             keys in proptest::collection::btree_set("/[ab]{0,5}", 0..30))
         {
-            let rename: Vec<_> = rules.iter().map(|(from, to)| Rename { from: from.clone(), to: to.clone() }).collect();
-            let rules = super::super::rules::Rules { rename: rename.clone(), ..Default::default() };
+            let rename: Vec<_> = rules.iter().map(|(from, to)| RenameRule { from: from.clone(), to: to.clone() }).collect();
+            let rules = super::super::rules::FilterRules { rename: rename.clone(), ..Default::default() };
             prop_assume!(rules.check().is_ok());
-            let renaming = Renaming::new(&rename);
+            let renaming = PrefixRenamer::new(&rename);
             let mut images = std::collections::BTreeSet::new();
             for key in &keys {
                 if let Ok(image) = image(&renaming, key) {

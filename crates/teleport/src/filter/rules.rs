@@ -9,8 +9,8 @@ use std::fmt;
 
 use uuid::Uuid;
 
-use super::classes::{self, Class};
-use super::pseudonyms::Pseudonyms;
+use super::classes::{self, ItemClass};
+use super::pseudonyms::Pseudonymizer;
 use crate::catalog::KINDS;
 
 /// The key prefix of Teleport's internal locks. They are never replicated, because a lock that one cluster holds must
@@ -19,32 +19,32 @@ pub const NEVER: &str = ".locks/";
 
 /// The filter rules of a stream: which items are left out, renamed or masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rules {
+pub struct FilterRules {
     /// Prefixes of keys to take. With a profile, the filter takes these keys in addition to the profile's. Without one,
     /// it takes only these keys, or all keys if the list is empty.
     pub include: Vec<String>,
     /// Prefixes of keys to leave out.
     pub exclude: Vec<String>,
-    /// Classes to leave out. For [`Class::Presence`], the filter leaves out only the items that expire.
-    pub drop: Vec<Class>,
+    /// Classes to leave out. For [`ItemClass::Presence`], the filter leaves out only the items that expire.
+    pub drop: Vec<ItemClass>,
     /// A built-in set of rules, which selects classes and removes fields.
-    pub profile: Option<Profile>,
+    pub profile: Option<FilterProfile>,
     /// The key prefixes to rename at the sink.
-    pub rename: Vec<Rename>,
+    pub rename: Vec<RenameRule>,
     /// Values that are replaced at the sink.
-    pub replace: Vec<Replace>,
+    pub replace: Vec<ReplaceRule>,
     /// Replaces the names of people. A live source then needs [`super::OneWayKeys`].
-    pub pseudonyms: Option<Pseudonyms>,
+    pub pseudonyms: Option<Pseudonymizer>,
 }
 
 /// A built-in selection of classes, and of fields to remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Profile {
+pub enum FilterProfile {
     /// For a test cluster: no secrets, nothing that acts on real people or systems, no key of an unknown class.
     TestCluster,
 }
 
-impl Profile {
+impl FilterProfile {
     /// All profiles.
     pub const ALL: [Self; 1] = [Self::TestCluster];
 
@@ -56,18 +56,18 @@ impl Profile {
     }
 
     /// Returns whether the profile takes the items of a class.
-    pub fn takes(self, class: Class) -> bool {
+    pub fn takes(self, class: ItemClass) -> bool {
         match self {
             Self::TestCluster => class.is_for_tests(),
         }
     }
 
     /// Returns the path of the field that the profile removes from items of a class.
-    pub fn removes(self, class: Class) -> Option<&'static [&'static str]> {
+    pub fn removes(self, class: ItemClass) -> Option<&'static [&'static str]> {
         match (self, class) {
             // Teleport stores a user's credentials beside the user. Old versions stored them in this field, so it is
             // removed.
-            (Self::TestCluster, Class::Users) => Some(&["spec", "local_auth"]),
+            (Self::TestCluster, ItemClass::Users) => Some(&["spec", "local_auth"]),
             _ => None,
         }
     }
@@ -75,7 +75,7 @@ impl Profile {
 
 /// Renames keys that begin with `from`. At the sink they begin with `to` instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rename {
+pub struct RenameRule {
     /// The prefix at the source.
     pub from: String,
     /// The prefix at the sink.
@@ -84,16 +84,16 @@ pub struct Rename {
 
 /// Replaces the values under a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replace {
+pub struct ReplaceRule {
     /// The prefix of the source's keys.
     pub prefix: String,
     /// The replacement.
-    pub with: Substitute,
+    pub with: ValueSubstitution,
 }
 
 /// How a `replace` rule changes a value: the whole value, or one JSON field.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Substitute {
+pub enum ValueSubstitution {
     /// Replace the whole value with these bytes.
     Value(Vec<u8>),
     /// Keep the value, but set one field to this JSON text, or remove the field.
@@ -105,7 +105,7 @@ pub enum Substitute {
     },
 }
 
-impl fmt::Debug for Substitute {
+impl fmt::Debug for ValueSubstitution {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Never print the new value: it may come from a file of secrets.
         match self {
@@ -118,7 +118,7 @@ impl fmt::Debug for Substitute {
 /// The reason why a rule is wrong: its configuration key, and what is wrong with it.
 pub type RuleError = (&'static str, String);
 
-impl Rules {
+impl FilterRules {
     /// Returns whether there are no rules.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -209,7 +209,7 @@ impl Rules {
 
     fn check_rename(&self) -> Result<(), RuleError> {
         let wrong = |what: String| Err(("rename", what));
-        for (index, Rename { from, to }) in self.rename.iter().enumerate() {
+        for (index, RenameRule { from, to }) in self.rename.iter().enumerate() {
             if from.is_empty() || to.is_empty() {
                 return wrong("holds an empty prefix".to_owned());
             }
@@ -243,27 +243,29 @@ impl Rules {
 
     fn check_replace(&self) -> Result<(), RuleError> {
         let wrong = |what: String| Err(("replace", what));
-        for (index, Replace { prefix, with }) in self.replace.iter().enumerate() {
+        for (index, ReplaceRule { prefix, with }) in self.replace.iter().enumerate() {
             if prefix.is_empty() {
                 return wrong("holds an empty prefix".to_owned());
             }
-            if matches!(with, Substitute::Field { path, .. } if path.iter().any(String::is_empty) || path.is_empty())
+            if matches!(with, ValueSubstitution::Field { path, .. } if path.iter().any(String::is_empty) || path.is_empty())
             {
                 return wrong(format!("has an empty name in the `field` for {prefix:?}"));
             }
             for other in &self.replace[..index] {
                 match (&other.with, with) {
-                    (Substitute::Value(_), Substitute::Value(_)) if other.prefix == *prefix => {
+                    (ValueSubstitution::Value(_), ValueSubstitution::Value(_))
+                        if other.prefix == *prefix =>
+                    {
                         return wrong(format!("replaces the value of {prefix:?} twice"));
                     }
-                    (Substitute::Value(_), Substitute::Field { .. })
+                    (ValueSubstitution::Value(_), ValueSubstitution::Field { .. })
                         if prefix.starts_with(&other.prefix) =>
                     {
                         return wrong(format!(
                             "sets a field of {prefix:?}, but also replaces the whole value"
                         ));
                     }
-                    (Substitute::Field { .. }, Substitute::Value(_))
+                    (ValueSubstitution::Field { .. }, ValueSubstitution::Value(_))
                         if other.prefix.starts_with(prefix) =>
                     {
                         return wrong(format!(
@@ -320,13 +322,15 @@ impl Rules {
         all.extend(self.replace.iter().enumerate().map(|(index, replace)| {
             // Fields are replaced in the order of the file. Only a hash of a new value is stored: the value may be
             // secret.
-            let Replace { prefix, with } = replace;
+            let ReplaceRule { prefix, with } = replace;
             match with {
-                Substitute::Value(value) => format!("value of {prefix:?} {}", fingerprint(value)),
-                Substitute::Field { path, json: None } => {
+                ValueSubstitution::Value(value) => {
+                    format!("value of {prefix:?} {}", fingerprint(value))
+                }
+                ValueSubstitution::Field { path, json: None } => {
                     format!("field {index} of {prefix:?} {path:?} removed")
                 }
-                Substitute::Field {
+                ValueSubstitution::Field {
                     path,
                     json: Some(json),
                 } => {
@@ -350,33 +354,33 @@ fn fingerprint(bytes: &[u8]) -> Uuid {
 mod tests {
     use super::*;
 
-    fn rename(all: &[(&str, &str)]) -> Rules {
+    fn rename(all: &[(&str, &str)]) -> FilterRules {
         let rename = all
             .iter()
-            .map(|(from, to)| Rename {
+            .map(|(from, to)| RenameRule {
                 from: (*from).into(),
                 to: (*to).into(),
             })
             .collect();
-        Rules {
+        FilterRules {
             rename,
-            ..Rules::default()
+            ..FilterRules::default()
         }
     }
 
-    fn value(prefix: &str, text: &str) -> Replace {
-        Replace {
+    fn value(prefix: &str, text: &str) -> ReplaceRule {
+        ReplaceRule {
             prefix: prefix.into(),
-            with: Substitute::Value(text.into()),
+            with: ValueSubstitution::Value(text.into()),
         }
     }
 
-    fn field(prefix: &str, name: &str, json: Option<&str>) -> Replace {
-        let with = Substitute::Field {
+    fn field(prefix: &str, name: &str, json: Option<&str>) -> ReplaceRule {
+        let with = ValueSubstitution::Field {
             path: vec![name.into()],
             json: json.map(str::to_owned),
         };
-        Replace {
+        ReplaceRule {
             prefix: prefix.into(),
             with,
         }
@@ -403,10 +407,10 @@ mod tests {
 
     #[test]
     fn contradictory_replacements_are_refused() {
-        let why = |replace: Vec<Replace>| {
-            Rules {
+        let why = |replace: Vec<ReplaceRule>| {
+            FilterRules {
                 replace,
-                ..Rules::default()
+                ..FilterRules::default()
             }
             .check()
             .map_err(|(key, _)| key)
@@ -436,15 +440,15 @@ mod tests {
 
     #[test]
     fn prefix_cannot_be_both_included_and_excluded() {
-        let rules = Rules {
+        let rules = FilterRules {
             include: vec!["/a/".into()],
             exclude: vec!["/a/".into()],
-            ..Rules::default()
+            ..FilterRules::default()
         };
         assert_eq!(rules.check().unwrap_err().0, "include");
-        let rules = Rules {
+        let rules = FilterRules {
             exclude: vec![String::new()],
-            ..Rules::default()
+            ..FilterRules::default()
         };
         assert!(
             rules
@@ -464,25 +468,25 @@ mod tests {
         };
         for (rules, key, meant) in [
             (
-                Rules {
+                FilterRules {
                     exclude: prefixes(&["/nodes/", "authorities/"]),
-                    ..Rules::default()
+                    ..FilterRules::default()
                 },
                 "exclude",
                 "authorities/",
             ),
             (
-                Rules {
+                FilterRules {
                     include: prefixes(&["roles/"]),
-                    ..Rules::default()
+                    ..FilterRules::default()
                 },
                 "include",
                 "roles/",
             ),
             (
-                Rules {
+                FilterRules {
                     replace: vec![value("tokens/", "x")],
-                    ..Rules::default()
+                    ..FilterRules::default()
                 },
                 "replace",
                 "tokens/",
@@ -494,9 +498,9 @@ mod tests {
             assert_eq!(wrong, key);
             assert!(why.contains(&format!("write \"/{meant}\"")), "{why}");
         }
-        let rules = Rules {
+        let rules = FilterRules {
             exclude: prefixes(&["/", ".flags/"]),
-            ..Rules::default()
+            ..FilterRules::default()
         };
         assert_eq!(rules.check(), Ok(()));
     }
@@ -505,14 +509,17 @@ mod tests {
     #[test]
     fn recorded_filter_texts_are_stable() {
         assert_eq!(
-            (Rules::default().layout(), Rules::default().extent()),
+            (
+                FilterRules::default().layout(),
+                FilterRules::default().extent()
+            ),
             (String::new(), Vec::new())
         );
-        let rules = Rules {
+        let rules = FilterRules {
             include: vec!["/custom/".into()],
             exclude: vec!["/a/".into()],
-            drop: vec![Class::Presence],
-            profile: Some(Profile::TestCluster),
+            drop: vec![ItemClass::Presence],
+            profile: Some(FilterProfile::TestCluster),
             replace: vec![
                 value("/v/", "secret"),
                 field("/f/", "x", Some("1")),

@@ -1,31 +1,31 @@
 //! Tests which rule decides about a key, and how values are replaced.
 #![allow(clippy::unwrap_used)] // A failing test panics.
 
-use Verdict::{Leave, Take, TakeUnlessItExpires};
+use FilterDecision::{Leave, Take, TakeUnlessItExpires};
 
-use super::rules::{Rename, Replace, Rules, Substitute};
+use super::rules::{FilterRules, RenameRule, ReplaceRule, ValueSubstitution};
 use super::*;
 
-fn filter(rules: Rules) -> Filter {
-    Filter::new(&rules).unwrap()
+fn filter(rules: FilterRules) -> ItemFilter {
+    ItemFilter::new(&rules).unwrap()
 }
 
 fn texts(all: &[&str]) -> Vec<String> {
     all.iter().map(|&text| text.to_owned()).collect()
 }
 
-fn field(prefix: &str, path: &[&str], json: Option<&str>) -> Replace {
-    let with = Substitute::Field {
+fn field(prefix: &str, path: &[&str], json: Option<&str>) -> ReplaceRule {
+    let with = ValueSubstitution::Field {
         path: texts(path),
         json: json.map(str::to_owned),
     };
-    Replace {
+    ReplaceRule {
         prefix: prefix.into(),
         with,
     }
 }
 
-fn check(filter: &Filter, all: &[(&str, Verdict)]) {
+fn check(filter: &ItemFilter, all: &[(&str, FilterDecision)]) {
     for (key, wanted) in all {
         assert_eq!(filter.verdict(key.as_bytes()), *wanted, "{key}");
     }
@@ -34,10 +34,10 @@ fn check(filter: &Filter, all: &[(&str, Verdict)]) {
 #[test]
 fn only_internal_locks_are_left_out_by_default() {
     check(
-        &filter(Rules::default()),
+        &filter(FilterRules::default()),
         &[
-            (".locks/athena_lock", Leave(Reason::Never)),
-            ("", Leave(Reason::Never)),
+            (".locks/athena_lock", Leave(ExclusionReason::Never)),
+            ("", Leave(ExclusionReason::Never)),
             ("/locks/user", Take),
             (".flags/x", Take),
             ("/nodes/default/.locks/", Take),
@@ -48,56 +48,62 @@ fn only_internal_locks_are_left_out_by_default() {
 
 #[test]
 fn longest_matching_prefix_decides() {
-    let exclude = filter(Rules {
+    let exclude = filter(FilterRules {
         exclude: texts(&["/excluded/"]),
-        ..Rules::default()
+        ..FilterRules::default()
     });
     check(
         &exclude,
         &[
-            ("/excluded/a", Leave(Reason::Prefix)),
+            ("/excluded/a", Leave(ExclusionReason::Prefix)),
             ("/excluded", Take),
             ("/b", Take),
         ],
     );
-    let both = Rules {
+    let both = FilterRules {
         include: texts(&["/a/", "/a/b/c/"]),
         exclude: texts(&["/a/b/"]),
-        ..Rules::default()
+        ..FilterRules::default()
     };
     check(
         &filter(both),
         &[
             ("/a/x", Take),
-            ("/a/b/x", Leave(Reason::Prefix)),
+            ("/a/b/x", Leave(ExclusionReason::Prefix)),
             ("/a/b/c/x", Take),
-            ("/x", Leave(Reason::Prefix)),
-            (".locks/x", Leave(Reason::Never)),
+            ("/x", Leave(ExclusionReason::Prefix)),
+            (".locks/x", Leave(ExclusionReason::Never)),
         ],
     );
-    let all = filter(Rules {
+    let all = filter(FilterRules {
         include: texts(&[".locks/", "/"]),
-        ..Rules::default()
+        ..FilterRules::default()
     });
-    check(&all, &[(".locks/x", Leave(Reason::Never)), ("/x", Take)]);
+    check(
+        &all,
+        &[(".locks/x", Leave(ExclusionReason::Never)), ("/x", Take)],
+    );
 }
 
 #[test]
 fn dropped_presence_keeps_rows_without_an_expiry() {
-    let rules = Rules {
-        drop: vec![Class::Presence, Class::Sessions],
-        ..Rules::default()
+    let rules = FilterRules {
+        drop: vec![ItemClass::Presence, ItemClass::Sessions],
+        ..FilterRules::default()
     };
     check(
         &filter(rules.clone()),
         &[
             ("/nodes/default/x", TakeUnlessItExpires),
-            ("/web/sessions/x", Leave(Reason::Class(Class::Sessions))),
+            (
+                "/web/sessions/x",
+                Leave(ExclusionReason::Class(ItemClass::Sessions)),
+            ),
             ("/authorities/host/x", Take),
             ("/unknown/x", Take),
         ],
     );
-    let rules = Rules {
+    let rules = FilterRules {
         include: texts(&["/nodes/default/keep", "/web/"]),
         exclude: texts(&["/unknown/"]),
         ..rules
@@ -107,19 +113,22 @@ fn dropped_presence_keeps_rows_without_an_expiry() {
         &[
             ("/nodes/default/keep-this", Take),
             ("/nodes/default/x", TakeUnlessItExpires),
-            ("/web/sessions/x", Leave(Reason::Class(Class::Sessions))),
+            (
+                "/web/sessions/x",
+                Leave(ExclusionReason::Class(ItemClass::Sessions)),
+            ),
             ("/web/users/alice/pwd", Take),
-            ("/unknown/x", Leave(Reason::Prefix)),
-            ("/authorities/host/x", Leave(Reason::Prefix)),
+            ("/unknown/x", Leave(ExclusionReason::Prefix)),
+            ("/authorities/host/x", Leave(ExclusionReason::Prefix)),
         ],
     );
 }
 
 #[test]
 fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
-    let rules = Rules {
-        profile: Some(Profile::TestCluster),
-        ..Rules::default()
+    let rules = FilterRules {
+        profile: Some(FilterProfile::TestCluster),
+        ..FilterRules::default()
     };
     let plain = filter(rules.clone());
     check(
@@ -130,26 +139,35 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
             ("/cluster_configuration/networking", Take),
             (
                 "/cluster_configuration/name",
-                Leave(Reason::Class(Class::Cluster)),
+                Leave(ExclusionReason::Class(ItemClass::Cluster)),
             ),
             (
                 "/authorities/host/x",
-                Leave(Reason::Class(Class::Authorities)),
+                Leave(ExclusionReason::Class(ItemClass::Authorities)),
             ),
-            ("/tokens/x", Leave(Reason::Class(Class::Tokens))),
-            ("/locks/x", Leave(Reason::Class(Class::Locks))),
+            (
+                "/tokens/x",
+                Leave(ExclusionReason::Class(ItemClass::Tokens)),
+            ),
+            ("/locks/x", Leave(ExclusionReason::Class(ItemClass::Locks))),
             (
                 "/web/users/alice/pwd",
-                Leave(Reason::Class(Class::Passwords)),
+                Leave(ExclusionReason::Class(ItemClass::Passwords)),
             ),
-            ("/web/users/alice/mfa/1", Leave(Reason::Class(Class::Mfa))),
-            ("/nodes/default/x", Leave(Reason::Class(Class::Presence))),
-            ("/custom/x", Leave(Reason::Unknown)),
-            ("x", Leave(Reason::Unknown)),
+            (
+                "/web/users/alice/mfa/1",
+                Leave(ExclusionReason::Class(ItemClass::Mfa)),
+            ),
+            (
+                "/nodes/default/x",
+                Leave(ExclusionReason::Class(ItemClass::Presence)),
+            ),
+            ("/custom/x", Leave(ExclusionReason::Unknown)),
+            ("x", Leave(ExclusionReason::Unknown)),
         ],
     );
     // A short prefix in `include` adds no secret, and an unknown kind is one.
-    let wide = filter(Rules {
+    let wide = filter(FilterRules {
         include: texts(&["/", "/web/users/", "/custom"]),
         ..rules.clone()
     });
@@ -157,23 +175,23 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
         &wide,
         &[
             ("/custom/x", Take),
-            ("/future/x", Leave(Reason::Unknown)),
+            ("/future/x", Leave(ExclusionReason::Unknown)),
             (
                 "/authorities/host/x",
-                Leave(Reason::Class(Class::Authorities)),
+                Leave(ExclusionReason::Class(ItemClass::Authorities)),
             ),
             (
                 "/web/users/alice/pwd",
-                Leave(Reason::Class(Class::Passwords)),
+                Leave(ExclusionReason::Class(ItemClass::Passwords)),
             ),
             (
                 "/web/users/alice/new",
-                Leave(Reason::Class(Class::Passwords)),
+                Leave(ExclusionReason::Class(ItemClass::Passwords)),
             ),
             ("/web/users/alice/params", Take),
         ],
     );
-    let named = filter(Rules {
+    let named = filter(FilterRules {
         include: texts(&["/db/"]),
         exclude: texts(&["/roles/admin"]),
         ..rules
@@ -182,14 +200,14 @@ fn test_cluster_gets_no_secrets_and_only_named_unknown_keys() {
         &named,
         &[
             ("/db/x", Take),
-            ("/roles/admin/params", Leave(Reason::Prefix)),
+            ("/roles/admin/params", Leave(ExclusionReason::Prefix)),
             ("/roles/access/params", Take),
         ],
     );
 }
 
 /// Returns the replacement of one value.
-fn masked(filter: &Filter, key: &str, value: &str) -> Result<String, Reason> {
+fn masked(filter: &ItemFilter, key: &str, value: &str) -> Result<String, ExclusionReason> {
     let mut out = b"what was there".to_vec();
     let masked = filter.mask(key.as_bytes(), value.as_bytes(), &mut out)?;
     Ok(if masked {
@@ -201,18 +219,18 @@ fn masked(filter: &Filter, key: &str, value: &str) -> Result<String, Reason> {
 
 #[test]
 fn values_are_replaced_whole_or_field_by_field() {
-    let value = |prefix: &str, text: &str| Replace {
+    let value = |prefix: &str, text: &str| ReplaceRule {
         prefix: prefix.into(),
-        with: Substitute::Value(text.into()),
+        with: ValueSubstitution::Value(text.into()),
     };
-    let filter = filter(Rules {
+    let filter = filter(FilterRules {
         replace: vec![
             field("/a/", &["spec", "x"], Some("1")),
             field("/a/b/", &["spec", "y"], None),
             field("/a/", &["z"], Some("\"${}\"")),
             value("/a/v/", "fixed"),
         ],
-        ..Rules::default()
+        ..FilterRules::default()
     });
     assert_eq!(
         masked(&filter, "/a/k", r#"{"spec":{"x":7,"y":8},"z":9}"#).unwrap(),
@@ -228,15 +246,15 @@ fn values_are_replaced_whole_or_field_by_field() {
     );
     assert_eq!(
         masked(&filter, "/a/k", "$2a$10$secret"),
-        Err(Reason::NotJson)
+        Err(ExclusionReason::NotJson)
     );
-    assert_eq!(masked(&filter, "/a/k", ""), Err(Reason::NotJson));
+    assert_eq!(masked(&filter, "/a/k", ""), Err(ExclusionReason::NotJson));
     assert_eq!(masked(&filter, "/a/v/k", "$2a$10$secret").unwrap(), "fixed");
     assert_eq!(masked(&filter, "/a/v/k", "fixed").unwrap(), "fixed");
     for (key, needs) in [
-        ("/a/k", Needs::Value),
-        ("/a/v/k", Needs::Presence),
-        ("/b", Needs::Nothing),
+        ("/a/k", ValueRequirement::Value),
+        ("/a/v/k", ValueRequirement::Presence),
+        ("/b", ValueRequirement::Nothing),
     ] {
         assert_eq!(filter.needs(key.as_bytes()), needs, "{key}");
     }
@@ -244,24 +262,30 @@ fn values_are_replaced_whole_or_field_by_field() {
 
 #[test]
 fn test_cluster_gets_users_without_credentials() {
-    let rules = Rules {
-        profile: Some(Profile::TestCluster),
-        ..Rules::default()
+    let rules = FilterRules {
+        profile: Some(FilterProfile::TestCluster),
+        ..FilterRules::default()
     };
     let plain = filter(rules.clone());
     let user = r#"{"kind":"user","spec":{"roles":["access"],"local_auth":{"password_hash":"x"}}}"#;
     let wanted = r#"{"kind":"user","spec":{"roles":["access"]}}"#;
-    assert_eq!(plain.needs(b"/web/users/alice/params"), Needs::Value);
+    assert_eq!(
+        plain.needs(b"/web/users/alice/params"),
+        ValueRequirement::Value
+    );
     assert_eq!(
         masked(&plain, "/web/users/alice/params", user).unwrap(),
         wanted
     );
     assert_eq!(
         masked(&plain, "/web/users/alice/params", "gob"),
-        Err(Reason::NotJson)
+        Err(ExclusionReason::NotJson)
     );
-    assert_eq!(plain.needs(b"/roles/access/params"), Needs::Nothing);
-    let more = filter(Rules {
+    assert_eq!(
+        plain.needs(b"/roles/access/params"),
+        ValueRequirement::Nothing
+    );
+    let more = filter(FilterRules {
         replace: vec![field("/web/users/", &["kind"], Some("0"))],
         ..rules
     });
@@ -273,29 +297,29 @@ fn test_cluster_gets_users_without_credentials() {
 
 #[test]
 fn renamed_key_gets_the_verdict_of_its_original() {
-    let filter = filter(Rules {
+    let filter = filter(FilterRules {
         exclude: texts(&["/a/secret/"]),
-        rename: vec![Rename {
+        rename: vec![RenameRule {
             from: "/a/".into(),
             to: "/b/".into(),
         }],
-        ..Rules::default()
+        ..FilterRules::default()
     });
     let said = |image: &str| filter.verdict_of_image(image.as_bytes(), &mut Vec::new());
     assert_eq!(said("/b/x"), Some(Take));
-    assert_eq!(said("/b/secret/x"), Some(Leave(Reason::Prefix)));
+    assert_eq!(said("/b/secret/x"), Some(Leave(ExclusionReason::Prefix)));
     assert_eq!(said("/a/x"), None, "no image has this key");
     assert_eq!(said("/c"), Some(Take));
 }
 
 #[test]
 fn invalid_rules_make_no_filter() {
-    let rules = Rules {
+    let rules = FilterRules {
         exclude: vec![String::new()],
-        ..Rules::default()
+        ..FilterRules::default()
     };
     assert!(
-        Filter::new(&rules)
+        ItemFilter::new(&rules)
             .unwrap_err()
             .to_string()
             .contains("`exclude` holds an empty prefix")

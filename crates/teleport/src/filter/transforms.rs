@@ -1,22 +1,22 @@
-//! The [`Transform`]s that show the engine only the image: the source as the filter changes it.
+//! The [`RowTransform`]s that show the engine only the image: the source as the filter changes it.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use driftless_core::convert::Bodies;
+use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Edit, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{ChangeBatch, ChangeEdit, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::telemetry;
-use driftless_core::transform::Transform;
+use driftless_core::transform::RowTransform;
 use parking_lot::Mutex;
 
 use super::fields::MissingFields;
-use super::image::{FAMILIES, Image, Pass};
-use super::rules::Rules;
-use super::{Filter, Reason, Verdict, ranges};
+use super::image::{FAMILIES, FilterPass, RowFilter};
+use super::rules::FilterRules;
+use super::{ExclusionReason, FilterDecision, ItemFilter, ranges};
 
 /// Returns the transforms of one pipeline: for its source, and for its sink's store. `source` and `sink` read and
 /// change the bodies of the two backends.
@@ -25,12 +25,12 @@ use super::{Filter, Reason, Verdict, ranges};
 /// Config, if the rules contradict each other.
 pub fn transforms(
     pipeline: &str,
-    rules: &Rules,
-    source: Arc<dyn Bodies>,
-    sink: Arc<dyn Bodies>,
-) -> Result<[Arc<dyn Transform>; 2]> {
-    let image = Arc::new(Image {
-        filter: Filter::new(rules)?,
+    rules: &FilterRules,
+    source: Arc<dyn ItemBodyEditor>,
+    sink: Arc<dyn ItemBodyEditor>,
+) -> Result<[Arc<dyn RowTransform>; 2]> {
+    let image = Arc::new(RowFilter {
+        filter: ItemFilter::new(rules)?,
         has_rules: !rules.is_empty(),
         source,
         sink,
@@ -47,25 +47,25 @@ pub fn transforms(
 
 struct SourceFilter {
     pipeline: String,
-    image: Arc<Image>,
+    image: Arc<RowFilter>,
     logged: Mutex<BTreeSet<String>>,
     fields: Mutex<MissingFields>,
 }
 
 impl SourceFilter {
     /// Filters a batch of the source. `from_tail` is false if the batch comes from a store.
-    fn filter_source(&self, batch: &mut Batch, from_tail: bool) -> Result<()> {
+    fn filter_source(&self, batch: &mut ChangeBatch, from_tail: bool) -> Result<()> {
         if self.image.passes(batch) {
             return Ok(());
         }
         self.report_missing_fields(batch);
-        let mut pass = Pass::default();
+        let mut pass = FilterPass::default();
         let done = batch.edit(|row, draft| self.image.of(row, from_tail, draft, &mut pass));
         self.report(&pass);
         done
     }
 
-    fn report_missing_fields(&self, batch: &Batch) {
+    fn report_missing_fields(&self, batch: &ChangeBatch) {
         let mut fields = self.fields.lock();
         batch
             .rows()
@@ -76,12 +76,15 @@ impl SourceFilter {
             .for_each(|what| telemetry::missing_field(&self.pipeline, what));
     }
 
-    fn report(&self, pass: &Pass) {
+    fn report(&self, pass: &FilterPass) {
         let pipeline = &self.pipeline;
         for (why, count) in &pass.counts {
             telemetry::left_out(pipeline, why.name(), *count);
         }
-        let unreadable = pass.counts.iter().any(|(why, _)| *why == Reason::NotJson);
+        let unreadable = pass
+            .counts
+            .iter()
+            .any(|(why, _)| *why == ExclusionReason::NotJson);
         if !unreadable && pass.families.is_empty() {
             return;
         }
@@ -97,16 +100,16 @@ impl SourceFilter {
     }
 }
 
-impl Transform for SourceFilter {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for SourceFilter {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         self.filter_source(batch, false)
     }
 
-    fn changes(&self, batch: &mut Batch) -> Result<()> {
+    fn changes(&self, batch: &mut ChangeBatch) -> Result<()> {
         self.filter_source(batch, true)
     }
 
-    fn stored_key<'k>(&self, _: &Table, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
+    fn stored_key<'k>(&self, _: &SourceTable, key: &'k [u8]) -> Option<Cow<'k, [u8]>> {
         let renaming = &self.image.filter.renaming;
         if renaming.is_empty() {
             return Some(key.into());
@@ -114,7 +117,11 @@ impl Transform for SourceFilter {
         Some(renaming.reverse(key, &mut Vec::new())?.to_vec().into())
     }
 
-    fn ranges<'a>(&'a self, store: &'a dyn Store, count: usize) -> Fut<'a, Vec<Range>> {
+    fn ranges<'a>(
+        &'a self,
+        store: &'a dyn RowStore,
+        count: usize,
+    ) -> BoxedFuture<'a, Vec<ScanRange>> {
         Box::pin(async move {
             let ranges = store.ranges(count).await?;
             if !self.image.has_rules {
@@ -122,7 +129,7 @@ impl Transform for SourceFilter {
             }
             let names: Vec<String> = ranges.into_iter().map(|range| range.name).collect();
             let may_show =
-                |key: &[u8]| !matches!(self.image.filter.verdict(key), Verdict::Leave(_));
+                |key: &[u8]| !matches!(self.image.filter.verdict(key), FilterDecision::Leave(_));
             let Some(names) = ranges::hide_secret_bounds(&names, may_show) else {
                 return store.ranges(1).await;
             };
@@ -140,19 +147,19 @@ impl Transform for SourceFilter {
 }
 
 /// Hides the sink's rows that the filter would never copy there.
-struct SinkFilter(Arc<Image>);
+struct SinkFilter(Arc<RowFilter>);
 
-impl Transform for SinkFilter {
-    fn rows(&self, batch: &mut Batch) -> Result<()> {
+impl RowTransform for SinkFilter {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
         if self.0.passes(batch) {
             return Ok(());
         }
-        let mut pass = Pass::default();
+        let mut pass = FilterPass::default();
         batch.edit(|row, _| {
             Ok(if self.0.holds(row, &mut pass)? {
-                Edit::Keep
+                ChangeEdit::Keep
             } else {
-                Edit::LeaveOut
+                ChangeEdit::LeaveOut
             })
         })
     }

@@ -5,48 +5,49 @@ use std::path::Path;
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::tree::{self, shown};
 
-use crate::init::keys::Keys;
-use crate::init::store::{Part, Store};
-use crate::init::uri::Uri;
-use crate::init::{Input, helm};
+use crate::init::keys::OrderedSettings;
+use crate::init::store::{ClusterDataKind, StoreDescription};
+use crate::init::uri::StoreUri;
+use crate::init::{ClusterFileFormat, helm};
 
 /// The stores of a cluster.
-pub(crate) struct Cluster {
-    pub(crate) state: Store,
+pub(crate) struct ClusterStores {
+    pub(crate) state: StoreDescription,
     /// The stores of audit events. Teleport writes each event to all of them, but searches only the first.
-    pub(crate) audit: Vec<Store>,
-    pub(crate) recordings: Store,
+    pub(crate) audit: Vec<StoreDescription>,
+    pub(crate) recordings: StoreDescription,
     /// The AWS region in `storage:`.
     pub(crate) region: Option<String>,
     /// The keys of the auth servers' `teleport.yaml`.
     pub(crate) config: serde_json::Value,
     /// Set if the cluster comes from Helm values.
-    pub(crate) chart: Option<Chart>,
+    pub(crate) chart: Option<TeleportChartValues>,
 }
 
 /// The words that Teleport reads as true, in any case.
 pub(crate) const YES: [&str; 6] = ["yes", "yeah", "y", "true", "1", "on"];
 
 /// The values of the chart `teleport-cluster`.
-pub(crate) struct Chart {
+pub(crate) struct TeleportChartValues {
     /// The values as the auth servers see them.
     pub(crate) values: serde_json::Value,
     /// The key under which a wrapper chart has them.
     pub(crate) wrapper: Option<String>,
 }
 
-impl Cluster {
+impl ClusterStores {
     /// Reads a `teleport.yaml` or Helm values. If `format` is given, the text must have that format.
-    pub(crate) fn parse(file: &str, text: &str, format: Option<Input>) -> Result<Self> {
-        let top = Keys::of(&tree::parse(file, without_empty_end(text))?.value).unwrap_or_default();
+    pub(crate) fn parse(file: &str, text: &str, format: Option<ClusterFileFormat>) -> Result<Self> {
+        let top = OrderedSettings::of(&tree::parse(file, without_empty_end(text))?.value)
+            .unwrap_or_default();
         let (values, wrapper) = helm::values(&top).unzip();
         let is_values = values.is_some();
         let is_config = !is_values && (top.has("teleport") || top.has("auth_service"));
         let cluster = match format {
-            Some(Input::TeleportConfig) | None if is_config => auth_server(&top),
-            Some(Input::HelmValues) | None if is_values => {
+            Some(ClusterFileFormat::TeleportConfig) | None if is_config => auth_server(&top),
+            Some(ClusterFileFormat::HelmValues) | None if is_values => {
                 let values = values.unwrap_or_default();
-                let chart = Some(Chart {
+                let chart = Some(TeleportChartValues {
                     values: values.json(),
                     wrapper: wrapper.flatten().map(str::to_owned),
                 });
@@ -83,9 +84,15 @@ impl Cluster {
     pub(crate) fn in_folder(folder: &str) -> Self {
         let folder = folder.trim_end_matches('/');
         Self {
-            state: Store::Sqlite(Keys::default().set_text("path", format!("{folder}/backend"))),
-            audit: vec![Store::Files(Keys::default().set_text("data_dir", folder))],
-            recordings: Store::Objects(Uri::of_folder(&format!("{folder}/log/records"))),
+            state: StoreDescription::Sqlite(
+                OrderedSettings::default().set_text("path", format!("{folder}/backend")),
+            ),
+            audit: vec![StoreDescription::Files(
+                OrderedSettings::default().set_text("data_dir", folder),
+            )],
+            recordings: StoreDescription::Objects(StoreUri::of_folder(&format!(
+                "{folder}/log/records"
+            ))),
             region: None,
             config: serde_json::Value::Null,
             chart: None,
@@ -94,15 +101,16 @@ impl Cluster {
 
     /// Whether it has an external audit log, with which Teleport insists on `audit_sessions_uri`, and lacks that.
     pub(crate) fn lacks_sessions_uri(&self) -> bool {
-        let is_external =
-            |log: &Store| log.retention().is_some() || matches!(log, Store::Athena { .. });
+        let is_external = |log: &StoreDescription| {
+            log.retention().is_some() || matches!(log, StoreDescription::Athena { .. })
+        };
         let uri = self.config["teleport"]["storage"]["audit_sessions_uri"].as_str();
         self.audit.iter().any(is_external) && uri.is_none_or(str::is_empty)
     }
 
     /// Returns the folder of the state, if the pods of a chart have no volume there.
     pub(crate) fn unmounted_state(&self) -> Option<String> {
-        let (Some(chart), Store::Sqlite(keys)) = (&self.chart, &self.state) else {
+        let (Some(chart), StoreDescription::Sqlite(keys)) = (&self.chart, &self.state) else {
             return None;
         };
         let mounts = chart.values["extraVolumeMounts"]
@@ -118,7 +126,7 @@ impl Cluster {
     }
 
     /// Reads the keys of a `teleport.yaml`.
-    fn read(config: &Keys) -> Result<Self> {
+    fn read(config: &OrderedSettings) -> Result<Self> {
         let teleport = config.section("teleport")?;
         let data_dir = teleport
             .text("data_dir")?
@@ -130,26 +138,27 @@ impl Cluster {
         }
         let (defaults, storage) = (Self::in_folder(&data_dir), teleport.section("storage")?);
         let store = |part, key: &str, text: &str| {
-            Store::parse(part, text, &storage).map_err(|error| error.about(format!("`{key}`")))
+            StoreDescription::parse(part, text, &storage)
+                .map_err(|error| error.about(format!("`{key}`")))
         };
         let state = match (storage.text("type")?.as_deref(), defaults.state) {
-            (Some("sqlite" | "dir"), Store::Sqlite(keys)) => {
-                Store::Sqlite(keys.merge(storage.clone()))
+            (Some("sqlite" | "dir"), StoreDescription::Sqlite(keys)) => {
+                StoreDescription::Sqlite(keys.merge(storage.clone()))
             }
-            (Some("dynamodb"), _) => Store::DynamoDb(storage.clone()),
-            (Some("postgresql" | "postgres"), _) => Store::Postgres(storage.clone()),
-            (Some("firestore"), _) => Store::Firestore(storage.clone()),
-            (Some("etcd"), _) => Store::Etcd(storage.clone()),
-            (Some(other), _) => Store::Unsupported(shown(other).to_owned()),
+            (Some("dynamodb"), _) => StoreDescription::DynamoDb(storage.clone()),
+            (Some("postgresql" | "postgres"), _) => StoreDescription::Postgres(storage.clone()),
+            (Some("firestore"), _) => StoreDescription::Firestore(storage.clone()),
+            (Some("etcd"), _) => StoreDescription::Etcd(storage.clone()),
+            (Some(other), _) => StoreDescription::Unsupported(shown(other).to_owned()),
             (None, default) => default,
         };
         let uris = storage.texts("audit_events_uri")?;
         let audit = uris
             .iter()
-            .map(|uri| store(Part::Audit, "audit_events_uri", uri))
+            .map(|uri| store(ClusterDataKind::Audit, "audit_events_uri", uri))
             .collect::<Result<Vec<_>>>()?;
         let recordings = match storage.text("audit_sessions_uri")? {
-            Some(uri) => store(Part::Recordings, "audit_sessions_uri", &uri)?,
+            Some(uri) => store(ClusterDataKind::Recordings, "audit_sessions_uri", &uri)?,
             None => defaults.recordings,
         };
         let audit = if audit.is_empty() {
@@ -169,7 +178,7 @@ impl Cluster {
 }
 
 /// Reads a `teleport.yaml`. Fails for the file of an agent or a proxy, which names no backend of the cluster.
-fn auth_server(top: &Keys) -> Result<Cluster> {
+fn auth_server(top: &OrderedSettings) -> Result<ClusterStores> {
     let auth = top.section("auth_service")?;
     let is_off = auth.get("enabled").is_none()
         || auth
@@ -180,7 +189,7 @@ fn auth_server(top: &Keys) -> Result<Cluster> {
             "`auth_service` is not enabled; use the teleport.yaml of an auth server",
         ));
     }
-    Cluster::read(top)
+    ClusterStores::read(top)
 }
 
 /// Removes an empty last document, which Teleport and Helm ignore.

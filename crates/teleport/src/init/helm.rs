@@ -3,9 +3,9 @@
 //! As in the chart, `auth:` overrides the values at the top, and `teleportConfig` overrides the result.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::tree::Value;
+use driftless_core::yaml::tree::YamlValue;
 
-use crate::init::keys::Keys;
+use crate::init::keys::OrderedSettings;
 use crate::init::uri::encode;
 
 /// The settings for auto scaling, as pairs: the chart's key in `aws:`, and Teleport's key in `storage:`.
@@ -47,11 +47,11 @@ const AUTH_SERVICE: [(&str, &str); 12] = [
 ];
 
 /// Returns the chart's values as its auth servers see them, and the key under which a wrapper chart has them.
-pub(super) fn values(top: &Keys) -> Option<(Keys, Option<&str>)> {
-    let has = |keys: &Keys, names: &[&str]| names.iter().any(|name| keys.has(name));
+pub(super) fn values(top: &OrderedSettings) -> Option<(OrderedSettings, Option<&str>)> {
+    let has = |keys: &OrderedSettings, names: &[&str]| names.iter().any(|name| keys.has(name));
     let mut children = top
         .iter()
-        .filter_map(|(name, value)| Some((Keys::of(value)?, Some(name))));
+        .filter_map(|(name, value)| Some((OrderedSettings::of(value)?, Some(name))));
     let is_top = has(top, &["chartMode", "clusterName", "auth", "teleportConfig"]);
     let wrapped = children.find(|(keys, name)| {
         *name == Some("teleport-cluster") || (!is_top && has(keys, &["chartMode", "clusterName"]))
@@ -62,11 +62,11 @@ pub(super) fn values(top: &Keys) -> Option<(Keys, Option<&str>)> {
 }
 
 /// Returns the keys of `teleport.yaml` that matter in a failover. Of the chart's defaults, it has only the storage's.
-pub(super) fn config(values: &Keys) -> Result<Keys> {
+pub(super) fn config(values: &OrderedSettings) -> Result<OrderedSettings> {
     let mode = values
         .text("chartMode")?
         .unwrap_or_else(|| "standalone".to_owned());
-    let cloud = Cloud {
+    let cloud = ChartCloudValues {
         name: &mode,
         keys: values.section(&mode)?,
     };
@@ -74,7 +74,7 @@ pub(super) fn config(values: &Keys) -> Result<Keys> {
         "aws" => aws(&cloud)?,
         "gcp" => gcp(&cloud)?,
         "azure" => azure(&cloud)?,
-        "standalone" => Keys::default(),
+        "standalone" => OrderedSettings::default(),
         "scratch" => return values.section("teleportConfig"),
         _ => {
             return Err(Error::config(
@@ -82,7 +82,7 @@ pub(super) fn config(values: &Keys) -> Result<Keys> {
             ));
         }
     };
-    let mut config = Keys::default().set_at("teleport.storage", storage.into_value());
+    let mut config = OrderedSettings::default().set_at("teleport.storage", storage.into_value());
     for (from, to) in AUTH_SERVICE {
         let (keys, from) = match from.split_once('.') {
             Some((section, key)) => (values.section(section)?, key),
@@ -96,12 +96,12 @@ pub(super) fn config(values: &Keys) -> Result<Keys> {
 }
 
 /// The values in `aws:`, `gcp:` or `azure:`.
-struct Cloud<'a> {
+struct ChartCloudValues<'a> {
     name: &'a str,
-    keys: Keys,
+    keys: OrderedSettings,
 }
 
-impl Cloud<'_> {
+impl ChartCloudValues<'_> {
     fn required(&self, key: &str) -> Result<String> {
         let missing = || {
             format!(
@@ -113,19 +113,24 @@ impl Cloud<'_> {
     }
 
     /// Returns the keys of `storage:` that set the backend type, the audit event URIs and the recordings URI.
-    fn storage(&self, backend: &str, mut audit: Vec<String>, recordings: String) -> Keys {
+    fn storage(
+        &self,
+        backend: &str,
+        mut audit: Vec<String>,
+        recordings: String,
+    ) -> OrderedSettings {
         audit.extend(
             self.keys
                 .get("auditLogMirrorOnStdout")
                 .map(|_| "stdout://".to_owned()),
         );
-        let keys = Keys::default().set_text("type", backend);
+        let keys = OrderedSettings::default().set_text("type", backend);
         keys.set_texts("audit_events_uri", audit)
             .set_text("audit_sessions_uri", recordings)
     }
 }
 
-fn aws(aws: &Cloud<'_>) -> Result<Keys> {
+fn aws(aws: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
     let (region, backend_table) = (aws.required("region")?, aws.required("backendTable")?);
     let audit = match (aws.keys.text("auditLogTable")?, aws.keys.text("athenaURL")?) {
         (None, Some(athena)) => vec![athena],
@@ -152,7 +157,7 @@ fn aws(aws: &Cloud<'_>) -> Result<Keys> {
     let mut renamed = vec![("backups", "continuous_backups")];
     if aws.keys.get("dynamoAutoScaling").is_some() {
         storage = storage
-            .set("auto_scaling", Value::Bool(true))
+            .set("auto_scaling", YamlValue::Bool(true))
             .set_text("billing_mode", "provisioned");
         renamed.extend(AUTO_SCALING);
     }
@@ -162,7 +167,7 @@ fn aws(aws: &Cloud<'_>) -> Result<Keys> {
     Ok(values.fold(storage, |storage, (key, value)| storage.set(key, value)))
 }
 
-fn gcp(gcp: &Cloud<'_>) -> Result<Keys> {
+fn gcp(gcp: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
     // The chart mounts a secret with credentials, unless the secret's name is set to "".
     let has_secret =
         !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some();
@@ -192,7 +197,7 @@ fn gcp(gcp: &Cloud<'_>) -> Result<Keys> {
     }))
 }
 
-fn azure(azure: &Cloud<'_>) -> Result<Keys> {
+fn azure(azure: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
     let (user, host) = (
         encode(&azure.required("databaseUser")?),
         azure.required("databaseHost")?,

@@ -3,21 +3,21 @@
 //! This map is for Teleport's files. So unlike `yaml::Section`, it ignores unknown keys and does not expand `${…}`.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::tree::{Key, Node, Value};
+use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue};
 
 /// Keys with their values, in the order in which they were first set. The values may be passwords.
 #[derive(Clone, Default)]
-pub(crate) struct Keys(Vec<(String, Value)>);
+pub(crate) struct OrderedSettings(Vec<(String, YamlValue)>);
 
-impl Keys {
+impl OrderedSettings {
     /// Returns the keys of a map, or `None` if the value is not a map.
-    pub(crate) fn of(value: &Value) -> Option<Self> {
-        let Value::Map(entries) = value else {
+    pub(crate) fn of(value: &YamlValue) -> Option<Self> {
+        let YamlValue::Map(entries) = value else {
             return None;
         };
         let entries = entries
             .iter()
-            .filter(|(_, node)| !matches!(node.value, Value::Null));
+            .filter(|(_, node)| !matches!(node.value, YamlValue::Null));
         Some(Self(
             entries
                 .map(|(key, node)| (key.name.clone(), node.value.clone()))
@@ -25,7 +25,7 @@ impl Keys {
         ))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &YamlValue)> {
         self.0.iter().map(|(key, value)| (key.as_str(), value))
     }
 
@@ -34,20 +34,20 @@ impl Keys {
     }
 
     /// Returns the value of a key. As in Teleport and Helm, `""`, `0` and `false` count as not set.
-    pub(crate) fn get(&self, key: &str) -> Option<&Value> {
+    pub(crate) fn get(&self, key: &str) -> Option<&YamlValue> {
         self.iter()
             .find(|(name, _)| *name == key)
             .map(|(_, value)| value)
             .filter(|value| match value {
-                Value::Text(text) => !text.is_empty(),
-                Value::Bool(false) | Value::Int(0) => false,
+                YamlValue::Text(text) => !text.is_empty(),
+                YamlValue::Bool(false) | YamlValue::Int(0) => false,
                 _ => true,
             })
     }
 
     /// Returns the value of a key if it is text.
     pub(crate) fn str(&self, key: &str) -> Option<&str> {
-        if let Some(Value::Text(text)) = self.get(key) {
+        if let Some(YamlValue::Text(text)) = self.get(key) {
             Some(text)
         } else {
             None
@@ -62,7 +62,9 @@ impl Keys {
     /// Reads a list of texts. A single text counts as a list of one.
     pub(crate) fn texts(&self, key: &str) -> Result<Vec<String>> {
         match self.get(key) {
-            Some(Value::List(nodes)) => nodes.iter().map(|node| text(key, &node.value)).collect(),
+            Some(YamlValue::List(nodes)) => {
+                nodes.iter().map(|node| text(key, &node.value)).collect()
+            }
             _ => Ok(self.text(key)?.into_iter().collect()),
         }
     }
@@ -90,7 +92,7 @@ impl Keys {
         )
     }
 
-    pub(crate) fn set(mut self, key: &str, value: Value) -> Self {
+    pub(crate) fn set(mut self, key: &str, value: YamlValue) -> Self {
         match self.0.iter_mut().find(|(name, _)| name == key) {
             Some((_, old)) => *old = value,
             None => self.0.push((key.to_owned(), value)),
@@ -99,15 +101,15 @@ impl Keys {
     }
 
     pub(crate) fn set_text(self, key: &str, text: impl Into<String>) -> Self {
-        self.set(key, Value::Text(text.into()))
+        self.set(key, YamlValue::Text(text.into()))
     }
 
     pub(crate) fn set_texts(self, key: &str, texts: impl IntoIterator<Item = String>) -> Self {
-        let nodes = texts.into_iter().map(|text| Node {
+        let nodes = texts.into_iter().map(|text| YamlNode {
             line: 0,
-            value: Value::Text(text),
+            value: YamlValue::Text(text),
         });
-        self.set(key, Value::List(nodes.collect()))
+        self.set(key, YamlValue::List(nodes.collect()))
     }
 
     /// Sets each key of `overrides`. Merges two maps under the same key, as Helm does.
@@ -121,18 +123,18 @@ impl Keys {
     }
 
     /// Sets a key of a map inside this one. `path` has dots between the keys.
-    pub(crate) fn set_at(self, path: &str, value: Value) -> Self {
+    pub(crate) fn set_at(self, path: &str, value: YamlValue) -> Self {
         let nested = path.rsplit('.').fold(value, |value, key| {
             Self::default().set(key, value).into_value()
         });
         self.merge(Self::of(&nested).unwrap_or_default())
     }
 
-    pub(crate) fn into_value(self) -> Value {
-        Value::Map(
+    pub(crate) fn into_value(self) -> YamlValue {
+        YamlValue::Map(
             self.0
                 .into_iter()
-                .map(|(name, value)| (Key { name, line: 0 }, Node { line: 0, value }))
+                .map(|(name, value)| (YamlKey { name, line: 0 }, YamlNode { line: 0, value }))
                 .collect(),
         )
     }
@@ -144,10 +146,10 @@ impl Keys {
     }
 }
 
-fn text(key: &str, value: &Value) -> Result<String> {
+fn text(key: &str, value: &YamlValue) -> Result<String> {
     match value {
-        Value::Text(text) => Ok(text.clone()),
-        Value::Int(number) => Ok(number.to_string()),
+        YamlValue::Text(text) => Ok(text.clone()),
+        YamlValue::Int(number) => Ok(number.to_string()),
         other => Err(Error::config(format!(
             "`{key}` must be text, found {}",
             other.name()

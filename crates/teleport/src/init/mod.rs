@@ -21,10 +21,10 @@ mod uri_side;
 
 use std::path::{Path, PathBuf};
 
-use cluster::Cluster;
+use cluster::ClusterStores;
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::expand::read_text;
-use plan::{BackedUp, Pipeline, Plan, To};
+use plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline, StandbyLocation};
 
 pub use self::backup::BackupRequest;
 pub use self::restored::{RestoredStores, SavedConfig, below};
@@ -34,7 +34,7 @@ pub use self::uri_side::UriSide;
 
 /// The format of a file that describes a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum ClusterFileFormat {
     /// The `teleport.yaml` of an auth server.
     TeleportConfig,
     /// The values of the Helm chart `teleport-cluster`.
@@ -42,9 +42,9 @@ pub enum Input {
 }
 
 /// The options of `init`.
-pub struct Request<'a> {
+pub struct InitRequest<'a> {
     /// The file that describes the cluster, and its format.
-    pub input: (Input, &'a Path),
+    pub input: (ClusterFileFormat, &'a Path),
     /// An AWS region, an absolute folder, or the file that describes the standby cluster.
     pub standby: Option<&'a str>,
     /// The URI of the state's destination. Overrides `standby`.
@@ -62,7 +62,7 @@ pub struct Request<'a> {
 }
 
 /// The result of `init`.
-pub struct Written {
+pub struct InitOutput {
     /// The configuration.
     pub text: String,
     /// The standby's file to create beside it, and its text, which may hold secrets.
@@ -82,22 +82,22 @@ pub struct Written {
 /// Config, if an input is invalid, or if no backend can be copied. Also if the configuration holds a password and the
 /// request names no file.
 pub fn configuration(
-    request: &Request<'_>,
+    request: &InitRequest<'_>,
     may_enable_streams: impl FnOnce() -> Result<bool>,
-) -> Result<Written> {
+) -> Result<InitOutput> {
     let (format, file) = request.input;
     let ((cluster, text), to) = (
         read(file, Some(format))?,
         request.standby.map(destination).transpose()?,
     );
-    let plan = Plan::new(&cluster, to.as_ref(), request)?;
+    let plan = ConfigPlan::new(&cluster, to.as_ref(), request)?;
     if request.output.is_none() && text::has_password(&plan) {
         return Err(Error::config(
             "cannot print the configuration: it holds a password; add `-o FILE` to write a file that only you can read",
         ));
     }
-    let needs_stream = plan.pipelines.iter().any(Pipeline::needs_stream)
-        || plan.backed_up.iter().any(BackedUp::needs_stream);
+    let needs_stream = plan.pipelines.iter().any(PlannedPipeline::needs_stream)
+        || plan.backed_up.iter().any(BackupOnlyPipeline::needs_stream);
     let enable_streams = needs_stream && may_enable_streams()?;
     let (files, unread) = if request.backup.is_some() {
         files(file, &cluster)
@@ -122,7 +122,7 @@ pub fn configuration(
     if plan
         .pipelines
         .iter()
-        .all(|pipeline| pipeline.part != store::Part::State)
+        .all(|pipeline| pipeline.part != store::ClusterDataKind::State)
     {
         return Ok(written);
     }
@@ -156,7 +156,7 @@ pub fn configuration(
 }
 
 /// Returns the files of a cluster that this user can read on this machine, and the others that exist here.
-fn files(input: &Path, cluster: &Cluster) -> (Vec<PathBuf>, Vec<PathBuf>) {
+fn files(input: &Path, cluster: &ClusterStores) -> (Vec<PathBuf>, Vec<PathBuf>) {
     // The paths in a chart are those of its pods, and its values are not where driftless will run.
     if cluster.chart.is_some() {
         return Default::default();
@@ -169,27 +169,29 @@ fn files(input: &Path, cluster: &Cluster) -> (Vec<PathBuf>, Vec<PathBuf>) {
         .partition(|file| std::fs::File::open(file).is_ok())
 }
 
-fn read(file: &Path, format: Option<Input>) -> Result<(Cluster, String)> {
+fn read(file: &Path, format: Option<ClusterFileFormat>) -> Result<(ClusterStores, String)> {
     let shown = file.display().to_string();
     let text =
         read_text(file).map_err(|why| Error::config(format!("cannot read {shown}: {why}")))?;
     let text = gitops::values(&shown, &text)?.unwrap_or(text);
-    Ok((Cluster::parse(&shown, &text, format)?, text))
+    Ok((ClusterStores::parse(&shown, &text, format)?, text))
 }
 
 /// Reads `--standby`. The error does not repeat the value, because it may be a URI with a password.
-fn destination(to: &str) -> Result<To> {
+fn destination(to: &str) -> Result<StandbyLocation> {
     let path = Path::new(to);
     if region::is_region(to) {
-        Ok(To::Region(to.to_owned()))
+        Ok(StandbyLocation::Region(to.to_owned()))
     } else if path.exists() && !path.is_dir() {
-        Ok(To::Cluster(Box::new(read(path, None)?.0)))
+        Ok(StandbyLocation::Cluster(Box::new(read(path, None)?.0)))
     } else if path.is_absolute()
         && !path
             .extension()
             .is_some_and(|ending| ending == "yaml" || ending == "yml")
     {
-        Ok(To::Cluster(Box::new(Cluster::in_folder(to))))
+        Ok(StandbyLocation::Cluster(Box::new(
+            ClusterStores::in_folder(to),
+        )))
     } else {
         Err(Error::config(
             "cannot read `--standby`: it must be an AWS region such as us-west-2, an absolute folder, or an existing YAML \

@@ -3,28 +3,28 @@
 //! The option for one backend, such as `--to-audit`, has priority. `--standby` provides the other destinations.
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Retention;
+use driftless_core::model::EventRetention;
 
 use super::store::ACTIVE_ACTIVE;
-use crate::init::cluster::Cluster;
-use crate::init::keys::Keys;
-use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
-use crate::init::{Request, region};
+use crate::init::cluster::ClusterStores;
+use crate::init::keys::OrderedSettings;
+use crate::init::store::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
+use crate::init::{InitRequest, region};
 
 /// The value of `--standby`.
-pub(super) enum To {
+pub(super) enum StandbyLocation {
     Region(String),
     /// The standby cluster, or a folder with the layout of a `data_dir`.
-    Cluster(Box<Cluster>),
+    Cluster(Box<ClusterStores>),
 }
 
 /// The pipelines of the new configuration. There is at least one.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct ConfigPlan {
     /// The stores that have a backup and no replica.
-    pub(super) backed_up: Vec<BackedUp>,
+    pub(super) backed_up: Vec<BackupOnlyPipeline>,
     has_backup: bool,
-    pub(super) pipelines: Vec<Pipeline>,
+    pub(super) pipelines: Vec<PlannedPipeline>,
     /// One sentence for each store that no pipeline copies.
     pub(super) not_copied: Vec<String>,
     /// The value of `--standby`, if it is a region.
@@ -32,40 +32,40 @@ pub(super) struct Plan {
 }
 
 /// A pipeline without a destination.
-pub(super) struct BackedUp {
+pub(super) struct BackupOnlyPipeline {
     pub(super) name: String,
-    pub(super) part: Part,
+    pub(super) part: ClusterDataKind,
     pub(super) layout: &'static str,
-    pub(super) src: Store,
+    pub(super) src: StoreDescription,
 }
 
-impl BackedUp {
-    /// See [`Pipeline::needs_stream`].
+impl BackupOnlyPipeline {
+    /// See [`PlannedPipeline::needs_stream`].
     pub(super) fn needs_stream(&self) -> bool {
-        self.part == Part::Audit && matches!(self.src, Store::DynamoDb(_))
+        self.part == ClusterDataKind::Audit && matches!(self.src, StoreDescription::DynamoDb(_))
     }
 }
 
-pub(super) struct Pipeline {
+pub(super) struct PlannedPipeline {
     pub(super) name: String,
-    pub(super) part: Part,
+    pub(super) part: ClusterDataKind,
     /// The value of `layout` on both sides.
     pub(super) layout: &'static str,
-    pub(super) src: Store,
-    pub(super) dst: Store,
+    pub(super) src: StoreDescription,
+    pub(super) dst: StoreDescription,
     /// Settings that the operator must look at.
     pub(super) notes: Vec<String>,
 }
 
-impl Pipeline {
+impl PlannedPipeline {
     /// Fails if Teleport could not log in to the destination, because the URI lacks the options for it.
     fn check_login(&self) -> Result<()> {
         const CLOUD_SQL: Option<&str> = Some("gcp-cloudsql");
-        let Store::Postgres(dst) = &self.dst else {
+        let StoreDescription::Postgres(dst) = &self.dst else {
             return Ok(());
         };
         let unsaid = match &self.src {
-            Store::Postgres(src) if !dst.has("auth_mode") => src.str("auth_mode"),
+            StoreDescription::Postgres(src) if !dst.has("auth_mode") => src.str("auth_mode"),
             _ => None,
         };
         if unsaid == Some("azure") {
@@ -90,27 +90,31 @@ impl Pipeline {
 
     /// Whether the source is a DynamoDB table of audit events. Teleport does not turn on DynamoDB Streams for it.
     pub(super) fn needs_stream(&self) -> bool {
-        self.part == Part::Audit && matches!(self.src, Store::DynamoDb(_))
+        self.part == ClusterDataKind::Audit && matches!(self.src, StoreDescription::DynamoDb(_))
     }
 }
 
-impl Plan {
-    pub(super) fn new(cluster: &Cluster, to: Option<&To>, request: &Request<'_>) -> Result<Self> {
+impl ConfigPlan {
+    pub(super) fn new(
+        cluster: &ClusterStores,
+        to: Option<&StandbyLocation>,
+        request: &InitRequest<'_>,
+    ) -> Result<Self> {
         let (region, standby) = match to {
-            Some(To::Region(region)) if cluster.region.as_ref() == Some(region) => {
+            Some(StandbyLocation::Region(region)) if cluster.region.as_ref() == Some(region) => {
                 return Err(Error::config(
                     "cannot use `--standby`: the cluster is in that region; name another one",
                 ));
             }
-            Some(To::Region(region)) => (Some(region.clone()), None),
-            Some(To::Cluster(standby)) => (None, Some(standby)),
+            Some(StandbyLocation::Region(region)) => (Some(region.clone()), None),
+            Some(StandbyLocation::Cluster(standby)) => (None, Some(standby)),
             None => (None, None),
         };
         let default_region = region
             .as_ref()
             .or(standby.and_then(|standby| standby.region.as_ref()));
-        let storage =
-            Keys::default().set_text("region", default_region.cloned().unwrap_or_default());
+        let storage = OrderedSettings::default()
+            .set_text("region", default_region.cloned().unwrap_or_default());
         let option = |part, uri: &str| from_option(part, uri, &storage);
         let mut plan = Self {
             region,
@@ -126,14 +130,20 @@ impl Plan {
         }
         let state = request
             .to_state
-            .map(|uri| option(Part::State, uri))
+            .map(|uri| option(ClusterDataKind::State, uri))
             .transpose()?;
         let state = state
             .map(|dst| inherit(dst, &cluster.state))
             .or(standby.map(|standby| standby.state.clone()));
-        plan.add("state", Part::State, "teleport", &cluster.state, state);
+        plan.add(
+            "state",
+            ClusterDataKind::State,
+            "teleport",
+            &cluster.state,
+            state,
+        );
         if plan.has_backup
-            && let Store::Unsupported(name) = &cluster.state
+            && let StoreDescription::Unsupported(name) = &cluster.state
         {
             return Err(Error::config(format!(
                 "cannot use `--backup-to`: driftless cannot read {name}"
@@ -143,7 +153,7 @@ impl Plan {
         let audit = request
             .to_audit
             .iter()
-            .map(|uri| option(Part::Audit, uri))
+            .map(|uri| option(ClusterDataKind::Audit, uri))
             .collect::<Result<_>>()?;
         // The standby's file is made from the cluster's, and keeps its `audit_events_uri`.
         let keeps_uris = standby.is_some_and(|one| one.config.is_null())
@@ -152,27 +162,29 @@ impl Plan {
             .iter()
             .flat_map(|standby| &standby.audit)
             .map(|log| match log.data_dir() {
-                Some(folder) if keeps_uris => {
-                    Store::Files(Keys::default().set_text("path", format!("{folder}/log")))
-                }
+                Some(folder) if keeps_uris => StoreDescription::Files(
+                    OrderedSettings::default().set_text("path", format!("{folder}/log")),
+                ),
                 _ => log.clone(),
             });
         plan.add_audit(&cluster.audit, audit, logs.collect())?;
 
         let recordings = request
             .to_recordings
-            .map(|uri| option(Part::Recordings, uri))
+            .map(|uri| option(ClusterDataKind::Recordings, uri))
             .transpose()?;
         let recordings = recordings.or(standby.map(|standby| standby.recordings.clone()));
         plan.add(
             "recordings",
-            Part::Recordings,
+            ClusterDataKind::Recordings,
             "recordings",
             &cluster.recordings,
             recordings,
         );
 
-        plan.pipelines.iter().try_for_each(Pipeline::check_login)?;
+        plan.pipelines
+            .iter()
+            .try_for_each(PlannedPipeline::check_login)?;
         if plan.pipelines.is_empty() && plan.backed_up.is_empty() {
             return Err(Error::config(format!(
                 "cannot write a configuration: {}",
@@ -184,9 +196,9 @@ impl Plan {
 
     fn add_audit(
         &mut self,
-        sources: &[Store],
-        mut options: Vec<Store>,
-        mut standby: Vec<Store>,
+        sources: &[StoreDescription],
+        mut options: Vec<StoreDescription>,
+        mut standby: Vec<StoreDescription>,
     ) -> Result<()> {
         let mut chosen = vec![None; sources.len()];
         assign(sources, &mut options, &mut chosen, inherit);
@@ -200,24 +212,24 @@ impl Plan {
         // Also number the stores without a destination, so that adding a destination later renames no pipeline.
         let mut number = 0;
         for (src, dst) in sources.iter().zip(chosen) {
-            number += usize::from(!matches!(src, Store::Unsupported(_)));
+            number += usize::from(!matches!(src, StoreDescription::Unsupported(_)));
             let name = if number == 1 {
                 "audit".to_owned()
             } else {
                 format!("audit-{number}")
             };
             match src {
-                Store::Athena { .. } => self.add_athena(&name, src, dst.as_ref()),
-                _ => self.add(&name, Part::Audit, "audit", src, dst),
+                StoreDescription::Athena { .. } => self.add_athena(&name, src, dst.as_ref()),
+                _ => self.add(&name, ClusterDataKind::Audit, "audit", src, dst),
             }
         }
         Ok(())
     }
 
     /// Adds one pipeline for each of Athena's two locations in S3.
-    fn add_athena(&mut self, name: &str, src: &Store, dst: Option<&Store>) {
-        let locations = |store: Option<&Store>| match store {
-            Some(Store::Athena {
+    fn add_athena(&mut self, name: &str, src: &StoreDescription, dst: Option<&StoreDescription>) {
+        let locations = |store: Option<&StoreDescription>| match store {
+            Some(StoreDescription::Athena {
                 events,
                 large_events,
             }) => [Some(events.clone()), large_events.clone()],
@@ -235,10 +247,10 @@ impl Plan {
             if let Some(src) = src {
                 self.add(
                     name,
-                    Part::Audit,
+                    ClusterDataKind::Audit,
                     layout,
-                    &Store::Objects(src),
-                    dst.map(Store::Objects),
+                    &StoreDescription::Objects(src),
+                    dst.map(StoreDescription::Objects),
                 );
             }
         }
@@ -253,17 +265,17 @@ impl Plan {
     fn add(
         &mut self,
         name: &str,
-        part: Part,
+        part: ClusterDataKind,
         layout: &'static str,
-        src: &Store,
-        dst: Option<Store>,
+        src: &StoreDescription,
+        dst: Option<StoreDescription>,
     ) {
         let what = match layout {
             "athena" => "Athena's `locationS3`".to_owned(),
             "raw" => "Athena's `largeEventsS3`".to_owned(),
             _ => format!("{part} in {}", src.name()),
         };
-        if let Store::Unsupported(kind) = src {
+        if let StoreDescription::Unsupported(kind) = src {
             let why = match kind.as_str() {
                 "stdout" => "Teleport only prints them",
                 kind if ACTIVE_ACTIVE.contains(&kind) => {
@@ -277,7 +289,7 @@ impl Plan {
         }
         let mut notes = Vec::new();
         let dst = match (dst, &self.region) {
-            (Some(Store::Unsupported(_)), _) => {
+            (Some(StoreDescription::Unsupported(_)), _) => {
                 Err("driftless cannot write to the standby's backend")
             }
             (Some(dst), _) if dst.address() == src.address() => {
@@ -289,17 +301,17 @@ impl Plan {
         };
         match dst {
             Ok(dst) => {
-                notes.extend(dst.retention().filter(|_| matches!(src, Store::Files(_))).map(
+                notes.extend(dst.retention().filter(|_| matches!(src, StoreDescription::Files(_))).map(
                     |retention| match retention {
-                        Retention::Forever => {
+                        EventRetention::Forever => {
                             "log files keep their events for ever, and so will the replica".to_owned()
                         }
-                        Retention::For(_) => {
+                        EventRetention::For(_) => {
                             format!("log files keep their events for ever, and the standby only {retention}")
                         }
                     },
                 ));
-                self.pipelines.push(Pipeline {
+                self.pipelines.push(PlannedPipeline {
                     name: name.to_owned(),
                     part,
                     layout,
@@ -311,7 +323,7 @@ impl Plan {
             Err(why) => {
                 let mut lack = "not copied";
                 if self.has_backup {
-                    self.backed_up.push(BackedUp {
+                    self.backed_up.push(BackupOnlyPipeline {
                         name: name.to_owned(),
                         part,
                         layout,
@@ -341,25 +353,30 @@ fn forms(layout: &str) -> &'static str {
 }
 
 /// Reads the value of `--to`, `--to-audit` or `--to-recordings`.
-pub(super) fn from_option(part: Part, uri: &str, storage: &Keys) -> Result<Store> {
-    let store = Store::parse(part, uri, storage).and_then(|store| match (store, part) {
-        (Store::Unsupported(_), Part::State) => Err(Error::config(format!(
+pub(super) fn from_option(
+    part: ClusterDataKind,
+    uri: &str,
+    storage: &OrderedSettings,
+) -> Result<StoreDescription> {
+    let store = StoreDescription::parse(part, uri, storage).and_then(|store| match (store, part) {
+        (StoreDescription::Unsupported(_), ClusterDataKind::State) => Err(Error::config(format!(
             "the URI must begin with {}",
             forms("teleport")
         ))),
-        (Store::Unsupported(_), Part::Recordings) => Err(Error::config(format!(
-            "the URI must begin with {}",
-            forms("recordings")
-        ))),
-        (Store::Unsupported(_), Part::Audit) => Err(Error::config(AUDIT_ROUTES)),
+        (StoreDescription::Unsupported(_), ClusterDataKind::Recordings) => Err(Error::config(
+            format!("the URI must begin with {}", forms("recordings")),
+        )),
+        (StoreDescription::Unsupported(_), ClusterDataKind::Audit) => {
+            Err(Error::config(AUDIT_ROUTES))
+        }
         (store, _) => Ok(store),
     });
     store.map_err(|error| error.during(format!("read `{}`", part.option())))
 }
 
 /// Copies the settings for new tables and for retention from `src` to `dst`. Settings that `dst` already has stay.
-fn inherit(dst: Store, src: &Store) -> Store {
-    if let (Store::Etcd(src), Store::Etcd(dst)) = (src, &dst)
+fn inherit(dst: StoreDescription, src: &StoreDescription) -> StoreDescription {
+    if let (StoreDescription::Etcd(src), StoreDescription::Etcd(dst)) = (src, &dst)
         && src.texts("peers").unwrap_or_default().iter().any(|peer| {
             dst.texts("peers")
                 .unwrap_or_default()
@@ -368,20 +385,24 @@ fn inherit(dst: Store, src: &Store) -> Store {
         })
     {
         // Another prefix of the same cluster needs the same certificates.
-        return Store::Etcd(src.clone().merge(dst.clone()).merge(src.only(&["peers"])));
+        return StoreDescription::Etcd(src.clone().merge(dst.clone()).merge(src.only(&["peers"])));
     }
     let src = match src {
-        Store::DynamoDb(keys) | Store::Firestore(keys) | Store::Postgres(keys) => keys,
+        StoreDescription::DynamoDb(keys)
+        | StoreDescription::Firestore(keys)
+        | StoreDescription::Postgres(keys) => keys,
         // Teleport never removes a log file.
-        Store::Files(_) => &Keys::default().set_text(RETENTION, "forever"),
+        StoreDescription::Files(_) => &OrderedSettings::default().set_text(RETENTION, "forever"),
         _ => return dst,
     };
     let inherited = src.only(&[NEW_TABLE, &[RETENTION]].concat());
     match dst {
-        Store::DynamoDb(keys) => Store::DynamoDb(inherited.merge(keys)),
-        Store::Postgres(keys) => Store::Postgres(inherited.only(&[RETENTION]).merge(keys)),
-        Store::Firestore(keys) => {
-            Store::Firestore(src.only(&[RETENTION, "credentials_path"]).merge(keys))
+        StoreDescription::DynamoDb(keys) => StoreDescription::DynamoDb(inherited.merge(keys)),
+        StoreDescription::Postgres(keys) => {
+            StoreDescription::Postgres(inherited.only(&[RETENTION]).merge(keys))
+        }
+        StoreDescription::Firestore(keys) => {
+            StoreDescription::Firestore(src.only(&[RETENTION, "credentials_path"]).merge(keys))
         }
         other => other,
     }
@@ -390,15 +411,18 @@ fn inherit(dst: Store, src: &Store) -> Store {
 /// Fills the empty entries of `chosen` with destinations from `free`. `chosen` has one entry for each audit store in
 /// `sources`. Prefers a destination of the same type as the source.
 fn assign(
-    sources: &[Store],
-    free: &mut Vec<Store>,
-    chosen: &mut [Option<Store>],
-    adapt: fn(Store, &Store) -> Store,
+    sources: &[StoreDescription],
+    free: &mut Vec<StoreDescription>,
+    chosen: &mut [Option<StoreDescription>],
+    adapt: fn(StoreDescription, &StoreDescription) -> StoreDescription,
 ) {
-    let is_searched = |store: &Store| {
+    let is_searched = |store: &StoreDescription| {
         matches!(
             store,
-            Store::DynamoDb(_) | Store::Firestore(_) | Store::Postgres(_) | Store::Files(_)
+            StoreDescription::DynamoDb(_)
+                | StoreDescription::Firestore(_)
+                | StoreDescription::Postgres(_)
+                | StoreDescription::Files(_)
         )
     };
     for may_convert in [false, true] {
@@ -407,7 +431,7 @@ fn assign(
             .zip(chosen.iter_mut())
             .filter(|(_, chosen)| chosen.is_none())
         {
-            let fits = |dst: &Store| {
+            let fits = |dst: &StoreDescription| {
                 dst.name() == src.name() || (may_convert && is_searched(src) && is_searched(dst))
             };
             *chosen = free

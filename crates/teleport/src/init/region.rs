@@ -2,8 +2,8 @@
 //!
 //! Settings that work only in the old region are left out, each with a note.
 
-use crate::init::store::Store;
-use crate::init::uri::Uri;
+use crate::init::store::StoreDescription;
+use crate::init::uri::StoreUri;
 
 /// LIMIT: characters in the name of an S3 bucket, set by AWS.
 const MAX_BUCKET: usize = 63;
@@ -20,12 +20,12 @@ pub(super) fn is_region(text: &str) -> bool {
 
 /// Returns the store in `region` that corresponds to `source`, or the reason why there is none.
 pub(super) fn derive(
-    source: &Store,
+    source: &StoreDescription,
     region: &str,
     notes: &mut Vec<String>,
-) -> Result<Store, &'static str> {
+) -> Result<StoreDescription, &'static str> {
     match source {
-        Store::DynamoDb(keys) => {
+        StoreDescription::DynamoDb(keys) => {
             let mut table = keys.clone().set_text("region", region);
             for key in ["endpoint", "streams_endpoint"] {
                 if keys
@@ -35,21 +35,27 @@ pub(super) fn derive(
                     table = table.set_text(key, "");
                 }
             }
-            Ok(Store::DynamoDb(table))
+            Ok(StoreDescription::DynamoDb(table))
         }
-        Store::Objects(uri) if uri.scheme == "s3" => {
+        StoreDescription::Objects(uri) if uri.scheme == "s3" => {
             let mut bucket = uri.clone().with("region", Some(region));
             bucket.host = format!("{}-{region}", uri.host);
             if bucket.host.len() > MAX_BUCKET {
                 return Err("the bucket's name would be longer than 63 characters with the region");
             }
-            Ok(Store::Objects(without_old_region(bucket, uri, notes)))
+            Ok(StoreDescription::Objects(without_old_region(
+                bucket, uri, notes,
+            )))
         }
         _ => Err("a region works as a destination only for DynamoDB tables and S3 buckets"),
     }
 }
 
-fn without_old_region(mut bucket: Uri, source: &Uri, notes: &mut Vec<String>) -> Uri {
+fn without_old_region(
+    mut bucket: StoreUri,
+    source: &StoreUri,
+    notes: &mut Vec<String>,
+) -> StoreUri {
     let old = source.parameters();
     if old.get("sse_kms_key").is_some() {
         notes.push("`dst` has no `sse_kms_key`, because a key belongs to one region; add the new region's key".into());

@@ -8,19 +8,19 @@ use driftless_core::yaml::edit;
 use serde_json::{Value, json};
 
 use super::backup::{candidates, paths_in};
-use super::cluster::Cluster;
-use super::keys::Keys;
-use super::plan::{Pipeline, Plan, from_option};
-use super::store::Part;
-use super::uri::{Uri, decode};
-use super::{Input, standby};
+use super::cluster::ClusterStores;
+use super::keys::OrderedSettings;
+use super::plan::{ConfigPlan, PlannedPipeline, from_option};
+use super::store::ClusterDataKind;
+use super::uri::{StoreUri, decode};
+use super::{ClusterFileFormat, standby};
 
 const FILE: &str = "teleport.yaml";
 
 /// The `teleport.yaml` of an auth server, among the files of a backup.
 pub struct SavedConfig {
     text: String,
-    cluster: Cluster,
+    cluster: ClusterStores,
 }
 
 /// Where a restore has put the parts of a cluster.
@@ -43,7 +43,8 @@ impl SavedConfig {
     /// Returns `None` for any other file.
     pub fn parse(contents: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(contents).ok()?;
-        let cluster = Cluster::parse(FILE, text, Some(Input::TeleportConfig)).ok()?;
+        let cluster =
+            ClusterStores::parse(FILE, text, Some(ClusterFileFormat::TeleportConfig)).ok()?;
         Some(Self {
             text: text.to_owned(),
             cluster,
@@ -69,7 +70,7 @@ impl SavedConfig {
 
     /// Returns the URI of the recordings in that `data_dir`.
     pub fn local_recordings(&self, root: &Path) -> String {
-        Uri::of_folder(&format!("{}/log/records", self.data_dir(root).display())).to_string()
+        StoreUri::of_folder(&format!("{}/log/records", self.data_dir(root).display())).to_string()
     }
 
     /// Returns the text with the addresses of `to`. Comments and all other settings stay.
@@ -88,14 +89,18 @@ impl SavedConfig {
             )?;
         }
 
-        let cluster = Cluster::parse(FILE, &text, None)?;
-        let mut plan = Plan::default();
-        plan.pipelines.push(Pipeline {
+        let cluster = ClusterStores::parse(FILE, &text, None)?;
+        let mut plan = ConfigPlan::default();
+        plan.pipelines.push(PlannedPipeline {
             name: "state".to_owned(),
-            part: Part::State,
+            part: ClusterDataKind::State,
             layout: "teleport",
             src: cluster.state.clone(),
-            dst: from_option(Part::State, to.state, &Keys::default())?,
+            dst: from_option(
+                ClusterDataKind::State,
+                to.state,
+                &OrderedSettings::default(),
+            )?,
             notes: Vec::new(),
         });
         (text, _) = standby::write(FILE, &text, &cluster, &plan, None)?;

@@ -1,14 +1,14 @@
 //! Writes the standby's `teleport.yaml` or Helm values: the user's own file, with the addresses of the replica.
 
 use driftless_core::error::Result;
-use driftless_core::model::Retention;
+use driftless_core::model::EventRetention;
 use driftless_core::yaml::{edit, tree};
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, without_empty_end};
-use super::plan::Plan;
-use super::store::{FIRESTORE, Part, RETENTION, Store, dynamodb_retention};
-use super::uri::Uri;
+use super::cluster::{ClusterStores, without_empty_end};
+use super::plan::ConfigPlan;
+use super::store::{ClusterDataKind, FIRESTORE, RETENTION, StoreDescription, dynamodb_retention};
+use super::uri::StoreUri;
 
 /// The keys of `storage:` that say where a backend is, and how to log in to PostgreSQL.
 const ADDRESS: [&str; 7] = [
@@ -32,11 +32,11 @@ const ETCD: [&str; 5] = [
 ];
 
 /// The text of a cluster's file, while it becomes the standby's.
-struct Draft<'a> {
+struct StandbyFileDraft<'a> {
     file: &'a str,
     text: String,
-    cluster: &'a Cluster,
-    plan: &'a Plan,
+    cluster: &'a ClusterStores,
+    plan: &'a ConfigPlan,
     /// The standby's `storage.region`.
     region: Option<String>,
     notes: Vec<String>,
@@ -46,19 +46,19 @@ struct Draft<'a> {
 pub(super) fn write(
     file: &str,
     text: &str,
-    cluster: &Cluster,
-    plan: &Plan,
+    cluster: &ClusterStores,
+    plan: &ConfigPlan,
     gate_image: Option<&str>,
 ) -> Result<(String, Vec<String>)> {
     let region = plan
         .pipelines
         .iter()
         .find_map(|pipeline| match &pipeline.dst {
-            Store::DynamoDb(keys) => keys.str("region").map(str::to_owned),
-            Store::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
+            StoreDescription::DynamoDb(keys) => keys.str("region").map(str::to_owned),
+            StoreDescription::Objects(uri) => uri.parameters().str("region").map(str::to_owned),
             _ => None,
         });
-    let mut draft = Draft {
+    let mut draft = StandbyFileDraft {
         file,
         text: without_empty_end(text).to_owned(),
         cluster,
@@ -80,16 +80,20 @@ pub(super) fn write(
     Ok((draft.text, draft.notes))
 }
 
-impl<'a> Draft<'a> {
+impl<'a> StandbyFileDraft<'a> {
     /// State and events may share a collection, and so an address.
-    fn replica(&self, part: Part, source: &Store) -> Option<&'a Store> {
+    fn replica(
+        &self,
+        part: ClusterDataKind,
+        source: &StoreDescription,
+    ) -> Option<&'a StoreDescription> {
         let mut all = self.plan.pipelines.iter();
         all.find(|pipeline| pipeline.part == part && pipeline.src.address() == source.address())
             .map(|one| &one.dst)
     }
 
-    fn read(&self) -> Result<Cluster> {
-        Cluster::parse(self.file, &self.text, None)
+    fn read(&self) -> Result<ClusterStores> {
+        ClusterStores::parse(self.file, &self.text, None)
     }
 
     fn storage(&self, key: &str) -> &'a Value {
@@ -135,28 +139,31 @@ impl<'a> Draft<'a> {
         let Some(chart) = &self.cluster.chart else {
             return Ok(());
         };
-        let name = |part, source: &Store| match (source, self.replica(part, source)?) {
-            (Store::DynamoDb(_), Store::DynamoDb(keys)) => {
+        let name = |part, source: &StoreDescription| match (source, self.replica(part, source)?) {
+            (StoreDescription::DynamoDb(_), StoreDescription::DynamoDb(keys)) => {
                 keys.str("table_name").map(str::to_owned)
             }
-            (_, Store::Objects(uri)) if uri.scheme == "s3" => {
+            (_, StoreDescription::Objects(uri)) if uri.scheme == "s3" => {
                 Some(format!("{}{}", uri.host, uri.path))
             }
             _ => None,
         };
         let aws = [
             ("region", self.region.clone()),
-            ("backendTable", name(Part::State, &self.cluster.state)),
+            (
+                "backendTable",
+                name(ClusterDataKind::State, &self.cluster.state),
+            ),
             (
                 "auditLogTable",
                 self.cluster
                     .audit
                     .iter()
-                    .find_map(|source| name(Part::Audit, source)),
+                    .find_map(|source| name(ClusterDataKind::Audit, source)),
             ),
             (
                 "sessionRecordingBucket",
-                name(Part::Recordings, &self.cluster.recordings),
+                name(ClusterDataKind::Recordings, &self.cluster.recordings),
             ),
         ];
         for (key, value) in aws.into_iter().filter(|(_, value)| value.is_some()) {
@@ -218,16 +225,16 @@ impl<'a> Draft<'a> {
     }
 
     fn state(&mut self) -> Result<()> {
-        let Some(replica) = self.replica(Part::State, &self.cluster.state) else {
+        let Some(replica) = self.replica(ClusterDataKind::State, &self.cluster.state) else {
             return Ok(());
         };
         let (kind, keys) = match replica {
             _ if self.read()?.state.address() == replica.address() => return Ok(()),
-            Store::DynamoDb(keys) => ("dynamodb", keys),
-            Store::Postgres(keys) => ("postgresql", keys),
-            Store::Firestore(keys) => ("firestore", keys),
-            Store::Etcd(keys) => ("etcd", keys),
-            Store::Sqlite(keys) => ("sqlite", keys),
+            StoreDescription::DynamoDb(keys) => ("dynamodb", keys),
+            StoreDescription::Postgres(keys) => ("postgresql", keys),
+            StoreDescription::Firestore(keys) => ("firestore", keys),
+            StoreDescription::Etcd(keys) => ("etcd", keys),
+            StoreDescription::Sqlite(keys) => ("sqlite", keys),
             _ => return Ok(()),
         };
         if replica.name() != self.cluster.state.name() || self.storage("type").is_null() {
@@ -235,7 +242,7 @@ impl<'a> Draft<'a> {
         }
         let has_firestore = [replica, &self.cluster.state]
             .iter()
-            .any(|store| matches!(store, Store::Firestore(_)));
+            .any(|store| matches!(store, StoreDescription::Firestore(_)));
         let firestore = FIRESTORE
             .into_iter()
             .filter(|_| has_firestore)
@@ -259,14 +266,14 @@ impl<'a> Draft<'a> {
     /// Adds the keys that Teleport demands with the new stores, and that change nothing.
     fn required_keys(&mut self) -> Result<()> {
         let standby = self.read()?;
-        if let Store::Objects(folder) = &standby.recordings
+        if let StoreDescription::Objects(folder) = &standby.recordings
             && standby.lacks_sessions_uri()
         {
             self.set_storage("audit_sessions_uri", folder.to_string())?;
         }
 
-        let is_insecure = matches!(self.replica(Part::State, &self.cluster.state), Some(Store::Etcd(keys)) if keys.get("insecure").is_some() && keys.str("insecure") != Some("false"));
-        if let Store::Etcd(keys) = &standby.state
+        let is_insecure = matches!(self.replica(ClusterDataKind::State, &self.cluster.state), Some(StoreDescription::Etcd(keys)) if keys.get("insecure").is_some() && keys.str("insecure") != Some("false"));
+        if let StoreDescription::Etcd(keys) = &standby.state
             && keys.get("tls_ca_file").is_none()
         {
             // Teleport uses TLS for a peer without a scheme, whatever `insecure` says.
@@ -297,15 +304,15 @@ impl<'a> Draft<'a> {
         if let [log] = &self.cluster.audit[..]
             && let Some(folder) = log.data_dir()
             && self
-                .replica(Part::Audit, log)
+                .replica(ClusterDataKind::Audit, log)
                 .is_some_and(|replica| replica.data_dir().is_none())
         {
-            texts.push(Uri::of_folder(&format!("{folder}/log")).to_string());
+            texts.push(StoreUri::of_folder(&format!("{folder}/log")).to_string());
         }
         let uris = texts
             .iter()
             .zip(&self.cluster.audit)
-            .map(|(text, source)| self.uri(Part::Audit, text, source));
+            .map(|(text, source)| self.uri(ClusterDataKind::Audit, text, source));
         let uris = uris.collect::<Result<Vec<_>>>()?;
         match &uris[..] {
             [] => Ok(()),
@@ -320,10 +327,10 @@ impl<'a> Draft<'a> {
             self.storage("audit_sessions_uri")
                 .as_str()
                 .filter(|text| !text.is_empty()),
-            self.replica(Part::Recordings, source),
+            self.replica(ClusterDataKind::Recordings, source),
         ) {
-            (Some(text), _) => self.uri(Part::Recordings, text, source)?,
-            (None, Some(replica @ Store::Objects(uri)))
+            (Some(text), _) => self.uri(ClusterDataKind::Recordings, text, source)?,
+            (None, Some(replica @ StoreDescription::Objects(uri)))
                 if self.read()?.recordings.address() != replica.address() =>
             {
                 uri.to_string()
@@ -334,20 +341,25 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the URI of the replica of `source`, with all options in `text` that are no address.
-    fn uri(&mut self, part: Part, text: &str, source: &Store) -> Result<String> {
-        let (old, replica) = (Uri::parse(text)?, self.replica(part, source));
+    fn uri(
+        &mut self,
+        part: ClusterDataKind,
+        text: &str,
+        source: &StoreDescription,
+    ) -> Result<String> {
+        let (old, replica) = (StoreUri::parse(text)?, self.replica(part, source));
         let is_converted = replica.is_some_and(|replica| replica.name() != source.name());
-        let retention = replica.and_then(Store::retention).filter(|new| {
+        let retention = replica.and_then(StoreDescription::retention).filter(|new| {
             Some(*new)
                 != if is_converted {
-                    Some(Retention::USUAL)
+                    Some(EventRetention::USUAL)
                 } else {
                     source.retention()
                 }
         });
         let new = match (source, replica) {
             (
-                Store::Athena {
+                StoreDescription::Athena {
                     events,
                     large_events,
                 },
@@ -358,20 +370,22 @@ impl<'a> Draft<'a> {
                     ("largeEventsS3", large_events.as_ref()),
                 ];
                 locations.into_iter().fold(old.clone(), |uri, (key, from)| {
-                    match from.and_then(|from| self.replica(part, &Store::Objects(from.clone()))) {
-                        Some(Store::Objects(to)) => {
+                    match from.and_then(|from| {
+                        self.replica(part, &StoreDescription::Objects(from.clone()))
+                    }) {
+                        Some(StoreDescription::Objects(to)) => {
                             uri.with(key, Some(&format!("s3://{}{}", to.host, to.path)))
                         }
                         _ => uri,
                     }
                 })
             }
-            (_, Some(Store::DynamoDb(keys))) => {
+            (_, Some(StoreDescription::DynamoDb(keys))) => {
                 if let Some(retention) = retention {
                     self.set_storage(RETENTION, dynamodb_retention(retention))?;
                 }
                 let mut uri = if is_converted {
-                    Uri::parse("dynamodb://")?
+                    StoreUri::parse("dynamodb://")?
                 } else {
                     old.clone()
                 };
@@ -379,9 +393,9 @@ impl<'a> Draft<'a> {
                 uri.with("region", keys.str("region"))
                     .with("endpoint", keys.str("endpoint"))
             }
-            (_, Some(Store::Firestore(keys))) => {
+            (_, Some(StoreDescription::Firestore(keys))) => {
                 let mut uri = if is_converted {
-                    Uri::parse("firestore://")?
+                    StoreUri::parse("firestore://")?
                 } else {
                     old.clone()
                 };
@@ -389,18 +403,20 @@ impl<'a> Draft<'a> {
                 let uri = FIRESTORE
                     .into_iter()
                     .fold(uri, |uri, (key, name)| uri.with(name, keys.str(key)));
-                retention.into_iter().fold(uri, Uri::with_retention)
+                retention.into_iter().fold(uri, StoreUri::with_retention)
             }
-            (_, Some(Store::Postgres(keys))) => {
-                let mut uri = Uri::parse(keys.str("conn_string").unwrap_or_default())?;
+            (_, Some(StoreDescription::Postgres(keys))) => {
+                let mut uri = StoreUri::parse(keys.str("conn_string").unwrap_or_default())?;
                 uri.fragment.clone_from(&old.fragment);
                 let uri = LOGIN
                     .into_iter()
                     .fold(uri, |uri, key| uri.with_option(key, keys.str(key)));
-                retention.into_iter().fold(uri, Uri::with_retention)
+                retention.into_iter().fold(uri, StoreUri::with_retention)
             }
-            (_, Some(Store::Files(keys))) => Uri::of_folder(keys.str("path").unwrap_or_default()),
-            (_, Some(Store::Objects(uri))) => uri.clone(),
+            (_, Some(StoreDescription::Files(keys))) => {
+                StoreUri::of_folder(keys.str("path").unwrap_or_default())
+            }
+            (_, Some(StoreDescription::Objects(uri))) => uri.clone(),
             _ => return Ok(text.to_owned()),
         };
         let is_implied = !old.parameters().has("region")

@@ -3,10 +3,10 @@
 use std::fmt;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Retention;
+use driftless_core::model::EventRetention;
 
-use crate::init::keys::Keys;
-use crate::init::uri::{Uri, decode};
+use crate::init::keys::OrderedSettings;
+use crate::init::uri::{StoreUri, decode};
 
 /// The keys of `storage:` that say how to create a DynamoDB table.
 pub const NEW_TABLE: &[&str] = &[
@@ -39,13 +39,13 @@ pub const ACTIVE_ACTIVE: [&str; 2] = ["cockroachdb", "dsql"];
 
 /// One of the three backends of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum ClusterDataKind {
     State,
     Audit,
     Recordings,
 }
 
-impl Part {
+impl ClusterDataKind {
     /// Returns the option that names the destination of this backend.
     pub(crate) fn option(self) -> &'static str {
         match self {
@@ -56,7 +56,7 @@ impl Part {
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for ClusterDataKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::State => "the cluster state",
@@ -68,28 +68,32 @@ impl fmt::Display for Part {
 
 /// A store. A database is described by the same YAML keys as in Teleport's `storage:`.
 #[derive(Clone)]
-pub(crate) enum Store {
-    DynamoDb(Keys),
-    Firestore(Keys),
-    Postgres(Keys),
-    Etcd(Keys),
-    Sqlite(Keys),
+pub(crate) enum StoreDescription {
+    DynamoDb(OrderedSettings),
+    Firestore(OrderedSettings),
+    Postgres(OrderedSettings),
+    Etcd(OrderedSettings),
+    Sqlite(OrderedSettings),
     /// Audit log files: in `log` of `data_dir`, or in `path`.
-    Files(Keys),
+    Files(OrderedSettings),
     /// A bucket or a folder.
-    Objects(Uri),
+    Objects(StoreUri),
     Athena {
-        events: Uri,
-        large_events: Option<Uri>,
+        events: StoreUri,
+        large_events: Option<StoreUri>,
     },
     /// A store that driftless cannot copy, with its type or scheme.
     Unsupported(String),
 }
 
-impl Store {
+impl StoreDescription {
     /// Reads the URI of a store for `part`. `storage` provides the region and other keys that the URI lacks.
-    pub(crate) fn parse(part: Part, text: &str, storage: &Keys) -> Result<Self> {
-        let uri = Uri::parse(text)?;
+    pub(crate) fn parse(
+        part: ClusterDataKind,
+        text: &str,
+        storage: &OrderedSettings,
+    ) -> Result<Self> {
+        let uri = StoreUri::parse(text)?;
         let parameters = uri.parameters();
         Ok(match (part, uri.scheme.as_str()) {
             (_, "dynamodb" | "etcd" | "firestore" | "s3" | "gs" | "azblob")
@@ -106,22 +110,24 @@ impl Store {
                     "the URI must have three slashes before the folder, as in file:///mnt/standby",
                 ));
             }
-            (Part::State | Part::Audit, "dynamodb") => {
+            (ClusterDataKind::State | ClusterDataKind::Audit, "dynamodb") => {
                 let shared = storage
                     .only(&[NEW_TABLE, &["region", "use_fips_endpoint", RETENTION]].concat());
                 Self::DynamoDb(shared.merge(parameters).set_text("table_name", uri.host))
             }
-            (Part::State | Part::Audit, "firestore") => firestore(&uri)?,
-            (Part::State | Part::Audit, "postgresql" | "postgres") => postgres(uri),
-            (Part::State, "sqlite") if uri.path.ends_with("/sqlite.db") => {
+            (ClusterDataKind::State | ClusterDataKind::Audit, "firestore") => firestore(&uri)?,
+            (ClusterDataKind::State | ClusterDataKind::Audit, "postgresql" | "postgres") => {
+                postgres(uri)
+            }
+            (ClusterDataKind::State, "sqlite") if uri.path.ends_with("/sqlite.db") => {
                 return Err(Error::config(
                     "the URI must name the folder; leave out /sqlite.db",
                 ));
             }
-            (Part::State, "sqlite") => {
-                Self::Sqlite(Keys::default().set_text("path", decode(&uri.path)))
+            (ClusterDataKind::State, "sqlite") => {
+                Self::Sqlite(OrderedSettings::default().set_text("path", decode(&uri.path)))
             }
-            (Part::State, "etcd") => {
+            (ClusterDataKind::State, "etcd") => {
                 let prefix = if uri.path.is_empty() {
                     "/teleport".to_owned()
                 } else {
@@ -133,12 +139,12 @@ impl Store {
                         .set_text("prefix", prefix),
                 )
             }
-            (Part::Audit, "athena") => {
+            (ClusterDataKind::Audit, "athena") => {
                 let region = parameters.str("region").or(storage.str("region"));
                 let bucket = |key| {
                     parameters
                         .str(key)
-                        .map(|text| Uri::parse(text).map(|uri| with_region(uri, region)))
+                        .map(|text| StoreUri::parse(text).map(|uri| with_region(uri, region)))
                 };
                 let events = bucket("locationS3")
                     .ok_or_else(|| Error::config("it lacks `locationS3`"))??;
@@ -147,13 +153,13 @@ impl Store {
                     large_events: bucket("largeEventsS3").transpose()?,
                 }
             }
-            (Part::Audit, "file") => {
-                Self::Files(Keys::default().set_text("path", decode(&uri.path)))
+            (ClusterDataKind::Audit, "file") => {
+                Self::Files(OrderedSettings::default().set_text("path", decode(&uri.path)))
             }
-            (Part::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
+            (ClusterDataKind::Recordings, "file" | "s3" | "gs" | "azblob" | "azblob-http") => {
                 Self::Objects(with_region(uri, storage.str("region")))
             }
-            (Part::Audit, "s3") => Self::Athena {
+            (ClusterDataKind::Audit, "s3") => Self::Athena {
                 events: with_region(uri, storage.str("region")),
                 large_events: None,
             },
@@ -182,12 +188,12 @@ impl Store {
     }
 
     /// Returns how long Teleport keeps audit events here; `None` unless this is a table.
-    pub(crate) fn retention(&self) -> Option<Retention> {
+    pub(crate) fn retention(&self) -> Option<EventRetention> {
         let (Self::DynamoDb(keys) | Self::Firestore(keys) | Self::Postgres(keys)) = self else {
             return None;
         };
         keys.str(RETENTION)
-            .map_or(Some(Retention::USUAL), Retention::parse)
+            .map_or(Some(EventRetention::USUAL), EventRetention::parse)
     }
 
     /// Returns the `data_dir` whose default log this is.
@@ -201,7 +207,7 @@ impl Store {
 
     /// Returns the type of store, and the values that distinguish it from other stores of that type.
     pub(crate) fn address(&self) -> (&str, Vec<String>) {
-        let values = |keys: &Keys, names: &[&str]| -> Vec<String> {
+        let values = |keys: &OrderedSettings, names: &[&str]| -> Vec<String> {
             names
                 .iter()
                 .flat_map(|name| keys.texts(name).unwrap_or_default())
@@ -256,16 +262,16 @@ impl Store {
 }
 
 /// Reads a PostgreSQL URI. Teleport's own options are in its fragment, which libpq does not understand.
-fn postgres(mut uri: Uri) -> Store {
+fn postgres(mut uri: StoreUri) -> StoreDescription {
     let mut keys = uri.options();
     if is_true(keys.str("disable_cleanup")) {
         keys = keys.set_text(RETENTION, "forever");
     }
     uri.fragment.clear();
-    Store::Postgres(keys.set_text("conn_string", uri.to_string()))
+    StoreDescription::Postgres(keys.set_text("conn_string", uri.to_string()))
 }
 
-fn firestore(uri: &Uri) -> Result<Store> {
+fn firestore(uri: &StoreUri) -> Result<StoreDescription> {
     let parameters = uri.parameters();
     if parameters.get("projectID").is_none() {
         return Err(Error::config(
@@ -281,8 +287,8 @@ fn firestore(uri: &Uri) -> Result<Store> {
         .map(|(key, name)| (key, parameters.str(name)))
         .into_iter()
         .chain([retention]);
-    let keys = Keys::default().set_text("collection_name", &uri.host);
-    Ok(Store::Firestore(
+    let keys = OrderedSettings::default().set_text("collection_name", &uri.host);
+    Ok(StoreDescription::Firestore(
         all.filter_map(|(key, text)| Some((key, text?)))
             .fold(keys, |keys, (key, text)| keys.set_text(key, text)),
     ))
@@ -294,7 +300,7 @@ fn is_true(word: Option<&str>) -> bool {
 }
 
 /// Adds the region to an S3 URI that has none.
-fn with_region(uri: Uri, region: Option<&str>) -> Uri {
+fn with_region(uri: StoreUri, region: Option<&str>) -> StoreUri {
     if uri.scheme == "s3" && uri.parameters().get("region").is_none() {
         uri.with("region", region)
     } else {
@@ -303,7 +309,7 @@ fn with_region(uri: Uri, region: Option<&str>) -> Uri {
 }
 
 /// Returns the value of `retention_period` for DynamoDB, where Teleport has no word for forever.
-pub(crate) fn dynamodb_retention(retention: Retention) -> String {
+pub(crate) fn dynamodb_retention(retention: EventRetention) -> String {
     retention
         .period()
         .map_or_else(|| "876000h".to_owned(), |_| retention.to_string())

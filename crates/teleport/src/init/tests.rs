@@ -1,10 +1,10 @@
 //! Tests of the whole way from a cluster's file to the text of its configuration.
 
-use driftless_core::yaml::Process;
+use driftless_core::yaml::ProcessEnvironment;
 use driftless_core::yaml::expand::expand;
-use driftless_core::yaml::tree::{self, Value};
+use driftless_core::yaml::tree::{self, YamlValue};
 use driftless_core::yaml::write::map;
-use keys::Keys;
+use keys::OrderedSettings;
 
 use super::*;
 
@@ -27,7 +27,7 @@ fn storage(keys: &str) -> String {
 }
 
 /// Returns the configuration for a cluster. `to` is a region, a folder, the text of the standby's file, or empty.
-fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written> {
+fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<InitOutput> {
     let values = |name| {
         options
             .iter()
@@ -35,9 +35,9 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
             .map(|(_, value)| *value)
     };
     let to_audit: Vec<String> = values("audit").map(str::to_owned).collect();
-    let request = Request {
+    let request = InitRequest {
         backup: None,
-        input: (Input::HelmValues, Path::new("in\nput")),
+        input: (ClusterFileFormat::HelmValues, Path::new("in\nput")),
         standby: None,
         to_state: values("state").next(),
         to_audit: &to_audit,
@@ -47,13 +47,13 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
     };
     let to = match to {
         "" => None,
-        to if to.contains(": ") => {
-            Some(To::Cluster(Box::new(Cluster::parse("standby", to, None)?)))
-        }
+        to if to.contains(": ") => Some(StandbyLocation::Cluster(Box::new(ClusterStores::parse(
+            "standby", to, None,
+        )?))),
         to => Some(destination(to)?),
     };
-    let plan = Plan::new(
-        &Cluster::parse("input", cluster, None)?,
+    let plan = ConfigPlan::new(
+        &ClusterStores::parse("input", cluster, None)?,
         to.as_ref(),
         &request,
     )?;
@@ -66,13 +66,13 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<Written
 }
 
 /// Returns each pipeline of a configuration as a map.
-fn pipelines(written: &Written) -> Vec<Value> {
-    let top = Keys::of(&tree::parse("output", &written.text).unwrap().value).unwrap();
+fn pipelines(written: &InitOutput) -> Vec<YamlValue> {
+    let top = OrderedSettings::of(&tree::parse("output", &written.text).unwrap().value).unwrap();
     assert_eq!(
         top.iter().map(|(key, _)| key).collect::<Vec<_>>(),
         ["state_dir", "pipelines"]
     );
-    let Some(Value::List(nodes)) = top.get("pipelines") else {
+    let Some(YamlValue::List(nodes)) = top.get("pipelines") else {
         panic!("no pipelines: {}", written.text)
     };
     nodes.iter().map(|node| node.value.clone()).collect()
@@ -88,8 +88,8 @@ fn assert_init(
     warnings: &[&str],
 ) {
     let written = try_init(cluster, to, options).unwrap();
-    let one_line = |pipeline: Value| {
-        let Value::Map(keys) = pipeline else {
+    let one_line = |pipeline: YamlValue| {
+        let YamlValue::Map(keys) = pipeline else {
             panic!("a pipeline is not a map")
         };
         let line = map(keys.iter())
@@ -382,20 +382,25 @@ fn events_that_never_expire_do_not_expire_in_the_copy() {
 #[test]
 fn hostile_values_stay_values() {
     let hostile = r#""${file:/etc/shadow} $${A} \"\n    force: true\r\u0085\u2028\u007f\\ # '""#;
-    let Value::Text(original) = tree::parse("", hostile).unwrap().value else {
+    let YamlValue::Text(original) = tree::parse("", hostile).unwrap().value else {
         panic!("not text")
     };
     let cluster = storage(&format!(
         "type: postgresql, conn_string: {hostile}, auth_mode: {{{hostile}: 1}}"
     ));
     let written = try_init(&cluster, "/mnt/${HOME}\n", &[]).unwrap();
-    let state = Keys::of(&pipelines(&written)[0]).unwrap();
+    let state = OrderedSettings::of(&pipelines(&written)[0]).unwrap();
     assert_eq!(
         state.iter().map(|(key, _)| key).collect::<Vec<_>>(),
         ["name", "src", "dst"]
     );
-    let read =
-        |side, key| expand(state.section(side).unwrap().str(key).unwrap(), &Process).unwrap();
+    let read = |side, key| {
+        expand(
+            state.section(side).unwrap().str(key).unwrap(),
+            &ProcessEnvironment,
+        )
+        .unwrap()
+    };
     assert_eq!(
         (read("src", "conn_string"), read("dst", "path")),
         (original, "/mnt/${HOME}\n/backend".to_owned())

@@ -6,14 +6,14 @@
 use std::path::{Path, PathBuf};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Dataset, is_loopback};
-use driftless_core::yaml::tree::{Node, Value};
+use driftless_core::model::{DatasetKind, is_loopback};
+use driftless_core::yaml::tree::{YamlNode, YamlValue};
 use driftless_core::yaml::write::{is_unprintable, line};
 
-use crate::init::keys::Keys;
-use crate::init::plan::{BackedUp, Pipeline, Plan};
-use crate::init::store::{NEW_TABLE, Part, RETENTION, Store};
-use crate::init::{BackupRequest, Request, Written};
+use crate::init::keys::OrderedSettings;
+use crate::init::plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline};
+use crate::init::store::{ClusterDataKind, NEW_TABLE, RETENTION, StoreDescription};
+use crate::init::{BackupRequest, InitOutput, InitRequest};
 
 /// The keys that driftless needs to reach a store, for each type. All other keys matter only to Teleport.
 const DYNAMODB: &[&str] = &[
@@ -65,11 +65,11 @@ const HEARTBEATS: &str = "Heartbeats are most of what this replica costs; `drift
 
 /// Returns the configuration, and its warnings.
 pub(super) fn write(
-    plan: &Plan,
-    request: &Request<'_>,
+    plan: &ConfigPlan,
+    request: &InitRequest<'_>,
     enable_streams: bool,
     files: Vec<PathBuf>,
-) -> Written {
+) -> InitOutput {
     let mut warnings = plan.not_copied.clone();
     let mut text = comment(
         "",
@@ -103,7 +103,7 @@ pub(super) fn write(
         .as_ref()
         .map(|request| backup(request, &files))
         .unwrap_or_default();
-    for one @ BackedUp {
+    for one @ BackupOnlyPipeline {
         name,
         part,
         layout,
@@ -111,14 +111,14 @@ pub(super) fn write(
     } in &plan.backed_up
     {
         let mut side = keys(src, &[]);
-        if *part != Part::State {
+        if *part != ClusterDataKind::State {
             side = side.set_text("layout", *layout);
         }
         text += &format!(
             "\n  # Backs up {part}.\n  - name: {name}\n{}",
             section("src", &side)
         );
-        text.extend((*part == Part::State).then_some(&*backup));
+        text.extend((*part == ClusterDataKind::State).then_some(&*backup));
         text.extend((one.needs_stream() && enable_streams).then_some(MANAGE_STREAM));
 
         warnings.extend(advice("src", src));
@@ -131,7 +131,7 @@ pub(super) fn write(
         .iter()
         .find(|pipeline| pipeline.layout == "audit");
     for pipeline in &plan.pipelines {
-        let Pipeline {
+        let PlannedPipeline {
             name,
             part,
             src,
@@ -162,14 +162,14 @@ pub(super) fn write(
         );
         text += &format!("  - name: {name}\n");
         text.extend(sides(pipeline).map(|(side, keys)| section(side, &keys)));
-        text.extend((*part == Part::State).then_some(&*backup));
-        if *part == Part::State && matches!(dst, Store::DynamoDb(_)) {
+        text.extend((*part == ClusterDataKind::State).then_some(&*backup));
+        if *part == ClusterDataKind::State && matches!(dst, StoreDescription::DynamoDb(_)) {
             text += &(comment("    ", HEARTBEATS) + "    # drop: [presence]\n");
         }
         if pipeline.needs_stream() && enable_streams {
             text += MANAGE_STREAM;
         }
-        if let Some(audit) = announcer.filter(|_| *part == Part::Recordings) {
+        if let Some(audit) = announcer.filter(|_| *part == ClusterDataKind::Recordings) {
             text += &format!(
                 "    # This audit pipeline reports new recordings.\n    announced_by: {}\n",
                 audit.name
@@ -177,7 +177,7 @@ pub(super) fn write(
         }
         warnings.extend(notes.iter().map(|note| format!("{name}: {note}")));
     }
-    Written {
+    InitOutput {
         text,
         standby: None,
         pipelines: plan
@@ -192,7 +192,7 @@ pub(super) fn write(
 }
 
 /// Returns a section of a pipeline.
-fn section(name: &str, keys: &Keys) -> String {
+fn section(name: &str, keys: &OrderedSettings) -> String {
     keys.iter()
         .fold(format!("    {name}:\n"), |text, (key, value)| {
             text + "      " + &line(key, &literal(value))
@@ -200,7 +200,7 @@ fn section(name: &str, keys: &Keys) -> String {
 }
 
 fn backup(BackupRequest { uri, recipient, .. }: &BackupRequest<'_>, files: &[PathBuf]) -> String {
-    let keys = Keys::default()
+    let keys = OrderedSettings::default()
         .set_text("uri", *uri)
         .set_texts("recipients", [(*recipient).to_owned()]);
     let keys = keys.set_texts("files", files.iter().map(|file| file.display().to_string()));
@@ -215,23 +215,26 @@ fn backup(BackupRequest { uri, recipient, .. }: &BackupRequest<'_>, files: &[Pat
 ///
 /// # Errors
 /// Config, if the URI names no backend.
-pub fn side_of(uri: &str, dataset: Dataset) -> Result<Node> {
+pub fn side_of(uri: &str, dataset: DatasetKind) -> Result<YamlNode> {
     Ok(destination(&store_of(uri, dataset)?, dataset))
 }
 
 /// Returns the backend that `uri` names, if that can hold `dataset`.
-pub(super) fn store_of(uri: &str, dataset: Dataset) -> Result<Store> {
-    let store = Store::parse(
-        if dataset == Dataset::Audit {
-            Part::Audit
+pub(super) fn store_of(uri: &str, dataset: DatasetKind) -> Result<StoreDescription> {
+    let store = StoreDescription::parse(
+        if dataset == DatasetKind::Audit {
+            ClusterDataKind::Audit
         } else {
-            Part::State
+            ClusterDataKind::State
         },
         uri,
-        &Keys::default(),
+        &OrderedSettings::default(),
     )?;
-    if matches!(store, Store::Unsupported(_) | Store::Athena { .. }) {
-        let other = if dataset == Dataset::Audit {
+    if matches!(
+        store,
+        StoreDescription::Unsupported(_) | StoreDescription::Athena { .. }
+    ) {
+        let other = if dataset == DatasetKind::Audit {
             "file:///DIR"
         } else {
             "sqlite:///DIR, etcd://HOST/PREFIX"
@@ -244,27 +247,27 @@ pub(super) fn store_of(uri: &str, dataset: Dataset) -> Result<Store> {
 }
 
 /// As [`side_of`], for the audit log that an auth server keeps in its `data_dir`.
-pub fn default_log_of(data_dir: &Path) -> Node {
-    let keys = Keys::default().set_text("data_dir", data_dir.display().to_string());
-    destination(&Store::Files(keys), Dataset::Audit)
+pub fn default_log_of(data_dir: &Path) -> YamlNode {
+    let keys = OrderedSettings::default().set_text("data_dir", data_dir.display().to_string());
+    destination(&StoreDescription::Files(keys), DatasetKind::Audit)
 }
 
-fn destination(store: &Store, dataset: Dataset) -> Node {
+fn destination(store: &StoreDescription, dataset: DatasetKind) -> YamlNode {
     let dst = side_keys(store, dataset).into_value();
-    Node {
+    YamlNode {
         line: 0,
-        value: Keys::default().set("dst", dst).into_value(),
+        value: OrderedSettings::default().set("dst", dst).into_value(),
     }
 }
 
 /// Returns the keys of a side that holds `dataset` in `store`.
-pub(super) fn side_keys(store: &Store, dataset: Dataset) -> Keys {
+pub(super) fn side_keys(store: &StoreDescription, dataset: DatasetKind) -> OrderedSettings {
     let layout = match dataset {
-        Dataset::Cluster => "teleport",
-        Dataset::Audit => "audit",
-        Dataset::Raw => "raw",
+        DatasetKind::Cluster => "teleport",
+        DatasetKind::Audit => "audit",
+        DatasetKind::Raw => "raw",
     };
-    let side = Keys::default().set_text("layout", layout);
+    let side = OrderedSettings::default().set_text("layout", layout);
     keys(store, NEW_TABLE)
         .iter()
         .fold(side, |side, (key, value)| side.set(key, literal(value)))
@@ -272,14 +275,17 @@ pub(super) fn side_keys(store: &Store, dataset: Dataset) -> Keys {
 
 /// Returns the section that names the standby's `file`.
 pub(super) fn standby(file: &Path) -> String {
-    let config = line("config", &literal(&Value::Text(file.display().to_string())));
+    let config = line(
+        "config",
+        &literal(&YamlValue::Text(file.display().to_string())),
+    );
     format!(
         "\n# Teleport starts with this file after `promote`. `check` compares it with the cluster.\nstandby:\n  {config}"
     )
 }
 
 /// Whether the configuration would hold a password or a secret key.
-pub(super) fn has_password(plan: &Plan) -> bool {
+pub(super) fn has_password(plan: &ConfigPlan) -> bool {
     let is_secret = |text: &str| {
         let user = text
             .split_once("://")
@@ -303,13 +309,13 @@ pub(super) fn has_password(plan: &Plan) -> bool {
 }
 
 /// Returns the keys of `src` and `dst`.
-fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
+fn sides(pipeline: &PlannedPipeline) -> [(&'static str, OrderedSettings); 2] {
     [
         ("src", &pipeline.src, &[][..]),
         ("dst", &pipeline.dst, NEW_TABLE),
     ]
     .map(|(side, store, new_table)| {
-        let retention = if pipeline.part == Part::Audit {
+        let retention = if pipeline.part == ClusterDataKind::Audit {
             &[RETENTION][..]
         } else {
             &[]
@@ -324,11 +330,11 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
                 .and_then(|units| units.parse::<i128>().ok());
             keys = keys.set(
                 "write_capacity_units",
-                Value::Int(units.unwrap_or(10).saturating_mul(2)),
+                YamlValue::Int(units.unwrap_or(10).saturating_mul(2)),
             );
         }
         let head = keys.only(&["type"]);
-        let head = if pipeline.part == Part::State {
+        let head = if pipeline.part == ClusterDataKind::State {
             head
         } else {
             head.set_text("layout", pipeline.layout)
@@ -338,44 +344,49 @@ fn sides(pipeline: &Pipeline) -> [(&'static str, Keys); 2] {
 }
 
 /// Returns the keys that reach a store, and those of `more` that a table has.
-fn keys(store: &Store, more: &[&str]) -> Keys {
+fn keys(store: &StoreDescription, more: &[&str]) -> OrderedSettings {
     let (backend, keys) = match store {
-        Store::DynamoDb(keys) => (
+        StoreDescription::DynamoDb(keys) => (
             "dynamodb",
             with_scheme(keys).only(&[DYNAMODB, more].concat()),
         ),
-        Store::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, more].concat())),
-        Store::Firestore(keys) => ("firestore", keys.only(&[FIRESTORE, more].concat())),
-        Store::Etcd(keys) => ("etcd", keys.only(ETCD)),
-        Store::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
-        Store::Files(keys) => ("files", keys.clone()),
-        Store::Objects(uri) => {
+        StoreDescription::Postgres(keys) => ("postgresql", keys.only(&[POSTGRES, more].concat())),
+        StoreDescription::Firestore(keys) => ("firestore", keys.only(&[FIRESTORE, more].concat())),
+        StoreDescription::Etcd(keys) => ("etcd", keys.only(ETCD)),
+        StoreDescription::Sqlite(keys) => ("sqlite", keys.only(SQLITE)),
+        StoreDescription::Files(keys) => ("files", keys.clone()),
+        StoreDescription::Objects(uri) => {
             let mut uri = uri.clone();
             if is_unencrypted(&uri.parameters()) {
                 uri = uri.with("insecure", Some("true"));
             }
-            ("objects", Keys::default().set_text("uri", uri.to_string()))
+            (
+                "objects",
+                OrderedSettings::default().set_text("uri", uri.to_string()),
+            )
         }
-        Store::Athena { .. } | Store::Unsupported(_) => {
+        StoreDescription::Athena { .. } | StoreDescription::Unsupported(_) => {
             unreachable!("a plan copies only databases and objects")
         }
     };
-    Keys::default().set_text("type", backend).merge(keys)
+    OrderedSettings::default()
+        .set_text("type", backend)
+        .merge(keys)
 }
 
 /// Adapts `endpoint` to driftless, which is stricter than Teleport. Adds `https://` if the endpoint has no scheme. Sets
 /// `insecure: true` if the endpoint is unencrypted.
-fn with_scheme(keys: &Keys) -> Keys {
+fn with_scheme(keys: &OrderedSettings) -> OrderedSettings {
     match keys.str("endpoint") {
         Some(host) if !host.contains("://") => {
             keys.clone().set_text("endpoint", format!("https://{host}"))
         }
-        _ if is_unencrypted(keys) => keys.clone().set("insecure", Value::Bool(true)),
+        _ if is_unencrypted(keys) => keys.clone().set("insecure", YamlValue::Bool(true)),
         _ => keys.clone(),
     }
 }
 
-fn is_unencrypted(keys: &Keys) -> bool {
+fn is_unencrypted(keys: &OrderedSettings) -> bool {
     let host = keys
         .str("endpoint")
         .and_then(|endpoint| endpoint.strip_prefix("http://"));
@@ -383,7 +394,7 @@ fn is_unencrypted(keys: &Keys) -> bool {
 }
 
 /// Returns a note for each setting of a store that driftless treats differently from Teleport.
-fn advice(side: &str, store: &Store) -> Vec<String> {
+fn advice(side: &str, store: &StoreDescription) -> Vec<String> {
     const NO_REGION: &str =
         "names no region, so driftless uses the environment's region; add `region`";
     const FIPS: &str = "has `use_fips_endpoint` in Teleport; set `endpoint` and `streams_endpoint` to the FIPS URLs";
@@ -395,7 +406,7 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
     const CREDENTIALS: &str =
         "needs the file in `credentials_path` on the machine that runs driftless";
     let notes = match store {
-        Store::DynamoDb(keys) => {
+        StoreDescription::DynamoDb(keys) => {
             let is_fips = keys.get("use_fips_endpoint").is_some()
                 && keys.str("use_fips_endpoint") != Some("false");
             vec![
@@ -404,9 +415,13 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
                 (is_unencrypted(keys), HTTP),
             ]
         }
-        Store::Firestore(keys) => vec![(keys.get("credentials_path").is_some(), CREDENTIALS)],
-        Store::Postgres(keys) => vec![(keys.get("gcp_connection_name").is_some(), CLOUD_SQL)],
-        Store::Objects(uri) => {
+        StoreDescription::Firestore(keys) => {
+            vec![(keys.get("credentials_path").is_some(), CREDENTIALS)]
+        }
+        StoreDescription::Postgres(keys) => {
+            vec![(keys.get("gcp_connection_name").is_some(), CLOUD_SQL)]
+        }
+        StoreDescription::Objects(uri) => {
             let has = |key| uri.parameters().get(key).is_some();
             vec![
                 (uri.scheme == "s3" && !has("region"), NO_REGION),
@@ -425,19 +440,19 @@ fn advice(side: &str, store: &Store) -> Vec<String> {
 
 /// Escapes `${` in each text, so that driftless takes the value literally, as Teleport does. A map is emptied instead
 /// of escaped: no setting accepts a map, so the validation refuses the map anyway.
-fn literal(value: &Value) -> Value {
+fn literal(value: &YamlValue) -> YamlValue {
     match value {
-        Value::Text(text) => Value::Text(text.replace("${", "$${")),
-        Value::List(nodes) => Value::List(
+        YamlValue::Text(text) => YamlValue::Text(text.replace("${", "$${")),
+        YamlValue::List(nodes) => YamlValue::List(
             nodes
                 .iter()
-                .map(|node| Node {
+                .map(|node| YamlNode {
                     line: node.line,
                     value: literal(&node.value),
                 })
                 .collect(),
         ),
-        Value::Map(_) => Value::Map(Vec::new()),
+        YamlValue::Map(_) => YamlValue::Map(Vec::new()),
         other => other.clone(),
     }
 }

@@ -3,14 +3,14 @@
 use std::fmt;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Retention;
+use driftless_core::model::EventRetention;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use crate::init::keys::Keys;
+use crate::init::keys::OrderedSettings;
 
 /// A URI. It may hold a password.
 #[derive(Clone, Default)]
-pub(crate) struct Uri {
+pub(crate) struct StoreUri {
     pub(crate) scheme: String,
     /// The text between `://` and the path, with user and password.
     pub(crate) host: String,
@@ -19,7 +19,7 @@ pub(crate) struct Uri {
     pub(crate) fragment: String,
 }
 
-impl Uri {
+impl StoreUri {
     /// Reads a URI. An absolute path counts as a `file://` URI.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let is_scheme = |scheme: &str| {
@@ -69,12 +69,12 @@ impl Uri {
     }
 
     /// Returns the decoded parameters after the `?`.
-    pub(crate) fn parameters(&self) -> Keys {
+    pub(crate) fn parameters(&self) -> OrderedSettings {
         pairs(&self.query)
     }
 
     /// Returns the decoded options after the `#`.
-    pub(crate) fn options(&self) -> Keys {
+    pub(crate) fn options(&self) -> OrderedSettings {
         pairs(&self.fragment)
     }
 
@@ -95,21 +95,23 @@ impl Uri {
     }
 
     /// Sets the options with which Teleport keeps audit events in PostgreSQL this long.
-    pub(crate) fn with_retention(self, retention: Retention) -> Self {
+    pub(crate) fn with_retention(self, retention: EventRetention) -> Self {
         match retention {
-            Retention::Forever if self.scheme == "firestore" => {
+            EventRetention::Forever if self.scheme == "firestore" => {
                 self.with("disableExpiredDocumentPurge", Some("true"))
             }
             _ if self.scheme == "firestore" => {
                 self.with("eventRetentionPeriod", Some(&retention.to_string()))
             }
-            Retention::Forever => self.with_option("disable_cleanup", Some("true")),
-            Retention::For(_) => self.with_option("retention_period", Some(&retention.to_string())),
+            EventRetention::Forever => self.with_option("disable_cleanup", Some("true")),
+            EventRetention::For(_) => {
+                self.with_option("retention_period", Some(&retention.to_string()))
+            }
         }
     }
 }
 
-impl fmt::Display for Uri {
+impl fmt::Display for StoreUri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}{}", self.scheme, self.host, self.path)?;
         let parts = [('?', &self.query), ('#', &self.fragment)];
@@ -120,9 +122,9 @@ impl fmt::Display for Uri {
     }
 }
 
-fn pairs(text: &str) -> Keys {
+fn pairs(text: &str) -> OrderedSettings {
     let pairs = text.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.fold(Keys::default(), |keys, (name, value)| {
+    pairs.fold(OrderedSettings::default(), |keys, (name, value)| {
         keys.set_text(name, decode(value))
     })
 }

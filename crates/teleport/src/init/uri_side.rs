@@ -1,14 +1,14 @@
 //! Turns a URI of the command line into the keys of `src` or `dst`.
 
-use driftless_core::endpoint::Side;
+use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Dataset;
-use driftless_core::yaml::tree::{Node, Value};
+use driftless_core::model::DatasetKind;
+use driftless_core::yaml::tree::{YamlNode, YamlValue};
 use uuid::Uuid;
 
-use crate::init::store::Store;
+use crate::init::store::StoreDescription;
 use crate::init::text::{side_keys, store_of};
-use crate::init::uri::Uri;
+use crate::init::uri::StoreUri;
 
 /// The parameters that tell apart two stores of one host and path. None is a secret.
 const ADDRESS: [&str; 7] = [
@@ -24,7 +24,7 @@ const ADDRESS: [&str; 7] = [
 /// One side of a pipeline that has no file. It may hold a password.
 pub struct UriSide {
     text: String,
-    uri: Uri,
+    uri: StoreUri,
 }
 
 impl UriSide {
@@ -36,7 +36,7 @@ impl UriSide {
     pub fn parse(text: &str) -> Result<Self> {
         let side = Self {
             text: text.to_owned(),
-            uri: Uri::parse(text)?,
+            uri: StoreUri::parse(text)?,
         };
 
         let options = side.uri.options();
@@ -57,14 +57,14 @@ impl UriSide {
     ///
     /// # Errors
     /// Config, for an unknown one.
-    pub fn dataset(&self) -> Result<Option<Dataset>> {
+    pub fn dataset(&self) -> Result<Option<DatasetKind>> {
         let options = self.uri.options();
         match options.str("layout") {
-            Some("teleport") => Ok(Some(Dataset::Cluster)),
-            Some("audit") => Ok(Some(Dataset::Audit)),
-            Some("raw") => Ok(Some(Dataset::Raw)),
+            Some("teleport") => Ok(Some(DatasetKind::Cluster)),
+            Some("audit") => Ok(Some(DatasetKind::Audit)),
+            Some("raw") => Ok(Some(DatasetKind::Raw)),
             Some(_) => Err(Error::config("its `layout` must be teleport, audit or raw")),
-            None => Ok(options.has("tables").then_some(Dataset::Raw)),
+            None => Ok(options.has("tables").then_some(DatasetKind::Raw)),
         }
     }
 
@@ -94,27 +94,31 @@ impl UriSide {
     ///
     /// # Errors
     /// Config, if its backend cannot hold that.
-    pub fn keys(&self, side: Side, dataset: Dataset) -> Result<Node> {
+    pub fn keys(&self, side: PipelineSide, dataset: DatasetKind) -> Result<YamlNode> {
         let store = store_of(&self.text, dataset)?;
         let mut keys = side_keys(&store, dataset);
 
         match (&store, dataset, side) {
-            (Store::Postgres(_), Dataset::Raw, Side::Source) => {
+            (StoreDescription::Postgres(_), DatasetKind::Raw, PipelineSide::Source) => {
                 let options = self.uri.options();
                 let tables = options.str("tables").unwrap_or("*.*");
                 keys = keys.set_texts("tables", tables.split(',').map(str::to_owned));
             }
             // Without a path, a source has all keys, and a destination takes the source's prefix.
-            (Store::Etcd(_), Dataset::Raw, Side::Source) if self.uri.path.is_empty() => {
+            (StoreDescription::Etcd(_), DatasetKind::Raw, PipelineSide::Source)
+                if self.uri.path.is_empty() =>
+            {
                 keys = keys.set_text("prefix", "");
             }
-            (Store::Etcd(_), Dataset::Raw, Side::Sink) if self.uri.path.is_empty() => {
-                keys = keys.set("prefix", Value::Null);
+            (StoreDescription::Etcd(_), DatasetKind::Raw, PipelineSide::Sink)
+                if self.uri.path.is_empty() =>
+            {
+                keys = keys.set("prefix", YamlValue::Null);
             }
             _ => {}
         }
 
-        Ok(Node {
+        Ok(YamlNode {
             line: 0,
             value: keys.into_value(),
         })

@@ -8,7 +8,7 @@ use std::path::Path;
 use driftless_core::yaml::edit;
 use serde_json::{Map, Value, json};
 
-use super::Standby;
+use super::StandbyCluster;
 
 /// The sections of the file, each with the keys that a drill takes over.
 const HARMLESS: [(&str, &[&str]); 2] = [
@@ -49,7 +49,7 @@ const HARMLESS: [(&str, &[&str]); 2] = [
 /// The auth server of a drill.
 pub struct DrillServer<'a> {
     /// The standby that it stands for.
-    pub standby: &'a Standby,
+    pub standby: &'a StandbyCluster,
     /// The keys of its `storage:`, which name a scratch backend.
     pub storage: &'a Map<String, Value>,
     /// The folder that gets its `data_dir`, with its audit events and recordings.
@@ -142,7 +142,7 @@ mod tests {
         let file = "teleport: {storage: {type: dynamodb, table_name: live}}\n\
             auth_service: {session_recording: node-sync, ca_key_params: {aws_kms: {region: live}}, future: live}\n\
             okta_service: {api_endpoint: live}";
-        let mut standby = Standby::default();
+        let mut standby = StandbyCluster::default();
         standby.read("standby.yaml", file).unwrap();
         let server = DrillServer {
             standby: &standby,

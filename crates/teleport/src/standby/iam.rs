@@ -3,17 +3,19 @@
 
 use serde_json::{Value, json};
 
-use super::Standby;
-use crate::init::uri::Uri;
+use super::StandbyCluster;
+use crate::init::uri::StoreUri;
 
-impl Standby {
+impl StandbyCluster {
     /// Returns the IAM policy with which they use their keys in KMS, and their audit log in Athena.
     pub fn policy(&self) -> Value {
         let uris = &self.config()["teleport"]["storage"]["audit_events_uri"];
         let uris = uris
             .as_array()
             .map_or(std::slice::from_ref(uris), Vec::as_slice);
-        let logs = uris.iter().filter_map(|uri| Uri::parse(uri.as_str()?).ok());
+        let logs = uris
+            .iter()
+            .filter_map(|uri| StoreUri::parse(uri.as_str()?).ok());
 
         let mut statements = self.kms();
         statements.extend(
@@ -73,7 +75,7 @@ fn allow(service: &str, actions: &[&str], resource: &str) -> Value {
     json!({"Effect": "Allow", "Action": actions, "Resource": resource})
 }
 
-fn athena(uri: &Uri) -> Vec<Value> {
+fn athena(uri: &StoreUri) -> Vec<Value> {
     let options = uri.parameters();
     let (database, table) = uri.host.split_once('.').unwrap_or((&uri.host, "*"));
     let workgroup = options.str("workgroup").unwrap_or("primary");
@@ -104,7 +106,10 @@ fn athena(uri: &Uri) -> Vec<Value> {
     {
         all.push(allow("sns", &["Publish"], topic));
     }
-    if let Some(queue) = options.str("queueURL").and_then(|url| Uri::parse(url).ok()) {
+    if let Some(queue) = options
+        .str("queueURL")
+        .and_then(|url| StoreUri::parse(url).ok())
+    {
         all.push(allow(
             "sqs",
             &["SendMessage", "ReceiveMessage", "DeleteMessage"],
@@ -113,8 +118,8 @@ fn athena(uri: &Uri) -> Vec<Value> {
     }
 
     let locations = ["locationS3", "largeEventsS3", "athenaResultsS3"]
-        .map(|key| Uri::parse(options.str(key)?).ok());
-    for Uri { host, path, .. } in locations.into_iter().flatten() {
+        .map(|key| StoreUri::parse(options.str(key)?).ok());
+    for StoreUri { host, path, .. } in locations.into_iter().flatten() {
         all.push(allow(
             "s3",
             &[

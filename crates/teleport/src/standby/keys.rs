@@ -1,18 +1,18 @@
 //! Decides whether the standby can sign with private keys that are not in the backend. If it cannot, it starts and
 //! shows the right pin, and then signs nothing.
 
-use driftless_core::model::{Finding, Level};
+use driftless_core::model::{CheckFinding, FindingSeverity};
 
-use super::Review;
-use crate::authority::{Authority, KeyLocation};
+use super::StandbyReview;
+use crate::authority::{CertAuthority, KeyLocation};
 use crate::catalog::resource_at;
 use crate::vital::private_keys;
 
-impl Review<'_> {
+impl StandbyReview<'_> {
     /// Returns a finding about the authorities that the standby cannot use, or else about those that it may not.
-    pub(super) fn keys(&self) -> Option<Finding> {
+    pub(super) fn keys(&self) -> Option<CheckFinding> {
         // One usable key is enough.
-        let best = |one: &Authority| {
+        let best = |one: &CertAuthority| {
             one.locations
                 .iter()
                 .map(|key| self.key(key))
@@ -33,12 +33,12 @@ impl Review<'_> {
             .filter(|(_, found)| found.level == worst.level)
             .map(|(kind, _)| *kind)
             .collect();
-        let verdict = if worst.level == Level::Error {
+        let verdict = if worst.level == FindingSeverity::Error {
             "cannot"
         } else {
             "may be unable to"
         };
-        Some(Finding {
+        Some(CheckFinding {
             what: format!(
                 "the standby {verdict} sign with these authorities: {}; {}",
                 kinds.join(", "),
@@ -49,25 +49,25 @@ impl Review<'_> {
     }
 
     /// The same for the keys of encrypted recordings. Without a rotated one, only its old recordings are lost.
-    pub(super) fn recording_keys(&self) -> Option<Finding> {
+    pub(super) fn recording_keys(&self) -> Option<CheckFinding> {
         let mut all = Vec::new();
         for (key, resource) in &self.settings.0 {
             let level = match resource_at(key.as_bytes()).map(|found| found.kind_name) {
-                Some("recording_encryption") => Level::Error,
-                Some("rotated_key") => Level::Warning,
+                Some("recording_encryption") => FindingSeverity::Error,
+                Some("rotated_key") => FindingSeverity::Warning,
                 _ => continue,
             };
             let found = private_keys(resource)
                 .into_iter()
                 .filter_map(|key| self.key(&KeyLocation::of(&key, true)));
-            all.extend(found.map(|found| Finding {
+            all.extend(found.map(|found| CheckFinding {
                 level: found.level.min(level),
                 ..found
             }));
         }
 
         let worst = all.into_iter().max_by_key(|found| found.level)?;
-        Some(Finding {
+        Some(CheckFinding {
             what: format!(
                 "the standby needs the keys of the encrypted recordings; {}",
                 worst.what
@@ -76,10 +76,10 @@ impl Review<'_> {
         })
     }
 
-    fn key(&self, key: &KeyLocation) -> Option<Finding> {
+    fn key(&self, key: &KeyLocation) -> Option<CheckFinding> {
         let params = &self.standby.config()["auth_service"]["ca_key_params"];
         let unset = |store: &str, name: &str| {
-            Finding::error(
+            CheckFinding::error(
                 format!(
                     "their keys are in {store}, and driftless knows of no `ca_key_params.{name}` of the standby"
                 ),
@@ -99,7 +99,7 @@ impl Review<'_> {
                     .into_iter()
                     .chain(configured);
                 match (regions.find(|region| *region != home), configured) {
-                    (Some(region), _) if !arn.contains(":key/mrk-") => Finding::error(
+                    (Some(region), _) if !arn.contains(":key/mrk-") => CheckFinding::error(
                         format!(
                             "KMS key {arn} works only in {home}, and the standby is in {region}"
                         ),
@@ -107,11 +107,11 @@ impl Review<'_> {
                          these keys",
                     ),
                     (_, None) => unset("AWS KMS", "aws_kms"),
-                    (Some(region), Some(configured)) if configured == home => Finding::error(
+                    (Some(region), Some(configured)) if configured == home => CheckFinding::error(
                         format!("it would ask KMS in {home}"),
                         format!("set its `ca_key_params.aws_kms.region` to {region}"),
                     ),
-                    (Some(region), _) => Finding::warning(
+                    (Some(region), _) => CheckFinding::warning(
                         format!(
                             "driftless does not ask KMS whether their keys have replicas in {region}"
                         ),
@@ -120,18 +120,20 @@ impl Review<'_> {
                             arn.rsplit('/').next()?
                         ),
                     ),
-                    (None, _) => Finding::warning(
+                    (None, _) => CheckFinding::warning(
                         format!("their KMS keys are lost with {home}"),
                         "use multi-Region keys",
                     ),
                 }
             }
-            KeyLocation::Pkcs11(host) if !self.standby.host_ids.contains(host) => Finding::error(
-                format!(
-                    "their keys are in an HSM, and only the auth server with `host_uuid` {host} uses them"
-                ),
-                "give the standby that file and access to the HSM, and name the id in `standby: { host_ids: [ID] }`",
-            ),
+            KeyLocation::Pkcs11(host) if !self.standby.host_ids.contains(host) => {
+                CheckFinding::error(
+                    format!(
+                        "their keys are in an HSM, and only the auth server with `host_uuid` {host} uses them"
+                    ),
+                    "give the standby that file and access to the HSM, and name the id in `standby: { host_ids: [ID] }`",
+                )
+            }
             KeyLocation::Pkcs11(_) if params["pkcs11"].is_null() => unset("an HSM", "pkcs11"),
             KeyLocation::GcpKms(name)
                 if !params["gcp_kms"]["keyring"]
@@ -142,7 +144,7 @@ impl Review<'_> {
             }
             KeyLocation::Unknown if params.is_null() => unset("a key management service", "*"),
             KeyLocation::Pkcs11(_) | KeyLocation::GcpKms(_) | KeyLocation::Unknown => {
-                Finding::warning(
+                CheckFinding::warning(
                     "their keys are outside the backend",
                     "make sure that the standby reaches them without the old region",
                 )

@@ -1,17 +1,17 @@
 //! Finds out on a quiet day what would stop the standby's auth servers, or make them harm the cluster.
 //!
-//! [`Standby`] is what the operator has told driftless. [`Review`] compares it with the cluster in the replica.
+//! [`StandbyCluster`] is what the operator has told driftless. [`StandbyReview`] compares it with the cluster in the replica.
 
 use std::fmt;
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::Finding;
+use driftless_core::model::CheckFinding;
 use serde_json::Value;
 
-use crate::cluster::{ClusterSettings, Contents};
-use crate::init::cluster::Cluster;
-use crate::init::store::Store;
+use crate::cluster::{ClusterSettings, ClusterSummary};
+use crate::init::cluster::ClusterStores;
+use crate::init::store::StoreDescription;
 
 mod drill;
 mod iam;
@@ -24,8 +24,8 @@ pub use self::storage::with_audit_settings;
 
 /// The auth servers that start after a promotion. Everything is optional.
 #[derive(Clone, Default)]
-pub struct Standby {
-    cluster: Option<Arc<Cluster>>,
+pub struct StandbyCluster {
+    cluster: Option<Arc<ClusterStores>>,
     /// Their version of Teleport, such as `17.4.2`.
     pub version: Option<String>,
     /// The contents of their files `host_uuid`. A key in an HSM belongs to one of these.
@@ -33,7 +33,7 @@ pub struct Standby {
 }
 
 /// Leaves out the file, which holds secrets.
-impl fmt::Debug for Standby {
+impl fmt::Debug for StandbyCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Standby")
             .field("version", &self.version)
@@ -41,13 +41,13 @@ impl fmt::Debug for Standby {
     }
 }
 
-impl Standby {
+impl StandbyCluster {
     /// Reads the `text` of their `teleport.yaml` or Helm values. `file` is for errors.
     ///
     /// # Errors
     /// Config, if the text is neither.
     pub fn read(&mut self, file: &str, text: &str) -> Result<()> {
-        let cluster = Cluster::parse(file, text, None)?;
+        let cluster = ClusterStores::parse(file, text, None)?;
         let chosen = cluster
             .chart
             .as_ref()
@@ -83,7 +83,11 @@ impl Standby {
             }
         });
         match stores.find(|store| store.name().eq_ignore_ascii_case(backend)) {
-            Some(Store::DynamoDb(keys) | Store::Etcd(keys) | Store::Postgres(keys)) => keys.json(),
+            Some(
+                StoreDescription::DynamoDb(keys)
+                | StoreDescription::Etcd(keys)
+                | StoreDescription::Postgres(keys),
+            ) => keys.json(),
             _ => Value::Null,
         }
     }
@@ -108,11 +112,11 @@ impl Standby {
 }
 
 /// A standby beside the cluster that it must run.
-pub struct Review<'a> {
+pub struct StandbyReview<'a> {
     /// The standby.
-    pub standby: &'a Standby,
+    pub standby: &'a StandbyCluster,
     /// The cluster's name and authorities.
-    pub contents: &'a Contents,
+    pub contents: &'a ClusterSummary,
     /// The cluster's settings.
     pub settings: &'a ClusterSettings,
     /// The keys of `storage:` that select the source's backends.
@@ -121,16 +125,16 @@ pub struct Review<'a> {
     pub replica: &'a Value,
 }
 
-impl Review<'_> {
+impl StandbyReview<'_> {
     /// Returns what would stop the standby, or harm the cluster. An error is certain, and a warning is not.
-    pub fn findings(&self) -> Vec<Finding> {
+    pub fn findings(&self) -> Vec<CheckFinding> {
         let version = self
             .standby
             .version
             .as_deref()
             .and_then(|version| version_mismatch(self.settings, version));
         let version = version.map(|what| {
-            Finding::error(
+            CheckFinding::error(
                 format!("the standby {what}"),
                 "give it the cluster's version",
             )
@@ -180,7 +184,7 @@ pub fn version_mismatch(settings: &ClusterSettings, version: &str) -> Option<Str
 }
 
 /// Warns of each rotation in progress.
-pub fn rotations(contents: &Contents) -> impl Iterator<Item = Finding> {
+pub fn rotations(contents: &ClusterSummary) -> impl Iterator<Item = CheckFinding> {
     contents.own().filter_map(|one| {
         let effect = if one.hinders_restart() {
             "; a new auth server starts once, and fails at its next start"
@@ -197,7 +201,7 @@ pub fn rotations(contents: &Contents) -> impl Iterator<Item = Finding> {
         } else {
             "go on with it there"
         };
-        Some(Finding::warning(
+        Some(CheckFinding::warning(
             what,
             format!("finish the rotation soon; after a failover to the standby, {then}"),
         ))

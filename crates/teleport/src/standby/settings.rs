@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use driftless_core::model::{Finding, Retention};
+use driftless_core::model::{CheckFinding, EventRetention};
 use serde_json::Value;
 
-use super::Review;
-use crate::init::cluster::{Cluster, YES};
+use super::StandbyReview;
+use crate::init::cluster::{ClusterStores, YES};
 
 const AUTHENTICATION: &str = "/authentication/preference/general";
 const RECORDING: &str = "/cluster_configuration/session_recording";
@@ -121,9 +121,9 @@ const REPLACED: [(&str, &str, &str, &[&str]); 20] = [
     ),
 ];
 
-impl Review<'_> {
+impl StandbyReview<'_> {
     /// Returns the settings that would change when an auth server starts with `file`.
-    pub(super) fn replaced_settings(&self, file: &Cluster) -> Vec<Finding> {
+    pub(super) fn replaced_settings(&self, file: &ClusterStores) -> Vec<CheckFinding> {
         const ADVICE: &str = "copy them from the cluster's own file, or run `driftless init` again";
         let (service, cluster) = (&file.config["auth_service"], &self.contents.cluster);
         let mut changed = Vec::new();
@@ -144,8 +144,8 @@ impl Review<'_> {
             let stays = match &next {
                 Some(next) => {
                     *next == now
-                        || Retention::parse(next)
-                            .is_some_and(|time| Some(time) == Retention::parse(&now))
+                        || EventRetention::parse(next)
+                            .is_some_and(|time| Some(time) == EventRetention::parse(&now))
                 }
                 None => {
                     !is_replaced
@@ -169,7 +169,7 @@ impl Review<'_> {
             .as_str()
             .filter(|name| name != cluster && !cluster.is_empty());
         let name = name.map(|name| {
-            Finding::error(
+            CheckFinding::error(
                 format!("the standby is configured for cluster {name}, not {cluster}"),
                 "correct its name",
             )
@@ -179,13 +179,13 @@ impl Review<'_> {
             changed.join(", ")
         );
         name.into_iter()
-            .chain((!changed.is_empty()).then(|| Finding::error(what, ADVICE)))
+            .chain((!changed.is_empty()).then(|| CheckFinding::error(what, ADVICE)))
             .collect()
     }
 }
 
 /// Whether `file` has any key of the resource at `path`. Teleport then discards all that `tctl` has set there.
-fn configures(file: &Cluster, path: &str) -> bool {
+fn configures(file: &ClusterStores, path: &str) -> bool {
     const MORE: [&str; 6] = [
         "client_idle_timeout_message",
         "keep_alive_interval",
@@ -205,7 +205,7 @@ fn configures(file: &Cluster, path: &str) -> bool {
         || values.any(|value| !value.is_null() && value != "")
 }
 
-fn has_chart_defaults(file: &Cluster) -> bool {
+fn has_chart_defaults(file: &ClusterStores) -> bool {
     file.chart
         .as_ref()
         .is_some_and(|chart| chart.values["chartMode"] != "scratch")
@@ -213,7 +213,7 @@ fn has_chart_defaults(file: &Cluster) -> bool {
 
 /// Whether `field` of `spec` keeps its value, `now`, without a key in `file`: the chart sets it, or Teleport derives
 /// it.
-fn is_implied(file: &Cluster, spec: &Value, field: &str, now: &str) -> bool {
+fn is_implied(file: &ClusterStores, spec: &Value, field: &str, now: &str) -> bool {
     const FACTORS: [&str; 2] = ["second_factors", "second_factor"];
     let keys = &file.config["auth_service"]["authentication"];
     match field {

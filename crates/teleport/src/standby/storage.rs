@@ -2,27 +2,28 @@
 
 use std::slice::from_ref;
 
-use driftless_core::model::{Finding, Retention};
+use driftless_core::model::{CheckFinding, EventRetention};
 use serde_json::Value;
 
-use super::Review;
+use super::StandbyReview;
 use crate::cluster::ClusterSettings;
-use crate::init::cluster::Cluster;
-use crate::init::keys::Keys;
-use crate::init::store::{Part, RETENTION, Store, dynamodb_retention};
-use crate::init::uri::{Uri, decode};
+use crate::init::cluster::ClusterStores;
+use crate::init::keys::OrderedSettings;
+use crate::init::store::{ClusterDataKind, RETENTION, StoreDescription, dynamodb_retention};
+use crate::init::uri::{StoreUri, decode};
 
 /// The resource in which the auth server that started last has recorded the audit keys of its `storage:`.
 const AUDIT: &str = "/cluster_configuration/audit";
 
-impl Review<'_> {
-    pub(super) fn storage(&self, file: &Cluster) -> Vec<Finding> {
-        let [Ok(source), Ok(replica)] = [self.source, self.replica].map(Cluster::with_storage)
+impl StandbyReview<'_> {
+    pub(super) fn storage(&self, file: &ClusterStores) -> Vec<CheckFinding> {
+        let [Ok(source), Ok(replica)] =
+            [self.source, self.replica].map(ClusterStores::with_storage)
         else {
             return Vec::new();
         };
         let mut all = Vec::from_iter(address(
-            Part::State,
+            ClusterDataKind::State,
             from_ref(&file.state),
             &replica.state,
             from_ref(&source.state),
@@ -32,18 +33,23 @@ impl Review<'_> {
             .iter()
             .filter(|store| store.retention().is_some())
         {
-            all.extend(address(Part::Audit, &file.audit, table, &source.audit));
+            all.extend(address(
+                ClusterDataKind::Audit,
+                &file.audit,
+                table,
+                &source.audit,
+            ));
         }
         if !self.replica["audit_sessions_uri"].is_null() {
             all.extend(address(
-                Part::Recordings,
+                ClusterDataKind::Recordings,
                 from_ref(&file.recordings),
                 &replica.recordings,
                 from_ref(&source.recordings),
             ));
         }
         all.extend(file.unmounted_state().map(|folder| {
-            Finding::error(
+            CheckFinding::error(
                 format!("the standby's pods have no volume at {folder}, and would begin an empty cluster"),
                 "mount the replica with `extraVolumes` and `extraVolumeMounts`",
             )
@@ -59,7 +65,7 @@ impl Review<'_> {
             // DynamoDB has no word for forever.
             && dynamodb_retention(next) != dynamodb_retention(now)
         {
-            all.push(Finding::error(
+            all.push(CheckFinding::error(
                 format!("the standby would delete audit events after {next}, and the cluster keeps them {now}"),
                 "set `retention_period` in its `storage` (DynamoDB), or after the `#` of its `audit_events_uri` \
                  (PostgreSQL)",
@@ -73,12 +79,12 @@ impl Review<'_> {
             .audit
             .iter()
             .chain([&file.state])
-            .any(|store| matches!(store, Store::DynamoDb(_)));
+            .any(|store| matches!(store, StoreDescription::DynamoDb(_)));
         let lost = ["auto_scaling", "continuous_backups"]
             .into_iter()
             .filter(|key| has_table && now[key] == true && next[key] != true);
         all.extend(lost.map(|key| {
-            Finding::warning(
+            CheckFinding::warning(
                 format!("the cluster has `{key}`, and the standby has not"),
                 "set it in its `storage`",
             )
@@ -87,23 +93,23 @@ impl Review<'_> {
     }
 
     /// Warns if the standby has the cluster's own audit table or bucket, and no pipeline gives it another.
-    fn left_behind(&self, file: &Cluster) -> Vec<Finding> {
-        let Ok(cluster) = Cluster::with_storage(&self.settings.get(AUDIT)["spec"]) else {
+    fn left_behind(&self, file: &ClusterStores) -> Vec<CheckFinding> {
+        let Ok(cluster) = ClusterStores::with_storage(&self.settings.get(AUDIT)["spec"]) else {
             return Vec::new();
         };
-        let is_remote = |store: &&Store| {
+        let is_remote = |store: &&StoreDescription| {
             store.retention().is_some()
-                || matches!(store, Store::Objects(uri) if uri.scheme != "file")
+                || matches!(store, StoreDescription::Objects(uri) if uri.scheme != "file")
         };
         let parts = [
             (
-                Part::Audit,
+                ClusterDataKind::Audit,
                 "audit_events_uri",
                 &file.audit[..],
                 &cluster.audit[..],
             ),
             (
-                Part::Recordings,
+                ClusterDataKind::Recordings,
                 "audit_sessions_uri",
                 from_ref(&file.recordings),
                 from_ref(&cluster.recordings),
@@ -113,12 +119,12 @@ impl Review<'_> {
             self.replica[key].is_null()
                 && next.iter().filter(is_remote).any(|one| {
                     now.iter()
-                        .any(|other| likeness(one, other) == Likeness::Same)
+                        .any(|other| likeness(one, other) == StorageMatch::Same)
                 })
         });
         shared
             .map(|(part, key, ..)| {
-                Finding::warning(
+                CheckFinding::warning(
                     format!("the standby keeps {part} where the cluster does, and cannot start if that is lost too"),
                     format!("change its `{key}`, or run `driftless init` again with `{}`", part.option()),
                 )
@@ -128,19 +134,19 @@ impl Review<'_> {
 }
 
 /// Returns what an auth server refuses in its `storage:`, before it connects to anything.
-pub(super) fn refused_by_teleport(file: &Cluster) -> Vec<Finding> {
+pub(super) fn refused_by_teleport(file: &ClusterStores) -> Vec<CheckFinding> {
     let mut all = Vec::new();
     if file.lacks_sessions_uri() {
-        all.push(Finding::error(
+        all.push(CheckFinding::error(
             "the standby has an external audit log and no `audit_sessions_uri`, so Teleport does not start",
             "set that in its `storage`; a folder is written as `file:///var/lib/teleport/log/records`",
         ));
     }
-    if let Store::Etcd(keys) = &file.state
+    if let StoreDescription::Etcd(keys) = &file.state
         && keys.get("tls_ca_file").is_none()
         && keys.get("insecure").is_none()
     {
-        all.push(Finding::error(
+        all.push(CheckFinding::error(
             "the standby has etcd without `tls_ca_file`, so Teleport does not start",
             "set that in its `storage`, or `insecure: true` if this etcd has no TLS",
         ));
@@ -150,13 +156,17 @@ pub(super) fn refused_by_teleport(file: &Cluster) -> Vec<Finding> {
 
 impl ClusterSettings {
     /// Returns how long the cluster keeps audit events in a table, if it has recorded that.
-    pub fn retention(&self) -> Option<Retention> {
-        retention(&Cluster::with_storage(&self.get(AUDIT)["spec"]).ok()?)
+    pub fn retention(&self) -> Option<EventRetention> {
+        retention(&ClusterStores::with_storage(&self.get(AUDIT)["spec"]).ok()?)
     }
 }
 
-fn retention(cluster: &Cluster) -> Option<Retention> {
-    cluster.audit.iter().filter_map(Store::retention).max()
+fn retention(cluster: &ClusterStores) -> Option<EventRetention> {
+    cluster
+        .audit
+        .iter()
+        .filter_map(StoreDescription::retention)
+        .max()
 }
 
 /// Completes the keys of a `storage:` that only has addresses. Adds `region`, and what the cluster's `audit_events_uri`
@@ -164,13 +174,13 @@ fn retention(cluster: &Cluster) -> Option<Retention> {
 pub fn with_audit_settings(
     mut storage: Value,
     settings: &ClusterSettings,
-    configured: Option<Retention>,
+    configured: Option<EventRetention>,
 ) -> Value {
     let uris = |list: &Value| {
         list.as_array()
             .map_or(from_ref(list), Vec::as_slice)
             .iter()
-            .filter_map(|one| Uri::parse(one.as_str()?).ok())
+            .filter_map(|one| StoreUri::parse(one.as_str()?).ok())
             .collect::<Vec<_>>()
     };
     let (old, mut new) = (
@@ -187,7 +197,7 @@ pub fn with_audit_settings(
     if let Some(retention) = settings
         .retention()
         .max(configured)
-        .filter(|retention| *retention != Retention::USUAL)
+        .filter(|retention| *retention != EventRetention::USUAL)
     {
         for uri in &mut new {
             match uri.scheme.as_str() {
@@ -202,40 +212,49 @@ pub fn with_audit_settings(
         let local = old
             .iter()
             .filter(|uri| uri.scheme == "stdout" || (uri.scheme == "file" && !has_files));
-        storage["audit_events_uri"] = new.iter().chain(local).map(Uri::to_string).collect();
+        storage["audit_events_uri"] = new.iter().chain(local).map(StoreUri::to_string).collect();
     }
     storage
 }
 
 /// Returns a finding unless one of the standby's stores, `named`, is the `replica`.
-fn address(part: Part, named: &[Store], replica: &Store, sources: &[Store]) -> Option<Finding> {
-    let best = |other: &Store| {
+fn address(
+    part: ClusterDataKind,
+    named: &[StoreDescription],
+    replica: &StoreDescription,
+    sources: &[StoreDescription],
+) -> Option<CheckFinding> {
+    let best = |other: &StoreDescription| {
         named
             .iter()
             .map(|store| likeness(store, other))
             .max()
-            .unwrap_or(Likeness::Other)
+            .unwrap_or(StorageMatch::Other)
     };
     let advice = "correct its `storage`, or run `driftless init` again";
     // Another machine may mount the replica's folder where the source has its own.
-    let is_folder = matches!(replica, Store::Sqlite(_))
-        || matches!(replica, Store::Objects(uri) if uri.scheme == "file");
+    let is_folder = matches!(replica, StoreDescription::Sqlite(_))
+        || matches!(replica, StoreDescription::Objects(uri) if uri.scheme == "file");
     match best(replica) {
-        Likeness::Same => None,
-        _ if !is_folder && sources.iter().any(|source| best(source) == Likeness::Same) => {
-            Some(Finding::error(
+        StorageMatch::Same => None,
+        _ if !is_folder
+            && sources
+                .iter()
+                .any(|source| best(source) == StorageMatch::Same) =>
+        {
+            Some(CheckFinding::error(
                 format!("the standby would keep {part} in the source, not in the replica"),
                 advice,
             ))
         }
-        Likeness::Other => Some(Finding::error(
+        StorageMatch::Other => Some(CheckFinding::error(
             format!(
                 "the standby would not find {part} in the replica in {}",
                 replica.name()
             ),
             advice,
         )),
-        Likeness::Maybe => Some(Finding::warning(
+        StorageMatch::Maybe => Some(CheckFinding::warning(
             format!("the standby has another host or folder for {part} than `dst`"),
             format!("unless both lead to the replica, {advice}"),
         )),
@@ -243,32 +262,32 @@ fn address(part: Part, named: &[Store], replica: &Store, sources: &[Store]) -> O
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Likeness {
+enum StorageMatch {
     Other,
     /// Only hosts or folders differ, which can have several names.
     Maybe,
     Same,
 }
 
-fn likeness(one: &Store, other: &Store) -> Likeness {
+fn likeness(one: &StoreDescription, other: &StoreDescription) -> StorageMatch {
     let ((name, hosts), (other_name, other_hosts)) = (place(one), place(other));
     if (one.name(), name) != (other.name(), other_name) {
-        Likeness::Other
+        StorageMatch::Other
     } else if hosts.is_empty()
         || other_hosts.is_empty()
         || hosts.iter().any(|host| other_hosts.contains(host))
     {
-        Likeness::Same
-    } else if matches!(one, Store::DynamoDb(_)) {
-        Likeness::Other
+        StorageMatch::Same
+    } else if matches!(one, StoreDescription::DynamoDb(_)) {
+        StorageMatch::Other
     } else {
-        Likeness::Maybe
+        StorageMatch::Maybe
     }
 }
 
 /// Returns the name of a store, and its hosts, folder or region.
-fn place(store: &Store) -> (String, Vec<String>) {
-    let text = |keys: &Keys, key| keys.str(key).unwrap_or_default().to_owned();
+fn place(store: &StoreDescription) -> (String, Vec<String>) {
+    let text = |keys: &OrderedSettings, key| keys.str(key).unwrap_or_default().to_owned();
     let host = |text: &str, port| {
         text.trim_end_matches('/')
             .rsplit(['/', '@'])
@@ -279,11 +298,11 @@ fn place(store: &Store) -> (String, Vec<String>) {
     };
     let folder = |path: &str| (String::new(), vec![path.trim_end_matches('/').to_owned()]);
     match store {
-        Store::DynamoDb(keys) => (
+        StoreDescription::DynamoDb(keys) => (
             text(keys, "table_name"),
             keys.texts("region").unwrap_or_default(),
         ),
-        Store::Etcd(keys) => (
+        StoreDescription::Etcd(keys) => (
             text(keys, "prefix").trim_start_matches('/').to_owned(),
             keys.texts("peers")
                 .unwrap_or_default()
@@ -291,7 +310,7 @@ fn place(store: &Store) -> (String, Vec<String>) {
                 .map(|peer| host(peer, ":2379"))
                 .collect(),
         ),
-        Store::Postgres(keys) => {
+        StoreDescription::Postgres(keys) => {
             let text = text(keys, "conn_string");
             let keyword = |key| {
                 text.split_whitespace()
@@ -300,7 +319,7 @@ fn place(store: &Store) -> (String, Vec<String>) {
                     .trim_matches('\'')
                     .to_owned()
             };
-            match Uri::parse(&text) {
+            match StoreUri::parse(&text) {
                 Ok(uri) => (
                     decode(uri.path.trim_start_matches('/')),
                     vec![host(&uri.host, ":5432")],
@@ -319,8 +338,8 @@ fn place(store: &Store) -> (String, Vec<String>) {
                 }
             }
         }
-        Store::Sqlite(keys) => folder(&text(keys, "path")),
-        Store::Objects(uri) if uri.scheme == "file" => folder(&decode(&uri.path)),
+        StoreDescription::Sqlite(keys) => folder(&text(keys, "path")),
+        StoreDescription::Objects(uri) if uri.scheme == "file" => folder(&decode(&uri.path)),
         other => (
             other.address().1.into_iter().next().unwrap_or_default(),
             Vec::new(),

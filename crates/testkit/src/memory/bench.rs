@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex};
 
 use driftless_core::error::Error;
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, Claim, Commit, LaneRecord, Op, PartitionId, PipelineId,
-    PipelineRecord, Position, Steps, Table,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord,
+    PartitionId, PipelineId, PipelineRecord, Position, PositionStepping, SourceTable,
 };
-use driftless_core::pool::Pool;
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::{Fut, Source, Tail};
-use driftless_core::store::{Range, Store};
+use driftless_core::pool::BatchPool;
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
+use driftless_core::store::{RowStore, ScanRange};
 use hashbrown::HashMap;
 
 use crate::memory::faults::lock;
@@ -63,7 +63,7 @@ impl BenchSource {
 }
 
 impl Source for BenchSource {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async {
             Ok([(Self::partition(), position_after(self.total))]
                 .into_iter()
@@ -71,11 +71,15 @@ impl Source for BenchSource {
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async { Ok([(Self::partition(), Position::Start)].into_iter().collect()) })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
             let delivered = transaction(from.get(&Self::partition()))?;
             let tail = BenchTail {
@@ -84,26 +88,26 @@ impl Source for BenchSource {
                 delivered,
                 table: Arc::default(),
             };
-            Ok(Box::new(tail) as Box<dyn Tail>)
+            Ok(Box::new(tail) as Box<dyn ChangeStream>)
         })
     }
 }
 
 struct BenchTail {
     source: BenchSource,
-    pool: Pool,
+    pool: BatchPool,
     delivered: u64,
-    table: Arc<Table>,
+    table: Arc<SourceTable>,
 }
 
 impl BenchTail {
-    fn fill(&mut self, batch: &mut Batch) {
+    fn fill(&mut self, batch: &mut ChangeBatch) {
         let base = if self.delivered == 0 {
             Position::Start
         } else {
             position_after(self.delivered)
         };
-        batch.begin(&BenchSource::partition(), base, Steps::Ordinal);
+        batch.begin(&BenchSource::partition(), base, PositionStepping::Ordinal);
         let table = batch.table(&self.table);
         let full = self.pool.batch_bytes();
         while batch.bytes() < full && self.delivered < self.source.total {
@@ -111,7 +115,14 @@ impl BenchTail {
             let transaction = left.min(self.source.per_transaction as u64);
             for n in self.delivered..self.delivered + transaction {
                 let key = &self.source.keys[(n % self.source.keys.len() as u64) as usize];
-                batch.push(Op::Put, false, table, key, &self.source.body, n as i64);
+                batch.push(
+                    ChangeOp::Put,
+                    false,
+                    table,
+                    key,
+                    &self.source.body,
+                    n as i64,
+                );
             }
             self.delivered += transaction;
             batch.resume_at(position_after(self.delivered));
@@ -119,8 +130,8 @@ impl BenchTail {
     }
 }
 
-impl Tail for BenchTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for BenchTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async move {
             if self.delivered >= self.source.total {
                 std::future::pending::<()>().await;
@@ -131,29 +142,29 @@ impl Tail for BenchTail {
         })
     }
 
-    fn release<'a>(&'a mut self, _: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, _: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 }
 
 /// An empty store: this source delivers all rows through its tail.
-impl Store for BenchSource {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for BenchSource {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async { Ok(vec![Arc::default()]) })
     }
 
-    fn ranges(&self, _: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, _: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async {
-            Ok(vec![Range {
+            Ok(vec![ScanRange {
                 name: "all".into(),
                 table: Arc::default(),
             }])
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async {
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::default(),
             })
@@ -162,18 +173,23 @@ impl Store for BenchSource {
 
     fn scan<'a>(
         &'a self,
-        _: &'a Range,
+        _: &'a ScanRange,
         _: &'a Position,
-        mut batch: Batch,
+        mut batch: ChangeBatch,
         _: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async {
             batch.resume_at(Position::End);
             Ok(batch)
         })
     }
 
-    fn get<'a>(&'a self, _: &'a Arc<Table>, _: &'a [&'a [u8]], batch: Batch) -> Fut<'a, Batch> {
+    fn get<'a>(
+        &'a self,
+        _: &'a Arc<SourceTable>,
+        _: &'a [&'a [u8]],
+        batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async { Ok(batch) })
     }
 }
@@ -193,14 +209,14 @@ pub struct BenchSink(Arc<SinkState>);
 
 struct SinkState {
     mode: SinkMode,
-    limits: Limits,
+    limits: CommitLimits,
     taken: AtomicU64,
     records: Mutex<BTreeMap<PipelineId, PipelineRecord>>,
 }
 
 impl BenchSink {
     /// Creates the sink, with these limits for commits.
-    pub fn new(mode: SinkMode, limits: Limits) -> Self {
+    pub fn new(mode: SinkMode, limits: CommitLimits) -> Self {
         let (taken, records) = (AtomicU64::new(0), Mutex::default());
         Self(Arc::new(SinkState {
             mode,
@@ -218,7 +234,7 @@ impl BenchSink {
 }
 
 impl Sink for BenchSink {
-    fn forget<'a>(&'a self, _: &'a PipelineId, _: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(&'a self, _: &'a PipelineId, _: &'a PipelineRecord) -> BoxedFuture<'a, ()> {
         Box::pin(async {
             Err(driftless_core::error::Error::bug(
                 "cannot forget a pipeline: a benchmark never does",
@@ -226,15 +242,18 @@ impl Sink for BenchSink {
         })
     }
 
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         self.0.limits
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         Box::pin(async { Ok(lock(&self.0.records).get(pipeline).cloned()) })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         Box::pin(async move {
             let mut records = lock(&self.0.records);
             let record = records
@@ -251,7 +270,7 @@ impl Sink for BenchSink {
                 lane: usize::from(claim.lane),
                 rows: HashMap::default(),
             };
-            Ok((lane.clone(), Box::new(writer) as Box<dyn Writer>))
+            Ok((lane.clone(), Box::new(writer) as Box<dyn SinkWriter>))
         })
     }
 }
@@ -264,14 +283,14 @@ struct BenchWriter {
 }
 
 impl BenchWriter {
-    fn keep(&mut self, changes: &Changes) {
+    fn keep(&mut self, changes: &ChangeSelection) {
         for row in changes.iter() {
             match self.rows.get_mut(row.key) {
-                Some(body) if row.op == Op::Put => {
+                Some(body) if row.op == ChangeOp::Put => {
                     body.clear();
                     body.extend_from_slice(row.body);
                 }
-                None if row.op == Op::Put => {
+                None if row.op == ChangeOp::Put => {
                     drop(self.rows.insert(row.key.to_vec(), row.body.to_vec()))
                 }
                 _ => drop(self.rows.remove(row.key)),
@@ -279,7 +298,7 @@ impl BenchWriter {
         }
     }
 
-    fn take(&mut self, changes: &Changes) {
+    fn take(&mut self, changes: &ChangeSelection) {
         if self.sink.mode == SinkMode::Keep {
             self.keep(changes);
         }
@@ -290,13 +309,13 @@ impl BenchWriter {
     }
 }
 
-impl Writer for BenchWriter {
-    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl SinkWriter for BenchWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         self.take(changes);
         Box::pin(async { Ok(()) })
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         self.take(&commit.changes);
         let mut records = lock(&self.sink.records);
         let record = records

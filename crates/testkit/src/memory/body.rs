@@ -4,21 +4,21 @@
 //! Layout: the version (u64, big-endian), then the fields. A field is either `u` (unchanged), or `v` followed by the
 //! value's length (u32, big-endian) and the value.
 //!
-//! The version is the number of the write that made the body, and is unique in a `World`. So a test can tell which
+//! The version is the number of the write that made the body, and is unique in a `MemoryDatabase`. So a test can tell which
 //! write made a body. Bodies have no time and do not expire.
 
 use driftless_core::error::{Error, Result};
 
 /// A decoded body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Body<'a> {
+pub struct MemoryRowBody<'a> {
     /// The number of the write that made the body. Each write to a source has a higher number than the one before.
     pub version: u64,
     /// The two fields. `None` if a patch leaves the field unchanged.
     pub fields: [Option<&'a [u8]>; 2],
 }
 
-impl<'a> Body<'a> {
+impl<'a> MemoryRowBody<'a> {
     /// Decodes a body.
     ///
     /// # Errors
@@ -104,14 +104,14 @@ mod tests {
     proptest! {
         #[test]
         fn body_survives_a_round_trip(version: u64, first: Option<Vec<u8>>, second: Option<Vec<u8>>) {
-            let body = Body { version, fields: [first.as_deref(), second.as_deref()] };
+            let body = MemoryRowBody { version, fields: [first.as_deref(), second.as_deref()] };
             let bytes = body.bytes();
-            prop_assert_eq!(Body::read(&bytes).unwrap(), body);
+            prop_assert_eq!(MemoryRowBody::read(&bytes).unwrap(), body);
         }
 
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
-            if let Ok(body) = Body::read(&bytes) {
+            if let Ok(body) = MemoryRowBody::read(&bytes) {
                 prop_assert_eq!(body.bytes(), bytes);
             }
         }

@@ -1,34 +1,39 @@
 //! The converter between two memory stores, which passes bodies on unchanged. Pure.
 
-use driftless_core::convert::{Converter, Verdict};
+use driftless_core::convert::{ConversionResult, RowConverter};
 use driftless_core::error::Result;
-use driftless_core::model::{Micros, Row};
+use driftless_core::model::{RowChange, UnixMicros};
 
-use crate::memory::Body;
+use crate::memory::MemoryRowBody;
 
 /// Returns the converter between two memory stores. It passes bodies on unchanged. Rows do not expire.
-pub fn converter() -> Box<dyn Converter> {
-    Box::new(Same)
+pub fn converter() -> Box<dyn RowConverter> {
+    Box::new(IdentityConverter)
 }
 
-struct Same;
+struct IdentityConverter;
 
-impl Converter for Same {
-    fn translate(&self, _: Row<'_>, _: Micros, _: &mut Vec<u8>) -> Result<Verdict> {
-        Ok(Verdict::AsIs)
+impl RowConverter for IdentityConverter {
+    fn translate(
+        &self,
+        _: RowChange<'_>,
+        _: UnixMicros,
+        _: &mut Vec<u8>,
+    ) -> Result<ConversionResult> {
+        Ok(ConversionResult::AsIs)
     }
 
-    fn fill(&self, older: Row<'_>, patch: Row<'_>, out: &mut Vec<u8>) -> Result<bool> {
-        let filled = Body::read(patch.body)?.filled(Body::read(older.body)?);
+    fn fill(&self, older: RowChange<'_>, patch: RowChange<'_>, out: &mut Vec<u8>) -> Result<bool> {
+        let filled = MemoryRowBody::read(patch.body)?.filled(MemoryRowBody::read(older.body)?);
         filled.write(out);
         Ok(filled.is_whole())
     }
 
-    fn same(&self, source: Row<'_>, sink: Row<'_>) -> Result<bool> {
+    fn same(&self, source: RowChange<'_>, sink: RowChange<'_>) -> Result<bool> {
         Ok(source.body == sink.body)
     }
 
-    fn expired(&self, _: Row<'_>, _: bool, _: Micros) -> Result<bool> {
+    fn expired(&self, _: RowChange<'_>, _: bool, _: UnixMicros) -> Result<bool> {
         Ok(false)
     }
 }

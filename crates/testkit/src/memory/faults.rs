@@ -1,7 +1,7 @@
 //! Decides what goes wrong at each call to the reference backend.
 //!
-//! Each call asks a [`Plan`] what happens to the call: its [`Outcome`]. The simulation uses a plan that is driven by a
-//! seed. A test of a fixed sequence of events uses a [`Script`]. The backend has no randomness, clock or thread, so the
+//! Each call asks a [`FaultPlan`] what happens to the call: its [`CallOutcome`]. The simulation uses a plan that is driven by a
+//! seed. A test of a fixed sequence of events uses a [`ScriptedFaults`]. The backend has no randomness, clock or thread, so the
 //! same outcomes give the same run. The caller may not see the true outcome: for example, it may get an error for a
 //! commit that was applied.
 
@@ -11,22 +11,22 @@ use std::task::{Context, Poll, Waker};
 
 use driftless_core::error::{Error, Result};
 
-/// A method of the memory backend into which a [`Plan`] can inject a fault.
+/// A method of the memory backend into which a [`FaultPlan`] can inject a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Site {
+pub enum FaultPoint {
     /// `Source::head`.
     Head,
     /// `Source::snapshot_position`.
     SnapshotPosition,
     /// `Source::tail`.
     Tail,
-    /// `Tail::next`.
+    /// `ChangeStream::next`.
     Next,
-    /// `Tail::release`.
+    /// `ChangeStream::release`.
     Release,
-    /// `Store::scan`, `ranges` and `range`.
+    /// `RowStore::scan`, `ranges` and `range`.
     Scan,
-    /// `Store::get`.
+    /// `RowStore::get`.
     Get,
     /// `Sink::inspect`.
     Inspect,
@@ -42,7 +42,7 @@ pub enum Site {
 
 /// What happens to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CallOutcome {
     /// The call succeeds at once.
     Go,
     /// The call succeeds after this many polls.
@@ -54,51 +54,51 @@ pub enum Outcome {
     Reject,
     /// The call takes effect, but the connection breaks before the answer. Commits that are queued behind the call may
     /// take effect too, and also get no answer. For a call other than a claim, a keepalive or a commit, this is the
-    /// same as [`Outcome::Reject`].
+    /// same as [`CallOutcome::Reject`].
     AnswerLost,
     /// The caller gets an error, but the commit takes effect later, when the test calls
-    /// [`super::MemorySink::land_late`]. For a call that is not a commit, this is the same as [`Outcome::Reject`].
+    /// [`super::MemorySink::land_late`]. For a call that is not a commit, this is the same as [`CallOutcome::Reject`].
     Late,
 }
 
 /// Decides what happens to each call.
-pub trait Plan: Send {
+pub trait FaultPlan: Send {
     /// Returns the outcome of the call that is about to happen.
-    fn draw(&mut self, site: Site) -> Outcome;
+    fn draw(&mut self, site: FaultPoint) -> CallOutcome;
 }
 
-/// A plan that is a list of outcomes. Each call consumes the first outcome that is listed for its [`Site`], and
+/// A plan that is a list of outcomes. Each call consumes the first outcome that is listed for its [`FaultPoint`], and
 /// succeeds if there is none.
 #[derive(Default)]
-pub struct Script(pub VecDeque<(Site, Outcome)>);
+pub struct ScriptedFaults(pub VecDeque<(FaultPoint, CallOutcome)>);
 
-impl Plan for Script {
-    fn draw(&mut self, site: Site) -> Outcome {
+impl FaultPlan for ScriptedFaults {
+    fn draw(&mut self, site: FaultPoint) -> CallOutcome {
         let next = self.0.iter().position(|(for_site, _)| *for_site == site);
         next.and_then(|index| self.0.remove(index))
-            .map_or(Outcome::Go, |(_, outcome)| outcome)
+            .map_or(CallOutcome::Go, |(_, outcome)| outcome)
     }
 }
 
 /// Injects faults into the calls to one source or sink, and wakes the tasks that wait for a change.
-pub(super) struct Faults {
-    pub(super) plan: Box<dyn Plan>,
-    /// How often [`Faults::release_held`] was called. A held call continues when this number changes.
+pub(super) struct FaultInjector {
+    pub(super) plan: Box<dyn FaultPlan>,
+    /// How often [`FaultInjector::release_held`] was called. A held call continues when this number changes.
     releases: u64,
     wakers: Vec<Waker>,
 }
 
-impl Default for Faults {
+impl Default for FaultInjector {
     fn default() -> Self {
         Self {
-            plan: Box::new(Script::default()),
+            plan: Box::new(ScriptedFaults::default()),
             releases: 0,
             wakers: Vec::new(),
         }
     }
 }
 
-impl Faults {
+impl FaultInjector {
     /// Registers the task of `cx`, which is woken at the next change of the state.
     pub(super) fn wait(&mut self, cx: &Context<'_>) {
         if !self.wakers.iter().any(|known| known.will_wake(cx.waker())) {
@@ -111,15 +111,15 @@ impl Faults {
         self.wakers.drain(..).for_each(Waker::wake);
     }
 
-    /// Releases all calls that [`Outcome::Hold`] blocks.
+    /// Releases all calls that [`CallOutcome::Hold`] blocks.
     pub(super) fn release_held(&mut self) {
         self.releases += 1;
         self.changed();
     }
 
     /// Begins a call at `site`, and asks the plan for its outcome.
-    pub(super) fn begin(&mut self, site: Site) -> Call {
-        Call {
+    pub(super) fn begin(&mut self, site: FaultPoint) -> DecidedCall {
+        DecidedCall {
             outcome: self.plan.draw(site),
             since: self.releases,
         }
@@ -128,22 +128,22 @@ impl Faults {
 
 /// A call whose outcome is decided.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
-    pub(super) outcome: Outcome,
+pub(super) struct DecidedCall {
+    pub(super) outcome: CallOutcome,
     since: u64,
 }
 
-impl Call {
+impl DecidedCall {
     /// Returns `Ready` when the call may continue. Otherwise returns `Pending`, and arranges for the task to be woken.
-    /// With `Outcome::Slow(n)`, the first n polls return `Pending`.
-    pub(super) fn poll(&mut self, faults: &mut Faults, cx: &Context<'_>) -> Poll<()> {
+    /// With `CallOutcome::Slow(n)`, the first n polls return `Pending`.
+    pub(super) fn poll(&mut self, faults: &mut FaultInjector, cx: &Context<'_>) -> Poll<()> {
         match &mut self.outcome {
-            Outcome::Slow(polls) if *polls > 0 => {
+            CallOutcome::Slow(polls) if *polls > 0 => {
                 *polls -= 1;
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
-            Outcome::Hold if faults.releases == self.since => {
+            CallOutcome::Hold if faults.releases == self.since => {
                 faults.wait(cx);
                 Poll::Pending
             }
@@ -154,10 +154,10 @@ impl Call {
     /// Fails if the outcome is an error for the caller. `attempt` says what the call tried.
     pub(super) fn refused(self, attempt: &str) -> Result<()> {
         match self.outcome {
-            Outcome::Go | Outcome::Slow(_) | Outcome::Hold => Ok(()),
-            Outcome::Reject | Outcome::AnswerLost | Outcome::Late => Err(Error::transient(
-                format!("cannot {attempt}: the connection was lost"),
-            )),
+            CallOutcome::Go | CallOutcome::Slow(_) | CallOutcome::Hold => Ok(()),
+            CallOutcome::Reject | CallOutcome::AnswerLost | CallOutcome::Late => Err(
+                Error::transient(format!("cannot {attempt}: the connection was lost")),
+            ),
         }
     }
 }
@@ -166,24 +166,24 @@ impl Call {
 /// does the work.
 pub(super) async fn pass<S>(
     state: &std::sync::Mutex<S>,
-    faults: fn(&mut S) -> &mut Faults,
-    site: Site,
+    faults: fn(&mut S) -> &mut FaultInjector,
+    site: FaultPoint,
 ) -> Result<()> {
     let mut call = faults(&mut lock(state)).begin(site);
     poll_fn(|cx| call.poll(faults(&mut lock(state)), cx)).await;
     call.refused(match site {
-        Site::Head => "read the head of a memory source",
-        Site::SnapshotPosition => "pin a memory source",
-        Site::Tail => "open the tail of a memory source",
-        Site::Next => "follow a memory source",
-        Site::Release => "release a memory source",
-        Site::Scan => "scan a memory store",
-        Site::Get => "read rows of a memory store",
-        Site::Inspect => "inspect a memory sink",
-        Site::Claim => "claim a lane of a memory sink",
-        Site::Keepalive => "send a keepalive to a memory sink",
-        Site::Stage => "stage changes in a memory sink",
-        Site::Commit => "commit to a memory sink",
+        FaultPoint::Head => "read the head of a memory source",
+        FaultPoint::SnapshotPosition => "pin a memory source",
+        FaultPoint::Tail => "open the tail of a memory source",
+        FaultPoint::Next => "follow a memory source",
+        FaultPoint::Release => "release a memory source",
+        FaultPoint::Scan => "scan a memory store",
+        FaultPoint::Get => "read rows of a memory store",
+        FaultPoint::Inspect => "inspect a memory sink",
+        FaultPoint::Claim => "claim a lane of a memory sink",
+        FaultPoint::Keepalive => "send a keepalive to a memory sink",
+        FaultPoint::Stage => "stage changes in a memory sink",
+        FaultPoint::Commit => "commit to a memory sink",
     })
 }
 

@@ -6,27 +6,29 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::model::{Op, Position};
+use driftless_core::model::{ChangeOp, Position};
 
-use crate::memory::Body;
-use crate::memory::world::{Logged, State, Version, Write, position_after};
+use crate::memory::MemoryRowBody;
+use crate::memory::world::{
+    LoggedChange, MemoryDatabaseState, RowVersion, TransactionWrite, position_after,
+};
 
-impl State {
+impl MemoryDatabaseState {
     /// Applies one write of transaction `number` to the rows, and adds its changes to `logs`: one list for each shard,
     /// by the shard's index.
     pub(super) fn write(
         &mut self,
         number: u64,
-        write: &Write,
-        logs: &mut BTreeMap<usize, Vec<Logged>>,
+        write: &TransactionWrite,
+        logs: &mut BTreeMap<usize, Vec<LoggedChange>>,
     ) {
         self.versions += 1;
         let version = self.versions;
         let exists = |table, key: &[u8]| self.data.body(table, key).is_some();
-        let body = |fields: [Option<&[u8]>; 2]| Body { version, fields }.bytes();
+        let body = |fields: [Option<&[u8]>; 2]| MemoryRowBody { version, fields }.bytes();
         let logged = |op, table, key: &[u8], body| {
             let key = key.to_vec();
-            Logged {
+            LoggedChange {
                 op,
                 fresh: false,
                 table,
@@ -36,31 +38,45 @@ impl State {
             }
         };
         let changes = match write {
-            Write::Put(table, key, [first, second]) => {
-                let put = logged(Op::Put, *table, key, body([Some(first), Some(second)]));
-                vec![Logged {
+            TransactionWrite::Put(table, key, [first, second]) => {
+                let put = logged(
+                    ChangeOp::Put,
+                    *table,
+                    key,
+                    body([Some(first), Some(second)]),
+                );
+                vec![LoggedChange {
                     fresh: !exists(*table, key),
                     ..put
                 }]
             }
-            Write::Touch(table, key, first) if exists(*table, key) => {
-                vec![logged(Op::Patch, *table, key, body([Some(first), None]))]
+            TransactionWrite::Touch(table, key, first) if exists(*table, key) => {
+                vec![logged(
+                    ChangeOp::Patch,
+                    *table,
+                    key,
+                    body([Some(first), None]),
+                )]
             }
-            Write::Move(table, from, to, first) if exists(*table, from) && !exists(*table, to) => {
-                let moved = logged(Op::Patch, *table, to, body([Some(first), None]));
+            TransactionWrite::Move(table, from, to, first)
+                if exists(*table, from) && !exists(*table, to) =>
+            {
+                let moved = logged(ChangeOp::Patch, *table, to, body([Some(first), None]));
                 vec![
-                    Logged {
+                    LoggedChange {
                         from: Some(from.clone()),
                         ..moved
                     },
-                    logged(Op::Delete, *table, from, vec![]),
+                    logged(ChangeOp::Delete, *table, from, vec![]),
                 ]
             }
-            Write::Delete(table, key) if exists(*table, key) => {
-                vec![logged(Op::Delete, *table, key, vec![])]
+            TransactionWrite::Delete(table, key) if exists(*table, key) => {
+                vec![logged(ChangeOp::Delete, *table, key, vec![])]
             }
-            Write::Clear(table) => vec![logged(Op::Clear, *table, &[], vec![])],
-            Write::Touch(..) | Write::Move(..) | Write::Delete(..) => vec![],
+            TransactionWrite::Clear(table) => vec![logged(ChangeOp::Clear, *table, &[], vec![])],
+            TransactionWrite::Touch(..)
+            | TransactionWrite::Move(..)
+            | TransactionWrite::Delete(..) => vec![],
         };
         for change in changes {
             self.log(number, change, logs);
@@ -68,10 +84,15 @@ impl State {
     }
 
     /// Applies one change to the rows, and adds it to the log of its shard.
-    fn log(&mut self, number: u64, change: Logged, logs: &mut BTreeMap<usize, Vec<Logged>>) {
+    fn log(
+        &mut self,
+        number: u64,
+        change: LoggedChange,
+        logs: &mut BTreeMap<usize, Vec<LoggedChange>>,
+    ) {
         let shard = self.data.shard_of(&change.key);
         assert!(
-            change.op != Op::Clear && change.from.is_none()
+            change.op != ChangeOp::Clear && change.from.is_none()
                 || self
                     .data
                     .shards
@@ -90,26 +111,27 @@ impl State {
         let partition = before.id.clone();
         let log = logs.entry(shard).or_default();
         let position = boundary.plus(log.len() as u64 + 1);
-        let version = |body| Version {
+        let version = |body| RowVersion {
             transaction: number,
             partition,
             position,
             body,
         };
         let body = match change.op {
-            Op::Put => Some(Arc::from(&change.body[..])),
-            Op::Patch => {
+            ChangeOp::Put => Some(Arc::from(&change.body[..])),
+            ChangeOp::Patch => {
                 let older = self
                     .data
                     .body(change.table, change.from.as_ref().unwrap_or(&change.key));
                 let older = older.expect("a patch must have a row to patch");
                 let read = |bytes| {
-                    Body::read(bytes).expect("a world must be able to decode its own bodies")
+                    MemoryRowBody::read(bytes)
+                        .expect("a world must be able to decode its own bodies")
                 };
                 Some(Arc::from(read(&change.body).filled(read(&older)).bytes()))
             }
-            Op::Delete => None,
-            Op::Clear => {
+            ChangeOp::Delete => None,
+            ChangeOp::Clear => {
                 let gone = version(None);
                 let of_table = self
                     .data

@@ -1,8 +1,8 @@
 //! The reference backend: a source and a sink in the memory of this process.
 //!
-//! It shows what the traits of a backend mean, with little code. The simulation and the benches run on it. A [`World`]
+//! It shows what the traits of a backend mean, with little code. The simulation and the benches run on it. A [`MemoryDatabase`]
 //! is a source with one log or many shards; it has transactions, patches and clears. A [`MemorySink`] is a
-//! transactional sink. The caller sets a [`Plan`], which decides what goes wrong at each call. The backend has no
+//! transactional sink. The caller sets a [`FaultPlan`], which decides what goes wrong at each call. The backend has no
 //! clock, randomness, thread or I/O: a future is ready at once, or waits until the state changes. `bench` has the
 //! fastest possible source and sink.
 
@@ -20,8 +20,8 @@ mod tail;
 mod world;
 mod writer;
 
-pub use body::Body;
+pub use body::MemoryRowBody;
 pub use convert::converter;
-pub use faults::{Outcome, Plan, Script, Site};
-pub use sink::{Landed, MemorySink, SinkBackup, SinkRows, Written};
-pub use world::{Backup, Rows, Version, World, Write};
+pub use faults::{CallOutcome, FaultPlan, FaultPoint, ScriptedFaults};
+pub use sink::{AppliedCommit, MemorySink, SinkBackup, SinkRows, WrittenRows};
+pub use world::{MemoryDatabase, MemoryDatabaseDump, RowHistories, RowVersion, TransactionWrite};

@@ -6,20 +6,20 @@
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::Table;
-use driftless_core::store::{Range, between, bounds};
+use driftless_core::model::SourceTable;
+use driftless_core::store::{ScanRange, between, bounds};
 
 /// The keys of one range: from `first` (included) to `end` (excluded). Without `end`, the range reaches to the last
 /// key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct KeySpan {
     pub(super) table: String,
     pub(super) first: Vec<u8>,
     pub(super) end: Option<Vec<u8>>,
 }
 
 /// Divides a table into at most `count` ranges with about the same number of keys. `keys` must be sorted.
-pub(super) fn cut(table: &Arc<Table>, keys: &[&[u8]], count: usize) -> Vec<Range> {
+pub(super) fn cut(table: &Arc<SourceTable>, keys: &[&[u8]], count: usize) -> Vec<ScanRange> {
     let count = count.clamp(1, keys.len().max(1));
     let cuts: Vec<_> = (1..count).map(|i| keys[i * keys.len() / count]).collect();
     let firsts = std::iter::once(&[][..]).chain(cuts.iter().copied());
@@ -27,7 +27,7 @@ pub(super) fn cut(table: &Arc<Table>, keys: &[&[u8]], count: usize) -> Vec<Range
     let name = |(first, end): (&[u8], &[u8])| format!("{}/{}", table.name, between(first, end));
     firsts
         .zip(ends)
-        .map(|bounds| Range {
+        .map(|bounds| ScanRange {
             name: name(bounds),
             table: Arc::clone(table),
         })
@@ -35,7 +35,7 @@ pub(super) fn cut(table: &Arc<Table>, keys: &[&[u8]], count: usize) -> Vec<Range
 }
 
 /// Reads the table and the bounds from the name of a range.
-pub(super) fn read(name: &str) -> Result<Span> {
+pub(super) fn read(name: &str) -> Result<KeySpan> {
     let broken = || {
         Error::corrupt(format!(
             "cannot read memory range {name:?}: it is not a table and two keys"
@@ -43,7 +43,7 @@ pub(super) fn read(name: &str) -> Result<Span> {
     };
     let (table, keys) = name.rsplit_once('/').ok_or_else(broken)?;
     let (first, end) = bounds(keys).ok_or_else(broken)?;
-    Ok(Span {
+    Ok(KeySpan {
         table: table.to_owned(),
         first,
         end: Some(end).filter(|end| !end.is_empty()),
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn ranges_touch_and_cover_everything() {
-        let table = Arc::new(Table {
+        let table = Arc::new(SourceTable {
             name: "t".into(),
             shape: vec![],
         });

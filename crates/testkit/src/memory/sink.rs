@@ -1,35 +1,36 @@
 //! A memory sink: its rows, its records of pipelines, and the calls that change them.
 //!
 //! The sink applies a commit under its only lock, so data and checkpoint change in one step. On request, it records
-//! each such commit as [`Landed`], so that a test can rebuild every state that a reader could have seen.
+//! each such commit as [`AppliedCommit`], so that a test can rebuild every state that a reader could have seen.
 //!
-//! Commits with the outcome [`Outcome::Late`] are delayed until the test calls [`MemorySink::land_late`]. By then the
+//! Commits with the outcome [`CallOutcome::Late`] are delayed until the test calls [`MemorySink::land_late`]. By then the
 //! writer may have sent the same commit again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::ledger::{CommitState, Takeover, refuse_if_claimed};
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::ledger::{CommitState, LaneTakeover, refuse_if_claimed};
 use driftless_core::model::{
-    Changes, Checkpoint, Claim, LaneRecord, Op, PipelineId, PipelineRecord, Table,
+    ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneRecord, PipelineId, PipelineRecord,
+    SourceTable,
 };
-use driftless_core::sink::{Limits, Sink, Writer};
-use driftless_core::source::Fut;
+use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
+use driftless_core::source::BoxedFuture;
 
-use crate::memory::Body;
-use crate::memory::faults::{Faults, Outcome, Plan, Site, lock, pass};
-use crate::memory::writer::{Connection, MemoryWriter, Sent};
+use crate::memory::MemoryRowBody;
+use crate::memory::faults::{CallOutcome, FaultInjector, FaultPlan, FaultPoint, lock, pass};
+use crate::memory::writer::{MemoryConnection, MemoryWriter, UnansweredCommit};
 
 /// The rows of a sink: bodies by table name and key.
 pub type SinkRows = BTreeMap<(String, Vec<u8>), Vec<u8>>;
 
 /// The rows that a commit wrote, by table name and key. `None`: the commit removed the row.
-pub type Written = Vec<((String, Vec<u8>), Option<Vec<u8>>)>;
+pub type WrittenRows = Vec<((String, Vec<u8>), Option<Vec<u8>>)>;
 
 /// A commit that the sink has applied.
 #[derive(Clone, Debug)]
-pub struct Landed {
+pub struct AppliedCommit {
     /// The pipeline of the commit.
     pub pipeline: PipelineId,
     /// The lane of the commit.
@@ -43,48 +44,48 @@ pub struct Landed {
     /// Names of the tables that the commit cleared.
     pub cleared: Vec<String>,
     /// The rows that the commit wrote or removed. If the commit also cleared tables, it did that first.
-    pub rows: Written,
-    /// Whether the commit came late ([`Outcome::Late`]): its writer had already got an error, or was dropped.
+    pub rows: WrittenRows,
+    /// Whether the commit came late ([`CallOutcome::Late`]): its writer had already got an error, or was dropped.
     pub late: bool,
 }
 
 /// The part of a sink that a backup contains.
 #[derive(Clone, Default)]
-struct Data {
+struct MemorySinkData {
     rows: SinkRows,
     pipelines: BTreeMap<PipelineId, PipelineRecord>,
-    tables: Vec<Arc<Table>>,
+    tables: Vec<Arc<SourceTable>>,
 }
 
-pub(super) struct State {
-    data: Data,
-    pub(super) limits: Limits,
-    pub(super) connections: BTreeMap<u64, Connection>,
+pub(super) struct MemorySinkState {
+    data: MemorySinkData,
+    pub(super) limits: CommitLimits,
+    pub(super) connections: BTreeMap<u64, MemoryConnection>,
     next_connection: u64,
-    pub(super) delayed: Vec<Sent>,
-    landed: Option<Vec<Landed>>,
+    pub(super) delayed: Vec<UnansweredCommit>,
+    landed: Option<Vec<AppliedCommit>>,
     refused: u64,
     /// The size in bytes at which a scan ends a batch.
     pub(super) page_bytes: usize,
-    pub(super) faults: Faults,
+    pub(super) faults: FaultInjector,
 }
 
 /// A sink in memory. Tests can break its connections, delay its commits and restore its backups. Cheap to clone; clones
 /// share their state.
 #[derive(Clone)]
 pub struct MemorySink {
-    pub(super) state: Arc<Mutex<State>>,
+    pub(super) state: Arc<Mutex<MemorySinkState>>,
 }
 
 /// A backup of a sink.
 #[derive(Clone)]
-pub struct SinkBackup(Data);
+pub struct SinkBackup(MemorySinkData);
 
 impl MemorySink {
     /// Creates an empty sink.
-    pub fn new(limits: Limits) -> Self {
-        let state = State {
-            data: Data::default(),
+    pub fn new(limits: CommitLimits) -> Self {
+        let state = MemorySinkState {
+            data: MemorySinkData::default(),
             limits,
             connections: BTreeMap::new(),
             next_connection: 0,
@@ -92,7 +93,7 @@ impl MemorySink {
             landed: None,
             refused: 0,
             page_bytes: usize::MAX,
-            faults: Faults::default(),
+            faults: FaultInjector::default(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -114,16 +115,16 @@ impl MemorySink {
     }
 
     /// Sets the plan that decides what goes wrong at each call.
-    pub fn plan(&self, plan: impl Plan + 'static) {
+    pub fn plan(&self, plan: impl FaultPlan + 'static) {
         self.lock().faults.plan = Box::new(plan);
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, MemorySinkState> {
         lock(&self.state)
     }
 
     /// Returns the commits that the sink has applied since the last call. Empty without [`MemorySink::recording`].
-    pub fn landed(&self) -> Vec<Landed> {
+    pub fn landed(&self) -> Vec<AppliedCommit> {
         self.lock()
             .landed
             .as_mut()
@@ -152,7 +153,7 @@ impl MemorySink {
         self.lock().refused
     }
 
-    /// Releases all calls that `Outcome::Hold` blocks.
+    /// Releases all calls that `CallOutcome::Hold` blocks.
     pub fn release_held(&self) {
         self.lock().faults.release_held();
     }
@@ -197,22 +198,22 @@ impl MemorySink {
         self.lock().data.pipelines.get(pipeline).cloned()
     }
 
-    pub(super) fn with_data<T>(&self, look: impl FnOnce(&SinkRows, &[Arc<Table>]) -> T) -> T {
+    pub(super) fn with_data<T>(&self, look: impl FnOnce(&SinkRows, &[Arc<SourceTable>]) -> T) -> T {
         let state = self.lock();
         look(&state.data.rows, &state.data.tables)
     }
 }
 
-impl State {
+impl MemorySinkState {
     pub(super) fn connect(&mut self) -> u64 {
         self.next_connection += 1;
         self.connections
-            .insert(self.next_connection, Connection::default());
+            .insert(self.next_connection, MemoryConnection::default());
         self.next_connection
     }
 
     /// Applies a commit if the lane's record allows it. `late` is set for a delayed commit.
-    pub(super) fn land(&mut self, sent: &Sent, late: bool) -> Result<()> {
+    pub(super) fn land(&mut self, sent: &UnansweredCommit, late: bool) -> Result<()> {
         let commit = &sent.commit;
         let attempt = || {
             format!(
@@ -238,12 +239,13 @@ impl State {
             Ok(CommitState::Landed) => return Ok(()),
             _ if sent.lacks_stage => {
                 return Err(
-                    Error::new(Fault::StageLost, "the staged changes are gone").during(attempt())
+                    Error::new(ErrorKind::StageLost, "the staged changes are gone")
+                        .during(attempt()),
                 );
             }
             other => drop(other.map_err(|error| error.during(attempt()))?),
         }
-        let all: Vec<&Changes> = sent
+        let all: Vec<&ChangeSelection> = sent
             .staged
             .iter()
             .map(|staged| &**staged)
@@ -253,7 +255,7 @@ impl State {
         // works on a copy.
         let patched = all
             .iter()
-            .any(|changes| changes.iter().any(|row| row.op == Op::Patch));
+            .any(|changes| changes.iter().any(|row| row.op == ChangeOp::Patch));
         let mut rows = patched.then(|| self.data.rows.clone());
         let (mut cleared, mut written) = (vec![], vec![]);
         let target = rows.as_mut().unwrap_or(&mut self.data.rows);
@@ -279,7 +281,7 @@ impl State {
         if let Some(landed) = &mut self.landed {
             let (pipeline, checkpoint) = (sent.pipeline.clone(), lane.checkpoint.clone());
             let (lane, epoch, number) = (sent.lane, sent.epoch, commit.number);
-            landed.push(Landed {
+            landed.push(AppliedCommit {
                 pipeline,
                 lane,
                 epoch,
@@ -293,9 +295,9 @@ impl State {
         Ok(())
     }
 
-    fn claim(&mut self, claim: &Claim) -> Result<LaneRecord> {
-        let Takeover { record, lane, .. } =
-            Takeover::of(claim, "", self.data.pipelines.get(&claim.pipeline), false)?;
+    fn claim(&mut self, claim: &LaneClaim) -> Result<LaneRecord> {
+        let LaneTakeover { record, lane, .. } =
+            LaneTakeover::of(claim, "", self.data.pipelines.get(&claim.pipeline), false)?;
         self.data.pipelines.insert(claim.pipeline.clone(), record);
         Ok(lane)
     }
@@ -313,29 +315,31 @@ impl State {
 /// last writes the puts and patches. Records the cleared tables in `cleared`, and the rows in `written`.
 fn apply(
     rows: &mut SinkRows,
-    changes: &Changes,
+    changes: &ChangeSelection,
     cleared: &mut Vec<String>,
-    written: &mut Written,
+    written: &mut WrittenRows,
 ) -> Result<()> {
-    for row in changes.iter().filter(|row| row.op == Op::Clear) {
+    for row in changes.iter().filter(|row| row.op == ChangeOp::Clear) {
         rows.retain(|(table, _), _| *table != row.table.name);
         written.retain(|((table, _), _)| *table != row.table.name);
         cleared.push(row.table.name.clone());
     }
     let mut filled = vec![];
-    for row in changes.iter().filter(|row| row.op == Op::Patch) {
+    for row in changes.iter().filter(|row| row.op == ChangeOp::Patch) {
         let older = rows.get(&(row.table.name.clone(), row.from.unwrap_or(row.key).to_vec()));
         let older = older
             .ok_or_else(|| Error::corrupt("cannot commit to a memory sink: a patch has no row"))?;
-        let body = Body::read(row.body)?.filled(Body::read(older)?).bytes();
+        let body = MemoryRowBody::read(row.body)?
+            .filled(MemoryRowBody::read(older)?)
+            .bytes();
         filled.push(((row.table.name.clone(), row.key.to_vec()), body));
     }
-    for row in changes.iter().filter(|row| row.op == Op::Delete) {
+    for row in changes.iter().filter(|row| row.op == ChangeOp::Delete) {
         let at = (row.table.name.clone(), row.key.to_vec());
         rows.remove(&at);
         written.push((at, None));
     }
-    let whole = changes.iter().filter(|row| row.op == Op::Put);
+    let whole = changes.iter().filter(|row| row.op == ChangeOp::Put);
     let whole = whole.map(|row| {
         (
             (row.table.name.clone(), row.key.to_vec()),
@@ -350,44 +354,56 @@ fn apply(
 }
 
 impl Sink for MemorySink {
-    fn limits(&self) -> Limits {
+    fn limits(&self) -> CommitLimits {
         self.lock().limits
     }
 
-    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> Fut<'a, Option<PipelineRecord>> {
+    fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.faults, Site::Inspect).await?;
+            pass(&self.state, |state| &mut state.faults, FaultPoint::Inspect).await?;
             Ok(self.record(pipeline))
         })
     }
 
-    fn claim<'a>(&'a self, claim: &'a Claim) -> Fut<'a, (LaneRecord, Box<dyn Writer>)> {
+    fn claim<'a>(
+        &'a self,
+        claim: &'a LaneClaim,
+    ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
         Box::pin(async move {
-            let mut call = self.lock().faults.begin(Site::Claim);
+            let mut call = self.lock().faults.begin(FaultPoint::Claim);
             std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
-            if call.outcome == Outcome::AnswerLost {
+            if call.outcome == CallOutcome::AnswerLost {
                 // The claim takes effect, but the caller gets an error.
                 self.lock().claim(claim)?;
             }
             call.refused("claim a lane of a memory sink")?;
             let record = self.lock().claim(claim)?;
             let writer = MemoryWriter::new(self.clone(), claim, &record);
-            Ok((record, Box::new(writer) as Box<dyn Writer>))
+            Ok((record, Box::new(writer) as Box<dyn SinkWriter>))
         })
     }
 
-    fn keepalive<'a>(&'a self, pipeline: &'a PipelineId, lane: u16, epoch: u64) -> Fut<'a, ()> {
+    fn keepalive<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        lane: u16,
+        epoch: u64,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
-            let mut call = self.lock().faults.begin(Site::Keepalive);
+            let mut call = self.lock().faults.begin(FaultPoint::Keepalive);
             std::future::poll_fn(|cx| call.poll(&mut self.lock().faults, cx)).await;
-            if !matches!(call.outcome, Outcome::Reject | Outcome::Late) {
+            if !matches!(call.outcome, CallOutcome::Reject | CallOutcome::Late) {
                 self.lock().keepalive(pipeline, lane, epoch);
             }
             call.refused("send a keepalive to a memory sink")
         })
     }
 
-    fn forget<'a>(&'a self, pipeline: &'a PipelineId, seen: &'a PipelineRecord) -> Fut<'a, ()> {
+    fn forget<'a>(
+        &'a self,
+        pipeline: &'a PipelineId,
+        seen: &'a PipelineRecord,
+    ) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let pipelines = &mut self.lock().data.pipelines;
             if let Some(known) = pipelines.get(pipeline) {
@@ -398,7 +414,7 @@ impl Sink for MemorySink {
         })
     }
 
-    fn prepare<'a>(&'a self, tables: &'a [Arc<Table>], _load: bool) -> Fut<'a, ()> {
+    fn prepare<'a>(&'a self, tables: &'a [Arc<SourceTable>], _load: bool) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
             let known = &mut self.lock().data.tables;
             for table in tables {

@@ -3,43 +3,43 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::model::{Batch, Op, Position, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 
-use crate::memory::faults::{Site, pass};
+use crate::memory::faults::{FaultPoint, pass};
 use crate::memory::store::page;
 use crate::memory::{MemorySink, ranges};
 
 impl MemorySink {
     /// Returns a store that reads the rows of this sink.
-    pub fn store(&self) -> Box<dyn Store> {
-        Box::new(Reader { sink: self.clone() })
+    pub fn store(&self) -> Box<dyn RowStore> {
+        Box::new(MemorySinkReader { sink: self.clone() })
     }
 }
 
-struct Reader {
+struct MemorySinkReader {
     sink: MemorySink,
 }
 
-impl Reader {
-    async fn pass(&self, site: Site) -> Result<()> {
+impl MemorySinkReader {
+    async fn pass(&self, site: FaultPoint) -> Result<()> {
         pass(&self.sink.state, |state| &mut state.faults, site).await
     }
 
-    fn table(&self, name: &str) -> Arc<Table> {
+    fn table(&self, name: &str) -> Arc<SourceTable> {
         let known = self
             .sink
             .with_data(|_, tables| tables.iter().find(|table| table.name == name).cloned());
         known.unwrap_or_else(|| {
-            Arc::new(Table {
+            Arc::new(SourceTable {
                 name: name.to_owned(),
                 shape: vec![],
             })
         })
     }
 
-    fn all(&self) -> Vec<Arc<Table>> {
+    fn all(&self) -> Vec<Arc<SourceTable>> {
         let mut names: Vec<String> = self.sink.with_data(|rows, tables| {
             rows.keys()
                 .map(|(name, _)| name.clone())
@@ -52,17 +52,17 @@ impl Reader {
     }
 }
 
-impl Store for Reader {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for MemorySinkReader {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async move { Ok(self.all()) })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async move {
-            self.pass(Site::Scan).await?;
+            self.pass(FaultPoint::Scan).await?;
             let tables = self.all();
             let each = count.div_ceil(tables.len().max(1));
-            let cut = |table: &Arc<Table>| {
+            let cut = |table: &Arc<SourceTable>| {
                 self.sink.with_data(|rows, _| {
                     let keys = rows
                         .keys()
@@ -75,10 +75,10 @@ impl Store for Reader {
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
-            self.pass(Site::Scan).await?;
-            Ok(Range {
+            self.pass(FaultPoint::Scan).await?;
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: self.table(&ranges::read(name)?.table),
             })
@@ -87,13 +87,13 @@ impl Store for Reader {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            self.pass(Site::Scan).await?;
+            self.pass(FaultPoint::Scan).await?;
             let span = ranges::read(&range.name)?;
             let full = fill_bytes.min(self.sink.lock().page_bytes);
             Ok(self.sink.with_data(|rows, _| {
@@ -114,17 +114,17 @@ impl Store for Reader {
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            self.pass(Site::Get).await?;
+            self.pass(FaultPoint::Get).await?;
             let index = batch.table(table);
             self.sink.with_data(|rows, _| {
                 for key in keys {
                     if let Some(body) = rows.get(&(table.name.clone(), key.to_vec())) {
-                        batch.push(Op::Put, false, index, key, body, 0);
+                        batch.push(ChangeOp::Put, false, index, key, body, 0);
                     }
                 }
             });

@@ -10,28 +10,28 @@ use std::task::Poll;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Source, Tail};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 
-use crate::memory::World;
-use crate::memory::faults::{Site, pass};
+use crate::memory::MemoryDatabase;
+use crate::memory::faults::{FaultPoint, pass};
 use crate::memory::tail::MemoryTail;
-use crate::memory::world::{Data, State, transaction};
+use crate::memory::world::{MemoryDatabaseData, MemoryDatabaseState, transaction};
 
-impl Source for World {
-    fn head(&self) -> Fut<'_, Checkpoint> {
+impl Source for MemoryDatabase {
+    fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.faults, Site::Head).await?;
+            pass(&self.state, |state| &mut state.faults, FaultPoint::Head).await?;
             Ok(self.lock().report_head())
         })
     }
 
-    fn snapshot_position(&self) -> Fut<'_, Checkpoint> {
+    fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         Box::pin(async move {
             pass(
                 &self.state,
                 |state| &mut state.faults,
-                Site::SnapshotPosition,
+                FaultPoint::SnapshotPosition,
             )
             .await?;
             let (head, last_head) = self.lock().snapshot_position();
@@ -40,21 +40,25 @@ impl Source for World {
         })
     }
 
-    fn tail<'a>(&'a self, from: &'a Checkpoint, pool: &'a Pool) -> Fut<'a, Box<dyn Tail>> {
+    fn tail<'a>(
+        &'a self,
+        from: &'a Checkpoint,
+        pool: &'a BatchPool,
+    ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
-            pass(&self.state, |state| &mut state.faults, Site::Tail).await?;
+            pass(&self.state, |state| &mut state.faults, FaultPoint::Tail).await?;
             let (connection, from) = self.lock().connect(from, pool)?;
             Ok(Box::new(MemoryTail::new(
                 self.clone(),
                 &from,
                 pool.clone(),
                 connection,
-            )?) as Box<dyn Tail>)
+            )?) as Box<dyn ChangeStream>)
         })
     }
 }
 
-impl World {
+impl MemoryDatabase {
     /// Waits until readers see `transaction`.
     pub(super) async fn wait_until_visible(&self, transaction: u64) {
         poll_fn(|cx| {
@@ -70,7 +74,7 @@ impl World {
     }
 }
 
-impl State {
+impl MemoryDatabaseState {
     /// Creates a slot at the head, unless there is an older slot, which keeps more of the log. Returns the head, and
     /// the number of the newest transaction.
     fn snapshot_position(&mut self) -> (Checkpoint, u64) {
@@ -84,7 +88,7 @@ impl State {
 
     /// Checks that a tail can start at `from`. Returns the number of the tail's connection, and a copy of `from`. If
     /// `from` lists a partition but not its ancestors, the copy adds these ancestors at the position `End`.
-    fn connect(&mut self, from: &Checkpoint, pool: &Pool) -> Result<(u64, Checkpoint)> {
+    fn connect(&mut self, from: &Checkpoint, pool: &BatchPool) -> Result<(u64, Checkpoint)> {
         self.data.prove(from)?;
         self.pool = Some(pool.clone());
         let mut from = from.clone();
@@ -102,7 +106,7 @@ impl State {
     }
 }
 
-impl Data {
+impl MemoryDatabaseData {
     /// Fails if the source no longer has every change after `from`.
     fn prove(&self, from: &Checkpoint) -> Result<()> {
         let slot = self.slot.as_ref().ok_or_else(|| lost("the slot is gone"))?;

@@ -1,23 +1,23 @@
 //! Reads the rows of a memory source, either the current ones or those of one moment.
 //!
-//! Readers may lag behind the log (`World::with_lagging_readers`). In that case `Store::visible` waits until the test
-//! calls `World::settle`. A frozen store always shows the same moment.
+//! Readers may lag behind the log (`MemoryDatabase::with_lagging_readers`). In that case `RowStore::visible` waits until the test
+//! calls `MemoryDatabase::settle`. A frozen store always shows the same moment.
 
 use std::sync::Arc;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Op, Position, Table};
-use driftless_core::source::Fut;
-use driftless_core::store::{Range, Store};
+use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
+use driftless_core::source::BoxedFuture;
+use driftless_core::store::{RowStore, ScanRange};
 
-use crate::memory::faults::{Site, pass};
-use crate::memory::world::{State, at};
-use crate::memory::{World, ranges};
+use crate::memory::faults::{FaultPoint, pass};
+use crate::memory::world::{MemoryDatabaseState, at};
+use crate::memory::{MemoryDatabase, ranges};
 
-impl World {
+impl MemoryDatabase {
     /// Returns a store that reads the rows of this world.
-    pub fn store(&self) -> Box<dyn Store> {
-        Box::new(Reader {
+    pub fn store(&self) -> Box<dyn RowStore> {
+        Box::new(MemorySourceReader {
             world: self.clone(),
             moment: None,
         })
@@ -32,18 +32,18 @@ impl World {
     }
 }
 
-struct Reader {
-    world: World,
+struct MemorySourceReader {
+    world: MemoryDatabase,
     /// Number of the last transaction that a frozen store shows. `None`: the store is not frozen.
     moment: Option<u64>,
 }
 
-impl Reader {
-    async fn pass(&self, site: Site) -> Result<()> {
+impl MemorySourceReader {
+    async fn pass(&self, site: FaultPoint) -> Result<()> {
         pass(&self.world.state, |state| &mut state.faults, site).await
     }
 
-    fn moment(&self, state: &State) -> u64 {
+    fn moment(&self, state: &MemoryDatabaseState) -> u64 {
         self.moment.unwrap_or(state.data.visible)
     }
 }
@@ -51,12 +51,12 @@ impl Reader {
 /// Fills `batch` with one page of `rows`, which are all rows of the range in key order. The page begins after the
 /// position `after`, and ends once the batch has `full` bytes. Marks the end of the page in the batch.
 pub(super) fn page<'r>(
-    mut batch: Batch,
-    range: &Range,
+    mut batch: ChangeBatch,
+    range: &ScanRange,
     after: &Position,
     full: usize,
     rows: impl Iterator<Item = (&'r [u8], &'r [u8])>,
-) -> Batch {
+) -> ChangeBatch {
     let table = batch.table(&range.table);
     for (key, body) in
         rows.filter(|(key, _)| *after == Position::Start || Position::at(key) > *after)
@@ -66,20 +66,20 @@ pub(super) fn page<'r>(
             batch.resume_at(Position::at(last));
             return batch;
         }
-        batch.push(Op::Put, false, table, key, body, 0);
+        batch.push(ChangeOp::Put, false, table, key, body, 0);
     }
     batch.resume_at(Position::End);
     batch
 }
 
-impl Store for Reader {
-    fn tables(&self) -> Fut<'_, Vec<Arc<Table>>> {
+impl RowStore for MemorySourceReader {
+    fn tables(&self) -> BoxedFuture<'_, Vec<Arc<SourceTable>>> {
         Box::pin(async move { Ok(self.world.tables.to_vec()) })
     }
 
-    fn ranges(&self, count: usize) -> Fut<'_, Vec<Range>> {
+    fn ranges(&self, count: usize) -> BoxedFuture<'_, Vec<ScanRange>> {
         Box::pin(async move {
-            self.pass(Site::Scan).await?;
+            self.pass(FaultPoint::Scan).await?;
             let state = self.world.lock();
             let each = count.div_ceil(self.world.tables.len());
             let mut all = vec![];
@@ -95,11 +95,11 @@ impl Store for Reader {
         })
     }
 
-    fn range<'a>(&'a self, name: &'a str) -> Fut<'a, Range> {
+    fn range<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, ScanRange> {
         Box::pin(async move {
-            self.pass(Site::Scan).await?;
+            self.pass(FaultPoint::Scan).await?;
             let index = self.world.table_index(&ranges::read(name)?.table)?;
-            Ok(Range {
+            Ok(ScanRange {
                 name: name.to_owned(),
                 table: Arc::clone(&self.world.tables[usize::from(index)]),
             })
@@ -108,13 +108,13 @@ impl Store for Reader {
 
     fn scan<'a>(
         &'a self,
-        range: &'a Range,
+        range: &'a ScanRange,
         after: &'a Position,
-        batch: Batch,
+        batch: ChangeBatch,
         fill_bytes: usize,
-    ) -> Fut<'a, Batch> {
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            self.pass(Site::Scan).await?;
+            self.pass(FaultPoint::Scan).await?;
             let span = ranges::read(&range.name)?;
             let index = self.world.table_index(&span.table)?;
             let state = self.world.lock();
@@ -139,12 +139,12 @@ impl Store for Reader {
 
     fn get<'a>(
         &'a self,
-        table: &'a Arc<Table>,
+        table: &'a Arc<SourceTable>,
         keys: &'a [&'a [u8]],
-        mut batch: Batch,
-    ) -> Fut<'a, Batch> {
+        mut batch: ChangeBatch,
+    ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            self.pass(Site::Get).await?;
+            self.pass(FaultPoint::Get).await?;
             let index = self.world.table_index(&table.name)?;
             let state = self.world.lock();
             let moment = self.moment(&state);
@@ -152,14 +152,14 @@ impl Store for Reader {
             for key in keys {
                 let versions = state.data.rows.get(&(index, key.to_vec()));
                 if let Some(body) = versions.and_then(|versions| at(versions, moment)) {
-                    batch.push(Op::Put, false, in_batch, key, body, 0);
+                    batch.push(ChangeOp::Put, false, in_batch, key, body, 0);
                 }
             }
             Ok(batch)
         })
     }
 
-    fn visible(&self) -> Fut<'_, ()> {
+    fn visible(&self) -> BoxedFuture<'_, ()> {
         Box::pin(async move {
             let logged = self.world.lock().data.transactions;
             self.world.wait_until_visible(logged).await;
@@ -167,14 +167,14 @@ impl Store for Reader {
         })
     }
 
-    fn frozen(&self) -> Fut<'_, Option<Box<dyn Store>>> {
+    fn frozen(&self) -> BoxedFuture<'_, Option<Box<dyn RowStore>>> {
         Box::pin(async move {
             let state = self.world.lock();
             let view = Self {
                 world: self.world.clone(),
                 moment: Some(state.data.visible),
             };
-            Ok(state.freezes.then(|| Box::new(view) as Box<dyn Store>))
+            Ok(state.freezes.then(|| Box::new(view) as Box<dyn RowStore>))
         })
     }
 }

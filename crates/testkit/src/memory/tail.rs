@@ -2,7 +2,7 @@
 //! children.
 //!
 //! A batch holds consecutive changes of one shard, and ends when it is full. So a transaction may span several batches.
-//! An empty transaction becomes an empty batch, which serves as a keepalive. `Tail::next` is cancel-safe: the tail
+//! An empty transaction becomes an empty batch, which serves as a keepalive. `ChangeStream::next` is cancel-safe: the tail
 //! advances only after the pool has given it a batch.
 
 use std::collections::BTreeMap;
@@ -10,27 +10,27 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Batch, Checkpoint, PartitionId, Position, Steps};
-use driftless_core::pool::Pool;
-use driftless_core::source::{Fut, Tail};
+use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
+use driftless_core::pool::BatchPool;
+use driftless_core::source::{BoxedFuture, ChangeStream};
 
-use crate::memory::World;
-use crate::memory::faults::{Site, pass};
+use crate::memory::MemoryDatabase;
+use crate::memory::faults::{FaultPoint, pass};
 use crate::memory::source::lost;
-use crate::memory::world::{Shard, State, position_after, transaction};
+use crate::memory::world::{MemoryDatabaseState, MemoryShard, position_after, transaction};
 
 pub(super) struct MemoryTail {
-    world: World,
-    pool: Pool,
+    world: MemoryDatabase,
+    pool: BatchPool,
     /// How much of each shard the tail has delivered.
-    delivered: BTreeMap<PartitionId, Delivered>,
+    delivered: BTreeMap<PartitionId, DeliveryCursor>,
     /// Index of the shard to read first. It rotates with each batch, so that a busy shard cannot starve the others.
     turn: usize,
     connection: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Delivered {
+struct DeliveryCursor {
     /// Number of the last transaction that was delivered completely.
     transaction: u64,
     /// How many changes of the next transaction were delivered.
@@ -40,9 +40,9 @@ struct Delivered {
 
 impl MemoryTail {
     pub(super) fn new(
-        world: World,
+        world: MemoryDatabase,
         from: &Checkpoint,
-        pool: Pool,
+        pool: BatchPool,
         connection: u64,
     ) -> Result<Self> {
         let mut delivered = BTreeMap::new();
@@ -52,7 +52,7 @@ impl MemoryTail {
             let ended = *position == Position::End;
             delivered.insert(
                 partition.clone(),
-                Delivered {
+                DeliveryCursor {
                     transaction: transaction(position)?,
                     changes: 0,
                     ended,
@@ -68,13 +68,13 @@ impl MemoryTail {
         })
     }
 
-    fn delivered(&self, shard: &PartitionId) -> Delivered {
+    fn delivered(&self, shard: &PartitionId) -> DeliveryCursor {
         self.delivered.get(shard).copied().unwrap_or_default()
     }
 
     /// Returns the index of the shard to read next; `None` if no shard has anything to deliver. Fails if the connection
     /// broke, or if the source no longer has the next changes.
-    fn ready(&self, state: &State) -> Result<Option<usize>> {
+    fn ready(&self, state: &MemoryDatabaseState) -> Result<Option<usize>> {
         if state.connection != self.connection {
             return Err(Error::transient(
                 "cannot follow a memory source: the connection was lost",
@@ -126,7 +126,7 @@ impl MemoryTail {
         Ok(None)
     }
 
-    fn fill(&mut self, state: &State, index: usize, batch: &mut Batch) {
+    fn fill(&mut self, state: &MemoryDatabaseState, index: usize, batch: &mut ChangeBatch) {
         let shard = &state.data.shards[index];
         let mut delivered = self.delivered(&shard.id);
         let boundary = if delivered.transaction == 0 {
@@ -139,7 +139,7 @@ impl MemoryTail {
         } else {
             boundary.plus(delivered.changes as u64)
         };
-        batch.begin(&shard.id, base, Steps::Ordinal);
+        batch.begin(&shard.id, base, PositionStepping::Ordinal);
         let full = self.pool.batch_bytes().min(state.batch_bytes);
         fill_from(shard, &mut delivered, &self.world, full, batch);
         if shard.closed && delivered.transaction >= shard.last {
@@ -153,11 +153,11 @@ impl MemoryTail {
 
 /// Appends changes after `delivered` until the batch is full, and advances `delivered`.
 fn fill_from(
-    shard: &Shard,
-    delivered: &mut Delivered,
-    world: &World,
+    shard: &MemoryShard,
+    delivered: &mut DeliveryCursor,
+    world: &MemoryDatabase,
     full: usize,
-    batch: &mut Batch,
+    batch: &mut ChangeBatch,
 ) {
     let first = shard
         .log
@@ -181,7 +181,7 @@ fn fill_from(
             );
             delivered.changes += 1;
         }
-        *delivered = Delivered {
+        *delivered = DeliveryCursor {
             transaction: entry.transaction,
             changes: 0,
             ended: false,
@@ -194,10 +194,15 @@ fn fill_from(
     }
 }
 
-impl Tail for MemoryTail {
-    fn next(&mut self) -> Fut<'_, Batch> {
+impl ChangeStream for MemoryTail {
+    fn next(&mut self) -> BoxedFuture<'_, ChangeBatch> {
         Box::pin(async move {
-            pass(&self.world.state, |state| &mut state.faults, Site::Next).await?;
+            pass(
+                &self.world.state,
+                |state| &mut state.faults,
+                FaultPoint::Next,
+            )
+            .await?;
             loop {
                 poll_fn(|cx| {
                     let mut state = self.world.lock();
@@ -219,9 +224,14 @@ impl Tail for MemoryTail {
         })
     }
 
-    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> Fut<'a, ()> {
+    fn release<'a>(&'a mut self, upto: &'a Checkpoint) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
-            pass(&self.world.state, |state| &mut state.faults, Site::Release).await?;
+            pass(
+                &self.world.state,
+                |state| &mut state.faults,
+                FaultPoint::Release,
+            )
+            .await?;
             let mut state = self.world.lock();
             let data = &mut state.data;
             let Some(slot) = &mut data.slot else {

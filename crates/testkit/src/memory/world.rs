@@ -15,14 +15,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{Checkpoint, Op, PartitionId, Position, Table};
-use driftless_core::pool::Pool;
+use driftless_core::model::{ChangeOp, Checkpoint, PartitionId, Position, SourceTable};
+use driftless_core::pool::BatchPool;
 
-use crate::memory::faults::{Faults, Plan, lock};
+use crate::memory::faults::{FaultInjector, FaultPlan, lock};
 
 /// One write of a source transaction. The first value is the table's index in the world, the second the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Write {
+pub enum TransactionWrite {
     /// Sets both fields of a row, whether or not the row exists.
     Put(u16, Vec<u8>, [Vec<u8>; 2]),
     /// Sets the first field of a row. The log gets a patch that omits the second field. Does nothing if the row does
@@ -40,7 +40,7 @@ pub enum Write {
 
 /// One version of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Version {
+pub struct RowVersion {
     /// Number of the transaction that wrote this version.
     pub transaction: u64,
     /// The partition whose log has the change.
@@ -52,8 +52,8 @@ pub struct Version {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Logged {
-    pub(super) op: Op,
+pub(super) struct LoggedChange {
+    pub(super) op: ChangeOp,
     pub(super) fresh: bool,
     pub(super) table: u16,
     pub(super) key: Vec<u8>,
@@ -62,16 +62,16 @@ pub(super) struct Logged {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct LoggedTransaction {
     pub(super) transaction: u64,
-    pub(super) changes: Arc<Vec<Logged>>,
+    pub(super) changes: Arc<Vec<LoggedChange>>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Shard {
+pub(super) struct MemoryShard {
     pub(super) id: PartitionId,
     pub(super) parents: Vec<PartitionId>,
-    pub(super) log: VecDeque<Entry>,
+    pub(super) log: VecDeque<LoggedTransaction>,
     /// Number of the last transaction that was logged in this shard; 0 if there was none.
     pub(super) last: u64,
     /// Number of the last transaction that was removed from the log; 0 if there was none.
@@ -82,16 +82,16 @@ pub(super) struct Shard {
 }
 
 /// All versions of each row, oldest first. The key is the table's index and the row's key.
-pub type Rows = BTreeMap<(u16, Vec<u8>), Vec<Version>>;
+pub type RowHistories = BTreeMap<(u16, Vec<u8>), Vec<RowVersion>>;
 
 /// The part of a world that a backup contains.
 #[derive(Clone, Default)]
-pub(super) struct Data {
+pub(super) struct MemoryDatabaseData {
     lineage: u64,
     next_shard: u64,
     pub(super) transactions: u64,
-    pub(super) rows: Rows,
-    pub(super) shards: Vec<Shard>,
+    pub(super) rows: RowHistories,
+    pub(super) shards: Vec<MemoryShard>,
     /// The checkpoint up to which the stream has released the log. `None` if there is no slot.
     pub(super) slot: Option<Checkpoint>,
     /// Number of the last transaction that readers see.
@@ -99,8 +99,8 @@ pub(super) struct Data {
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) data: Data,
+pub(super) struct MemoryDatabaseState {
+    pub(super) data: MemoryDatabaseData,
     /// How many writes the world has had. A restore does not set it back, so the versions in bodies stay unique.
     pub(super) versions: u64,
     lineages: u64,
@@ -113,23 +113,23 @@ pub(super) struct State {
     /// The size in bytes at which a tail or a scan ends a batch, even if the pool's batches are larger.
     pub(super) batch_bytes: usize,
     /// The pool that the newest tail takes its batches from.
-    pub(super) pool: Option<Pool>,
+    pub(super) pool: Option<BatchPool>,
     /// The checkpoint at which the slot was created.
     pub(super) slot_start: Checkpoint,
-    pub(super) faults: Faults,
+    pub(super) faults: FaultInjector,
 }
 
 /// A source in memory. Tests can split its shards, trim its log and break its connections. Cheap to clone; clones share
 /// their state.
 #[derive(Clone)]
-pub struct World {
-    pub(super) state: Arc<Mutex<State>>,
-    pub(super) tables: Arc<[Arc<Table>]>,
+pub struct MemoryDatabase {
+    pub(super) state: Arc<Mutex<MemoryDatabaseState>>,
+    pub(super) tables: Arc<[Arc<SourceTable>]>,
 }
 
 /// A backup of a world.
 #[derive(Clone)]
-pub struct Backup(Data);
+pub struct MemoryDatabaseDump(MemoryDatabaseData);
 
 /// Returns the position after a transaction. The bytes of positions sort in the order of their transactions.
 pub(super) fn position_after(transaction: u64) -> Position {
@@ -159,7 +159,7 @@ fn hash(key: &[u8]) -> u8 {
     (hash >> 24) as u8 ^ hash as u8
 }
 
-impl World {
+impl MemoryDatabase {
     /// Creates an empty world with these tables and `shards` shards (1 to 64).
     pub fn new(tables: &[&str], shards: u8) -> Self {
         assert!(
@@ -169,21 +169,21 @@ impl World {
         let tables = tables
             .iter()
             .map(|name| {
-                Arc::new(Table {
+                Arc::new(SourceTable {
                     name: (*name).to_owned(),
                     shape: vec![],
                 })
             })
             .collect();
-        let data = Data {
+        let data = MemoryDatabaseData {
             lineage: 1,
-            ..Data::default()
+            ..MemoryDatabaseData::default()
         };
-        let mut state = State {
+        let mut state = MemoryDatabaseState {
             data,
             lineages: 1,
             batch_bytes: usize::MAX,
-            ..State::default()
+            ..MemoryDatabaseState::default()
         };
         for i in 0..u16::from(shards) {
             let edge = |i: u16| i * 256 / u16::from(shards);
@@ -198,14 +198,14 @@ impl World {
     }
 
     /// Sets whether the world's stores lag behind its log. If they do, they show a transaction only after
-    /// [`World::settle`].
+    /// [`MemoryDatabase::settle`].
     #[must_use]
     pub fn with_lagging_readers(self, lagging: bool) -> Self {
         self.lock().lagging = lagging;
         self
     }
 
-    /// Sets whether `Store::frozen` returns a store that is frozen at one moment, or `None`.
+    /// Sets whether `RowStore::frozen` returns a store that is frozen at one moment, or `None`.
     #[must_use]
     pub fn with_frozen_views(self, freezes: bool) -> Self {
         self.lock().freezes = freezes;
@@ -220,21 +220,21 @@ impl World {
     }
 
     /// Sets the plan that decides what goes wrong at each call.
-    pub fn plan(&self, plan: impl Plan + 'static) {
+    pub fn plan(&self, plan: impl FaultPlan + 'static) {
         self.lock().faults.plan = Box::new(plan);
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, MemoryDatabaseState> {
         lock(&self.state)
     }
 
     /// Commits one transaction and returns its number. If `writes` is empty, the log gets a transaction without
     /// changes.
-    pub fn transact(&self, writes: &[Write]) -> u64 {
+    pub fn transact(&self, writes: &[TransactionWrite]) -> u64 {
         let mut state = self.lock();
         state.data.transactions += 1;
         let number = state.data.transactions;
-        let mut logs: BTreeMap<usize, Vec<Logged>> = BTreeMap::new();
+        let mut logs: BTreeMap<usize, Vec<LoggedChange>> = BTreeMap::new();
         for write in writes {
             state.write(number, write, &mut logs);
         }
@@ -245,7 +245,7 @@ impl World {
         for (shard, changes) in logs {
             let shard = &mut state.data.shards[shard];
             shard.last = number;
-            shard.log.push_back(Entry {
+            shard.log.push_back(LoggedTransaction {
                 transaction: number,
                 changes: Arc::new(changes),
             });
@@ -345,20 +345,20 @@ impl World {
         state.faults.changed();
     }
 
-    /// Releases all calls that `Outcome::Hold` blocks.
+    /// Releases all calls that `CallOutcome::Hold` blocks.
     pub fn release_held(&self) {
         self.lock().faults.release_held();
     }
 
     /// Returns a backup of the world.
-    pub fn backup(&self) -> Backup {
-        Backup(self.lock().data.clone())
+    pub fn backup(&self) -> MemoryDatabaseDump {
+        MemoryDatabaseDump(self.lock().data.clone())
     }
 
     /// Restores a backup, and breaks all connections. With `new_lineage`, the partitions get other names, as after a
     /// recovery that starts a new history. Otherwise the names stay, and a stream can detect the lost changes only by
     /// comparing positions.
-    pub fn restore(&self, backup: &Backup, new_lineage: bool) {
+    pub fn restore(&self, backup: &MemoryDatabaseDump, new_lineage: bool) {
         let mut state = self.lock();
         state.data = backup.0.clone();
         state.data.visible = state.data.transactions;
@@ -388,7 +388,7 @@ impl World {
     pub fn rows(&self) -> BTreeMap<(String, Vec<u8>), Vec<u8>> {
         let state = self.lock();
         let newest = state.data.transactions;
-        let row = |((table, key), versions): (&(u16, Vec<u8>), &Vec<Version>)| {
+        let row = |((table, key), versions): (&(u16, Vec<u8>), &Vec<RowVersion>)| {
             let body = at(versions, newest)?;
             Some((
                 (self.tables[usize::from(*table)].name.clone(), key.clone()),
@@ -399,12 +399,12 @@ impl World {
     }
 
     /// Calls `look` with all versions of all rows, and returns its result.
-    pub fn history<T>(&self, look: impl FnOnce(&Rows) -> T) -> T {
+    pub fn history<T>(&self, look: impl FnOnce(&RowHistories) -> T) -> T {
         look(&self.lock().data.rows)
     }
 
     /// Returns the pool that the newest tail takes its batches from.
-    pub fn pool(&self) -> Option<Pool> {
+    pub fn pool(&self) -> Option<BatchPool> {
         self.lock().pool.clone()
     }
 
@@ -435,12 +435,12 @@ impl World {
 }
 
 /// Returns the body that a row had after `transaction`; `None` if the row did not exist then.
-pub(super) fn at(versions: &[Version], transaction: u64) -> Option<&Arc<[u8]>> {
+pub(super) fn at(versions: &[RowVersion], transaction: u64) -> Option<&Arc<[u8]>> {
     let seen = versions.partition_point(|version| version.transaction <= transaction);
     versions[..seen].last()?.body.as_ref()
 }
 
-impl Shard {
+impl MemoryShard {
     fn can_split(&self) -> bool {
         !self.closed && self.low < self.high
     }
@@ -452,12 +452,12 @@ impl Shard {
     }
 }
 
-impl Data {
+impl MemoryDatabaseData {
     fn open(&mut self, parents: Vec<PartitionId>, low: u8, high: u8) {
         let id = PartitionId::new(format!("memory/{}/{:04}", self.lineage, self.next_shard));
         self.next_shard += 1;
         let (log, last, trimmed, closed) = (VecDeque::new(), 0, 0, false);
-        self.shards.push(Shard {
+        self.shards.push(MemoryShard {
             id,
             parents,
             log,
@@ -477,7 +477,7 @@ impl Data {
     }
 
     pub(super) fn head(&self) -> Checkpoint {
-        let end = |shard: &Shard| match shard.last {
+        let end = |shard: &MemoryShard| match shard.last {
             _ if shard.closed => Position::End,
             0 => Position::Start,
             last => position_after(last),
@@ -490,7 +490,7 @@ impl Data {
 
     pub(super) fn shard_of(&self, key: &[u8]) -> usize {
         let hash = hash(key);
-        let takes = |shard: &Shard| !shard.closed && (shard.low..=shard.high).contains(&hash);
+        let takes = |shard: &MemoryShard| !shard.closed && (shard.low..=shard.high).contains(&hash);
         self.shards
             .iter()
             .position(takes)

@@ -10,39 +10,39 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use driftless_core::error::{Error, Fault, Result};
-use driftless_core::model::{Changes, Claim, Commit, LaneRecord, PipelineId};
-use driftless_core::sink::Writer;
-use driftless_core::source::Fut;
+use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::model::{ChangeSelection, LaneClaim, LaneCommit, LaneRecord, PipelineId};
+use driftless_core::sink::SinkWriter;
+use driftless_core::source::BoxedFuture;
 
 use crate::memory::MemorySink;
-use crate::memory::faults::{Call, Outcome, Site};
-use crate::memory::sink::State;
+use crate::memory::faults::{CallOutcome, DecidedCall, FaultPoint};
+use crate::memory::sink::MemorySinkState;
 
 /// A commit that was sent, and has no answer yet.
 #[derive(Clone)]
-pub(super) struct Sent {
+pub(super) struct UnansweredCommit {
     pub(super) pipeline: PipelineId,
     pub(super) lane: u16,
     pub(super) epoch: u64,
-    pub(super) commit: Arc<Commit>,
-    pub(super) staged: Vec<Arc<Changes>>,
+    pub(super) commit: Arc<LaneCommit>,
+    pub(super) staged: Vec<Arc<ChangeSelection>>,
     /// Whether the commit was sent again without the changes that were staged for its first attempt.
     pub(super) lacks_stage: bool,
     /// The highest commit number that the engine had passed to the writer when this commit was sent.
     pub(super) highest_sent: u64,
     ticket: u64,
-    call: Call,
+    call: DecidedCall,
 }
 
-impl Sent {
+impl UnansweredCommit {
     /// Copies the commit's changes, so that the commit no longer holds the engine's batches. A sink must release those
     /// batches when it answers, because the source waits for free batches.
     fn owned(self) -> Self {
         let (number, changes) = (self.commit.number, owned(&self.commit.changes));
         let (forget, upto) = (self.commit.forget.clone(), self.commit.upto.clone());
         Self {
-            commit: Arc::new(Commit {
+            commit: Arc::new(LaneCommit {
                 number,
                 changes,
                 forget,
@@ -54,22 +54,22 @@ impl Sent {
 }
 
 /// Copies changes into a batch that does not belong to the engine's pool.
-fn owned(changes: &Changes) -> Changes {
+fn owned(changes: &ChangeSelection) -> ChangeSelection {
     let mut copy = changes.clone();
     copy.compact();
     copy
 }
 
 #[derive(Default)]
-pub(super) struct Connection {
+pub(super) struct MemoryConnection {
     lost: bool,
-    staged: Vec<Arc<Changes>>,
-    sent: VecDeque<Sent>,
+    staged: Vec<Arc<ChangeSelection>>,
+    sent: VecDeque<UnansweredCommit>,
     tickets: u64,
     answers: Vec<(u64, Result<()>)>,
 }
 
-impl State {
+impl MemorySinkState {
     pub(super) fn lose(&mut self, id: u64) {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
@@ -95,19 +95,20 @@ impl State {
             }
             let sent = sent.clone();
             match sent.call.outcome {
-                Outcome::Reject => self.lose(id),
-                Outcome::Late => {
+                CallOutcome::Reject => self.lose(id),
+                CallOutcome::Late => {
                     self.delayed.push(sent.owned());
                     self.lose(id);
                 }
-                Outcome::AnswerLost => {
+                CallOutcome::AnswerLost => {
                     let unanswered = self
                         .connections
                         .get(&id)
                         .map(|c| c.sent.clone())
                         .unwrap_or_default();
-                    let fine =
-                        |sent: &Sent| !matches!(sent.call.outcome, Outcome::Reject | Outcome::Late);
+                    let fine = |sent: &UnansweredCommit| {
+                        !matches!(sent.call.outcome, CallOutcome::Reject | CallOutcome::Late)
+                    };
                     // After the first commit that fails, the later ones cannot be applied either: each needs its
                     // predecessor.
                     unanswered
@@ -116,7 +117,7 @@ impl State {
                         .all(|sent| self.land(sent, false).is_ok());
                     self.lose(id);
                 }
-                Outcome::Go | Outcome::Slow(_) | Outcome::Hold => {
+                CallOutcome::Go | CallOutcome::Slow(_) | CallOutcome::Hold => {
                     let answer = self.land(&sent, false);
                     let failed = answer.is_err();
                     let connection = self
@@ -150,7 +151,7 @@ pub(super) struct MemoryWriter {
 }
 
 impl MemoryWriter {
-    pub(super) fn new(sink: MemorySink, claim: &Claim, taken: &LaneRecord) -> Self {
+    pub(super) fn new(sink: MemorySink, claim: &LaneClaim, taken: &LaneRecord) -> Self {
         let connection = sink.lock().connect();
         let (pipeline, lane) = (claim.pipeline.clone(), claim.lane);
         let (epoch, highest_sent) = (taken.epoch, taken.number);
@@ -179,7 +180,7 @@ impl MemoryWriter {
         self.connection = state.connect();
         if std::mem::take(&mut self.staged) {
             return Err(Error::new(
-                Fault::StageLost,
+                ErrorKind::StageLost,
                 "cannot write to a memory sink: the staged changes were lost with the connection",
             ));
         }
@@ -198,17 +199,20 @@ impl Drop for MemoryWriter {
         let landing = sent
             .into_iter()
             .flatten()
-            .filter(|sent| sent.call.outcome != Outcome::Reject);
-        state.delayed.extend(landing.map(Sent::owned));
+            .filter(|sent| sent.call.outcome != CallOutcome::Reject);
+        state.delayed.extend(landing.map(UnansweredCommit::owned));
     }
 }
 
-impl Writer for MemoryWriter {
-    fn stage<'a>(&'a mut self, changes: &'a Arc<Changes>) -> Fut<'a, ()> {
+impl SinkWriter for MemoryWriter {
+    fn stage<'a>(&'a mut self, changes: &'a Arc<ChangeSelection>) -> BoxedFuture<'a, ()> {
         Box::pin(async move {
-            let mut call = self.sink.lock().faults.begin(Site::Stage);
+            let mut call = self.sink.lock().faults.begin(FaultPoint::Stage);
             poll_fn(|cx| call.poll(&mut self.sink.lock().faults, cx)).await;
-            if !matches!(call.outcome, Outcome::Go | Outcome::Slow(_) | Outcome::Hold) {
+            if !matches!(
+                call.outcome,
+                CallOutcome::Go | CallOutcome::Slow(_) | CallOutcome::Hold
+            ) {
                 self.sink.lock().lose(self.connection);
             }
             self.reconnect()?;
@@ -224,13 +228,13 @@ impl Writer for MemoryWriter {
         })
     }
 
-    fn commit(&mut self, commit: Arc<Commit>) -> Fut<'static, ()> {
+    fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         if let Err(error) = self.reconnect() {
             return Box::pin(async { Err(error) });
         }
         let (sink, id, number) = (self.sink.clone(), self.connection, commit.number);
         let mut state = sink.lock();
-        let call = state.faults.begin(Site::Commit);
+        let call = state.faults.begin(FaultPoint::Commit);
         let connection = state
             .connections
             .get_mut(&id)
@@ -249,7 +253,7 @@ impl Writer for MemoryWriter {
             self.epoch,
             self.highest_sent,
         );
-        let sent = Sent {
+        let sent = UnansweredCommit {
             pipeline,
             lane,
             epoch,

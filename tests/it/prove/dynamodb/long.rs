@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
-use driftless_testkit::simulated::Simulated;
+use driftless_testkit::simulated::SimulatedDynamo;
 use driftless_testkit::teleport::SqliteDb;
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Waits until the program has read every open shard to its current end, and returns the status. Virtual time must not
 /// advance by a day without this wait: the program would rightly report a gap.
-fn until_stream_is_read(site: &Site) -> Value {
+fn until_stream_is_read(site: &TestSite) -> Value {
     let fresh = site.fresh_head();
     site.until("the program has read the stream", PATIENCE, |status| {
         status["heads"].as_u64() >= Some(fresh)
@@ -29,7 +29,7 @@ fn until_stream_is_read(site: &Site) -> Value {
 fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     let options = json!({"seed": 11, "shards": 2, "rotate_every_seconds": 14_400, "split_permille": 100,
         "get_records_per_second": 0, "describe_stream_per_second": 0});
-    let source = Simulated::start(&options, 1);
+    let source = SimulatedDynamo::start(&options, 1);
     let items = pick(1_200, 4_000);
     for n in 0..items {
         source.put(
@@ -40,7 +40,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     }
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
-    let site = Site::new("thirty-hours", "");
+    let site = TestSite::new("thirty-hours", "");
     let start = |read_limit: u32| {
         let src = source
             .source("50ms")
@@ -126,7 +126,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
 fn dynamodb_checkpoints_stay_small_over_weeks() {
     let options = json!({"seed": 12, "shards": 4, "rotate_every_seconds": 14_400, "split_permille": 100,
         "max_open_shards": 6, "get_records_per_second": 0, "describe_stream_per_second": 0});
-    let source = Simulated::start(&options, 1);
+    let source = SimulatedDynamo::start(&options, 1);
     source.put("/nodes/1", b"0", None);
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
@@ -137,7 +137,7 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
         "src: {src}\ndst: {}\njournal: {{ enabled: false }}\n",
         sink.yaml()
     );
-    let site = Site::new("weeks", &yaml);
+    let site = TestSite::new("weeks", &yaml);
     let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let (days, at) = (pick(4, 70), pick([2, 4], [7, 70]));

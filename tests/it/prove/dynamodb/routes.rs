@@ -5,24 +5,26 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::boto::{Dynamo, own};
-use driftless_testkit::etcd::{self, Release};
+use driftless_testkit::boto::{DynamoServer, own};
+use driftless_testkit::etcd::{self, EtcdRelease};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::items;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::super::kills::{Histogram, killed};
-use super::super::sides::Side;
+use super::super::kills::{KillsByPhase, killed};
+use super::super::sides::RouteSide;
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
 #[test]
 #[ignore = "make test-long"]
 fn dynamodb_to_dynamodb_and_back() {
-    route("dynamodb", |server| Side::dynamo(server, "middle", None));
+    route("dynamodb", |server| {
+        RouteSide::dynamo(server, "middle", None)
+    });
 }
 
 #[test]
@@ -30,7 +32,7 @@ fn dynamodb_to_dynamodb_and_back() {
 fn dynamodb_to_sqlite_and_back() {
     let folder = tempfile::tempdir().unwrap();
     route("sqlite", |_| {
-        Side::sqlite(&folder.path().join("middle"), None)
+        RouteSide::sqlite(&folder.path().join("middle"), None)
     });
 }
 
@@ -38,7 +40,7 @@ fn dynamodb_to_sqlite_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_postgresql_and_back() {
     route("postgresql", |_| {
-        Side::pg(pg::primary(), "ddb_middle", None)
+        RouteSide::pg(pg::primary(), "ddb_middle", None)
     });
 }
 
@@ -46,27 +48,27 @@ fn dynamodb_to_postgresql_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_etcd_and_back() {
     // A separate cluster, so that its compactions do not affect other tests.
-    let server = etcd::own("ddb-middle", Release::New, &[]);
-    route("etcd", |_| Side::etcd(server, "middle"));
+    let server = etcd::own("ddb-middle", EtcdRelease::New, &[]);
+    route("etcd", |_| RouteSide::etcd(server, "middle"));
     server.kill();
 }
 
-fn route(name: &str, middle: impl FnOnce(&'static Dynamo) -> Side) {
+fn route(name: &str, middle: impl FnOnce(&'static DynamoServer) -> RouteSide) {
     // The writer keeps its pace whatever the destination takes. Four emulators on two cores take less than that, and
     // then each kill leaves a larger backlog than the one before.
     static ONE_EMULATOR: Mutex<()> = Mutex::new(());
     let _turn = ONE_EMULATOR.lock();
     let begun = Instant::now();
     let server = own();
-    let source = Side::dynamo(server, "first", Some(&items(pick(600, 100_000))));
-    let (middle, last) = (middle(server), Side::dynamo(server, "last", None));
-    let often = Histogram {
+    let source = RouteSide::dynamo(server, "first", Some(&items(pick(600, 100_000))));
+    let (middle, last) = (middle(server), RouteSide::dynamo(server, "last", None));
+    let often = KillsByPhase {
         snapshot: pick(1, 3),
         tail: pick(1, 4),
         commit_in_flight: pick(1, 4),
         healing: pick(1, 2),
     };
-    let again = Histogram {
+    let again = KillsByPhase {
         tail: pick(0, 4),
         healing: pick(0, 2),
         ..often
@@ -98,13 +100,13 @@ fn route(name: &str, middle: impl FnOnce(&'static Dynamo) -> Side) {
     );
 }
 
-fn checked(site: &Site) {
+fn checked(site: &TestSite) {
     let found = site.run("check", &["-v"]);
     assert_eq!(found.code, Some(0), "{}{}", found.stdout, found.stderr);
 }
 
 /// Changes the destination from outside. `verify` must find the changes, and repair them beside the running process.
-fn repaired(site: &Site, source: &Side, sink: &Side) {
+fn repaired(site: &TestSite, source: &RouteSide, sink: &RouteSide) {
     sink.set("/apps/foo", "planted-by-another");
     sink.set("/apps/stray", "planted-by-another");
     sink.unset("/apps/fop");

@@ -18,9 +18,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::{figure, long, pick};
-use driftless_testkit::simulated::{Simulated, TABLE};
+use driftless_testkit::simulated::{SimulatedDynamo, TABLE};
 use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::{PATIENCE, within};
 use serde_json::json;
@@ -29,9 +29,9 @@ use serde_json::json;
 const HOT: u64 = 24;
 
 /// A sequence of numbers from a seed, the same in every run.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn of(seed: u64) -> Self {
         Self((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -46,7 +46,7 @@ impl Dice {
 
 /// Totals over all seeds.
 #[derive(Debug, Default)]
-struct Total {
+struct SeedTotals {
     seeds: usize,
     kills: u64,
     gaps: u64,
@@ -66,7 +66,7 @@ fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(0);
     let begun = Instant::now();
-    let (next, total) = (AtomicUsize::new(0), Mutex::new(Total::default()));
+    let (next, total) = (AtomicUsize::new(0), Mutex::new(SeedTotals::default()));
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -75,7 +75,7 @@ fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
                     if seed >= count {
                         return;
                     }
-                    Case::new(first + seed as u64).run(&total);
+                    SeedFixture::new(first + seed as u64).run(&total);
                 }
             });
         }
@@ -93,14 +93,14 @@ fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
     );
 }
 
-struct Case {
+struct SeedFixture {
     seed: u64,
-    dice: Dice,
-    source: Simulated,
+    dice: SeededRng,
+    source: SimulatedDynamo,
     /// Whether pages can be empty although records follow.
     has_empty_pages: bool,
     sink: SqliteDb,
-    site: Site,
+    site: TestSite,
     /// The value last written to each key. `None` is a delete.
     written: BTreeMap<String, Option<u64>>,
     count: u64,
@@ -108,9 +108,9 @@ struct Case {
     _folder: tempfile::TempDir,
 }
 
-impl Case {
+impl SeedFixture {
     fn new(seed: u64) -> Self {
-        let mut dice = Dice::of(seed);
+        let mut dice = SeededRng::of(seed);
         let has_empty_pages = matches!(seed % 5, 1 | 3);
         let options = json!({
             "seed": seed,
@@ -128,7 +128,7 @@ impl Case {
                 "empty_page": if has_empty_pages { 1 + dice.below(80) } else { 0 },
             },
         });
-        let source = Simulated::start(&options, 1);
+        let source = SimulatedDynamo::start(&options, 1);
         let folder = tempfile::tempdir().unwrap();
         let sink = SqliteDb::at(folder.path().join("dst"));
         let journal = if seed.is_multiple_of(2) {
@@ -142,7 +142,7 @@ impl Case {
             sink.yaml(),
             if seed.is_multiple_of(4) { 3 } else { 1 },
         );
-        let site = Site::new(&format!("seed-{seed}"), &yaml);
+        let site = TestSite::new(&format!("seed-{seed}"), &yaml);
         let (written, count, deletes) = (BTreeMap::new(), 0, 0);
         Self {
             seed,
@@ -204,7 +204,7 @@ impl Case {
             });
     }
 
-    fn run(mut self, total: &Mutex<Total>) {
+    fn run(mut self, total: &Mutex<SeedTotals>) {
         self.write(150);
         let mut running = self.site.start("run", &[]);
         let mut kills = 0;
@@ -281,7 +281,7 @@ impl Case {
 
     /// Two days pass, with a kill in between. After that, the copy must not remember any shard that is
     /// no longer listed.
-    fn forgets(&mut self, mut running: Running) {
+    fn forgets(&mut self, mut running: RunningProgram) {
         let before = ledger(&self.sink);
         for hours in [10, 10, 10, 10] {
             self.source.service.advance(hours * 3600);

@@ -3,15 +3,15 @@
 
 use std::time::{Duration, Instant};
 
-use driftless_testkit::boto::{Dynamo, DynamoDb, assert_exact, lines, server, simulated};
-use driftless_testkit::etcd::{Proxy, Weather};
+use driftless_testkit::boto::{DynamoDb, DynamoServer, assert_exact, lines, server, simulated};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::pg;
-use driftless_testkit::program::Site;
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{items, now_us};
 use serde_json::{Value, json};
 
-use super::super::sides::{Side, Writer};
+use super::super::sides::{ClusterWorkload, RouteSide};
 
 /// A PostgreSQL source needs a minute to notice that the reader of its slot is frozen. Then DynamoDB Local may need
 /// seconds for each transaction of the backlog, if other tests use it at the same time.
@@ -22,13 +22,13 @@ const COPIED: usize = 400 << 10;
 
 /// When the first replicator is frozen.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Moment {
+enum FreezeMoment {
     Copying,
     Following,
 }
 
 /// All items of a table with every attribute, sorted.
-fn whole(server: &Dynamo, table: &str) -> Vec<String> {
+fn whole(server: &DynamoServer, table: &str) -> Vec<String> {
     let mut all: Vec<String> = server.items(table).iter().map(Value::to_string).collect();
     all.sort_unstable();
     all
@@ -46,14 +46,20 @@ fn epochs(sink: &DynamoDb) -> Vec<u64> {
 }
 
 /// Fails unless the destination has what the source has.
-fn assert_same(source: &Side, sink: &DynamoDb) {
+fn assert_same(source: &RouteSide, sink: &DynamoDb) {
     let now = now_us();
     assert_exact(&lines(&source.dump(now)), &sink.dump(now));
 }
 
 /// One takeover with this many lanes. With `ends`, the second replicator has ended before the first one resumes, so no
 /// process may write at all.
-fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, ends: bool) -> f64 {
+fn round(
+    server: &'static DynamoServer,
+    source: &RouteSide,
+    moment: FreezeMoment,
+    lanes: usize,
+    ends: bool,
+) -> f64 {
     let sink = DynamoDb::absent_at(server, "two");
     if pick(false, true) {
         // For each item of a table with a stream, DynamoDB Local searches all records that it has ever emitted. This
@@ -63,23 +69,23 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     // The slot is named after the stream.
     let name = sink.table.clone();
     // This proxy can hold back requests of the first replicator.
-    let way = Proxy::to(server.service.port);
+    let way = FaultProxy::to(server.service.port);
     let yaml = |dst: String| {
         format!(
             "name: {name}\nsrc: {}\ndst: {dst}\nmemory: 16MiB\nlanes: {lanes}\n",
             source.yaml()
         )
     };
-    let first = Site::new(
+    let first = TestSite::new(
         "two-first",
         &yaml(sink.yaml().replace(&server.url(), &way.url())),
     );
-    let second = Site::new("two-second", &yaml(sink.yaml()));
-    if moment == Moment::Copying {
+    let second = TestSite::new("two-second", &yaml(sink.yaml()));
+    if moment == FreezeMoment::Copying {
         way.silent_after(COPIED);
     }
     let owner = first.start("run", &[]);
-    if moment == Moment::Copying {
+    if moment == FreezeMoment::Copying {
         first.wait("the replica is blocked", PATIENCE, || way.is_silent());
         assert_eq!(first.status()["state"], "snapshot", "{}", first.log());
         let copied = server.items(&sink.table).len();
@@ -90,7 +96,7 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     } else {
         first.until_caught_up(PATIENCE);
     }
-    let writer = Writer::start(source, Duration::from_millis(pick(200, 25)));
+    let writer = ClusterWorkload::start(source, Duration::from_millis(pick(200, 25)));
     let owned = epochs(&sink);
     assert_eq!(owned.len(), lanes);
     let waiting = second.start("run", &[]);
@@ -98,7 +104,7 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
     second.wait("the second replicator is standing by", PATIENCE, || {
         second.log().contains("standing by")
     });
-    way.set(Weather::Silent);
+    way.set(NetworkFault::Silent);
     // Long enough for a transaction to be sent and held back.
     let versions = || writer.versions.load(std::sync::atomic::Ordering::Relaxed);
     let written = versions();
@@ -140,7 +146,7 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
         )
     };
     let before = look();
-    way.set(Weather::Fair);
+    way.set(NetworkFault::Fair);
     owner.thaw();
     let ended = owner.ended(PATIENCE);
     assert_eq!(ended.code(), Some(3), "{}", first.log());
@@ -160,23 +166,23 @@ fn round(server: &'static Dynamo, source: &Side, moment: Moment, lanes: usize, e
 }
 
 /// Proves takeovers this many `times` for each source and moment. With SQLite, some have one lane and some have three.
-fn proved(name: &str, server: &'static Dynamo, times: usize, sources: &[&str]) {
+fn proved(name: &str, server: &'static DynamoServer, times: usize, sources: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
     let (mut rounds, mut longest) = (0, 0.0_f64);
     for n in 0..times {
         for kind in sources {
-            for moment in [Moment::Copying, Moment::Following] {
+            for moment in [FreezeMoment::Copying, FreezeMoment::Following] {
                 let all = items(pick(1_200, 10_000));
                 let source = match *kind {
                     "sqlite" => {
-                        Side::sqlite(&folder.path().join(format!("src-{rounds}")), Some(&all))
+                        RouteSide::sqlite(&folder.path().join(format!("src-{rounds}")), Some(&all))
                     }
-                    _ => Side::pg(pg::primary(), "two", Some(&all)),
+                    _ => RouteSide::pg(pg::primary(), "two", Some(&all)),
                 };
                 let lanes = match (*kind, moment) {
                     ("postgresql", _) => 1,
-                    (_, Moment::Copying) => 3,
-                    (_, Moment::Following) => 1 + 2 * (n % 2),
+                    (_, FreezeMoment::Copying) => 3,
+                    (_, FreezeMoment::Following) => 1 + 2 * (n % 2),
                 };
                 longest = longest.max(round(server, &source, moment, lanes, (n + rounds) % 2 == 0));
                 rounds += 1;

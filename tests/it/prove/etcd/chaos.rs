@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::etcd::{self, Etcd, Release, Setup, leader};
-use driftless_testkit::etcddb::{EtcdDb, Lines, are_near, assert_near, lines};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup, leader};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, are_near, assert_near, lines};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{SqliteDb, items, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use etcd_client::{Client, PutOptions, TxnOp};
 
-use super::Told;
+use super::StopOnDrop;
 
 /// The destination of the copy.
-enum Sink {
+enum ChaosDestination {
     Sqlite(SqliteDb),
     Etcd(EtcdDb),
 }
 
-impl Sink {
+impl ChaosDestination {
     fn yaml(&self) -> String {
         match self {
             Self::Sqlite(db) => db.yaml(),
@@ -30,7 +30,7 @@ impl Sink {
         }
     }
 
-    fn lines(&self) -> Lines {
+    fn lines(&self) -> EtcdDump {
         match self {
             Self::Sqlite(db) => lines(&db.dump(now_us())),
             Self::Etcd(db) => db.dump(),
@@ -40,7 +40,7 @@ impl Sink {
 
 /// How often each fault occurred.
 #[derive(Debug, Default)]
-struct Done {
+struct FaultCounts {
     kills: u32,
     elections: u32,
     source_restarts: u32,
@@ -49,19 +49,23 @@ struct Done {
 }
 
 /// A source cluster of three members, a copy, and driftless between them.
-struct Case {
-    members: &'static [Etcd],
+struct EtcdChaosFixture {
+    members: &'static [EtcdServer],
     source: EtcdDb,
-    sink: Sink,
-    site: Site,
-    done: Done,
+    sink: ChaosDestination,
+    site: TestSite,
+    done: FaultCounts,
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn hot_keys_and_leases_survive_chaos_into_etcd() {
-    let server = etcd::own("chaos-sink", Release::New, &[]);
-    Case::new("etcd", Sink::Etcd(EtcdDb::empty(server, "chaos"))).run();
+    let server = etcd::own("chaos-sink", EtcdRelease::New, &[]);
+    EtcdChaosFixture::new(
+        "etcd",
+        ChaosDestination::Etcd(EtcdDb::empty(server, "chaos")),
+    )
+    .run();
     server.kill();
 }
 
@@ -69,37 +73,41 @@ fn hot_keys_and_leases_survive_chaos_into_etcd() {
 #[ignore = "make test-long"]
 fn hot_keys_and_leases_survive_chaos_into_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    Case::new(
+    EtcdChaosFixture::new(
         "sqlite",
-        Sink::Sqlite(SqliteDb::at(folder.path().join("dst"))),
+        ChaosDestination::Sqlite(SqliteDb::at(folder.path().join("dst"))),
     )
     .run();
 }
 
-impl Case {
-    fn new(name: &str, sink: Sink) -> Self {
-        let members = Etcd::cluster(&format!("chaos-{name}"), Release::New, &Setup::default());
-        let members: &'static [Etcd] = Box::leak(members.into_boxed_slice());
+impl EtcdChaosFixture {
+    fn new(name: &str, sink: ChaosDestination) -> Self {
+        let members = EtcdServer::cluster(
+            &format!("chaos-{name}"),
+            EtcdRelease::New,
+            &EtcdSetup::default(),
+        );
+        let members: &'static [EtcdServer] = Box::leak(members.into_boxed_slice());
         let source = EtcdDb::create(&members[0], "chaos", &items(200));
-        let peers: Vec<String> = members.iter().map(Etcd::url).collect();
+        let peers: Vec<String> = members.iter().map(EtcdServer::url).collect();
         let yaml = format!(
             "name: chaos-{name}\nsrc: {{ type: etcd, peers: {peers:?}, prefix: {:?} }}\ndst: {}\n{NO_BRAKE}",
             source.prefix,
             sink.yaml()
         );
-        let site = Site::watched(&format!("etcd-chaos-{name}"), &yaml);
+        let site = TestSite::watched(&format!("etcd-chaos-{name}"), &yaml);
         Self {
             members,
             source,
             sink,
             site,
-            done: Done::default(),
+            done: FaultCounts::default(),
         }
     }
 
     fn run(mut self) {
         let (told, count) = (AtomicBool::new(false), AtomicU64::new(0));
-        let peers: Vec<String> = self.members.iter().map(Etcd::url).collect();
+        let peers: Vec<String> = self.members.iter().map(EtcdServer::url).collect();
         let prefix = self.source.prefix.clone();
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
@@ -114,7 +122,7 @@ impl Case {
                 runtime.block_on(write(&db, &peers, pick(300, 5_000), &told, &count));
             });
             // If a check in here fails, the writer must end, too. Otherwise the test would not end.
-            let over = Told(&told);
+            let over = StopOnDrop(&told);
             let (members, source, sink, site) =
                 (self.members, &self.source, &self.sink, &self.site);
             for round in 0..pick(6, 100) {
@@ -129,7 +137,10 @@ impl Case {
     /// The writer has ended, so both sides must become equal.
     fn settle(self, transactions: u64) {
         let program = self.site.start("run", &[]);
-        let (begun, revisions) = (Instant::now(), matches!(self.sink, Sink::Sqlite(_)));
+        let (begun, revisions) = (
+            Instant::now(),
+            matches!(self.sink, ChaosDestination::Sqlite(_)),
+        );
         loop {
             let (ours, theirs) = (self.source.dump(), self.sink.lines());
             if are_near(&ours, &theirs) || begun.elapsed() > PATIENCE {
@@ -158,18 +169,18 @@ impl Case {
         let verdict = self.site.done("verify", &[]);
         assert_eq!(verdict["equal"], true, "{verdict}");
         assert!(program.stop(PATIENCE).success(), "{}", self.site.log());
-        self.members.iter().for_each(Etcd::kill);
+        self.members.iter().for_each(EtcdServer::kill);
     }
 }
 
 /// Runs driftless once, with faults around it, and kills it at the end.
 fn trial(
-    members: &'static [Etcd],
+    members: &'static [EtcdServer],
     source: &EtcdDb,
-    sink: &Sink,
-    site: &Site,
+    sink: &ChaosDestination,
+    site: &TestSite,
     round: u64,
-    done: &mut Done,
+    done: &mut FaultCounts,
 ) {
     let program = site.start("run", &[]);
     site.until("the stream is consistent", PATIENCE, |status| {
@@ -193,15 +204,15 @@ fn trial(
     if round % pick(6, 10) == 3 {
         // All at once, as in a power cut, or one after the other, as in an upgrade.
         if round % 20 == 3 {
-            members.iter().for_each(Etcd::kill);
-            members.iter().for_each(Etcd::spawn);
-            members.iter().for_each(Etcd::wait_ready);
+            members.iter().for_each(EtcdServer::kill);
+            members.iter().for_each(EtcdServer::spawn);
+            members.iter().for_each(EtcdServer::wait_ready);
         } else {
-            members.iter().for_each(Etcd::restart);
+            members.iter().for_each(EtcdServer::restart);
         }
         done.source_restarts += 1;
     }
-    if let Sink::Etcd(db) = sink
+    if let ChaosDestination::Etcd(db) = sink
         && round % pick(6, 10) == pick(4, 6)
     {
         if round % 20 == 6 {

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::etcd::{self, Release};
-use driftless_testkit::etcddb::{EtcdDb, Lines, NEAR_US, are_near, assert_near, lines};
+use driftless_testkit::etcd::{self, EtcdRelease};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, NEAR_US, are_near, assert_near, lines};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{PgDb, SqliteDb, items, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 
-use super::Told;
+use super::StopOnDrop;
 
 /// The number of keys under each lease.
 const KEYS: usize = 4;
@@ -34,7 +34,7 @@ fn unit(times: f64) -> Duration {
 
 /// One value of a key.
 #[derive(Debug)]
-struct Life {
+struct ValueLifetime {
     leased: bool,
     /// The value cannot have ended or been overwritten before this time.
     least: i128,
@@ -45,10 +45,10 @@ struct Life {
 }
 
 /// The values of each key, in order. Each value contains its own number.
-type Lives = BTreeMap<String, Vec<Life>>;
+type KeyLifetimes = BTreeMap<String, Vec<ValueLifetime>>;
 
 /// A copy.
-enum Sink {
+enum ExpiryDestination {
     Sqlite(SqliteDb),
     Pg(PgDb),
     Etcd(EtcdDb),
@@ -56,20 +56,20 @@ enum Sink {
 
 /// What a copy has of one key.
 #[derive(Clone, Copy, Debug)]
-struct Found {
+struct CopiedKey {
     life: usize,
     leased: bool,
     at: Option<i128>,
 }
 
 /// One complete read of a copy.
-struct Look {
+struct CopyReading {
     begun: i128,
     ended: i128,
-    found: HashMap<String, Found>,
+    found: HashMap<String, CopiedKey>,
 }
 
-impl Sink {
+impl ExpiryDestination {
     fn name(&self) -> &'static str {
         match self {
             Self::Sqlite(_) => "sqlite",
@@ -86,7 +86,7 @@ impl Sink {
         }
     }
 
-    fn lines(&self) -> Lines {
+    fn lines(&self) -> EtcdDump {
         match self {
             Self::Sqlite(db) => lines(&db.dump(now_us())),
             Self::Pg(db) => lines(&db.dump(now_us())),
@@ -94,13 +94,13 @@ impl Sink {
         }
     }
 
-    fn look(&self) -> Look {
+    fn look(&self) -> CopyReading {
         let begun = now_us();
         let mut found = HashMap::new();
         let mut add = |key: &str, value: &[u8], leased, at| {
             if key.starts_with("/leased/") {
                 let life = std::str::from_utf8(value).unwrap().parse().unwrap();
-                found.insert(key.to_owned(), Found { life, leased, at });
+                found.insert(key.to_owned(), CopiedKey { life, leased, at });
             }
         };
         match self {
@@ -128,7 +128,7 @@ impl Sink {
                 }
             }
         }
-        Look {
+        CopyReading {
             begun,
             ended: now_us(),
             found,
@@ -144,12 +144,12 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 /// The source, and everything that was written there.
-struct Ground {
+struct ExpirySource {
     source: EtcdDb,
-    lives: Lives,
+    lives: KeyLifetimes,
 }
 
-impl Ground {
+impl ExpirySource {
     fn lease(&self, seconds: u32) -> (String, i128, i128) {
         let asked = now_us();
         let lease = self.source.server.grant(seconds);
@@ -174,7 +174,7 @@ impl Ground {
                 Some(STANDARD.encode(lives.len().to_string()).into_bytes()),
                 words,
             ));
-            lives.push(Life {
+            lives.push(ValueLifetime {
                 leased: lease.is_some(),
                 least,
                 most,
@@ -184,7 +184,7 @@ impl Ground {
         self.source.server.write_leased(&writes);
     }
 
-    fn last(&mut self, name: &str) -> impl Iterator<Item = &mut Life> {
+    fn last(&mut self, name: &str) -> impl Iterator<Item = &mut ValueLifetime> {
         let keys = (0..KEYS)
             .map(|n| format!("/leased/{name}/{n}"))
             .collect::<Vec<_>>();
@@ -197,22 +197,22 @@ impl Ground {
 
 #[test]
 fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
-    let server = etcd::own("expiry", Release::New, &[]);
-    let mut ground = Ground {
+    let server = etcd::own("expiry", EtcdRelease::New, &[]);
+    let mut ground = ExpirySource {
         source: EtcdDb::create(server, "expiry", &items(100)),
-        lives: Lives::new(),
+        lives: KeyLifetimes::new(),
     };
     let folder = tempfile::tempdir().unwrap();
     let sinks = [
-        Sink::Sqlite(SqliteDb::at(folder.path().join("dst"))),
-        Sink::Pg(PgDb::empty(pg::secondary(), "expiry")),
-        Sink::Etcd(EtcdDb::empty(etcd::sink(), "expiry")),
+        ExpiryDestination::Sqlite(SqliteDb::at(folder.path().join("dst"))),
+        ExpiryDestination::Pg(PgDb::empty(pg::secondary(), "expiry")),
+        ExpiryDestination::Etcd(EtcdDb::empty(etcd::sink(), "expiry")),
     ];
-    let sites: Vec<Site> = sinks
+    let sites: Vec<TestSite> = sinks
         .iter()
         .map(|sink| {
             let (name, src) = (sink.name(), ground.source.yaml());
-            Site::watched(
+            TestSite::watched(
                 &format!("etcd-expiry-{name}"),
                 &format!("name: expiry-{name}\nsrc: {src}\ndst: {}\n", sink.yaml()),
             )
@@ -229,7 +229,7 @@ fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
             .iter()
             .map(|sink| scope.spawn(|| watch(sink, &told)))
             .collect();
-        let over = Told(&told);
+        let over = StopOnDrop(&told);
         let pause = happen(&mut ground, &sites, programs);
         settle(&ground.source, &sinks);
         std::thread::sleep(Duration::from_secs(1));
@@ -249,8 +249,8 @@ fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
     server.stop();
 }
 
-fn start(sites: &[Site]) -> Vec<Running> {
-    let programs: Vec<Running> = sites.iter().map(|site| site.start("run", &[])).collect();
+fn start(sites: &[TestSite]) -> Vec<RunningProgram> {
+    let programs: Vec<RunningProgram> = sites.iter().map(|site| site.start("run", &[])).collect();
     for site in sites {
         site.until_caught_up(PATIENCE);
     }
@@ -258,7 +258,11 @@ fn start(sites: &[Site]) -> Vec<Running> {
 }
 
 /// Changes keys and disturbs driftless. Returns the period in which driftless was down.
-fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128, i128) {
+fn happen(
+    ground: &mut ExpirySource,
+    sites: &[TestSite],
+    programs: Vec<RunningProgram>,
+) -> (i128, i128) {
     let begun = Instant::now();
     let at = |times: f64| {
         std::thread::sleep((begun + unit(times)).saturating_duration_since(Instant::now()))
@@ -293,7 +297,7 @@ fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128,
     ground.put("freed", None);
     at(5.0);
     let killed = now_us();
-    programs.into_iter().for_each(Running::kill);
+    programs.into_iter().for_each(RunningProgram::kill);
     ground.source.put("/while/away", b"1");
     server.compact();
     at(6.5);
@@ -330,7 +334,7 @@ fn happen(ground: &mut Ground, sites: &[Site], programs: Vec<Running>) -> (i128,
     pause
 }
 
-fn settle(source: &EtcdDb, sinks: &[Sink]) {
+fn settle(source: &EtcdDb, sinks: &[ExpiryDestination]) {
     for sink in sinks {
         until("the replica equals the source", || {
             are_near(&source.dump(), &sink.lines())
@@ -338,20 +342,20 @@ fn settle(source: &EtcdDb, sinks: &[Sink]) {
         assert_near(
             &source.dump(),
             &sink.lines(),
-            matches!(sink, Sink::Sqlite(_)),
+            matches!(sink, ExpiryDestination::Sqlite(_)),
         );
     }
 }
 
-fn watch(sink: &Sink, told: &AtomicBool) -> Vec<Look> {
+fn watch(sink: &ExpiryDestination, told: &AtomicBool) -> Vec<CopyReading> {
     let mut looks = Vec::new();
     // A copy cannot be read before it exists.
     let is_there = || match sink {
-        Sink::Sqlite(db) => {
+        ExpiryDestination::Sqlite(db) => {
             db.file().exists() && db.query("select 1 from sqlite_master where name = 'kv'") == "1"
         }
-        Sink::Pg(db) => db.run("select to_regclass('kv') is not null") == "t",
-        Sink::Etcd(_) => true,
+        ExpiryDestination::Pg(db) => db.run("select to_regclass('kv') is not null") == "t",
+        ExpiryDestination::Etcd(_) => true,
     };
     while !is_there() && !told.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(20));
@@ -365,17 +369,17 @@ fn watch(sink: &Sink, told: &AtomicBool) -> Vec<Look> {
 
 /// What was seen so far of one key in one copy.
 #[derive(Default)]
-struct Past {
+struct KeyObservations {
     /// The last value that was seen.
     life: Option<usize>,
     /// Whether that value was gone at the last look.
     gone: bool,
 }
 
-fn judge(name: &str, lives: &Lives, pause: (i128, i128), looks: &[Look]) {
+fn judge(name: &str, lives: &KeyLifetimes, pause: (i128, i128), looks: &[CopyReading]) {
     let (mut held, mut seen, mut latest) = (0u64, 0u64, 0i128);
     for (key, lives) in lives {
-        let mut past = Past::default();
+        let mut past = KeyObservations::default();
         for look in looks {
             let away = look.ended > pause.0 && look.begun < pause.1;
             let found = look.found.get(key).copied();
@@ -427,7 +431,7 @@ fn judge(name: &str, lives: &Lives, pause: (i128, i128), looks: &[Look]) {
                 );
                 latest = latest.max(late);
                 seen += u64::from(past.life != Some(found.life));
-                past = Past {
+                past = KeyObservations {
                     life: Some(found.life),
                     gone: false,
                 };

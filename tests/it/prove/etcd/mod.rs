@@ -9,9 +9,9 @@ mod quiet;
 mod whole;
 
 /// Tells a thread to stop, even if the test fails.
-struct Told<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Told<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::etcd::{self, Etcd, Release};
-use driftless_testkit::etcddb::{EtcdDb, Lines, lines};
-use driftless_testkit::program::Site;
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer};
+use driftless_testkit::etcddb::{EtcdDb, EtcdDump, lines};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::{SqliteDb, hex, items, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 
-use super::Told;
+use super::StopOnDrop;
 
 /// The number of keys under the lease that is kept alive.
 const ALIVE: usize = 5;
@@ -30,16 +30,20 @@ fn after_a_long_quiet_time_a_put_arrives_and_live_leases_remain() {
         EtcdDb::empty(etcd::sink(), "quiet"),
     );
     std::thread::scope(|scope| {
-        scope.spawn(|| quiet("new-to-etcd", Release::New, &etcd.yaml(), || etcd.dump()));
         scope.spawn(|| {
-            quiet("old-to-sqlite", Release::Old, &sqlite.yaml(), || {
+            quiet("new-to-etcd", EtcdRelease::New, &etcd.yaml(), || {
+                etcd.dump()
+            })
+        });
+        scope.spawn(|| {
+            quiet("old-to-sqlite", EtcdRelease::Old, &sqlite.yaml(), || {
                 lines(&sqlite.dump(now_us()))
             })
         });
     });
 }
 
-fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Sync) {
+fn quiet(name: &str, release: EtcdRelease, dst: &str, sink: impl Fn() -> EtcdDump + Sync) {
     let server = etcd::own(&format!("quiet-{name}"), release, &[]);
     let source = EtcdDb::create(server, "quiet", &items(200));
     let seconds = pick(5, 60);
@@ -60,7 +64,7 @@ fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Syn
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let site = Site::watched(
+    let site = TestSite::watched(
         &format!("etcd-{name}"),
         &format!("name: {name}\nsrc: {}\ndst: {dst}\n", source.yaml()),
     );
@@ -78,7 +82,7 @@ fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Syn
                 std::thread::sleep(Duration::from_millis(pick(200, 2_000)));
             }
         });
-        let over = Told(&told);
+        let over = StopOnDrop(&told);
         // At the small size the lease would have ended twice.
         while begun.elapsed() < Duration::from_secs(pick(11, 900)) {
             let (now, held) = (now_us(), sink());
@@ -135,7 +139,7 @@ fn quiet(name: &str, release: Release, dst: &str, sink: impl Fn() -> Lines + Syn
     assert!(!full() || length >= Duration::from_secs(900));
 }
 
-fn leases(server: &Etcd) -> Vec<String> {
+fn leases(server: &EtcdServer) -> Vec<String> {
     let said = server.ctl(&["lease", "list"]);
     let mut leases: Vec<String> = said.lines().map(str::to_owned).collect();
     leases.sort_unstable();

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use driftless_testkit::etcd::{self, Etcd, Release};
+use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer};
 use driftless_testkit::etcddb::{EtcdDb, assert_near};
 use driftless_testkit::port;
-use driftless_testkit::program::{Site, get};
+use driftless_testkit::program::{TestSite, get};
 use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::until::PATIENCE;
 use etcd_client::{Client, Txn, TxnOp};
 
 use super::super::observer::revisions;
-use super::Told;
+use super::StopOnDrop;
 
 /// The number of key sets. Each transaction writes the next set. A commit has no room for more than one transaction.
 const SETS: u64 = 7;
@@ -26,13 +26,13 @@ const PUTS: usize = 100;
 #[test]
 #[ignore = "make test-long"]
 fn a_transaction_of_a_hundred_puts_is_never_seen_in_part() {
-    watched("old", Release::Old);
+    watched("old", EtcdRelease::Old);
 }
 
 #[test]
 #[ignore = "make test-long"]
 fn a_transaction_of_a_hundred_puts_is_never_seen_in_part_in_the_newer_etcd() {
-    watched("new", Release::New);
+    watched("new", EtcdRelease::New);
 }
 
 /// Whether transaction `n` deletes its keys, as every ninth does.
@@ -50,7 +50,7 @@ fn state(n: u64) -> Vec<Option<u64>> {
     (0..SETS).map(last).collect()
 }
 
-fn watched(name: &str, release: Release) {
+fn watched(name: &str, release: EtcdRelease) {
     // On a shared server, another test could compact the revisions before they are read.
     let [from, to] =
         ["src", "dst"].map(|side| etcd::own(&format!("whole-{name}-{side}"), release, &[]));
@@ -58,7 +58,7 @@ fn watched(name: &str, release: Release) {
     source.put("/other", b"0");
     let sink = EtcdDb::empty(to, "whole");
     let listen = port::address();
-    let site = Site::new(
+    let site = TestSite::new(
         &format!("etcd-whole-{name}"),
         &format!(
             "name: whole-{name}\nsrc: {}\ndst: {}\nlisten: {listen}\n",
@@ -72,7 +72,7 @@ fn watched(name: &str, release: Release) {
     let (told, written, kills) = (AtomicBool::new(false), AtomicU64::new(0), pick(2, 12));
     let program = std::thread::scope(|scope| {
         scope.spawn(|| on_runtime(write(&source, &told, &written)));
-        let _over = Told(&told);
+        let _over = StopOnDrop(&told);
         for failpoint in ["commit-built", "commit-landed"]
             .into_iter()
             .cycle()
@@ -100,7 +100,7 @@ fn watched(name: &str, release: Release) {
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     let written = written.into_inner();
     let states = assert_whole(revisions(&sink, "/whole/", 0), written);
-    [from, to].into_iter().for_each(Etcd::kill);
+    [from, to].into_iter().for_each(EtcdServer::kill);
     figure(
         "5.4",
         "etcd-whole",

@@ -8,10 +8,10 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use driftless_testkit::boto::{self, Boto, DynamoDb};
-use driftless_testkit::kafka::{Kafka, PATIENCE, site, streams, until_applied};
+use driftless_testkit::boto::{self, BotoClient, DynamoDb};
+use driftless_testkit::kafka::{KafkaServer, PATIENCE, site, streams, until_applied};
 use driftless_testkit::pg;
-use driftless_testkit::program::{Running, Site};
+use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, now_us};
 use serde_json::json;
@@ -32,9 +32,9 @@ const HISTORY: &str = "create table history (id integer primary key, key text, v
     create trigger updated after update on kv begin insert into history values (null, new.key, cast(new.value as text)); end";
 
 /// The processes of one consumer group. Each has a site of its own, as if on another machine.
-struct Group(Vec<(Site, Option<Running>)>);
+struct ConsumerProcesses(Vec<(TestSite, Option<RunningProgram>)>);
 
-impl Group {
+impl ConsumerProcesses {
     fn start(name: &str, src: &str, dst: &str, running: usize) -> Self {
         // The random deletes may take a fifth of a partition's fifty keys.
         let sites = (0..=running).map(|n| (n, site(name, src, dst, "brake: { enabled: false }")));
@@ -67,7 +67,7 @@ impl Group {
 
     /// Returns how many partitions each running process has claimed.
     fn shares(&self) -> Vec<usize> {
-        let share = |site: &Site| {
+        let share = |site: &TestSite| {
             streams(site)
                 .iter()
                 .filter(|stream| stream["heads"] != 0)
@@ -102,7 +102,7 @@ fn assert_growing(writes: impl Iterator<Item = (String, u64)>) -> usize {
 
 /// Reads all puts from the stream of a table with boto3.
 fn puts(table: &DynamoDb) -> Vec<(String, u64)> {
-    let client = Boto::of("dynamodbstreams", &table.server.url());
+    let client = BotoClient::of("dynamodbstreams", &table.server.url());
     let stream =
         &client.call("list_streams", &json!({"TableName": table.table}))["Streams"][0]["StreamArn"];
     let mut puts = Vec::new();
@@ -140,8 +140,8 @@ fn puts(table: &DynamoDb) -> Vec<(String, u64)> {
 }
 
 /// Kills a process of `group` that has partitions, and returns how long it takes until others have claimed them all.
-fn follow_a_dead_process(group: &mut Group) -> Duration {
-    let site = |group: &Group| group.0[0].0.log();
+fn follow_a_dead_process(group: &mut ConsumerProcesses) -> Duration {
+    let site = |group: &ConsumerProcesses| group.0[0].0.log();
     let is_shared = |shares: Vec<usize>| {
         shares.iter().sum::<usize>() == 8 && shares.iter().all(|share| *share > 0)
     };
@@ -160,9 +160,9 @@ fn follow_a_dead_process(group: &mut Group) -> Duration {
 
 /// Kills and starts processes at random, `rounds` times. Sometimes freezes one for longer than the group waits.
 fn disturb(
-    groups: &mut [Group; 2],
-    (capture, capturing): (&Site, &mut Running),
-    broker: &Kafka,
+    groups: &mut [ConsumerProcesses; 2],
+    (capture, capturing): (&TestSite, &mut RunningProgram),
+    broker: &KafkaServer,
     rounds: usize,
 ) -> usize {
     let (mut seed, mut kills) = (0x2545_f491_4f6c_dd1d_u64, 0);
@@ -206,7 +206,7 @@ fn disturb(
 #[test]
 #[ignore = "make test-long"]
 fn killed_and_frozen_appliers_apply_each_change_once() {
-    let (broker, folder) = (Kafka::start(), tempfile::tempdir().unwrap());
+    let (broker, folder) = (KafkaServer::start(), tempfile::tempdir().unwrap());
     let source = PgDb::create(pg::primary(), "chaos", &[]);
     source.run(&format!(
         "create sequence number; insert into kv (key, value, revision)
@@ -226,8 +226,8 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
     let capture = site("chaos", &source.yaml_by(pg::primary().port), &topic, "");
     let mut capturing = capture.start("run", &[]);
     let mut groups = [
-        Group::start("table", &topic, &table.yaml(), 3),
-        Group::start("file", &topic, &file.yaml(), 2),
+        ConsumerProcesses::start("table", &topic, &table.yaml(), 3),
+        ConsumerProcesses::start("file", &topic, &file.yaml(), 2),
     ];
     groups.iter().for_each(|group| until_applied(&group.0[0].0));
 
@@ -250,7 +250,7 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         }
         faults.join().unwrap()
     });
-    groups.iter_mut().for_each(Group::start_all);
+    groups.iter_mut().for_each(ConsumerProcesses::start_all);
     capture.until_caught_up(PATIENCE);
     groups.iter().for_each(|group| until_applied(&group.0[0].0));
 
@@ -280,7 +280,7 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         .iter()
         .flat_map(|group| &group.0)
         .flat_map(|(_, running)| running)
-        .map(Running::peak_memory)
+        .map(RunningProgram::peak_memory)
         .max();
     figure(
         "10.1",

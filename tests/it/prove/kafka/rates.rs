@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use driftless::config::{self, Config};
 use driftless_core::model::{
-    Batch, Changes, Checkpoint, CheckpointEntry, Claim, Commit, Op, Owner, PipelineId, Position,
-    Scope,
+    ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, CheckpointEntry, LaneClaim, LaneCommit,
+    OwnerId, PipelineId, PipelineScope, Position,
 };
-use driftless_core::pool::Pool;
-use driftless_core::sink::Writer;
+use driftless_core::pool::BatchPool;
+use driftless_core::sink::SinkWriter;
 use driftless_core::source::Source;
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
 use driftless_testkit::scale::{figure, pick};
@@ -27,8 +27,8 @@ const UNUSED: &str = "{ type: sqlite, path: unused }";
 const COMMIT: usize = 50_000;
 
 /// Returns a commit of items with a value like Teleport's, of about half a KiB.
-fn commit(round: usize) -> Arc<Commit> {
-    let mut batch = Batch::unpooled();
+fn commit(round: usize) -> Arc<LaneCommit> {
+    let mut batch = ChangeBatch::unpooled();
     let table = batch.table(&Arc::default());
     for n in (round * COMMIT..).take(COMMIT).map(|n| n as u64) {
         let labels: Vec<_> = (0..8)
@@ -40,7 +40,7 @@ fn commit(round: usize) -> Arc<Commit> {
             labels.join(",")
         );
         batch.push(
-            Op::Put,
+            ChangeOp::Put,
             true,
             table,
             format!("/nodes/default/{}", uuid(n)).as_bytes(),
@@ -48,10 +48,10 @@ fn commit(round: usize) -> Arc<Commit> {
             1,
         );
     }
-    let mut changes = Changes::default();
+    let mut changes = ChangeSelection::default();
     let held = changes.hold(&Arc::new(batch));
     (0..COMMIT as u32).for_each(|index| _ = changes.pick(held, index));
-    Arc::new(Commit {
+    Arc::new(LaneCommit {
         number: round as u64 + 2,
         changes,
         forget: Vec::new(),
@@ -63,29 +63,29 @@ fn configured(src: &str, dst: &str) -> Config {
     config::parse(
         "rates",
         &format!("src: {src}\ndst: {dst}\n"),
-        &driftless_core::yaml::Process,
+        &driftless_core::yaml::ProcessEnvironment,
     )
     .unwrap()
 }
 
 /// Claims a new topic, and marks it as complete, so that it can be pinned.
-async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
+async fn claim(topic: &str, format: &str) -> Box<dyn SinkWriter> {
     let capture = configured(
         UNUSED,
         &kafka::shared().yaml(topic, &format!(", format: {format}")),
     );
-    let (pipeline, owner) = (&capture.pipelines[0], Owner("rates".into()));
+    let (pipeline, owner) = (&capture.pipelines[0], OwnerId("rates".into()));
     let (sink, stream) = (
         capture.open_sink(pipeline).unwrap().sink,
         PipelineId::new(pipeline.name.as_str()),
     );
-    let scope = Scope {
+    let scope = PipelineScope {
         layout: "cluster sqlite kafka".into(),
         extent: String::new(),
         lanes: 1,
         history: None,
     };
-    let claim = Claim {
+    let claim = LaneClaim {
         pipeline: stream,
         lane: 0,
         owner,
@@ -99,9 +99,9 @@ async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
         .into_iter()
         .collect();
     writer
-        .commit(Arc::new(Commit {
+        .commit(Arc::new(LaneCommit {
             number: 1,
-            changes: Changes::default(),
+            changes: ChangeSelection::default(),
             forget: Vec::new(),
             upto,
         }))
@@ -111,7 +111,7 @@ async fn claim(topic: &str, format: &str) -> Box<dyn Writer> {
 }
 
 /// Writes the commits, and returns the duration.
-async fn write(writer: &mut dyn Writer, commits: &[Arc<Commit>]) -> Duration {
+async fn write(writer: &mut dyn SinkWriter, commits: &[Arc<LaneCommit>]) -> Duration {
     let begun = Instant::now();
     for commit in commits {
         writer.commit(Arc::clone(commit)).await.unwrap();
@@ -120,14 +120,14 @@ async fn write(writer: &mut dyn Writer, commits: &[Arc<Commit>]) -> Duration {
 }
 
 /// A topic with the commits, and the source of each partition with its position before them.
-struct Filled {
+struct FilledTopic {
     topic: String,
     memory: usize,
     pinned: Vec<(Checkpoint, Arc<dyn Source>)>,
 }
 
-impl Filled {
-    async fn new(format: &str, commits: &[Arc<Commit>]) -> Self {
+impl FilledTopic {
+    async fn new(format: &str, commits: &[Arc<LaneCommit>]) -> Self {
         let (topic, mut pinned) = (name("rates"), Vec::new());
         let mut writer = claim(&topic, format).await;
         let applier = configured(&kafka::shared().yaml(&topic, ""), UNUSED);
@@ -139,7 +139,7 @@ impl Filled {
         // Readers see a commit a moment after its answer, but always before the next one ends.
         let (changes, forget, upto) = Default::default();
         writer
-            .commit(Arc::new(Commit {
+            .commit(Arc::new(LaneCommit {
                 number: commits.len() as u64 + 2,
                 changes,
                 forget,
@@ -158,7 +158,10 @@ impl Filled {
     async fn read(&self, count: usize) -> Duration {
         let begun = Instant::now();
         let read = self.pinned.iter().map(async |(snapshot_position, source)| {
-            let (head, pool) = (source.head().await.unwrap(), Pool::for_memory(self.memory));
+            let (head, pool) = (
+                source.head().await.unwrap(),
+                BatchPool::for_memory(self.memory),
+            );
             let (mut tail, mut count) = (source.tail(snapshot_position, &pool).await.unwrap(), 0);
             loop {
                 let batch = tail.next().await.unwrap();
@@ -276,7 +279,10 @@ fn both_halves_keep_up_with_bare_clients() {
     let (count, mut least) = (commits.len() * COMMIT, f64::MAX);
     // The broker's compiler takes a part of a core for some hundred transactions.
     for (format, warm_up) in [("binary", 15), ("json", 1)] {
-        let (filled, mut presorted) = (runtime.block_on(Filled::new(format, &commits)), Vec::new());
+        let (filled, mut presorted) = (
+            runtime.block_on(FilledTopic::new(format, &commits)),
+            Vec::new(),
+        );
         consume(&filled.topic, count, |record| {
             presorted.push(record.detach())
         });

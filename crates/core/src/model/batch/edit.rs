@@ -5,17 +5,17 @@
 //! changes: in the result of a scan or of a lookup. An edit also removes left-out and replaced bytes from the batch's
 //! arena.
 
-use super::{Batch, Op, Row, Span, Steps};
+use super::{ArenaSpan, ChangeBatch, ChangeOp, PositionStepping, RowChange};
 use crate::error::Result;
 
 /// What an edit does to a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Edit {
+pub enum ChangeEdit {
     /// Keeps the change as it is.
     Keep,
-    /// Replaces those parts of the change that are set in the [`Draft`].
+    /// Replaces those parts of the change that are set in the [`ChangeDraft`].
     Draft,
-    /// Turns the change into a delete. If the [`Draft`] sets a new key, that key is deleted.
+    /// Turns the change into a delete. If the [`ChangeDraft`] sets a new key, that key is deleted.
     Remove,
     /// Leaves the change out.
     LeaveOut,
@@ -23,22 +23,22 @@ pub enum Edit {
 
 /// New parts of a change. Parts that are missing here stay as they are.
 #[derive(Debug, Default)]
-pub struct Draft {
-    key: Option<Span>,
-    body: Option<Span>,
-    from: Option<Span>,
+pub struct ChangeDraft {
+    key: Option<ArenaSpan>,
+    body: Option<ArenaSpan>,
+    from: Option<ArenaSpan>,
     arena: Vec<u8>,
 }
 
-impl Draft {
+impl ChangeDraft {
     /// Sets the new key of the change.
     pub fn key(&mut self, key: &[u8]) {
-        self.key = Some(Span::append(&mut self.arena, key));
+        self.key = Some(ArenaSpan::append(&mut self.arena, key));
     }
 
-    /// Sets [`Row::from`], the key that the row had before the change.
+    /// Sets [`RowChange::from`], the key that the row had before the change.
     pub fn from(&mut self, from: &[u8]) {
-        self.from = Some(Span::append(&mut self.arena, from));
+        self.from = Some(ArenaSpan::append(&mut self.arena, from));
     }
 
     /// Sets the new body, which `write` appends to its argument. If `write` returns false, the old body stays.
@@ -47,7 +47,7 @@ impl Draft {
     /// Those of `write`.
     pub fn body(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Result<bool>) -> Result<()> {
         let start = self.arena.len();
-        self.body = write(&mut self.arena)?.then(|| Span::between(start, self.arena.len()));
+        self.body = write(&mut self.arena)?.then(|| ArenaSpan::between(start, self.arena.len()));
         Ok(())
     }
 
@@ -57,29 +57,29 @@ impl Draft {
     }
 }
 
-impl Row<'_> {
-    /// Returns whether [`Batch::edit`] left this change out. `edit` turns such a change into a `fresh` delete of an
+impl RowChange<'_> {
+    /// Returns whether [`ChangeBatch::edit`] left this change out. `edit` turns such a change into a `fresh` delete of an
     /// empty key, which no source reports.
     pub fn is_left_out(&self) -> bool {
-        self.op == Op::Delete && self.fresh && self.key.is_empty()
+        self.op == ChangeOp::Delete && self.fresh && self.key.is_empty()
     }
 }
 
-impl Batch {
+impl ChangeBatch {
     /// Calls `each` for every change and applies the edit that it returns.
     ///
     /// # Errors
     /// The first error that `each` returns. The batch is then unusable.
     pub fn edit(
         &mut self,
-        mut each: impl FnMut(Row<'_>, &mut Draft) -> Result<Edit>,
+        mut each: impl FnMut(RowChange<'_>, &mut ChangeDraft) -> Result<ChangeEdit>,
     ) -> Result<()> {
-        let mut draft = Draft::default();
+        let mut draft = ChangeDraft::default();
         let mut edited = false;
         for index in 0..self.len() {
             draft.clear();
             let edit = each(self.row(index), &mut draft)?;
-            if edit == Edit::Keep {
+            if edit == ChangeEdit::Keep {
                 continue;
             }
             if !std::mem::replace(&mut edited, true) {
@@ -93,12 +93,12 @@ impl Batch {
         Ok(())
     }
 
-    /// Removes the left-out changes, and adds them to [`Batch::forgotten`]. Returns how many of them came after the
+    /// Removes the left-out changes, and adds them to [`ChangeBatch::forgotten`]. Returns how many of them came after the
     /// last remaining change. Only for rows of a scan or of a lookup, where no position counts changes.
     pub fn forget_left_out(&mut self) -> u64 {
         let points = &mut self.buffers.points;
         assert!(
-            self.steps != Steps::Ordinal || points.is_empty(),
+            self.steps != PositionStepping::Ordinal || points.is_empty(),
             "cannot remove changes: positions count them"
         );
         let before = self.buffers.changes.len();
@@ -110,7 +110,7 @@ impl Batch {
                 point.changes = kept;
             }
             index += 1;
-            let keep = change.op != Op::Delete || !change.fresh || !change.key.is_empty();
+            let keep = change.op != ChangeOp::Delete || !change.fresh || !change.key.is_empty();
             (kept, trailing) = if keep {
                 (kept + 1, 0)
             } else {
@@ -123,19 +123,19 @@ impl Batch {
         trailing
     }
 
-    /// Returns how many changes a filter left out and [`Batch::forget_left_out`] then removed.
+    /// Returns how many changes a filter left out and [`ChangeBatch::forget_left_out`] then removed.
     pub fn forgotten(&self) -> u64 {
         self.forgotten
     }
 
-    /// Adds rows to [`Batch::forgotten`] that were left out of the batches from which this one is made.
+    /// Adds rows to [`ChangeBatch::forgotten`] that were left out of the batches from which this one is made.
     pub fn add_forgotten(&mut self, count: u64) {
         self.forgotten += count;
     }
 
     /// Moves the last resume point of a scanned page back to the last row that the filter kept. Otherwise the resume
     /// point would reveal the key of a left-out row. `trailing` is the number of left-out rows at the page's end. They
-    /// are subtracted from [`Batch::forgotten`], because the next page reads them again. The page must not be empty.
+    /// are subtracted from [`ChangeBatch::forgotten`], because the next page reads them again. The page must not be empty.
     pub fn end_with_last_change(&mut self, trailing: u64) {
         self.forgotten -= trailing;
         let last = self.position(self.len() - 1);
@@ -168,43 +168,45 @@ impl Batch {
         );
         self.buffers.points.clear();
         self.buffers.ends.clear();
-        self.steps = Steps::Key;
+        self.steps = PositionStepping::Key;
     }
 
-    /// Switches a batch from [`Steps::Key`] to [`Steps::Cursor`], with each change's current key as its cursor. A
+    /// Switches a batch from [`PositionStepping::Key`] to [`PositionStepping::Cursor`], with each change's current key as its cursor. A
     /// filter can then edit a key without changing the position.
     fn carry_cursors(&mut self) {
-        if self.steps == Steps::Key {
+        if self.steps == PositionStepping::Key {
             for change in &mut self.buffers.changes {
                 change.from = change.key;
             }
-            self.steps = Steps::Cursor;
+            self.steps = PositionStepping::Cursor;
         }
     }
 
-    fn apply(&mut self, index: usize, edit: Edit, draft: &Draft) {
+    fn apply(&mut self, index: usize, edit: ChangeEdit, draft: &ChangeDraft) {
         let arena = &mut self.buffers.arena;
         let change = &mut self.buffers.changes[index];
-        let mut take =
-            |span: Option<Span>| span.map(|span| Span::append(arena, span.of(&draft.arena)));
+        let mut take = |span: Option<ArenaSpan>| {
+            span.map(|span| ArenaSpan::append(arena, span.of(&draft.arena)))
+        };
         match edit {
-            Edit::Keep => {}
-            Edit::Draft => {
+            ChangeEdit::Keep => {}
+            ChangeEdit::Draft => {
                 change.key = take(draft.key).unwrap_or(change.key);
                 change.body = take(draft.body).unwrap_or(change.body);
                 change.from = take(draft.from).unwrap_or(change.from);
             }
-            Edit::Remove => {
+            ChangeEdit::Remove => {
                 change.key = take(draft.key).unwrap_or(change.key);
-                (change.op, change.fresh, change.body) = (Op::Delete, false, Span::default());
+                (change.op, change.fresh, change.body) =
+                    (ChangeOp::Delete, false, ArenaSpan::default());
             }
-            Edit::LeaveOut => {
-                (change.op, change.fresh) = (Op::Delete, true);
-                (change.key, change.body) = (Span::default(), Span::default());
+            ChangeEdit::LeaveOut => {
+                (change.op, change.fresh) = (ChangeOp::Delete, true);
+                (change.key, change.body) = (ArenaSpan::default(), ArenaSpan::default());
             }
         }
-        if change.moved && edit != Edit::Draft {
-            (change.moved, change.from) = (false, Span::default());
+        if change.moved && edit != ChangeEdit::Draft {
+            (change.moved, change.from) = (false, ArenaSpan::default());
         }
     }
 
@@ -214,13 +216,13 @@ impl Batch {
         let mut arena = Vec::with_capacity(old.len());
         for change in &mut self.buffers.changes {
             let (key, cursor) = (change.key, change.from);
-            change.key = Span::append(&mut arena, key.of(old));
-            change.body = Span::append(&mut arena, change.body.of(old));
+            change.key = ArenaSpan::append(&mut arena, key.of(old));
+            change.body = ArenaSpan::append(&mut arena, change.body.of(old));
             // If a row keeps its key, its cursor is that key.
             change.from = if cursor == key {
                 change.key
             } else {
-                Span::append(&mut arena, cursor.of(old))
+                ArenaSpan::append(&mut arena, cursor.of(old))
             };
         }
         self.buffers.arena = arena;
@@ -234,31 +236,31 @@ mod tests {
     use super::*;
     use crate::model::{PartitionId, Position};
 
-    fn batch(steps: Steps) -> Batch {
-        let mut batch = Batch::unpooled();
+    fn batch(steps: PositionStepping) -> ChangeBatch {
+        let mut batch = ChangeBatch::unpooled();
         batch.begin(&PartitionId::new("p"), Position::Start, steps);
         let table = batch.table(&Arc::default());
         for key in ["keep", "name", "drop", "gone"] {
-            batch.push(Op::Put, true, table, key.as_bytes(), b"SECRET", 7);
+            batch.push(ChangeOp::Put, true, table, key.as_bytes(), b"SECRET", 7);
         }
         batch.resume_at(Position::at("name"));
         batch
     }
 
-    fn edited(steps: Steps) -> Batch {
+    fn edited(steps: PositionStepping) -> ChangeBatch {
         let mut batch = batch(steps);
-        let each = |row: Row<'_>, draft: &mut Draft| match row.key {
+        let each = |row: RowChange<'_>, draft: &mut ChangeDraft| match row.key {
             b"name" => {
                 draft.key(b"other");
                 draft.body(|out| {
                     out.extend_from_slice(b"mask");
                     Ok(true)
                 })?;
-                Ok(Edit::Draft)
+                Ok(ChangeEdit::Draft)
             }
-            b"gone" => Ok(Edit::Remove),
-            b"drop" => Ok(Edit::LeaveOut),
-            _ => Ok(Edit::Keep),
+            b"gone" => Ok(ChangeEdit::Remove),
+            b"drop" => Ok(ChangeEdit::LeaveOut),
+            _ => Ok(ChangeEdit::Keep),
         };
         batch.edit(each).unwrap();
         batch
@@ -266,17 +268,26 @@ mod tests {
 
     #[test]
     fn edited_changes_keep_their_positions() {
-        for steps in [Steps::Ordinal, Steps::Key] {
+        for steps in [PositionStepping::Ordinal, PositionStepping::Key] {
             let (before, after) = (batch(steps), edited(steps));
             let rows: Vec<_> = after
                 .rows()
                 .map(|row| (row.op, row.fresh, row.key, row.body, row.from))
                 .collect();
             let nothing = &b""[..];
-            assert_eq!(rows[0], (Op::Put, true, &b"keep"[..], &b"SECRET"[..], None));
-            assert_eq!(rows[1], (Op::Put, true, &b"other"[..], &b"mask"[..], None));
-            assert_eq!(rows[2], (Op::Delete, true, nothing, nothing, None));
-            assert_eq!(rows[3], (Op::Delete, false, &b"gone"[..], nothing, None));
+            assert_eq!(
+                rows[0],
+                (ChangeOp::Put, true, &b"keep"[..], &b"SECRET"[..], None)
+            );
+            assert_eq!(
+                rows[1],
+                (ChangeOp::Put, true, &b"other"[..], &b"mask"[..], None)
+            );
+            assert_eq!(rows[2], (ChangeOp::Delete, true, nothing, nothing, None));
+            assert_eq!(
+                rows[3],
+                (ChangeOp::Delete, false, &b"gone"[..], nothing, None)
+            );
             let left: Vec<_> = after.rows().map(|row| row.is_left_out()).collect();
             assert_eq!(left, [false, false, true, false]);
             for index in 0..4 {
@@ -291,11 +302,15 @@ mod tests {
 
     #[test]
     fn delete_of_an_empty_key_is_not_left_out() {
-        let mut page = Batch::unpooled();
-        page.begin(&PartitionId::new("p"), Position::Start, Steps::Key);
+        let mut page = ChangeBatch::unpooled();
+        page.begin(
+            &PartitionId::new("p"),
+            Position::Start,
+            PositionStepping::Key,
+        );
         let table = page.table(&Arc::default());
-        page.push(Op::Delete, false, table, b"", b"", 0);
-        page.edit(|_, _| Ok(Edit::Keep)).unwrap();
+        page.push(ChangeOp::Delete, false, table, b"", b"", 0);
+        page.edit(|_, _| Ok(ChangeEdit::Keep)).unwrap();
         assert!(!page.row(0).is_left_out());
         page.forget_left_out();
         assert_eq!((page.len(), page.forgotten()), (1, 0));
@@ -303,7 +318,7 @@ mod tests {
 
     #[test]
     fn left_out_and_replaced_bytes_are_erased_from_memory() {
-        let after = edited(Steps::Key);
+        let after = edited(PositionStepping::Key);
         let found = after
             .buffers
             .arena
@@ -315,17 +330,21 @@ mod tests {
 
     #[test]
     fn moved_change_keeps_its_old_key_unless_removed() {
-        let moved = |edit: Edit| {
-            let mut batch = Batch::unpooled();
-            batch.begin(&PartitionId::new("p"), Position::Start, Steps::Ordinal);
+        let moved = |edit: ChangeEdit| {
+            let mut batch = ChangeBatch::unpooled();
+            batch.begin(
+                &PartitionId::new("p"),
+                Position::Start,
+                PositionStepping::Ordinal,
+            );
             let table = batch.table(&Arc::default());
-            batch.push_moved(Op::Patch, false, table, b"k", b"b", Some(b"older"), 0);
+            batch.push_moved(ChangeOp::Patch, false, table, b"k", b"b", Some(b"older"), 0);
             batch.edit(|_, _| Ok(edit)).unwrap();
             batch.row(0).from.map(<[u8]>::to_vec)
         };
-        assert_eq!(moved(Edit::Draft).as_deref(), Some(&b"older"[..]));
-        assert_eq!(moved(Edit::LeaveOut), None);
-        assert_eq!(moved(Edit::Remove), None);
+        assert_eq!(moved(ChangeEdit::Draft).as_deref(), Some(&b"older"[..]));
+        assert_eq!(moved(ChangeEdit::LeaveOut), None);
+        assert_eq!(moved(ChangeEdit::Remove), None);
     }
 
     #[test]
@@ -335,22 +354,28 @@ mod tests {
             (&["d", "c"], &["a", "b"], "b"),
             (&[], &["a", "b", "c", "d"], "d"),
         ] {
-            let mut page = Batch::unpooled();
+            let mut page = ChangeBatch::unpooled();
             page.begin(
                 &PartitionId::new("!snapshot/1/r"),
                 Position::Start,
-                Steps::Key,
+                PositionStepping::Key,
             );
             let table = page.table(&Arc::default());
             for key in ["a", "b", "c", "d"] {
-                page.push(Op::Put, false, table, key.as_bytes(), b"", 0);
+                page.push(ChangeOp::Put, false, table, key.as_bytes(), b"", 0);
                 if matches!(key, "b" | "d") {
                     page.resume_at(Position::at(key));
                 }
             }
-            let out = |row: Row<'_>| left_out.iter().any(|key| key.as_bytes() == row.key);
-            page.edit(|row, _| Ok(if out(row) { Edit::LeaveOut } else { Edit::Keep }))
-                .unwrap();
+            let out = |row: RowChange<'_>| left_out.iter().any(|key| key.as_bytes() == row.key);
+            page.edit(|row, _| {
+                Ok(if out(row) {
+                    ChangeEdit::LeaveOut
+                } else {
+                    ChangeEdit::Keep
+                })
+            })
+            .unwrap();
             let trailing = page.forget_left_out();
             assert_eq!(page.forgotten(), left_out.len() as u64);
             page.end_with_last_change(trailing);
@@ -375,8 +400,8 @@ mod tests {
 
     #[test]
     fn emptied_page_can_be_filled_again() {
-        let mut page = batch(Steps::Key);
-        page.edit(|_, _| Ok(Edit::LeaveOut)).unwrap();
+        let mut page = batch(PositionStepping::Key);
+        page.edit(|_, _| Ok(ChangeEdit::LeaveOut)).unwrap();
         page.forget_left_out();
         page.clear_resume_points();
         assert_eq!(
@@ -384,7 +409,7 @@ mod tests {
             (0, &Position::Start, 4)
         );
         let table = page.table(&Arc::default());
-        page.push(Op::Put, false, table, b"z", b"", 0);
+        page.push(ChangeOp::Put, false, table, b"z", b"", 0);
         page.resume_at(Position::at("z"));
         assert_eq!(page.position(0), Position::at("z"));
     }

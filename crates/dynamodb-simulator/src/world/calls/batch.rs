@@ -9,12 +9,12 @@ use super::transact::sized;
 use super::write::units;
 use crate::error::{Error, Result};
 use crate::expression::project;
-use crate::faults::Fault;
-use crate::input::Input;
-use crate::table::Key;
-use crate::value::{Item, item_size};
+use crate::faults::InjectedFault;
+use crate::input::CallParameters;
+use crate::table::PrimaryKey;
+use crate::value::{AttributeMap, item_size};
 use crate::wire;
-use crate::world::World;
+use crate::world::SimulatedService;
 
 /// LIMIT: writes in a batch, as documented.
 const WRITES: usize = 25;
@@ -23,25 +23,25 @@ const KEYS: usize = 100;
 /// LIMIT: bytes that a batch writes or returns, as documented.
 const BYTES: usize = 16 << 20;
 
-struct Write<'a> {
+struct BatchWrite<'a> {
     table: String,
     named: &'a str,
     request: &'a Json,
-    key: Key,
-    item: Option<Item>,
+    key: PrimaryKey,
+    item: Option<AttributeMap>,
 }
 
 fn duplicates() -> Error {
     Error::invalid("Provided list of item keys contains duplicates")
 }
 
-fn writes<'a>(world: &World, input: &Input<'a>) -> Result<Vec<Write<'a>>> {
+fn writes<'a>(world: &SimulatedService, input: &CallParameters<'a>) -> Result<Vec<BatchWrite<'a>>> {
     input.required("RequestItems")?;
     let mut writes = Vec::new();
     for (named, list) in input.map("RequestItems")?.into_iter().flatten() {
         let table = world.table(named)?;
         for request in list.as_array().into_iter().flatten() {
-            let one = Input::new(request)?;
+            let one = CallParameters::new(request)?;
             let (key, item) = match (one.part("PutRequest")?, one.part("DeleteRequest")?) {
                 (Some(put), None) => {
                     let item = wire::item(put.required("Item")?)?;
@@ -59,7 +59,7 @@ fn writes<'a>(world: &World, input: &Input<'a>) -> Result<Vec<Write<'a>>> {
                     ));
                 }
             };
-            writes.push(Write {
+            writes.push(BatchWrite {
                 table: table.name.clone(),
                 named,
                 request,
@@ -80,7 +80,7 @@ fn writes<'a>(world: &World, input: &Input<'a>) -> Result<Vec<Write<'a>>> {
 }
 
 /// Answers a BatchWriteItem request.
-pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn write(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let writes = writes(world, input)?;
     let bytes: usize = writes
         .iter()
@@ -90,7 +90,7 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
     if bytes > BYTES {
         return Err(Error::invalid("The batch is larger than 16 MB"));
     }
-    let some_left = world.fault == Some(Fault::Unprocessed);
+    let some_left = world.fault == Some(InjectedFault::Unprocessed);
     let mut left: Map<String, Json> = Map::new();
     let mut refused = None;
     let count = writes.len();
@@ -126,14 +126,14 @@ pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
 }
 
 /// Answers a BatchGetItem request.
-pub fn get(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn get(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     input.required("RequestItems")?;
     let (mut responses, mut left): (Map<String, Json>, Map<String, Json>) =
         (Map::new(), Map::new());
     let (mut count, mut bytes) = (0, 0);
-    let some_left = world.fault == Some(Fault::Unprocessed);
+    let some_left = world.fault == Some(InjectedFault::Unprocessed);
     for (named, part) in input.map("RequestItems")?.into_iter().flatten() {
-        let one = Input::new(part)?;
+        let one = CallParameters::new(part)?;
         let paths = selected(&one)?;
         let table = world.table(named)?.name.clone();
         let mut seen = BTreeSet::new();

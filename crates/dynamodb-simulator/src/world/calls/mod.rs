@@ -11,20 +11,20 @@ mod write;
 
 use serde_json::Value as Json;
 
-use self::write::Action;
+use self::write::WriteAction;
 use crate::error::Result;
-use crate::input::Input;
-use crate::world::World;
+use crate::input::CallParameters;
+use crate::world::SimulatedService;
 
 /// A call: reads its parameters, changes the world, returns its answer.
-pub type Call = fn(&mut World, &Input<'_>) -> Result<Json>;
+pub type CallHandler = fn(&mut SimulatedService, &CallParameters<'_>) -> Result<Json>;
 
-const TABLES: &[(&str, Call)] = &[
+const TABLES: &[(&str, CallHandler)] = &[
     ("BatchGetItem", batch::get),
     ("BatchWriteItem", batch::write),
     ("CreateTable", tables::create),
     ("DeleteItem", |world, input| {
-        write::one(world, Action::Delete, input)
+        write::one(world, WriteAction::Delete, input)
     }),
     ("DeleteTable", tables::delete),
     ("DescribeContinuousBackups", settings::describe_backups),
@@ -33,7 +33,7 @@ const TABLES: &[(&str, Call)] = &[
     ("GetItem", read::get_item),
     ("ListTables", tables::list),
     ("PutItem", |world, input| {
-        write::one(world, Action::Put, input)
+        write::one(world, WriteAction::Put, input)
     }),
     ("Query", query::query),
     ("Scan", query::scan),
@@ -41,13 +41,13 @@ const TABLES: &[(&str, Call)] = &[
     ("TransactWriteItems", transact::write),
     ("UpdateContinuousBackups", settings::update_backups),
     ("UpdateItem", |world, input| {
-        write::one(world, Action::Update, input)
+        write::one(world, WriteAction::Update, input)
     }),
     ("UpdateTable", tables::update),
     ("UpdateTimeToLive", settings::update_ttl),
 ];
 
-const STREAMS: &[(&str, Call)] = &[
+const STREAMS: &[(&str, CallHandler)] = &[
     ("DescribeStream", streams::describe),
     ("GetRecords", streams::records),
     ("GetShardIterator", streams::iterator),
@@ -55,7 +55,7 @@ const STREAMS: &[(&str, Call)] = &[
 ];
 
 /// Returns the call that the header `X-Amz-Target` names; `None` if there is no such call.
-pub fn find(target: &str) -> Option<Call> {
+pub fn find(target: &str) -> Option<CallHandler> {
     let (service, name) = target.split_once('.')?;
     let calls = match service {
         "DynamoDB_20120810" => TABLES,

@@ -9,15 +9,15 @@ use super::read::read_units;
 use super::write::units;
 use crate::error::{Error, Result};
 use crate::expression::{
-    Comparator, Condition, KeyCondition, Names, Path, SortCondition, condition, key_condition,
-    project, projection,
+    AttributePath, Comparator, ConditionExpression, ExpressionPlaceholders, KeyCondition,
+    SortCondition, condition, key_condition, project, projection,
 };
-use crate::faults::Fault;
-use crate::input::Input;
-use crate::table::{Index, Key, Place, Schema, Table};
-use crate::value::{Item, Value, item_size};
+use crate::faults::InjectedFault;
+use crate::input::CallParameters;
+use crate::table::{KeySchema, PrimaryKey, ScanPosition, SecondaryIndex, SimulatedTable};
+use crate::value::{AttributeMap, SimulatedValue, item_size};
 use crate::wire;
-use crate::world::{World, capacity};
+use crate::world::{SimulatedService, capacity};
 
 /// LIMIT: how many bytes a page reads before it ends, as documented.
 const PAGE: usize = 1 << 20;
@@ -25,22 +25,30 @@ const PAGE: usize = 1 << 20;
 const SEGMENTS: u64 = 1_000_000;
 
 /// An item with its place in the index and its place in the table. The first is `None` if no index is read.
-type Row<'a> = (Option<Place>, &'a Place, &'a Arc<Item>);
+type PositionedItem<'a> = (
+    Option<ScanPosition>,
+    &'a ScanPosition,
+    &'a Arc<AttributeMap>,
+);
 /// The places in the index and in the table after which a page begins. The first is `None` if no index is read.
-type Start = (Option<Place>, Place);
+type PageStart = (Option<ScanPosition>, ScanPosition);
 
 /// The parameters that Query and Scan share.
-struct Read {
+struct ReadParameters {
     table: String,
-    index: Option<Index>,
-    filter: Option<Condition>,
-    projection: Option<Vec<Path>>,
+    index: Option<SecondaryIndex>,
+    filter: Option<ConditionExpression>,
+    projection: Option<Vec<AttributePath>>,
     count: bool,
     limit: usize,
-    start: Option<Start>,
+    start: Option<PageStart>,
 }
 
-fn read(world: &World, input: &Input<'_>, names: &mut Names) -> Result<Read> {
+fn read(
+    world: &SimulatedService,
+    input: &CallParameters<'_>,
+    names: &mut ExpressionPlaceholders,
+) -> Result<ReadParameters> {
     let table = world.table(input.required_text("TableName")?)?;
     let index = input
         .text("IndexName")?
@@ -77,7 +85,7 @@ fn read(world: &World, input: &Input<'_>, names: &mut Names) -> Result<Read> {
     if let Some(held) = held.filter(|_| projection.is_none() && select != Some("ALL_ATTRIBUTES")) {
         projection = Some(
             held.into_iter()
-                .map(|attribute| Path {
+                .map(|attribute| AttributePath {
                     attribute,
                     steps: Vec::new(),
                 })
@@ -91,7 +99,7 @@ fn read(world: &World, input: &Input<'_>, names: &mut Names) -> Result<Read> {
     let limit = input
         .number("Limit", 1, u64::from(u32::MAX))?
         .and_then(|n| usize::try_from(n).ok());
-    Ok(Read {
+    Ok(ReadParameters {
         table: table.name.clone(),
         index,
         filter,
@@ -102,10 +110,10 @@ fn read(world: &World, input: &Input<'_>, names: &mut Names) -> Result<Read> {
     })
 }
 
-fn start(table: &Table, index: Option<&Index>, json: &Json) -> Result<Start> {
+fn start(table: &SimulatedTable, index: Option<&SecondaryIndex>, json: &Json) -> Result<PageStart> {
     let wrong = || Error::invalid("The provided starting key is invalid");
     let item = wire::item(json)?;
-    let only = |schema: &Schema| -> Item {
+    let only = |schema: &KeySchema| -> AttributeMap {
         item.iter()
             .filter(|(name, _)| schema.has(name))
             .map(|(name, value)| (name.clone(), value.clone()))
@@ -128,30 +136,34 @@ fn start(table: &Table, index: Option<&Index>, json: &Json) -> Result<Start> {
                 .map_err(|_| wrong())
         })
         .transpose()?;
-    Ok((of_index.map(Key::place), key.place()))
+    Ok((of_index.map(PrimaryKey::place), key.place()))
 }
 
 /// Returns the items of an index in the index's order, from the partition `hash` or from all partitions.
-fn index_rows<'a>(table: &'a Table, index: &Index, hash: Option<&Value>) -> Vec<Row<'a>> {
-    let row = |(place, item): (&'a Place, &'a Arc<Item>)| {
+fn index_rows<'a>(
+    table: &'a SimulatedTable,
+    index: &SecondaryIndex,
+    hash: Option<&SimulatedValue>,
+) -> Vec<PositionedItem<'a>> {
+    let row = |(place, item): (&'a ScanPosition, &'a Arc<AttributeMap>)| {
         let key = index.schema.index_key(item)?;
         hash.is_none_or(|hash| key.hash == *hash)
             .then(|| (Some(key.place()), place, item))
     };
-    let mut rows: Vec<Row<'a>> = table.items().filter_map(row).collect();
+    let mut rows: Vec<PositionedItem<'a>> = table.items().filter_map(row).collect();
     rows.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
     rows
 }
 
 /// Whether a key meets the condition on its sort key.
-fn in_range(sort: Option<&SortCondition>, key: &Key) -> bool {
+fn in_range(sort: Option<&SortCondition>, key: &PrimaryKey) -> bool {
     sort.is_none_or(|sort| key.range.as_ref().is_some_and(|range| sort.holds(range)))
 }
 
 /// Returns the lowest and the highest sort key that can meet a condition. A key between them may still fail it.
-fn bounds(sort: Option<&SortCondition>) -> (Option<Value>, Value) {
+fn bounds(sort: Option<&SortCondition>) -> (Option<SimulatedValue>, SimulatedValue) {
     // This sort key comes after every other.
-    let last = Value::B(vec![0xff; 2048]);
+    let last = SimulatedValue::B(vec![0xff; 2048]);
     match sort {
         Some(SortCondition::Compare(Comparator::Equal, value)) => {
             (Some(value.clone()), value.clone())
@@ -167,7 +179,7 @@ fn bounds(sort: Option<&SortCondition>) -> (Option<Value>, Value) {
     }
 }
 
-fn typed(schema: &Schema, keys: &KeyCondition) -> Result<()> {
+fn typed(schema: &KeySchema, keys: &KeyCondition) -> Result<()> {
     let wrong = || Error::parameter("Condition parameter type does not match schema type");
     if keys.hash.kind() != schema.hash.kind {
         return Err(wrong());
@@ -195,7 +207,7 @@ fn typed(schema: &Schema, keys: &KeyCondition) -> Result<()> {
 }
 
 /// Answers a Query request.
-pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn query(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let mut names = input.names()?;
     let read = read(world, input, &mut names)?;
     let table = world.table(&read.table)?;
@@ -234,7 +246,7 @@ pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
         if !forward {
             rows.reverse();
         }
-        let behind = |row: &Row<'_>, start: &Start| {
+        let behind = |row: &PositionedItem<'_>, start: &PageStart| {
             let order = (&row.0, row.1).cmp(&(&start.0, &start.1));
             if forward {
                 order.is_gt()
@@ -249,8 +261,8 @@ pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
         return answer(world, &read, input, page);
     }
     let (low, high) = bounds(sort);
-    let place = |range: Option<Value>| {
-        Key {
+    let place = |range: Option<SimulatedValue>| {
+        PrimaryKey {
             hash: keys.hash.clone(),
             range,
         }
@@ -277,7 +289,7 @@ pub fn query(world: &mut World, input: &Input<'_>) -> Result<Json> {
 }
 
 /// Answers a Scan request.
-pub fn scan(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn scan(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let mut names = input.names()?;
     let read = read(world, input, &mut names)?;
     names.all_used()?;
@@ -329,10 +341,10 @@ pub fn scan(world: &mut World, input: &Input<'_>) -> Result<Json> {
         let page = page(world, &read, rows)?;
         return answer(world, &read, input, page);
     }
-    let first = Place {
+    let first = ScanPosition {
         token: low,
-        key: Key {
-            hash: Value::S(String::new()),
+        key: PrimaryKey {
+            hash: SimulatedValue::S(String::new()),
             range: None,
         },
     };
@@ -355,24 +367,28 @@ pub fn scan(world: &mut World, input: &Input<'_>) -> Result<Json> {
     answer(world, &read, input, page)
 }
 
-struct Page {
-    items: Vec<Item>,
+struct QueryPage {
+    items: Vec<AttributeMap>,
     scanned: usize,
     matched: usize,
     bytes: usize,
-    last: Option<Item>,
+    last: Option<AttributeMap>,
 }
 
-fn page<'a>(world: &World, read: &Read, rows: impl Iterator<Item = Row<'a>>) -> Result<Page> {
+fn page<'a>(
+    world: &SimulatedService,
+    read: &ReadParameters,
+    rows: impl Iterator<Item = PositionedItem<'a>>,
+) -> Result<QueryPage> {
     let table = world.table(&read.table)?;
-    let mut page = Page {
+    let mut page = QueryPage {
         items: Vec::new(),
         scanned: 0,
         matched: 0,
         bytes: 0,
         last: None,
     };
-    let limit = if world.fault == Some(Fault::ShortPage) {
+    let limit = if world.fault == Some(InjectedFault::ShortPage) {
         read.limit.min(7)
     } else {
         read.limit
@@ -402,7 +418,12 @@ fn page<'a>(world: &World, read: &Read, rows: impl Iterator<Item = Row<'a>>) -> 
     Ok(page)
 }
 
-fn answer(world: &mut World, read: &Read, input: &Input<'_>, page: Page) -> Result<Json> {
+fn answer(
+    world: &mut SimulatedService,
+    read: &ReadParameters,
+    input: &CallParameters<'_>,
+    page: QueryPage,
+) -> Result<Json> {
     world.charge(&read.table, units(page.bytes, 4096), false)?;
     let consumed = read_units(page.bytes, input.flag("ConsistentRead")?);
     Ok(wire::present([

@@ -4,24 +4,24 @@ use serde_json::Value as Json;
 
 use super::write::units;
 use crate::error::Result;
-use crate::expression::{Path, project, projection};
-use crate::input::Input;
-use crate::table::Key;
-use crate::value::{Item, item_size};
+use crate::expression::{AttributePath, project, projection};
+use crate::input::CallParameters;
+use crate::table::PrimaryKey;
+use crate::value::{AttributeMap, item_size};
 use crate::wire;
-use crate::world::{World, capacity};
+use crate::world::{SimulatedService, capacity};
 
 /// A parsed read of one item.
-pub struct Prepared {
+pub struct PreparedRead {
     /// The name of the item's table.
     pub table: String,
     /// The item's key.
-    pub key: Key,
-    projection: Option<Vec<Path>>,
+    pub key: PrimaryKey,
+    projection: Option<Vec<AttributePath>>,
 }
 
 /// Parses the projection of a request; `None` if the request has none.
-pub fn selected(input: &Input<'_>) -> Result<Option<Vec<Path>>> {
+pub fn selected(input: &CallParameters<'_>) -> Result<Option<Vec<AttributePath>>> {
     let mut names = input.names()?;
     let paths = input
         .text("ProjectionExpression")?
@@ -32,20 +32,20 @@ pub fn selected(input: &Input<'_>) -> Result<Option<Vec<Path>>> {
 }
 
 /// Parses a read of one item.
-pub fn prepare(world: &World, input: &Input<'_>) -> Result<Prepared> {
+pub fn prepare(world: &SimulatedService, input: &CallParameters<'_>) -> Result<PreparedRead> {
     let table = world.table(input.required_text("TableName")?)?;
     let projection = selected(input)?;
     let key = table.schema.named(&wire::item(input.required("Key")?)?)?;
-    Ok(Prepared {
+    Ok(PreparedRead {
         table: table.name.clone(),
         key,
         projection,
     })
 }
 
-impl Prepared {
+impl PreparedRead {
     /// Returns the selected part of the item, and the size of the whole item in bytes.
-    pub fn read(&self, world: &World) -> (Option<Item>, usize) {
+    pub fn read(&self, world: &SimulatedService) -> (Option<AttributeMap>, usize) {
         let Some(item) = world.item(&self.table, &self.key) else {
             return (None, 0);
         };
@@ -64,7 +64,7 @@ pub fn read_units(bytes: usize, consistent: bool) -> f64 {
 }
 
 /// Answers a GetItem request.
-pub fn get_item(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn get_item(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let prepared = prepare(world, input)?;
     let (item, size) = prepared.read(world);
     world.charge(&prepared.table, units(size, 4096), false)?;

@@ -2,12 +2,15 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::input::Input;
-use crate::table::{Table, seconds};
-use crate::world::World;
+use crate::error::{Error, ExceptionKind, Result};
+use crate::input::CallParameters;
+use crate::table::{SimulatedTable, seconds};
+use crate::world::SimulatedService;
 
-fn table<'a>(world: &'a mut World, input: &Input<'_>) -> Result<&'a mut Table> {
+fn table<'a>(
+    world: &'a mut SimulatedService,
+    input: &CallParameters<'_>,
+) -> Result<&'a mut SimulatedTable> {
     world.admit("control", 0)?;
     let name = world.table(input.required_text("TableName")?)?.name.clone();
     Ok(world
@@ -17,9 +20,9 @@ fn table<'a>(world: &'a mut World, input: &Input<'_>) -> Result<&'a mut Table> {
 }
 
 /// Answers an UpdateTimeToLive request.
-pub fn update_ttl(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn update_ttl(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let table = table(world, input)?;
-    let asked = Input::new(input.required("TimeToLiveSpecification")?)?;
+    let asked = CallParameters::new(input.required("TimeToLiveSpecification")?)?;
     let attribute = asked.required_text("AttributeName")?;
     match (asked.flag("Enabled")?, &table.ttl) {
         (true, Some(_)) => return Err(Error::invalid("TimeToLive is already enabled")),
@@ -38,7 +41,7 @@ pub fn update_ttl(world: &mut World, input: &Input<'_>) -> Result<Json> {
 }
 
 /// Answers a DescribeTimeToLive request.
-pub fn describe_ttl(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn describe_ttl(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let table = table(world, input)?;
     Ok(json!({ "TimeToLiveDescription": match &table.ttl {
         Some(attribute) => json!({ "TimeToLiveStatus": "ENABLED", "AttributeName": attribute }),
@@ -46,7 +49,7 @@ pub fn describe_ttl(world: &mut World, input: &Input<'_>) -> Result<Json> {
     } }))
 }
 
-fn backups(table: &Table, now: u64) -> Json {
+fn backups(table: &SimulatedTable, now: u64) -> Json {
     let recovery = match table.recovery {
         Some(since) => json!({
             "PointInTimeRecoveryStatus": "ENABLED",
@@ -63,23 +66,23 @@ fn backups(table: &Table, now: u64) -> Json {
 }
 
 /// Answers a DescribeContinuousBackups request.
-pub fn describe_backups(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn describe_backups(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let now = world.now;
     Ok(backups(table(world, input)?, now))
 }
 
 /// Answers an UpdateContinuousBackups request.
-pub fn update_backups(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn update_backups(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let now = world.now;
     let delay = world.options.table_delay_milliseconds;
     let table = table(world, input)?;
     if now < table.created + 2 * delay {
         return Err(Error::new(
-            ErrorKind::ContinuousBackupsUnavailable,
+            ExceptionKind::ContinuousBackupsUnavailable,
             "Backups are being enabled for the table. Please retry later",
         ));
     }
-    let asked = Input::new(input.required("PointInTimeRecoverySpecification")?)?;
+    let asked = CallParameters::new(input.required("PointInTimeRecoverySpecification")?)?;
     let is_on = asked.flag("PointInTimeRecoveryEnabled")?;
     table.recovery = if is_on {
         table.recovery.or(Some(now))

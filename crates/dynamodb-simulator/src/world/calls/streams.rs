@@ -2,13 +2,16 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::faults::Fault;
-use crate::input::Input;
-use crate::stream::{From, Record, Shard, Stream, Token, View, listing};
+use crate::error::{Error, ExceptionKind, Result};
+use crate::faults::InjectedFault;
+use crate::input::CallParameters;
+use crate::stream::{
+    IteratorPosition, ShardDescription, ShardIterator, StreamRecord, StreamShard, TableStream,
+    listing,
+};
 use crate::table::{key_schema, seconds};
 use crate::wire;
-use crate::world::World;
+use crate::world::SimulatedService;
 
 /// LIMIT: shards or streams in a page, as documented.
 const PAGE: u64 = 100;
@@ -17,10 +20,10 @@ const RECORDS: u64 = 1000;
 /// LIMIT: bytes in a page, as documented.
 const BYTES: usize = 1 << 20;
 
-fn stream<'a>(world: &'a World, arn: &str) -> Result<&'a Stream> {
+fn stream<'a>(world: &'a SimulatedService, arn: &str) -> Result<&'a TableStream> {
     world.streams.get(arn).ok_or_else(|| {
         Error::new(
-            ErrorKind::ResourceNotFound,
+            ExceptionKind::ResourceNotFound,
             format!("Requested resource not found: Stream: {arn} not found"),
         )
     })
@@ -31,28 +34,28 @@ fn size(limit: u64) -> usize {
 }
 
 /// Answers a ListStreams request.
-pub fn list(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn list(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("ListStreams", 0)?;
     let limit = input.number("Limit", 1, PAGE)?.unwrap_or(PAGE);
     let table = input.text("TableName")?;
     let after = input.text("ExclusiveStartStreamArn")?.unwrap_or_default();
-    let wanted = |stream: &&Stream| {
+    let wanted = |stream: &&TableStream| {
         table.is_none_or(|table| stream.table == table) && stream.arn.as_str() > after
     };
     let mut found = world.streams.values().filter(wanted);
-    let page: Vec<&Stream> = found.by_ref().take(size(limit)).collect();
+    let page: Vec<&TableStream> = found.by_ref().take(size(limit)).collect();
     let last = found
         .next()
         .and(page.last())
         .map(|last| last.arn.as_str().into());
-    let one = |stream: &&Stream| json!({ "StreamArn": stream.arn, "TableName": stream.table, "StreamLabel": stream.label });
+    let one = |stream: &&TableStream| json!({ "StreamArn": stream.arn, "TableName": stream.table, "StreamLabel": stream.label });
     Ok(wire::present([
         ("Streams", Some(page.iter().map(one).collect())),
         ("LastEvaluatedStreamArn", last),
     ]))
 }
 
-fn shard(view: &View) -> Json {
+fn shard(view: &ShardDescription) -> Json {
     let mut range = json!({ "StartingSequenceNumber": view.start.to_string() });
     if let Some(end) = view.end {
         range["EndingSequenceNumber"] = end.to_string().into();
@@ -65,7 +68,7 @@ fn shard(view: &View) -> Json {
 }
 
 /// Answers a DescribeStream request.
-pub fn describe(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn describe(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let limit = world.options.describe_stream_per_second;
     world.admit("DescribeStream", limit)?;
     let stream = stream(world, input.required_text("StreamArn")?)?;
@@ -106,19 +109,25 @@ pub fn describe(world: &mut World, input: &Input<'_>) -> Result<Json> {
 
 fn trimmed() -> Error {
     Error::new(
-        ErrorKind::TrimmedDataAccess,
+        ExceptionKind::TrimmedDataAccess,
         "The operation attempted to read past the oldest stream record in a shard: the requested sequence number is older than \
          the trim horizon",
     )
 }
 
 /// Returns the position at which a new iterator begins.
-fn begin(world: &World, shard: &Shard, input: &Input<'_>) -> Result<From> {
+fn begin(
+    world: &SimulatedService,
+    shard: &StreamShard,
+    input: &CallParameters<'_>,
+) -> Result<IteratorPosition> {
     let kind = input.required_text("ShardIteratorType")?;
-    let oldest = shard.trimmed.map_or(From::At(shard.start), From::After);
+    let oldest = shard
+        .trimmed
+        .map_or(IteratorPosition::At(shard.start), IteratorPosition::After);
     match kind {
         "TRIM_HORIZON" => return Ok(oldest),
-        "LATEST" => return Ok(From::After(shard.newest(world.now))),
+        "LATEST" => return Ok(IteratorPosition::After(shard.newest(world.now))),
         "AT_SEQUENCE_NUMBER" | "AFTER_SEQUENCE_NUMBER" => {}
         other => {
             let must = "satisfy enum value set: [AFTER_SEQUENCE_NUMBER, LATEST, AT_SEQUENCE_NUMBER, TRIM_HORIZON]";
@@ -155,26 +164,26 @@ fn begin(world: &World, shard: &Shard, input: &Input<'_>) -> Result<From> {
         return Err(trimmed());
     }
     Ok(if kind == "AT_SEQUENCE_NUMBER" {
-        From::At(sequence)
+        IteratorPosition::At(sequence)
     } else {
-        From::After(sequence)
+        IteratorPosition::After(sequence)
     })
 }
 
 /// Answers a GetShardIterator request.
-pub fn iterator(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn iterator(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("GetShardIterator", 0)?;
     let arn = input.required_text("StreamArn")?;
     let id = input.required_text("ShardId")?;
     let stream = stream(world, arn)?;
     let shard = stream.shard(id).ok_or_else(|| {
         Error::new(
-            ErrorKind::ResourceNotFound,
+            ExceptionKind::ResourceNotFound,
             "Requested resource not found: Shard does not exist",
         )
     })?;
     let from = begin(world, shard, input)?;
-    if world.fault == Some(Fault::TrimmedData) {
+    if world.fault == Some(InjectedFault::TrimmedData) {
         return Err(trimmed());
     }
     let oldest = world
@@ -185,7 +194,7 @@ pub fn iterator(world: &mut World, input: &Input<'_>) -> Result<Json> {
         _ => shard.before(from.next()).max(oldest),
     };
     let (stream, shard) = (arn.to_owned(), id.to_owned());
-    let token = Token {
+    let token = ShardIterator {
         stream,
         shard,
         from,
@@ -196,7 +205,7 @@ pub fn iterator(world: &mut World, input: &Input<'_>) -> Result<Json> {
     Ok(json!({ "ShardIterator": token.text() }))
 }
 
-fn record(stream: &Stream, record: &Record, region: &str) -> Json {
+fn record(stream: &TableStream, record: &StreamRecord, region: &str) -> Json {
     let mut dynamodb = json!({
         // The service gives this time in whole seconds.
         "ApproximateCreationDateTime": record.at / 1000,
@@ -227,12 +236,13 @@ fn record(stream: &Stream, record: &Record, region: &str) -> Json {
 }
 
 /// Parses the iterator of a GetRecords request, and fails if it can no longer be used.
-fn usable(world: &World, text: &str) -> Result<Token> {
-    let token = Token::parse(text).ok_or_else(|| Error::invalid("Invalid ShardIterator"))?;
+fn usable(world: &SimulatedService, text: &str) -> Result<ShardIterator> {
+    let token =
+        ShardIterator::parse(text).ok_or_else(|| Error::invalid("Invalid ShardIterator"))?;
     let life = world.options.iterator_seconds * 1000;
-    if token.issued + life <= world.now || world.fault == Some(Fault::ExpiredIterator) {
+    if token.issued + life <= world.now || world.fault == Some(InjectedFault::ExpiredIterator) {
         return Err(Error::new(
-            ErrorKind::ExpiredIterator,
+            ExceptionKind::ExpiredIterator,
             "The shard iterator has expired and can no longer be used to retrieve stream records",
         ));
     }
@@ -240,7 +250,7 @@ fn usable(world: &World, text: &str) -> Result<Token> {
 }
 
 /// Answers a GetRecords request.
-pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn records(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let limit = input.number("Limit", 1, RECORDS)?.unwrap_or(RECORDS);
     let token = usable(world, input.required_text("ShardIterator")?)?;
     let (now, fault) = (world.now, world.fault);
@@ -250,7 +260,7 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
     );
     let gone = || {
         Error::new(
-            ErrorKind::ResourceNotFound,
+            ExceptionKind::ResourceNotFound,
             "Invalid ShardId in ShardIterator",
         )
     };
@@ -260,21 +270,23 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
         .get_mut(&token.stream)
         .and_then(|stream| stream.shard_mut(&token.shard))
         .ok_or_else(gone)?;
-    if fault == Some(Fault::Throttle) {
+    if fault == Some(InjectedFault::Throttle) {
         return Err(Error::new(
-            ErrorKind::LimitExceeded,
+            ExceptionKind::LimitExceeded,
             "Rate exceeded for shard",
         ));
     }
     let admitted = shard.readers.call(token.reader, now, readers, calls);
-    admitted.map_err(|why| Error::new(ErrorKind::LimitExceeded, why))?;
+    admitted.map_err(|why| Error::new(ExceptionKind::LimitExceeded, why))?;
     let next = token.from.next();
-    if fault == Some(Fault::TrimmedData) || shard.trimmed.is_some_and(|trimmed| next <= trimmed) {
+    if fault == Some(InjectedFault::TrimmedData)
+        || shard.trimmed.is_some_and(|trimmed| next <= trimmed)
+    {
         return Err(trimmed());
     }
     let limit = match fault {
-        Some(Fault::EmptyPage) => 0,
-        Some(Fault::ShortPage) => size(limit).min(3),
+        Some(InjectedFault::EmptyPage) => 0,
+        Some(InjectedFault::ShortPage) => size(limit).min(3),
         _ => size(limit),
     };
     let stream = stream(world, &token.stream)?;
@@ -286,9 +298,9 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
         0 => now,
         seconds => now.min(token.looked + seconds * 1000),
     };
-    let can_be_read = |record: &&Record| record.visible <= now && record.at <= until;
+    let can_be_read = |record: &&StreamRecord| record.visible <= now && record.at <= until;
     let mut bytes = 0;
-    let mut page: Vec<&Record> = Vec::new();
+    let mut page: Vec<&StreamRecord> = Vec::new();
     for one in shard
         .records
         .range(from..)
@@ -307,15 +319,15 @@ pub fn records(world: &mut World, input: &Input<'_>) -> Result<Json> {
     let region = &world.options.region;
     let records = page.iter().map(|one| record(stream, one, region)).collect();
     // The last page of a closed shard may have records. Only the missing next iterator marks it as the last one.
-    let next = (!ended || fault == Some(Fault::EmptyPage)).then(|| {
+    let next = (!ended || fault == Some(InjectedFault::EmptyPage)).then(|| {
         // The next page begins after this page's last record. If this page is empty, the next one searches on from the
         // time at which this one stopped.
         let (from, looked) = match page.last() {
-            Some(one) => (From::After(one.sequence), one.at),
-            None if fault == Some(Fault::EmptyPage) => (token.from, token.looked),
+            Some(one) => (IteratorPosition::After(one.sequence), one.at),
+            None if fault == Some(InjectedFault::EmptyPage) => (token.from, token.looked),
             None => (token.from, until),
         };
-        Token {
+        ShardIterator {
             from,
             looked,
             issued: now,

@@ -2,13 +2,13 @@
 
 use serde_json::{Value as Json, json};
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::input::Input;
+use crate::error::{Error, ExceptionKind, Result};
+use crate::input::CallParameters;
 use crate::rng::{hash, mix};
-use crate::stream::Stream;
+use crate::stream::TableStream;
 use crate::table::{created, describe as description, utc, view_type};
 use crate::wire;
-use crate::world::World;
+use crate::world::SimulatedService;
 
 /// LIMIT: names in a page of ListTables, as documented.
 const NAMES: u64 = 100;
@@ -18,7 +18,7 @@ fn label(now: u64) -> String {
     utc(now, "%Y-%m-%dT%H:%M:%S%.3f")
 }
 
-fn arn(world: &World, table: &str) -> String {
+fn arn(world: &SimulatedService, table: &str) -> String {
     format!(
         "arn:aws:dynamodb:{}:{}:table/{table}",
         world.options.region, world.options.account
@@ -26,7 +26,7 @@ fn arn(world: &World, table: &str) -> String {
 }
 
 /// Returns the present description of a table.
-fn shown(world: &World, name: &str) -> Json {
+fn shown(world: &SimulatedService, name: &str) -> Json {
     let table = &world.tables[name];
     let view = table
         .stream
@@ -44,12 +44,12 @@ fn shown(world: &World, name: &str) -> Json {
 
 fn missing(name: &str) -> Error {
     Error::new(
-        ErrorKind::ResourceNotFound,
+        ExceptionKind::ResourceNotFound,
         format!("Requested resource not found: Table: {name} not found"),
     )
 }
 
-fn name<'a>(world: &World, input: &Input<'a>) -> Result<&'a str> {
+fn name<'a>(world: &SimulatedService, input: &CallParameters<'a>) -> Result<&'a str> {
     let name = input.required_text("TableName")?;
     let short = name.rsplit_once(":table/").map_or(name, |(_, short)| short);
     if world.tables.contains_key(short) {
@@ -59,7 +59,7 @@ fn name<'a>(world: &World, input: &Input<'a>) -> Result<&'a str> {
     }
 }
 
-fn stream_on(world: &mut World, name: &str, view: &str) {
+fn stream_on(world: &mut SimulatedService, name: &str, view: &str) {
     let now = world.now;
     // A stream's name contains the time at which it was switched on. If another stream has that name, take a later
     // time.
@@ -68,7 +68,7 @@ fn stream_on(world: &mut World, name: &str, view: &str) {
         .find(|name| !world.streams.contains_key(name))
         .expect("there is always a later time");
     let schema = world.tables[name].schema.clone();
-    let stream = Stream::new(
+    let stream = TableStream::new(
         full.clone(),
         name,
         schema,
@@ -83,7 +83,7 @@ fn stream_on(world: &mut World, name: &str, view: &str) {
     table.latest_stream = Some(full);
 }
 
-fn stream_off(world: &mut World, name: &str) {
+fn stream_off(world: &mut SimulatedService, name: &str) {
     let table = world.tables.get_mut(name).expect("the table was looked up");
     let Some(arn) = table.stream.take() else {
         return;
@@ -94,14 +94,14 @@ fn stream_off(world: &mut World, name: &str) {
 }
 
 /// Answers a CreateTable request.
-pub fn create(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn create(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("control", 0)?;
     let mut table = created(input)?;
     let view = view_type(input)?.flatten();
     let name = table.name.clone();
     if world.tables.contains_key(&name) {
         return Err(Error::new(
-            ErrorKind::ResourceInUse,
+            ExceptionKind::ResourceInUse,
             format!("Table already exists: {name}"),
         ));
     }
@@ -133,14 +133,14 @@ pub fn create(world: &mut World, input: &Input<'_>) -> Result<Json> {
 }
 
 /// Answers a DescribeTable request.
-pub fn describe(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn describe(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("control", 0)?;
     let name = name(world, input)?;
     Ok(json!({ "Table": shown(world, name) }))
 }
 
 /// Answers an UpdateTable request. It can change stream, billing and protection, but no indexes.
-pub fn update(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn update(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("control", 0)?;
     let name = name(world, input)?;
     if input.json("GlobalSecondaryIndexUpdates").is_some() || input.json("ReplicaUpdates").is_some()
@@ -151,7 +151,7 @@ pub fn update(world: &mut World, input: &Input<'_>) -> Result<Json> {
     }
     if world.tables[name].busy.0 > world.now {
         return Err(Error::new(
-            ErrorKind::ResourceInUse,
+            ExceptionKind::ResourceInUse,
             format!(
                 "Attempt to change a resource which is still in use: Table is being updated: {name}"
             ),
@@ -192,7 +192,7 @@ pub fn update(world: &mut World, input: &Input<'_>) -> Result<Json> {
 }
 
 /// Answers a DeleteTable request.
-pub fn delete(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn delete(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("control", 0)?;
     let name = name(world, input)?;
     if world.tables[name].protected {
@@ -208,7 +208,7 @@ pub fn delete(world: &mut World, input: &Input<'_>) -> Result<Json> {
 }
 
 /// Answers a ListTables request.
-pub fn list(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn list(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     world.admit("control", 0)?;
     let limit = input.number("Limit", 1, NAMES)?.unwrap_or(NAMES);
     let after = input.text("ExclusiveStartTableName")?.unwrap_or_default();

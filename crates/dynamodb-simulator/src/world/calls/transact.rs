@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use serde_json::{Value as Json, json};
 
 use super::read;
-use super::write::{Action, Judged, Prepared, prepare, units};
-use crate::error::{Error, ErrorKind, Reason, Result};
-use crate::faults::Fault;
-use crate::input::Input;
+use super::write::{EvaluatedWrite, PreparedWrite, WriteAction, prepare, units};
+use crate::error::{CancellationReason, Error, ExceptionKind, Result};
+use crate::faults::InjectedFault;
+use crate::input::CallParameters;
 use crate::rng::hash;
 use crate::value::item_size;
 use crate::wire;
-use crate::world::{World, capacity};
+use crate::world::{SimulatedService, capacity};
 
 /// LIMIT: actions in a transaction, as documented.
 const ACTIONS: usize = 100;
@@ -33,13 +33,13 @@ pub fn sized(name: &str, length: usize, limit: usize) -> Result<()> {
     )))
 }
 
-fn action(json: &Json) -> Result<(Action, Input<'_>)> {
-    let whole = Input::new(json)?;
+fn action(json: &Json) -> Result<(WriteAction, CallParameters<'_>)> {
+    let whole = CallParameters::new(json)?;
     let known = [
-        ("Put", Action::Put),
-        ("Update", Action::Update),
-        ("Delete", Action::Delete),
-        ("ConditionCheck", Action::Check),
+        ("Put", WriteAction::Put),
+        ("Update", WriteAction::Update),
+        ("Delete", WriteAction::Delete),
+        ("ConditionCheck", WriteAction::Check),
     ];
     let mut found = Vec::new();
     for (name, action) in known {
@@ -55,7 +55,10 @@ fn action(json: &Json) -> Result<(Action, Input<'_>)> {
 
 /// Returns whether a request with the same token has already succeeded. If not, also returns the token and the
 /// request's hash, or `None` if the request has no token.
-fn repeated(world: &mut World, input: &Input<'_>) -> Result<(bool, Option<(String, u64)>)> {
+fn repeated(
+    world: &mut SimulatedService,
+    input: &CallParameters<'_>,
+) -> Result<(bool, Option<(String, u64)>)> {
     let now = world.now;
     world.tokens.retain(|_, (_, at)| *at + TOKEN_LIFE > now);
     let Some(token) = input.text("ClientRequestToken")? else {
@@ -70,7 +73,7 @@ fn repeated(world: &mut World, input: &Input<'_>) -> Result<(bool, Option<(Strin
     let print = hash(input.required("TransactItems")?.to_string().as_bytes());
     match world.tokens.get(token) {
         Some((known, _)) if *known != print => Err(Error::new(
-            ErrorKind::IdempotentParameterMismatch,
+            ExceptionKind::IdempotentParameterMismatch,
             "The request has the same client token and different parameters",
         )),
         Some(_) => Ok((true, None)),
@@ -79,12 +82,12 @@ fn repeated(world: &mut World, input: &Input<'_>) -> Result<(bool, Option<(Strin
 }
 
 /// Answers a TransactWriteItems request.
-pub fn write(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn write(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     input.required("TransactItems")?;
     let list = input.list("TransactItems")?;
     sized("transactItems", list.len(), ACTIONS)?;
     let (done, token) = repeated(world, input)?;
-    let mut prepared: Vec<Prepared> = Vec::new();
+    let mut prepared: Vec<PreparedWrite> = Vec::new();
     for (at, json) in list.iter().enumerate() {
         let (action, part) = action(json)?;
         let one =
@@ -124,8 +127,8 @@ fn told_by_reason(error: Error, at: usize, count: usize) -> Error {
     {
         return error;
     }
-    let mut reasons = vec![Reason::NONE; count];
-    reasons[at] = Reason {
+    let mut reasons = vec![CancellationReason::NONE; count];
+    reasons[at] = CancellationReason {
         code: "ValidationError",
         message: Some(error.message),
         item: None,
@@ -134,21 +137,21 @@ fn told_by_reason(error: Error, at: usize, count: usize) -> Error {
 }
 
 /// Cancels the transaction if the call has a fault that the service reports as the reason of one action.
-fn disturbed(world: &mut World, count: usize) -> Result<()> {
+fn disturbed(world: &mut SimulatedService, count: usize) -> Result<()> {
     let (code, message) = match world.fault {
-        Some(Fault::TransactionConflict) => {
+        Some(InjectedFault::TransactionConflict) => {
             ("TransactionConflict", "Transaction is ongoing for the item")
         }
         // The service reports throttling as the reason of one action, or as an error of the whole request.
-        Some(Fault::Throttle) if world.rng.below(2) == 0 => (
+        Some(InjectedFault::Throttle) if world.rng.below(2) == 0 => (
             "ThrottlingError",
             "Throughput exceeds the current capacity for one or more global secondary indexes or the table",
         ),
         _ => return Ok(()),
     };
     let at = usize::try_from(world.rng.below(count as u64)).unwrap_or(0);
-    let mut reasons = vec![Reason::NONE; count];
-    reasons[at] = Reason {
+    let mut reasons = vec![CancellationReason::NONE; count];
+    reasons[at] = CancellationReason {
         code,
         message: Some(message.to_owned()),
         item: None,
@@ -156,21 +159,21 @@ fn disturbed(world: &mut World, count: usize) -> Result<()> {
     Err(Error::canceled(reasons))
 }
 
-fn run(world: &mut World, prepared: &[Prepared]) -> Result<()> {
-    let mut judged: Vec<Judged> = Vec::new();
+fn run(world: &mut SimulatedService, prepared: &[PreparedWrite]) -> Result<()> {
+    let mut judged: Vec<EvaluatedWrite> = Vec::new();
     let mut reasons = Vec::new();
     for one in prepared {
         match one.judge(world) {
             Ok(fine) => {
                 judged.push(fine);
-                reasons.push(Reason::NONE);
+                reasons.push(CancellationReason::NONE);
             }
             Err(error) => {
                 let code = match error.kind {
-                    ErrorKind::ConditionalCheckFailed => "ConditionalCheckFailed",
+                    ExceptionKind::ConditionalCheckFailed => "ConditionalCheckFailed",
                     _ => "ValidationError",
                 };
-                reasons.push(Reason {
+                reasons.push(CancellationReason {
                     code,
                     message: Some(error.message),
                     item: error.item,
@@ -201,13 +204,13 @@ fn run(world: &mut World, prepared: &[Prepared]) -> Result<()> {
 }
 
 /// Answers a TransactGetItems request.
-pub fn get(world: &mut World, input: &Input<'_>) -> Result<Json> {
+pub fn get(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     input.required("TransactItems")?;
     let list = input.list("TransactItems")?;
     sized("transactItems", list.len(), ACTIONS)?;
     let mut prepared = Vec::new();
     for json in list {
-        let part = Input::new(Input::new(json)?.required("Get")?)?;
+        let part = CallParameters::new(CallParameters::new(json)?.required("Get")?)?;
         prepared.push(read::prepare(world, &part)?);
     }
     let places: BTreeSet<_> = prepared.iter().map(|one| (&one.table, &one.key)).collect();

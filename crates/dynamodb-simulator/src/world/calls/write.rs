@@ -7,18 +7,20 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::expression::{Condition, Path, Update, condition, project, update};
-use crate::faults::Fault;
-use crate::input::Input;
-use crate::table::Key;
-use crate::value::{Item, item_size};
+use crate::error::{Error, ExceptionKind, Result};
+use crate::expression::{
+    AttributePath, ConditionExpression, UpdateExpression, condition, project, update,
+};
+use crate::faults::InjectedFault;
+use crate::input::CallParameters;
+use crate::table::PrimaryKey;
+use crate::value::{AttributeMap, item_size};
 use crate::wire;
-use crate::world::{World, capacity};
+use crate::world::{SimulatedService, capacity};
 
 /// What a write does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum WriteAction {
     /// Writes a whole item.
     Put,
     /// Changes attributes of an item.
@@ -30,47 +32,51 @@ pub enum Action {
 }
 
 /// A parsed write.
-pub struct Prepared {
+pub struct PreparedWrite {
     /// The name of the item's table.
     pub table: String,
     /// The item's key.
-    pub key: Key,
-    action: Action,
-    item: Item,
-    condition: Option<Condition>,
-    update: Option<Update>,
+    pub key: PrimaryKey,
+    action: WriteAction,
+    item: AttributeMap,
+    condition: Option<ConditionExpression>,
+    update: Option<UpdateExpression>,
     gives_item: bool,
 }
 
 /// The item before and after a write.
-pub struct Judged {
+pub struct EvaluatedWrite {
     /// The item before the write, if there was one.
-    pub old: Option<Arc<Item>>,
+    pub old: Option<Arc<AttributeMap>>,
     /// The item after the write, if there is one.
-    pub new: Option<Item>,
+    pub new: Option<AttributeMap>,
 }
 
 /// Parses a write.
 ///
 /// # Errors
 /// If it breaks a rule that does not depend on the item.
-pub fn prepare(world: &World, action: Action, input: &Input<'_>) -> Result<Prepared> {
+pub fn prepare(
+    world: &SimulatedService,
+    action: WriteAction,
+    input: &CallParameters<'_>,
+) -> Result<PreparedWrite> {
     let table = world.table(input.required_text("TableName")?)?;
     let mut names = input.names()?;
     let condition = match input.text("ConditionExpression")? {
         Some(text) => Some(condition(text, "ConditionExpression", &mut names)?),
-        None if action == Action::Check => {
+        None if action == WriteAction::Check => {
             input.required("ConditionExpression")?;
             None
         }
         None => None,
     };
     let update = match input.text("UpdateExpression")? {
-        Some(text) if action == Action::Update => Some(update(text, &mut names)?),
+        Some(text) if action == WriteAction::Update => Some(update(text, &mut names)?),
         _ => None,
     };
     names.all_used()?;
-    let (key, item) = if action == Action::Put {
+    let (key, item) = if action == WriteAction::Put {
         let item = wire::item(input.required("Item")?)?;
         let key = table.schema.key_of(&item)?;
         table.check(&item)?;
@@ -78,10 +84,10 @@ pub fn prepare(world: &World, action: Action, input: &Input<'_>) -> Result<Prepa
     } else {
         (
             table.schema.named(&wire::item(input.required("Key")?)?)?,
-            Item::new(),
+            AttributeMap::new(),
         )
     };
-    for path in update.iter().flat_map(Update::paths) {
+    for path in update.iter().flat_map(UpdateExpression::paths) {
         if table.schema.has(&path.attribute) {
             return Err(Error::parameter(format!(
                 "Cannot update attribute {}. This attribute is part of the key",
@@ -98,7 +104,7 @@ pub fn prepare(world: &World, action: Action, input: &Input<'_>) -> Result<Prepa
             ));
         }
     };
-    Ok(Prepared {
+    Ok(PreparedWrite {
         table: table.name.clone(),
         key,
         action,
@@ -109,14 +115,14 @@ pub fn prepare(world: &World, action: Action, input: &Input<'_>) -> Result<Prepa
     })
 }
 
-impl Prepared {
+impl PreparedWrite {
     /// Checks whether the write can be done, and computes the item after it.
     ///
     /// # Errors
     /// If the condition does not hold, or if the update does not fit the item.
-    pub fn judge(&self, world: &World) -> Result<Judged> {
+    pub fn judge(&self, world: &SimulatedService) -> Result<EvaluatedWrite> {
         let old = world.item(&self.table, &self.key).cloned();
-        let nothing = Item::new();
+        let nothing = AttributeMap::new();
         let seen = old.as_deref().unwrap_or(&nothing);
         if self
             .condition
@@ -128,10 +134,10 @@ impl Prepared {
             ));
         }
         let new = match self.action {
-            Action::Put => Some(self.item.clone()),
-            Action::Delete => None,
-            Action::Check => old.as_deref().cloned(),
-            Action::Update => {
+            WriteAction::Put => Some(self.item.clone()),
+            WriteAction::Delete => None,
+            WriteAction::Check => old.as_deref().cloned(),
+            WriteAction::Update => {
                 let table = world.table(&self.table)?;
                 let before = old
                     .as_deref()
@@ -152,11 +158,11 @@ impl Prepared {
                 Some(after)
             }
         };
-        Ok(Judged { old, new })
+        Ok(EvaluatedWrite { old, new })
     }
 
     /// Returns the write units that the write takes.
-    pub fn units(&self, judged: &Judged) -> u64 {
+    pub fn units(&self, judged: &EvaluatedWrite) -> u64 {
         let sizes = judged
             .old
             .as_deref()
@@ -167,8 +173,8 @@ impl Prepared {
     }
 
     /// Does the write.
-    pub fn apply(&self, world: &mut World, judged: Judged) {
-        if self.action != Action::Check {
+    pub fn apply(&self, world: &mut SimulatedService, judged: EvaluatedWrite) {
+        if self.action != WriteAction::Check {
             world.write(&self.table, &self.key.clone().place(), judged.new, false);
         }
     }
@@ -180,19 +186,23 @@ pub fn units(bytes: usize, unit: usize) -> u64 {
 }
 
 /// Answers a PutItem, UpdateItem or DeleteItem request.
-pub fn one(world: &mut World, action: Action, input: &Input<'_>) -> Result<Json> {
+pub fn one(
+    world: &mut SimulatedService,
+    action: WriteAction,
+    input: &CallParameters<'_>,
+) -> Result<Json> {
     let returns = input.text("ReturnValues")?.unwrap_or("NONE");
     let allowed: &[&str] = match action {
-        Action::Update => &["NONE", "ALL_OLD", "UPDATED_OLD", "ALL_NEW", "UPDATED_NEW"],
+        WriteAction::Update => &["NONE", "ALL_OLD", "UPDATED_OLD", "ALL_NEW", "UPDATED_NEW"],
         _ => &["NONE", "ALL_OLD"],
     };
     if !allowed.contains(&returns) {
         return Err(Error::invalid("Return values set to invalid value"));
     }
     let prepared = prepare(world, action, input)?;
-    if world.fault == Some(Fault::TransactionConflict) {
+    if world.fault == Some(InjectedFault::TransactionConflict) {
         return Err(Error::new(
-            ErrorKind::TransactionConflict,
+            ExceptionKind::TransactionConflict,
             "Transaction is ongoing for the item",
         ));
     }
@@ -210,10 +220,10 @@ pub fn one(world: &mut World, action: Action, input: &Input<'_>) -> Result<Json>
     let consumed = prepared.units(&judged);
     prepared.apply(world, judged);
 
-    let paths: Vec<Path> = prepared
+    let paths: Vec<AttributePath> = prepared
         .update
         .iter()
-        .flat_map(Update::paths)
+        .flat_map(UpdateExpression::paths)
         .cloned()
         .collect();
     let attributes = match returns {
@@ -234,11 +244,11 @@ pub fn one(world: &mut World, action: Action, input: &Input<'_>) -> Result<Json>
 }
 
 /// Returns the values that an item has at the `paths` of an update.
-fn updated(item: &Item, paths: &[Path]) -> Item {
-    let there: Vec<Path> = paths
+fn updated(item: &AttributeMap, paths: &[AttributePath]) -> AttributeMap {
+    let there: Vec<AttributePath> = paths
         .iter()
         .filter(|path| path.find(item).is_some())
-        .map(Path::to_list)
+        .map(AttributePath::to_list)
         .collect();
     project(item, &there)
 }

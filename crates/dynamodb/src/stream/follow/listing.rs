@@ -4,12 +4,12 @@ use driftless_core::error::Result;
 use driftless_core::model::Position;
 use tokio::time::Instant;
 
-use super::{FORGET_AFTER, Follower, LISTING_PAUSES, RELIST_AFTER, RELISTINGS};
-use crate::stream::api::{Listing, lost};
-use crate::stream::offset::Offset;
+use super::{DynamoStreamFollower, FORGET_AFTER, LISTING_PAUSES, RELIST_AFTER, RELISTINGS};
+use crate::stream::api::{ShardListing, lost};
+use crate::stream::offset::ShardOffset;
 use crate::stream::open::{STALE, stream_arn};
 
-impl Follower {
+impl DynamoStreamFollower {
     /// Requests a listing of the shards if one is due.
     pub(super) fn list_if_due(&mut self) {
         if self.next_listing.is_some() || self.list_at.is_none_or(|at| at > Instant::now()) {
@@ -30,7 +30,7 @@ impl Follower {
 
     /// Processes a listing of the shards. When a listing first shows a child of a fully read shard, more children may
     /// still appear. So the task sends that shard's end only after another listing, at least `stream_settle` later.
-    pub(super) async fn listed(&mut self, listing: Listing, is_on: bool) -> Result<()> {
+    pub(super) async fn listed(&mut self, listing: ShardListing, is_on: bool) -> Result<()> {
         let (asked, now) = (listing.asked, Instant::now());
         let attempt = format!("follow table {}", self.streams.access().table());
         let long = i64::try_from(self.settle.as_millis())
@@ -97,7 +97,8 @@ impl Follower {
         self.relistings = 0;
         let is_new = |child: &String| self.lineage.is_found(child);
         for child in children.into_iter().filter(is_new).collect::<Vec<_>>() {
-            self.announce(&child, Offset::begin(drained.seen)).await?;
+            self.announce(&child, ShardOffset::begin(drained.seen))
+                .await?;
             for (pending, _) in &mut self.pending_heads {
                 pending.follows(&child, shard);
             }

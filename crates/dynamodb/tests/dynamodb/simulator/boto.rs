@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use driftless_testkit::dynamodb::{Service, python, simulator};
+use driftless_testkit::dynamodb::{DynamoService, python, simulator};
 use serde_json::json;
 
-fn runs_against(service: &Service) {
+fn runs_against(service: &DynamoService) {
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/dynamodb/simulator/exercise.py"

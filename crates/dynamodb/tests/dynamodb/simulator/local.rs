@@ -6,7 +6,7 @@
 //! Two differences are known. If a page ends exactly at the last key that a key condition allows, only the simulator
 //! returns a `LastEvaluatedKey`. An iterator of an unknown type is an internal server error in DynamoDB Local.
 
-use driftless_testkit::dynamodb::{Said, Service, local, simulator};
+use driftless_testkit::dynamodb::{DynamoService, HttpResponse, local, simulator};
 use serde_json::{Value, json};
 
 /// Members of responses whose values are specific to each service.
@@ -105,7 +105,7 @@ fn number(text: &str) -> String {
     }
 }
 
-fn outcome(said: &Said, unordered: bool) -> Value {
+fn outcome(said: &HttpResponse, unordered: bool) -> Value {
     let mut json = plain(&said.body, "");
     if unordered && let Some(items) = json.get_mut("Items").and_then(Value::as_array_mut) {
         items.sort_by_key(Value::to_string);
@@ -114,14 +114,14 @@ fn outcome(said: &Said, unordered: bool) -> Value {
     json
 }
 
-struct Both {
-    ours: Service,
-    theirs: Service,
+struct DifferentialClient {
+    ours: DynamoService,
+    theirs: DynamoService,
     different: Vec<String>,
 }
 
-impl Both {
-    fn call(&mut self, operation: &str, body: &Value) -> Said {
+impl DifferentialClient {
+    fn call(&mut self, operation: &str, body: &Value) -> HttpResponse {
         let (ours, theirs) = (
             self.ours.call(operation, body),
             self.theirs.call(operation, body),
@@ -148,8 +148,8 @@ impl Both {
 }
 
 /// Starts both services.
-fn both() -> Both {
-    Both {
+fn both() -> DifferentialClient {
+    DifferentialClient {
         theirs: local(),
         ours: simulator(&json!({})),
         different: Vec::new(),
@@ -172,7 +172,7 @@ fn key(h: &str, r: &str) -> Value {
     json!({"h": {"S": h}, "r": {"N": r}})
 }
 
-fn filled(both: &mut Both) {
+fn filled(both: &mut DifferentialClient) {
     both.call("CreateTable", &definition(true));
     for r in 0..12 {
         let item = json!({"h": {"S": "a"}, "r": {"N": r.to_string()}, "g": {"S": format!("g{}", r % 3)}, "v": {"N": (r * r).to_string()},
@@ -752,7 +752,7 @@ fn the_same_writes_give_the_same_stream_records() {
         "UpdateTable",
         &json!({"TableName": "pair", "StreamSpecification": {"StreamEnabled": false}}),
     );
-    let read = |service: &Service| -> (Vec<Value>, Vec<Value>) {
+    let read = |service: &DynamoService| -> (Vec<Value>, Vec<Value>) {
         let streams = service
             .call("ListStreams", &json!({"TableName": "pair"}))
             .body;

@@ -11,10 +11,10 @@ use aws_sdk_dynamodb::types::{
 use aws_sdk_dynamodbstreams::types::{
     OperationType, ShardFilter, ShardFilterType, ShardIteratorType,
 };
-use driftless_testkit::dynamodb::{Service, simulator};
+use driftless_testkit::dynamodb::{DynamoService, simulator};
 use serde_json::json;
 
-async fn table(service: &Service) -> String {
+async fn table(service: &DynamoService) -> String {
     let attribute = |name: &str| {
         AttributeDefinition::builder()
             .attribute_name(name)
@@ -74,16 +74,16 @@ async fn write(client: &aws_sdk_dynamodb::Client, path: &str, value: u64) {
 
 /// What a stream reader saw. `records` has each shard's records in order, as path and value.
 #[derive(Default)]
-struct Seen {
+struct SeenRecords {
     records: BTreeMap<String, Vec<(String, u64)>>,
     parents: BTreeMap<String, String>,
     ended: BTreeSet<String>,
 }
 
 /// Reads every listed shard from its beginning until it returns nothing more.
-async fn follow(service: &Service, arn: &str) -> Seen {
+async fn follow(service: &DynamoService, arn: &str) -> SeenRecords {
     let client = service.streams();
-    let mut seen = Seen::default();
+    let mut seen = SeenRecords::default();
     let mut after = None;
     loop {
         let page = client
@@ -141,7 +141,7 @@ async fn follow(service: &Service, arn: &str) -> Seen {
     }
 }
 
-impl Seen {
+impl SeenRecords {
     /// The values of each path, with parent shards before their children.
     fn by_path(&self) -> BTreeMap<String, Vec<u64>> {
         let depth =
