@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 mod parts;
 
-use driftless_testkit::pg::PostgresServer;
+use driftless_testkit::postgres::PostgresServer;
 use driftless_testkit::program::TestSite;
 use parts::{at, fsync_ms};
 

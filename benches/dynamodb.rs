@@ -40,7 +40,7 @@ use serde_json::json;
 mod parts;
 
 use driftless_testkit::boto::{DynamoDb, DynamoServer, fresh, name};
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use parts::at;
@@ -91,7 +91,7 @@ fn write(items: usize, repeat: usize) {
 
 /// A source with this many items.
 fn filled(items: usize) -> PgDb {
-    let source = PgDb::create(pg::primary(), "bench", &[]);
+    let source = PgDb::create(postgres::primary(), "bench", &[]);
     source.run(&format!(
         "insert into kv (key, value, revision)
          select convert_to('/bench/' || lpad(n::text, 8, '0'), 'UTF8'), convert_to(lpad(n::text, 512, '0'), 'UTF8'), gen_random_uuid()

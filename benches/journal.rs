@@ -24,24 +24,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::RowConverter;
-use driftless_core::damage::RawPolicy;
+use driftless_core::damage_policy::RawPolicy;
 use driftless_core::error::Error;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, OwnerId, PartitionId, PipelineId, PipelineScope, Position,
     PositionStepping, SourceTable,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::sink::CommitLimits;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use driftless_core::timing::TimingSettings;
-use driftless_engine::admit::Overrides;
+use driftless_engine::admission::Overrides;
 use driftless_engine::clock::RealClock;
-use driftless_engine::lane::host::ThreadHost;
-use driftless_engine::mode::ReplicationMode;
+use driftless_engine::lane::executor::ThreadHost;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings};
+use driftless_engine::replication_mode::ReplicationMode;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{EmptyStore, ReplaySource, ReplaySpan, ReplaySpeed};
+use driftless_journal::pitr::{EmptyStore, ReplaySource, ReplaySpan, ReplaySpeed};
 use driftless_journal::relay::{AckPolicy, JournalRelay, RelaySettings};
 use driftless_journal::{
     DiskFile, EvictionPolicy, JournalDisk, JournalKey, JournalKeyring, JournalOptions,

@@ -16,7 +16,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use driftless_testkit::bench::{Measurement, setting};
-use driftless_testkit::pg::{PASSWORD, PostgresServer};
+use driftless_testkit::postgres::{PASSWORD, PostgresServer};
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PG_SCHEMA;
 

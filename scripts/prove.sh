@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Proves every claim at full size, each with a command of its own. This is the code of the tests in a release build,
-# with larger sizes (the feature `prove`, see crates/testkit/src/scale.rs). Prints one line per figure, and one per proof.
+# with larger sizes (the feature `prove`, see crates/testkit/src/test_size.rs). Prints one line per figure, and one per proof.
 # After a failure it continues with the next proof, and fails at the end. Arguments choose proofs by number (3.4 3.5).
 set -uo pipefail
 cd "$(dirname "$0")/.."

@@ -32,18 +32,18 @@ mod verdict;
 pub use driftless_core::endpoint::PipelineSide;
 pub use driftless_core::error::{Error, ErrorKind, RemedyCommand, Result};
 pub use driftless_core::model::{ConsentScope, FindingSeverity};
-pub use driftless_engine::admit::Overrides;
-pub use driftless_engine::reason::StatusReason;
+pub use driftless_engine::admission::Overrides;
 pub use driftless_engine::status::BackupStatus;
+pub use driftless_engine::status_reason::StatusReason;
 pub use driftless_lifecycle::TimelineName;
-pub use driftless_teleport::rewind::{RewindChoices, RewindConsequences, VersionChoice};
+pub use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, VersionChoice};
 pub use tokio_util::sync::CancellationToken;
 
 pub use self::backup::OnDemandBackup;
 pub use self::commands::failback::FailedBack;
 pub use self::commands::failover::PreparedFailover;
 pub use self::commands::gate::GateDecision;
-pub use self::commands::job::{PipelineJob, VerifyOptions};
+pub use self::commands::pipeline_job::{PipelineJob, VerifyOptions};
 pub use self::commands::promote::{
     FailoverOptions, OperatorStep, PromotedDestinations, PromotedObjects, PromotionReceipt,
     RunningClusterEvidence, StopServers,
@@ -51,11 +51,11 @@ pub use self::commands::promote::{
 pub use self::commands::restore_site::{RestoreOptions, RestoredSite};
 pub use self::commands::resume::{HeldChanges, HoldPreview, PreparedResume};
 pub use self::config::{Config, PipelineConfig};
-pub use self::pipeline::outcome::{CheckResult, CloneReport, RestoreReport, VerifyReport};
-pub use self::pipeline::reasons::StatusReasons;
-pub use self::pipeline::replaced::OverwrittenItems;
+pub use self::pipeline::replaced_items::OverwrittenItems;
+pub use self::pipeline::reports::{CheckResult, CloneReport, RestoreReport, VerifyReport};
 pub use self::pipeline::source_health::SourceHealth;
-pub use self::pipeline::view::{PipelineState, PipelineStatus};
+pub use self::pipeline::status::{PipelineState, PipelineStatus};
+pub use self::pipeline::status_reasons::StatusReasons;
 pub use self::registry::BackendRegistry;
 pub use self::replicator::Replicator;
 pub use self::verdict::{

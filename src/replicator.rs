@@ -6,8 +6,8 @@ use std::sync::Arc;
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{ConsentScope, TopicPartition};
-use driftless_engine::reason::StatusReason;
 use driftless_engine::status::StatusHandle;
+use driftless_engine::status_reason::StatusReason;
 use driftless_journal::backup::ProductionClaim;
 use driftless_lifecycle::LifecycleCommand;
 use futures_util::future::join_all;
@@ -17,7 +17,7 @@ use crate::backup::{self, OnDemandBackup};
 use crate::commands::failback::{self, FailedBack};
 use crate::commands::failover::PreparedFailover;
 use crate::commands::gate::{self, GateDecision};
-use crate::commands::job::{PipelineJob, VerifyOptions};
+use crate::commands::pipeline_job::{PipelineJob, VerifyOptions};
 use crate::commands::promote::FailoverOptions;
 use crate::commands::restore_site::{RestoreOptions, RestoredSite, restore_cluster};
 use crate::commands::resume::{HeldChanges, PreparedResume};
@@ -25,10 +25,10 @@ use crate::commands::{check, forget, status};
 use crate::config::Config;
 use crate::daemon::controller::DaemonController;
 use crate::daemon::pipelines::OpenedPipelines;
-use crate::daemon::{monitor, protect};
-use crate::pipeline::outcome::{CheckResult, CloneReport, VerifyReport};
-use crate::pipeline::view::{PipelineState, PipelineStatus, ProcessStatus};
-use crate::pipeline::{control, shared};
+use crate::daemon::{lone_primary, verdict_monitor};
+use crate::pipeline::reports::{CheckResult, CloneReport, VerifyReport};
+use crate::pipeline::status::{PipelineState, PipelineStatus, ProcessStatus};
+use crate::pipeline::{control_socket, source_readers};
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
@@ -88,7 +88,7 @@ impl Replicator {
             .filter_map(|leader| ClusterSites::open(&self.written, leader).ok());
         let directions = join_all(clusters.map(|sites| {
             Box::pin(async move {
-                if control::is_listening(&sites.state_dir).await {
+                if control_socket::is_listening(&sites.state_dir).await {
                     return (sites.name().to_owned(), sites.cached_direction());
                 }
                 let view = observe(sites.clone()).await;
@@ -230,8 +230,10 @@ impl Replicator {
         // A failback may turn the pipelines between two looks.
         let oriented = self.oriented().await;
         let oriented = oriented.as_ref().unwrap_or(self);
-        let (results, in_processes) =
-            tokio::join!(oriented.status(), monitor::ask_processes(&self.written));
+        let (results, in_processes) = tokio::join!(
+            oriented.status(),
+            verdict_monitor::ask_processes(&self.written)
+        );
 
         let row = |(name, result): (&str, &Result<PipelineStatus>)| match result {
             Ok(view) => view.clone(),
@@ -391,7 +393,7 @@ impl Replicator {
                 .primary()
                 .filter(|site| !view.topology.is_replica(site.other()))
             {
-                readers.extend(protect::readers(
+                readers.extend(lone_primary::readers(
                     &self.written,
                     sites.name(),
                     view.topology.direction_from(primary),
@@ -401,7 +403,7 @@ impl Replicator {
 
         let mut config = direction::apply(&self.written, &directions)?;
         // Such a reader has left something only where it has run.
-        readers.retain(|reader| shared::folder(&config, reader).is_dir());
+        readers.retain(|reader| source_readers::folder(&config, reader).is_dir());
         config.backup_pipelines.extend(readers);
         Ok(config)
     }

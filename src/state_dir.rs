@@ -16,13 +16,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::{BrakeHold, Checkpoint, DatasetKind, ItemCensus, UnixMicros, document};
+use driftless_core::model::{
+    BrakeHold, Checkpoint, DatasetKind, ItemCensus, UnixMicros, versioned_document,
+};
 use driftless_core::timing::wall_clock;
-use driftless_engine::plan;
+use driftless_engine::session_plan;
 use driftless_engine::status::ObjectStatus;
 use driftless_journal::relay::{CapturePause, HeadObservation};
 use driftless_lifecycle::{PrimaryClaim, ReplicationDirection, SitePair, TimelineId};
-use driftless_teleport::cluster::ClusterSummary;
+use driftless_teleport::cluster_summary::ClusterSummary;
 use jiff::Timestamp;
 use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
@@ -361,7 +363,7 @@ impl StateDir {
 
     fn decode<T: DeserializeOwned + Default>(&self, name: &str) -> T {
         self.read(name)
-            .and_then(|text| document::decode(text.as_bytes()).ok())
+            .and_then(|text| versioned_document::decode(text.as_bytes()).ok())
             .unwrap_or_default()
     }
 
@@ -376,9 +378,9 @@ impl StateDir {
         let folder = self.lock().map_err(failed)?;
 
         let mut record = self.decode(name);
-        let before = document::encode(&record);
+        let before = versioned_document::encode(&record);
         edit(&mut record);
-        let after = document::encode(&record);
+        let after = versioned_document::encode(&record);
         if after == before {
             return Ok(());
         }
@@ -442,7 +444,7 @@ impl StateDir {
     pub(crate) fn save_complete(&self, at: UnixMicros, frontier: &Checkpoint) {
         self.note_progress(|progress| {
             progress.complete = Some(at);
-            progress.consent = plan::last_consent(frontier).or(progress.consent.take());
+            progress.consent = session_plan::last_consent(frontier).or(progress.consent.take());
         });
     }
 

@@ -1,10 +1,10 @@
 //! A source in memory: a log of all changes. A position is the number of changes before it.
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Error;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use tokio::sync::watch;
 

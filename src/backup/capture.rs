@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{ErrorKind, Result};
-use driftless_engine::reason::StatusReason;
 use driftless_engine::retry::{self, ErrorReaction};
 use driftless_engine::status::{PipelinePhase, StatusHandle};
+use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::JournalRelay;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::pipeline::control::{self, ControlSocketServer, LocalProcessState};
-use crate::pipeline::view::{PipelineState, PipelineStatus};
-use crate::pipeline::work;
+use crate::pipeline::control_socket::{self, ControlSocketServer, LocalProcessState};
+use crate::pipeline::pipeline_builder;
+use crate::pipeline::status::{PipelineState, PipelineStatus};
 use crate::state_dir::StateDir;
 
 /// If a capture ran longer than this before it failed, the backoff starts again with the shortest pause.
@@ -34,7 +34,7 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let local = StateDir::new(&config.state_dir, &status.get().name);
     let phase = status.get().phase;
-    let _ownership = match work::own(&local, status, &stop).await {
+    let _ownership = match pipeline_builder::own(&local, status, &stop).await {
         Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
@@ -57,7 +57,7 @@ pub(crate) async fn run(
         }
     };
     let ended = ControlSocketServer::bind(&local)?
-        .during(control::router(status.clone()), capturing)
+        .during(control_socket::router(status.clone()), capturing)
         .await;
     ended.transpose().and(reader.stop().await)
 }
@@ -127,7 +127,7 @@ async fn capture(
 pub(crate) async fn status(config: &Config, name: &str) -> Result<PipelineStatus> {
     let local = StateDir::new(&config.state_dir, name);
     Ok(
-        match control::status(&local, config.timing.limits.status).await? {
+        match control_socket::status(&local, config.timing.limits.status).await? {
             LocalProcessState::Answers(view) => *view,
             LocalProcessState::Unresponsive => PipelineStatus::new(
                 name,

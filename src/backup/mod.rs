@@ -1,12 +1,12 @@
-//! Backups: `backup` and `check` here; what `run` does in `ship` and `capture`; and reading them in `read`.
+//! Backups: `backup` and `check` here; what `run` does in `continuous` and `capture`; and reading them in `read`.
 
 pub(crate) mod capture;
-mod decision;
+pub(crate) mod cluster_members;
+pub(crate) mod continuous;
+mod damage_decision;
+pub(crate) mod damage_scanner;
 pub(crate) mod files;
-pub(crate) mod judge;
-pub(crate) mod members;
 pub(crate) mod read;
-pub(crate) mod ship;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -22,15 +22,15 @@ use driftless_journal::backup::{
 };
 use driftless_lifecycle::{PrimaryClaim, SiteName};
 use driftless_objects::layout::ObjectLayout;
-use driftless_teleport::cluster::derived_id;
+use driftless_teleport::cluster_summary::derived_id;
 use driftless_teleport::init::SavedConfig;
 use jiff::Timestamp;
 
-use crate::backup::judge::SnapshotCensus;
-use crate::backup::members::MemberShipping;
+use crate::backup::cluster_members::MemberShipping;
+use crate::backup::damage_scanner::SnapshotCensus;
 use crate::config::{AnyPipeline, BackupConfig, BackupMemberConfig, BrakeThreshold, Config};
-use crate::pipeline::shared::{self, ReadOnlyJournal};
-use crate::pitr::past;
+use crate::pipeline::source_readers::{self, ReadOnlyJournal};
+use crate::pitr::history_writer;
 use crate::recovery::direction;
 use crate::recovery::observe::ClusterView;
 use crate::recovery::sites::ClusterSites;
@@ -83,11 +83,11 @@ pub(crate) async fn pending(
         return Ok(None);
     };
     let accepted = resumed(&StateDir::new(&config.state_dir, &pipeline.name));
-    judge::first_hold(
+    damage_scanner::first_hold(
         log.clone(),
-        judge::rules_of(pipeline, threshold)?,
+        damage_scanner::rules_of(pipeline, threshold)?,
         accepted,
-        judge::ReplicaConsent::default(),
+        damage_scanner::ReplicaConsent::default(),
     )
     .await
 }
@@ -120,7 +120,7 @@ pub(crate) async fn unaccepted(
     Ok(holds
         .into_iter()
         .filter(|hold| Some(hold.since) > accepted)
-        .reduce(judge::merged))
+        .reduce(damage_scanner::merged))
 }
 
 /// Accepts the changes of a primary without a replica up to the time `until`. The next entry of its backup records
@@ -186,7 +186,7 @@ fn uploader(
             .map(|member| (member.name().to_owned(), member.kind()))
             .collect(),
     };
-    let items = shared::items(src)?;
+    let items = source_readers::items(src)?;
     Ok(BackupUploader::new(backup.open()?, origin, items))
 }
 
@@ -276,7 +276,7 @@ pub(crate) async fn back_up(
 
 /// Returns the checkpoint that shows an unfinished restore of `pipeline`, at a site without a record.
 pub(crate) fn restore_id(pipeline: &str) -> PipelineId {
-    PipelineId::new(past::name(pipeline, "restore"))
+    PipelineId::new(history_writer::name(pipeline, "restore"))
 }
 
 /// Fails if a restore into the source of a cluster without a replica was interrupted. With one, its record says so.
@@ -308,7 +308,7 @@ async fn take_snapshot(
 ) -> Result<OnDemandBackup> {
     let mut source = config.open_source(primary)?;
     let census = threshold(primary)
-        .map(|threshold| judge::rules_of(primary, threshold).map(SnapshotCensus::new))
+        .map(|threshold| damage_scanner::rules_of(primary, threshold).map(SnapshotCensus::new))
         .transpose()?;
     if let Some(census) = &census {
         source.transform(&(Arc::clone(census) as _));
@@ -553,7 +553,7 @@ pub(crate) async fn begin_after_restore(
     backup: &BackupConfig,
 ) -> Result<()> {
     // It would bring back the undone changes. The backup has the earlier times.
-    let journal = shared::folder(config, pipeline);
+    let journal = source_readers::folder(config, pipeline);
     if journal.is_dir() {
         std::fs::remove_dir_all(&journal).map_err(|error| unusable("remove", &journal, error))?;
     }

@@ -13,7 +13,7 @@ use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
 use crate::config::BackupConfig;
-use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::registry::BackendRegistry;
 
 /// Downloads a period of a backup; see [`driftless_journal::backup::BackupRepository::download`].

@@ -7,15 +7,15 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_journal::backup::{
     BackupRepository, BackupVerifyReport, LogEntryManifest, ProductionClaim, SnapshotInfo,
 };
-use driftless_teleport::freeze::shell_word;
+use driftless_teleport::change_freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::Replicator;
 use crate::backup::{self, OnDemandBackup};
-use crate::cli::archive::{HistoryArchive, window};
 use crate::cli::args::{BackupArgs, BackupCommand};
 use crate::cli::exit::ProgramExit;
+use crate::cli::history_archive::{HistoryArchive, window};
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{ResultPrinter, columns, number, reach, size};
 use crate::cli::{block_on, load};

@@ -12,11 +12,11 @@ use driftless_core::model::ConsentScope;
 use serde_json::json;
 
 use crate::cli::args::{GateArgs, PromoteArgs};
+use crate::cli::confirm::{AnswerSource, ask};
 use crate::cli::exit::ProgramExit;
 use crate::cli::message::{TerminalColour, UserMessage};
 use crate::cli::print::{ResultPrinter, line};
-use crate::cli::question::{AnswerSource, ask};
-use crate::cli::{receipt, signals};
+use crate::cli::{receipts, signals};
 use crate::commands::gate;
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{BackupKeyring, Config};
@@ -122,7 +122,11 @@ pub(super) async fn promote(
         .inspect_err(|error| tracing::error!(%error, "cannot list the next steps; run `promote` again for them"))
         .unwrap_or_default();
     if !steps.is_empty() {
-        printer.report("steps", &json!({ "steps": steps }), &receipt::steps(&steps))?;
+        printer.report(
+            "steps",
+            &json!({ "steps": steps }),
+            &receipts::steps(&steps),
+        )?;
     }
     let (hook, ()) = tokio::join!(Box::pin(promoted.run_hook()), Box::pin(promoted.notify()));
     if let Some(patience) = options.wait {
@@ -133,7 +137,7 @@ pub(super) async fn promote(
             .wait(patience)
             .await?
             .iter()
-            .try_for_each(|one| printer.report("confirmed", one, &receipt::confirmed(one)))?;
+            .try_for_each(|one| printer.report("confirmed", one, &receipts::confirmed(one)))?;
     }
     hook.map(|()| ProgramExit::Done)
 }
@@ -155,7 +159,7 @@ impl PromotionDialogue {
 
         let mut subject = UserMessage::default();
         for preview in previews {
-            let message = receipt::promotion(preview);
+            let message = receipts::promotion(preview);
             if is_one_screen {
                 self.shown.insert(preview.pipeline.clone(), message.clone());
             }
@@ -167,7 +171,7 @@ impl PromotionDialogue {
 
     /// Prints a receipt, without what its preview has just said.
     fn print(&self, receipt: &PromotionReceipt) -> Result<()> {
-        let mut message = receipt::promotion(receipt);
+        let mut message = receipts::promotion(receipt);
         if let Some(preview) = self.shown.get(&receipt.pipeline) {
             message.drop_fields_of(preview);
         }
@@ -326,7 +330,7 @@ pub(super) async fn resume(
     let replicator = replicator.oriented().await?;
     let resumption = replicator.prepare_resume().await?;
     for preview in resumption.previews() {
-        printer.report("held", preview, &receipt::hold_preview(preview))?;
+        printer.report("held", preview, &receipts::hold_preview(preview))?;
     }
     resumption.admit()?;
 
@@ -381,8 +385,10 @@ pub(super) async fn failback(
     }
     let all = replicator.failback().await?;
     all.iter()
-        .try_for_each(|one| printer.report("failback", one, &receipt::failed_back(one)))?;
-    printer.say(&receipt::after_failback(all.iter().any(|one| one.reversed)))?;
+        .try_for_each(|one| printer.report("failback", one, &receipts::failed_back(one)))?;
+    printer.say(&receipts::after_failback(
+        all.iter().any(|one| one.reversed),
+    ))?;
     Ok(ProgramExit::Done)
 }
 
@@ -402,7 +408,7 @@ pub(super) async fn drill(
         if !rehearsal.passed {
             exit = ProgramExit::Failed;
         }
-        printer.report("drill", &rehearsal, &receipt::drill(&rehearsal))
+        printer.report("drill", &rehearsal, &receipts::drill(&rehearsal))
     };
 
     let backend = if options.real_backend {

@@ -8,9 +8,9 @@ use driftless_teleport::init::{BackupRequest, ClusterFileFormat, InitRequest};
 use serde_json::json;
 
 use crate::cli::args::InitArgs;
+use crate::cli::confirm::AnswerSource;
 use crate::cli::message::UserMessage;
 use crate::cli::print::ResultPrinter;
-use crate::cli::question::AnswerSource;
 use crate::commands::init;
 
 const ABOUT_STREAMS: &str = "\
@@ -124,7 +124,7 @@ fn hand_over(
         "Only this identity can read the backup. It is stored nowhere, and never shown again.\nSave these two lines as a \
          file, away from this cluster and its cloud account:\n\n# driftless restore --from {} --identity FILE --to \
          sqlite:///DIR --files-to DIR\n{identity}\n\nThe backup also has these files:\n",
-        driftless_teleport::freeze::shell_word(uri)
+        driftless_teleport::change_freeze::shell_word(uri)
     );
     text.extend(files.iter().map(|file| format!("  {file}\n")));
     let protection = init::protection(uri);

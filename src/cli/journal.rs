@@ -10,7 +10,7 @@ use crate::cli::args::{ConfigArgs, JournalCommand};
 use crate::cli::exit::ProgramExit;
 use crate::cli::load;
 use crate::cli::print::{ResultPrinter, columns, line, number, size};
-use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::{self, JournalCheckReport, JournalListing};
 
 /// Runs one of the commands of `journal`. It may block on local files, because the process has nothing else to do.

@@ -3,40 +3,39 @@
 //! The library returns values and prints nothing. This module prints the values. Only `print.rs` writes to stdout;
 //! logs, progress and errors go to stderr.
 
-mod archive;
 mod args;
 mod backup;
+mod confirm;
 #[cfg(feature = "sqlite")]
 mod demo;
 mod exit;
 mod failover;
-mod http;
+mod history;
+mod history_archive;
 mod init;
 mod journal;
-mod manual;
+mod man_pages;
 mod message;
 mod page;
-mod past;
 mod print;
 mod progress;
-mod question;
-mod receipt;
+mod receipts;
+mod replay;
+mod replicate;
 mod restore;
+mod run_as_owner;
 mod signals;
+mod status_server;
+mod status_watch;
 mod systemd;
 mod tail;
 mod telemetry;
 mod test_cluster;
-mod undo;
-mod user;
-mod watch;
-mod work;
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use archive::HistoryArchive;
 use args::{
     ArchiveArgs, CheckArgs, Cli, CliCommand, ConfigArgs, FollowArgs, InitArgs, LogFormat,
     OutputArgs, OverwriteArgs, SidesArgs, StatusArgs,
@@ -44,10 +43,11 @@ use args::{
 use driftless_core::error::{Error, Result};
 use driftless_core::model::FindingSeverity;
 use driftless_core::telemetry::waits;
-use driftless_engine::admit::Overrides;
+use driftless_engine::admission::Overrides;
+use history_archive::HistoryArchive;
 use print::ResultPrinter;
 use rustix::process::geteuid;
-use watch::WatchScreen;
+use status_watch::WatchScreen;
 
 use self::telemetry::LogLineFormat;
 use crate::config::{self, Config};
@@ -91,7 +91,7 @@ pub fn main() -> ProgramExit {
     if geteuid() != started_as && !matches!(done, Ok(ProgramExit::Done)) {
         tracing::info!(
             "this command ran as {}, who owns `state_dir` or its folder",
-            user::name(geteuid().as_raw())
+            run_as_owner::name(geteuid().as_raw())
         );
     }
     done.unwrap_or_else(|error| exit::report(&error, output.json))
@@ -171,7 +171,7 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
             printer,
         )),
         CliCommand::Promote(options) => {
-            let keys = archive::identity(options.identity.as_deref())?;
+            let keys = history_archive::identity(options.identity.as_deref())?;
             let sides = &options.sides;
             let mut config = match options.source_lost || options.at.is_some() {
                 true if sides.src.is_none() => load_without_source(&sides.target)?,
@@ -224,15 +224,16 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
             printer,
         )),
         CliCommand::Backup(options) => backup::run(options, printer),
-        CliCommand::Run(options) => block_on(work::run(
+        CliCommand::Run(options) => block_on(replicate::run(
             &Replicator::new(to_write(options)?)?,
             options,
             printer,
         )),
-        CliCommand::Clone(options) => {
-            block_on(work::clone(&Replicator::new(to_write(options)?)?, printer))
-        }
-        CliCommand::Replay(options) => block_on(Box::pin(past::replay(
+        CliCommand::Clone(options) => block_on(replicate::clone(
+            &Replicator::new(to_write(options)?)?,
+            printer,
+        )),
+        CliCommand::Replay(options) => block_on(Box::pin(replay::replay(
             load_for_history(&options.archive, options.overwrite)?,
             options,
             printer,
@@ -249,19 +250,23 @@ fn run(command: &CliCommand, printer: ResultPrinter) -> Result<ProgramExit> {
                 options.replace_copy,
                 options.takeover,
             )?;
-            block_on(work::compare(&Replicator::new(config)?, options, printer))
+            block_on(replicate::compare(
+                &Replicator::new(config)?,
+                options,
+                printer,
+            ))
         }
         CliCommand::Tail(options) => block_on(tail::run(options, printer)),
-        CliCommand::History(options) => undo::history(options, printer),
-        CliCommand::Show(options) => undo::show(options, printer),
+        CliCommand::History(options) => history::history(options, printer),
+        CliCommand::Show(options) => history::show(options, printer),
         CliCommand::Journal(what) => journal::run(what, printer),
         CliCommand::Schema => printer
             .text(include_str!("../../packaging/clone.schema.json"))
             .map(|()| ProgramExit::Done),
         CliCommand::Completions { shell } => {
-            manual::completions(*shell, printer).map(|()| ProgramExit::Done)
+            man_pages::completions(*shell, printer).map(|()| ProgramExit::Done)
         }
-        CliCommand::Man { dir } => manual::pages(dir).map(|()| ProgramExit::Done),
+        CliCommand::Man { dir } => man_pages::pages(dir).map(|()| ProgramExit::Done),
         #[cfg(feature = "sqlite")]
         CliCommand::Demo(options) => block_on(demo::run(options, printer)),
         #[cfg(not(feature = "sqlite"))]
@@ -327,7 +332,7 @@ async fn check(
     }
 
     let file = options.sides.target.config.path();
-    let unreadable = user::unreadable_files(file, &replicator.config().referenced_files);
+    let unreadable = run_as_owner::unreadable_files(file, &replicator.config().referenced_files);
     findings.extend(unreadable.into_iter().map(|finding| CheckResult {
         name: replicator.config().names().join(", "),
         side: String::new(),
@@ -442,7 +447,9 @@ fn require_rows(config: Config) -> Result<Config> {
 /// Opens the pipelines for a command that tells an operator why the service does not run.
 fn as_the_service(sides: &SidesArgs) -> Result<Replicator> {
     let config = load_sides(sides)?;
-    for finding in user::unreadable_files(sides.target.config.path(), &config.referenced_files) {
+    for finding in
+        run_as_owner::unreadable_files(sides.target.config.path(), &config.referenced_files)
+    {
         tracing::warn!("{}: {}", finding.what, finding.advice);
     }
     Replicator::new(config)
@@ -506,8 +513,8 @@ fn enter(mut config: Config, target: &ConfigArgs) -> Result<Config> {
     let folders: Vec<_> = names
         .map(|name| StateDir::new(&config.state_dir, name))
         .collect();
-    user::become_owner(&config.state_dir, &folders, target.config.path())?;
-    user::warn_of_other_writers(target.config.path());
+    run_as_owner::become_owner(&config.state_dir, &folders, target.config.path())?;
+    run_as_owner::warn_of_other_writers(target.config.path());
     // A change of the user resets this setting.
     keep_memory_private();
     folders.iter().try_for_each(StateDir::refuse_links)?;

@@ -11,17 +11,17 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::FindingSeverity;
 use driftless_core::source::CompletenessEvidence;
 use driftless_core::yaml::write::printable;
-use driftless_engine::reason::StatusReason;
 use driftless_engine::status::ObjectStatus;
+use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::message::{self, COLUMNS, TerminalColour, TerminalStyle, UserMessage};
-use crate::pipeline::outcome::{
+use crate::pipeline::reports::{
     CheckResult, CloneReport, DroppedSlotReport, IamPolicyReport, VerifyReport,
 };
-use crate::pipeline::view::{LEFT_OUT, PipelineState, PipelineStatus, ProcessStatus};
+use crate::pipeline::status::{LEFT_OUT, PipelineState, PipelineStatus, ProcessStatus};
 
 /// Prints results as text or as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -701,7 +701,7 @@ mod tests {
 
     #[test]
     fn lag_is_described_in_words() {
-        use driftless_engine::reason::StatusReason;
+        use driftless_engine::status_reason::StatusReason;
         for (state, lag, reason, said) in [
             (
                 PipelineState::Following,
@@ -743,7 +743,7 @@ mod tests {
     fn status_fits_80_columns_and_keeps_commands_whole() {
         const COMMAND: &str = "`driftless promote --at 2026-04-01T12:10:30.123456Z`";
         for words in 0..40 {
-            let why = driftless_engine::reason::StatusReason::Failed(format!(
+            let why = driftless_engine::status_reason::StatusReason::Failed(format!(
                 "{}{COMMAND}{}",
                 "é ".repeat(words),
                 " é".repeat(200)

@@ -8,7 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::exit::ProgramExit;
-use crate::pipeline::scratch;
+use crate::pipeline::scratch_folder;
 
 /// Listens for signals. The first signal cancels the returned token, and logs how to stop at once.
 pub(crate) fn listen() -> Result<CancellationToken> {
@@ -36,7 +36,7 @@ pub(crate) fn exit_without_scratch() -> Result<()> {
     let stop = listen_quietly()?;
     tokio::spawn(async move {
         stop.cancelled().await;
-        scratch::remove_all();
+        scratch_folder::remove_all();
         tracing::error!("interrupted; run the same command again to finish it");
         std::process::exit(i32::from(ProgramExit::Failed as u8));
     });
@@ -60,7 +60,7 @@ fn start(say: fn()) -> Result<CancellationToken> {
                 tracing::warn!(
                     "stopped at once; the next start continues from the last checkpoint"
                 );
-                scratch::remove_all();
+                scratch_folder::remove_all();
                 std::process::exit(i32::from(ProgramExit::Failed as u8));
             }
             again = true;

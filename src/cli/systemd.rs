@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use crate::daemon::monitor::ProtectionMonitor;
+use crate::daemon::verdict_monitor::ProtectionMonitor;
 
 /// The longest time between two reports.
 const PERIOD: Duration = Duration::from_secs(5);

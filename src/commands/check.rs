@@ -6,16 +6,16 @@ use driftless_core::endpoint::{
     BackendInspector, ItemCapacity, SchemaAlignment, SinkEndpoint, SourceEndpoint,
 };
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::{
     CheckFinding, DataLayout, FindingSeverity, OwnerId, PipelineRecord, TopicPartition,
 };
-use driftless_core::pages::any_row;
+use driftless_core::page_reader::any_row;
 use driftless_core::store::RowStore;
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::preflight::{self, refusals};
 
-use crate::commands::cost::{cost, monthly};
+use crate::commands::snapshot_cost::{cost, monthly};
 use crate::commands::standby;
 use crate::config::{
     AnyPipeline, Config, DestinationSlot, ObjectPipeline, PipelineConfig, SnapshotConfig,
@@ -23,11 +23,11 @@ use crate::config::{
 use crate::notify::{WebhookNotifier, WebhookPayload};
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
-use crate::pipeline::outcome::CheckResult;
+use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe::{inspect, is_copied_once};
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::view::was_consistent;
-use crate::pipeline::{hold, pair, shared, work};
+use crate::pipeline::reports::CheckResult;
+use crate::pipeline::status::was_consistent;
+use crate::pipeline::{compatibility, hold, pipeline_builder, source_readers};
 use crate::verdict::ProtectionLevel;
 use crate::{Replicator, backup};
 
@@ -182,7 +182,7 @@ impl FindingCollector {
         config: &Config,
         pipeline: &PipelineConfig<impl DestinationSlot>,
     ) -> Vec<CheckResult> {
-        self.add_all("journal", shared::findings(config, pipeline));
+        self.add_all("journal", source_readers::findings(config, pipeline));
         if let Some(backup) = &pipeline.backup {
             self.add_all(
                 "backup",
@@ -314,7 +314,7 @@ impl FindingCollector {
                 );
             }
         }
-        for (side, finding) in pair::warnings(&route).await {
+        for (side, finding) in compatibility::warnings(&route).await {
             self.add_all(side, vec![finding]);
         }
         if self.has_no_errors("src") {
@@ -344,7 +344,7 @@ impl FindingCollector {
 
     /// Warns of each difference of the schemas. None keeps a pipeline from starting, which may remove some.
     async fn check_schema(&mut self, route: &OpenPipeline) {
-        match Box::pin(crate::pipeline::schema::align(
+        match Box::pin(crate::pipeline::schema_sync::align(
             route,
             None,
             SchemaAlignment::Compare,
@@ -390,7 +390,7 @@ impl FindingCollector {
         config: &Config,
         record: Option<&PipelineRecord>,
     ) {
-        let pipeline = work::observer(route, config);
+        let pipeline = pipeline_builder::observer(route, config);
         let found = refusals::refusals(&pipeline, record).await;
         let is_reported =
             |finding: &CheckFinding| self.list.iter().any(|known| known.what == finding.what);

@@ -9,10 +9,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
 
 use crate::config::{AnyPipeline, Config};
-use crate::pipeline::control::{self, LocalProcessState};
-use crate::pipeline::outcome::DroppedSlotReport;
-use crate::pipeline::shared::unchosen_readers;
-use crate::pipeline::view::PipelineState;
+use crate::pipeline::control_socket::{self, LocalProcessState};
+use crate::pipeline::reports::DroppedSlotReport;
+use crate::pipeline::source_readers::unchosen_readers;
+use crate::pipeline::status::PipelineState;
 use crate::state_dir::StateDir;
 
 /// Removes the slots and publications of the configured pipelines. `named` is true if the user chose them with `-p`.
@@ -43,7 +43,7 @@ pub(crate) async fn drop_slot(config: &Config, named: bool) -> Result<Vec<Droppe
         let local = StateDir::new(&config.state_dir, name);
         // After a promotion the process reads the other side.
         if let Ok(LocalProcessState::Answers(view)) =
-            control::status(&local, config.timing.limits.status).await
+            control_socket::status(&local, config.timing.limits.status).await
             && view.state != PipelineState::Promoted
         {
             let what = format!(

@@ -12,11 +12,11 @@ use std::time::Instant;
 
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::{
     BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, TopicPartition,
 };
-use driftless_core::pages::any_row;
+use driftless_core::page_reader::any_row;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_engine::phase::hold::{census, removals};
@@ -31,17 +31,17 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup;
-use crate::commands::promote::seal::drop_slot;
+use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::{Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::daemon::pipelines::OpenedPipelines;
-use crate::objects::{ObjectRoute, once};
+use crate::objects::{ObjectRoute, one_shot};
 use crate::owner;
-use crate::pipeline::replaced::{self, OverwrittenItems};
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::replaced_items::{self, OverwrittenItems};
 use crate::pipeline::source_health::{SourceHealth, harm_since};
-use crate::pipeline::view::was_consistent;
-use crate::pipeline::{copy, hold, probe, work};
+use crate::pipeline::status::was_consistent;
+use crate::pipeline::{copy, hold, pipeline_builder, probe};
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::execute::release;
 use crate::recovery::guard::WritePermit;
@@ -238,7 +238,7 @@ impl ClusterFailback {
         }
 
         // A checkpoint of an earlier timeline would be judged too, and is about to be removed.
-        let observer = work::observer(route, after);
+        let observer = pipeline_builder::observer(route, after);
         if record.is_some() {
             return Box::pin(holds_data(&observer)).await.map(drop);
         }
@@ -265,7 +265,7 @@ impl ClusterFailback {
             return Ok(None);
         };
 
-        let observer = work::observer(route, config);
+        let observer = pipeline_builder::observer(route, config);
         let mut found = removals(&observer, &census(&observer, threshold).await?).await?;
         // Other keys show a rotation, or damage to the old side.
         found.retain(|damage| matches!(damage, DetectedDamage::Deletions { .. }));
@@ -367,7 +367,7 @@ async fn fetch_events(config: &Config, pipeline: &PipelineConfig) -> Result<()> 
     let owner = owner::identify(&route.local)?;
 
     release(&route.sink, &route.id, &owner, None).await?;
-    let work = work::pipeline(
+    let work = pipeline_builder::pipeline(
         &route,
         config,
         owner.clone(),
@@ -544,7 +544,7 @@ async fn until(routes: &[OpenPipeline], is_reached: impl Fn(&Checkpoint) -> bool
 /// Copies the missing objects. None is ever removed, so a failure loses nothing.
 async fn copy_objects(config: &Config) {
     for pipeline in &config.object_pipelines {
-        let copied = async { once::copy(&ObjectRoute::open(config, pipeline)?).await };
+        let copied = async { one_shot::copy(&ObjectRoute::open(config, pipeline)?).await };
         match Box::pin(copied).await {
             Ok(copied) => tracing::info!(
                 "copied {} objects from {} to {}",
@@ -579,7 +579,7 @@ fn report(
         pipeline: TopicPartition::pipeline(&slices[0].name).to_owned(),
         reversed: slices[0].is_reversed(),
         partly_elsewhere: route.is_cluster() && !turn.is_some_and(ClusterFailback::is_copied_here),
-        lost: replaced::lost(&folders, since)?,
+        lost: replaced_items::lost(&folders, since)?,
         from: route.source.place,
         to: route.sink.place,
     })

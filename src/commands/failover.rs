@@ -5,7 +5,7 @@ use std::time::Duration;
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, TopicPartition};
-use driftless_engine::admit::Overrides;
+use driftless_engine::admission::Overrides;
 use driftless_lifecycle::SiteName;
 use futures_util::future::{join_all, try_join_all};
 
@@ -14,7 +14,7 @@ use crate::commands::promote::{
 };
 use crate::config::{Config, PipelineConfig};
 use crate::objects::ObjectRoute;
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::observe::{ClusterView, own_record};
 use crate::recovery::sites::ClusterSites;

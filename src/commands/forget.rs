@@ -12,12 +12,12 @@ use driftless_journal::{LocalDisk, ReaderCursor};
 use driftless_lifecycle::LifecycleCommand;
 
 use crate::backup;
-use crate::commands::promote::seal::drop_slot;
+use crate::commands::promote::mark_primary::drop_slot;
 use crate::config::Config;
 use crate::owner;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::{hold, probe, replaced, shared};
-use crate::pitr::past;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::{hold, probe, replaced_items, source_readers};
+use crate::pitr::history_writer;
 use crate::recovery::execute::release;
 use crate::recovery::observe::CommandFacts;
 use crate::recovery::sites::ClusterSites;
@@ -92,7 +92,7 @@ pub(crate) async fn forget(
     }
     let sources: Vec<_> = config.sources().collect();
     for pipeline in &sources {
-        if let Ok(log) = shared::ReadOnlyJournal::of(config, pipeline)
+        if let Ok(log) = source_readers::ReadOnlyJournal::of(config, pipeline)
             && let Ok(Some(_)) = backup::pending(config, pipeline, &log).await
         {
             return Err(held(&pipeline.name, &log));
@@ -185,7 +185,7 @@ pub(crate) async fn forget(
     Ok(done)
 }
 
-fn held(name: &str, log: &shared::ReadOnlyJournal) -> Error {
+fn held(name: &str, log: &source_readers::ReadOnlyJournal) -> Error {
     Error::config(format!(
         "cannot forget {name}: the brake holds it, and its journal may have the only state from before the damage; \
          first run `restore` and then `resume`, or move {} elsewhere",
@@ -233,8 +233,8 @@ fn cursors(config: &Config) -> impl Iterator<Item = String> {
     config.names().into_iter().flat_map(|name| {
         [
             name.to_owned(),
-            past::name(name, "restore"),
-            past::name(name, "replay"),
+            history_writer::name(name, "restore"),
+            history_writer::name(name, "replay"),
         ]
     })
 }
@@ -254,8 +254,8 @@ fn clear(local: &StateDir, keeps_journal: bool) -> Result<String> {
         if keeps_journal && journals.contains(&entry.path()) {
             continue;
         }
-        if entry.file_name() == replaced::FILE {
-            kept = replaced::FILE;
+        if entry.file_name() == replaced_items::FILE {
+            kept = replaced_items::FILE;
         } else if entry.path().is_dir() {
             fs::remove_dir_all(entry.path()).map_err(failed)?;
         } else {

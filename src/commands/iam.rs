@@ -4,8 +4,8 @@ use driftless_core::error::Result;
 use serde_json::{Value, json};
 
 use crate::config::Config;
-use crate::pipeline::outcome::IamPolicyReport;
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::IamPolicyReport;
 use crate::recovery::direction;
 
 /// The statements of one policy. Those about one resource are joined, because AWS limits a policy's size.

@@ -1,7 +1,6 @@
 //! One command per file. Commands return values and print nothing; `cli` prints the values.
 
 pub(crate) mod check;
-pub(crate) mod cost;
 #[cfg(feature = "sqlite")]
 pub(crate) mod drill;
 pub(crate) mod drop_slot;
@@ -12,13 +11,14 @@ pub(crate) mod gate;
 pub(crate) mod history;
 pub(crate) mod iam;
 pub(crate) mod init;
-pub(crate) mod job;
+pub(crate) mod pipeline_job;
 pub(crate) mod promote;
 pub(crate) mod restore_members;
 pub(crate) mod restore_site;
 pub(crate) mod resume;
 pub(crate) mod reverse;
-pub(crate) mod review;
+pub(crate) mod rewind_review;
+pub(crate) mod snapshot_cost;
 mod standby;
 pub(crate) mod status;
 pub(crate) mod tail;

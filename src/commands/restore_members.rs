@@ -18,7 +18,7 @@ use serde::Serialize;
 use crate::backup::read;
 use crate::config::{Config, PipelineConfig};
 use crate::pipeline::lane_writer::LaneWriter;
-use crate::pitr::past;
+use crate::pitr::history_writer;
 use crate::recovery::execute::release;
 use crate::registry::events;
 
@@ -100,7 +100,7 @@ async fn restore_events(
     name: &str,
     dst: &Arc<dyn EndpointSettings>,
 ) -> Result<(u64, BackupVerifyReport)> {
-    let mut log = EventWriter::open(config, &past::name(name, "restore"), dst).await?;
+    let mut log = EventWriter::open(config, &history_writer::name(name, "restore"), dst).await?;
     let mut reader = member.events();
     while let Some((origin, batches)) = reader.next().await? {
         let source = read::source(&origin, None)?;

@@ -10,34 +10,34 @@ use std::sync::Arc;
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::{BrakeHold, DataLayout, OwnerId, commit_time};
-use driftless_core::pages::any_row;
+use driftless_core::page_reader::any_row;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::Overrides;
+use driftless_engine::admission::Overrides;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::{LogEntryManifest, RestoreWindow};
 use driftless_lifecycle::{
     LifecycleCommand, Refusal, SiteName, SiteRole, TimelineFork, TimelineId, TimelineName,
     TimelineTree, TransitionAction,
 };
-use driftless_teleport::cluster::read_authorities;
-use driftless_teleport::rewind::{RewindChoices, RewindConsequences, RewindReview};
+use driftless_teleport::cluster_summary::read_authorities;
+use driftless_teleport::rewind_review::{RewindChoices, RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::judge::ReplicaConsent;
-use crate::backup::{self, judge, read};
-use crate::commands::review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
+use crate::backup::damage_scanner::ReplicaConsent;
+use crate::backup::{self, damage_scanner, read};
+use crate::commands::rewind_review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
 use crate::config::{AnyPipeline, BackupConfig, BackupKeyring, Config, PipelineConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::owner::{self, PipelineOwnership};
-use crate::pipeline::outcome::RestoreReport;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::scratch::ScratchFolder;
-use crate::pipeline::shared::{self, ReadOnlyJournal};
-use crate::pipeline::{copy, pins, probe, work};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::RestoreReport;
+use crate::pipeline::scratch_folder::ScratchFolder;
+use crate::pipeline::source_readers::{self, ReadOnlyJournal};
+use crate::pipeline::{ca_pins, copy, pipeline_builder, probe};
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{
     BackupHistory, JournalHistory, TimeOrigin, offer_backup, refuse_outrun,
@@ -134,8 +134,9 @@ impl RestoreSource {
             given: progress.consent,
             applied: accepted,
         };
-        let rules = judge::rules_of(&self.reader, threshold)?;
-        let found = judge::first_hold(self.log.clone(), rules, state.resumed, consent).await?;
+        let rules = damage_scanner::rules_of(&self.reader, threshold)?;
+        let found =
+            damage_scanner::first_hold(self.log.clone(), rules, state.resumed, consent).await?;
 
         // The replica has seen more in the gap, such as a rollback.
         let behind_gap = state
@@ -824,7 +825,7 @@ impl<'c> SiteRestore<'c> {
         // A lost site names no capturer.
         if let Some(complete) = view.current_backup().and_then(|entry| entry.complete)
             && Some(complete.as_microsecond())
-                > shared::observed(self.config, &source.reader).complete
+                > source_readers::observed(self.config, &source.reader).complete
         {
             return refusal(format!(
                 "this journal has ended, and the backup goes on until {complete:.0}; \
@@ -859,7 +860,7 @@ impl<'c> SiteRestore<'c> {
         status.reset();
         release(&route.sink, &route.id, owner, None).await?;
 
-        let mut work = work::pipeline(
+        let mut work = pipeline_builder::pipeline(
             route,
             self.config,
             owner.clone(),
@@ -872,12 +873,12 @@ impl<'c> SiteRestore<'c> {
             takeover: true,
             ..Overrides::default()
         };
-        work.replaced = work::replaced(route, true, &work.status);
+        work.replaced = pipeline_builder::replaced(route, true, &work.status);
         if copy::once(work, route).await?.is_none() {
             return Ok(false);
         }
 
-        pins::forget(&route.local);
+        ca_pins::forget(&route.local);
         release(&route.sink, &route.id, owner, None).await?;
 
         // A slot of the old timeline would bring the new one the disaster that was just undone.

@@ -4,23 +4,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use driftless_core::damage::ItemWeight;
+use driftless_core::damage_policy::ItemWeight;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{
     BrakeHold, ChangeBatch, ChangeOp, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
     HeldBacklog, RowChange, commit_time,
 };
 use driftless_core::store::RowStore;
-use driftless_engine::admit::{WriteRefusal, admit};
+use driftless_engine::admission::{WriteRefusal, admit};
 use driftless_engine::brake::DamageBrake;
 use driftless_engine::phase::hold::{census, removals};
-use driftless_engine::reason::{LostItemCount, StatusReason};
+use driftless_engine::status_reason::{LostItemCount, StatusReason};
 use driftless_journal::JournalReader;
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::{LifecycleCommand, TransitionAction};
-use driftless_teleport::filter::{self, classes};
-use driftless_teleport::vital::VitalItemSet;
-use driftless_teleport::{cluster, resource, undo};
+use driftless_teleport::filter::{self, item_classes};
+use driftless_teleport::vital_items::VitalItemSet;
+use driftless_teleport::{cluster_summary, resource_name, undo};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -29,11 +29,11 @@ use crate::commands::history::show::each_item;
 use crate::config::{Config, PipelineConfig};
 use crate::owner;
 use crate::pipeline::hold::{edit, pending};
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::source_health::{SourceHealth, harm};
-use crate::pipeline::view::PipelineStatus;
-use crate::pipeline::{pins, probe, work};
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pipeline::status::PipelineStatus;
+use crate::pipeline::{ca_pins, pipeline_builder, probe};
 use crate::pitr::resolver::pause_at;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 use crate::recovery::sites::ClusterSites;
@@ -100,7 +100,7 @@ async fn survey(
     hold: &BrakeHold,
     asks_source: bool,
 ) -> Result<(HeldBacklog, Option<Error>)> {
-    let observer = work::observer(route, config);
+    let observer = pipeline_builder::observer(route, config);
     let (Some(threshold), Some(record)) = (observer.settings.brake, probe::inspect(route).await?)
     else {
         return Ok((HeldBacklog::default(), None));
@@ -301,7 +301,7 @@ async fn lost_resources(
                 names: keys
                     .iter()
                     .take(NAMES)
-                    .map(|key| resource::name(key, false))
+                    .map(|key| resource_name::name(key, false))
                     .collect(),
             });
         Ok(Some(losses.collect()))
@@ -397,7 +397,7 @@ async fn source_loss(
 async fn vitals(route: &OpenPipeline, store: &dyn RowStore, side: usize) -> Result<VitalItemSet> {
     let is_copied = route.is_cluster() && route.pipeline.rules.profile.is_none();
     if is_copied {
-        cluster::read_vitals(store, &*route.codecs()?[side]).await
+        cluster_summary::read_vitals(store, &*route.codecs()?[side]).await
     } else {
         Ok(VitalItemSet::default())
     }
@@ -410,7 +410,7 @@ impl HeldChanges {
     }
 
     fn count(&mut self, row: RowChange<'_>, is_cluster: bool) {
-        let class = match classes::of(row.key).filter(|_| is_cluster) {
+        let class = match item_classes::of(row.key).filter(|_| is_cluster) {
             Some(known) => known.class.name(),
             None if !row.table.name.is_empty() => &row.table.name,
             None if row.op == ChangeOp::Clear => "whole table",
@@ -642,7 +642,7 @@ impl PreparedResume {
                 ..hold.acceptance(&preview.backlog, preview.consent(consent))
             };
             if acceptance.replaces {
-                pins::forget(&route.local);
+                ca_pins::forget(&route.local);
             }
             accept(route, hold, &acceptance).await?;
             accepted.push((preview.name.clone(), preview.held.clone()));

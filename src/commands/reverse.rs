@@ -8,8 +8,8 @@ use std::path::Path;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::ProcessEnvironment;
-use driftless_core::yaml::expand::read_text;
 use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue, parse};
+use driftless_core::yaml::variable_expansion::read_text;
 use driftless_core::yaml::write::{line, map};
 
 use crate::config::{self, Config, ObjectPipeline, PipelineConfig};

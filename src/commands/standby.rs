@@ -9,14 +9,14 @@ use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, EventRetention};
 use driftless_objects::layout::ObjectLayout;
-use driftless_teleport::cluster::{self, ClusterSettings};
+use driftless_teleport::cluster_summary::{self, ClusterSettings};
 use driftless_teleport::standby::{
     StandbyReview, rotations, version_mismatch, with_audit_settings,
 };
 use serde_json::Value;
 
 use crate::config::{Config, PipelineConfig};
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
 
 /// The shell that runs `on_promote`.
 pub(crate) const SHELL: &str = "/bin/sh";
@@ -55,7 +55,7 @@ pub(crate) async fn review(
         Some(state) => {
             let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
             tokio::try_join!(
-                cluster::read_authorities(store, bodies),
+                cluster_summary::read_authorities(store, bodies),
                 ClusterSettings::read(store, bodies)
             )?
         }

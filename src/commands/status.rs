@@ -8,21 +8,21 @@
 use driftless_core::error::Result;
 use driftless_core::model::{BrakeHold, Checkpoint, PipelineRecord, TopicPartition, commit_time};
 use driftless_core::timing::wall_clock;
-use driftless_engine::plan::SessionPlan;
 use driftless_engine::preflight;
-use driftless_engine::reason::StatusReason;
+use driftless_engine::session_plan::SessionPlan;
 use driftless_engine::status::PipelinePhase;
+use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{LifecycleCommand, Refusal};
 
 use crate::config::{Config, PipelineConfig};
 use crate::owner;
-use crate::pipeline::control::{self, LocalProcessState};
-use crate::pipeline::overview::ProtectionOverview;
+use crate::pipeline::control_socket::{self, LocalProcessState};
+use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe::{ObservedRecord, head, in_time, is_copied_once, next_step};
-use crate::pipeline::reasons::StatusReasons;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::view::{PipelineState, PipelineStatus, positions, was_consistent};
-use crate::pipeline::{hold, pins, tamper_alarm, work};
+use crate::pipeline::protection_overview::ProtectionOverview;
+use crate::pipeline::status::{PipelineState, PipelineStatus, positions, was_consistent};
+use crate::pipeline::status_reasons::StatusReasons;
+use crate::pipeline::{ca_pins, hold, pipeline_builder, tamper_alarm};
 use crate::recovery::guard::WritePermit;
 use crate::recovery::observe::CommandFacts;
 use crate::verdict::{self, PipelineSafeguards, ProtectionVerdict};
@@ -35,7 +35,7 @@ pub(crate) async fn of_pipeline(
     let mut capture = None;
     let mut backup = None;
     let (state, of_process) =
-        match control::status(&route.local, route.timing.limits.status).await? {
+        match control_socket::status(&route.local, route.timing.limits.status).await? {
             // Before its first claim, and of another's partition, a process knows less than the destination's records.
             LocalProcessState::Answers(view)
                 if (view.state == PipelineState::Starting && view.epoch == 0)
@@ -110,7 +110,7 @@ pub(crate) async fn of_pipeline(
         // The replica covers the head of a source that went back in time, and is not equal to it.
         match in_time(
             &route,
-            preflight::rollback(&work::observer(&route, config), record),
+            preflight::rollback(&pipeline_builder::observer(&route, config), record),
         )
         .await
         {
@@ -247,7 +247,7 @@ pub(crate) fn verdict(
 /// Looks at a standby's replica, unless that was done. The process does so only a moment after the initial snapshot.
 async fn look_for_cluster(route: &OpenPipeline) {
     if let (true, Some([_, codec])) = (route.pipeline.is_standby(), &route.codecs) {
-        let looking = pins::note(&route.local, &*route.whole_sink, &**codec);
+        let looking = ca_pins::note(&route.local, &*route.whole_sink, &**codec);
         drop(tokio::time::timeout(route.timing.limits.status, looking).await);
     }
 }
@@ -362,7 +362,7 @@ fn from_records(
 mod tests {
     use driftless_core::model::Position;
     use driftless_core::model::{LaneRecord, OwnerId, PartitionId, PipelineScope};
-    use driftless_engine::plan;
+    use driftless_engine::session_plan;
 
     use super::*;
 
@@ -371,7 +371,7 @@ mod tests {
             .iter()
             .map(|(name, position)| (PartitionId::new(*name), position.clone()))
             .collect();
-        checkpoint.advance(&plan::scope("all"), &Position::End);
+        checkpoint.advance(&session_plan::scope("all"), &Position::End);
         PipelineRecord {
             lanes: vec![LaneRecord {
                 epoch: 4,

@@ -9,8 +9,8 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DatasetKind, RowChange, UnixMicros};
 use driftless_core::source::{CaptureProfile, ChangeObserver, Source};
 use driftless_core::store::RowStore;
-use driftless_teleport::filter::classes::{self, ItemClass};
-use driftless_teleport::resource;
+use driftless_teleport::filter::item_classes::{self, ItemClass};
+use driftless_teleport::resource_name;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -214,14 +214,14 @@ fn may_be_teleports(table: &TableColumns, key: &[u8]) -> bool {
     let has = |column: &str| table.columns.iter().any(|(name, _)| name == column);
     let is_secret_path = |at: usize| {
         let path = &key[at..];
-        match classes::of(path)
+        match item_classes::of(path)
             .filter(|_| path.starts_with(b"/"))
             .map(|known| known.class)
         {
             None | Some(ItemClass::Presence) => false,
             // Only its value would tell, and a raw row has that in the backend's own form.
             Some(ItemClass::Users) => true,
-            Some(_) => !resource::is_public(path),
+            Some(_) => !resource_name::is_public(path),
         }
     };
 

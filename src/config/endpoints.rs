@@ -74,6 +74,6 @@ fn pipeline_options<'a>(
         manage: pipeline.manage,
         readers: pipeline.shares.len(),
         journaled: pipeline.is_journaled(),
-        heartbeat_prefix: driftless_teleport::guard::AUTH_SERVERS,
+        heartbeat_prefix: driftless_teleport::live_cluster_guard::AUTH_SERVERS,
     }
 }

@@ -7,19 +7,19 @@
 
 mod backup;
 mod endpoints;
-mod memory;
+mod filter_rules;
+mod memory_budget;
 mod notify;
 mod objects;
 mod pipeline;
-mod rules;
+mod pipeline_conflicts;
 #[cfg(test)]
 #[cfg(feature = "default")]
 mod schema_tests;
-mod sharing;
 mod side;
 mod standby;
 mod timing;
-pub(crate) mod unreadable;
+pub(crate) mod unreadable_source;
 pub(crate) mod uris;
 
 use std::cell::RefCell;
@@ -34,11 +34,11 @@ use driftless_core::model::TopicPartition;
 use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::tree::{self, YamlValue};
 use driftless_core::yaml::{
-    ConfigFileContext, ConfigSection, ExpansionEnvironment, ProcessEnvironment, expand,
+    ConfigFileContext, ConfigSection, ExpansionEnvironment, ProcessEnvironment, variable_expansion,
 };
-use driftless_engine::admit::Overrides;
+use driftless_engine::admission::Overrides;
 
-use crate::config::unreadable::UnreadableSource;
+use crate::config::unreadable_source::UnreadableSource;
 use crate::registry::BackendRegistry;
 use crate::state_dir::StateDir;
 
@@ -46,7 +46,7 @@ pub use backup::BackupConfig;
 pub(crate) use backup::{BackupMemberConfig, ObjectSides};
 pub use driftless_engine::brake::BrakeThreshold;
 pub use driftless_journal::backup::BackupKeyring;
-pub use driftless_teleport::filter::classes::ItemClass;
+pub use driftless_teleport::filter::item_classes::ItemClass;
 pub use driftless_teleport::filter::rules::FilterRules;
 pub use notify::NotifyConfig;
 pub use objects::ObjectPipeline;
@@ -116,9 +116,9 @@ impl Config {
         self.sources()
             .try_for_each(|one| one.check().map_err(|mistake| mistake.of(&one)))?;
         let all = [&self.pipelines[..], &self.unselected].concat();
-        sharing::check_journals(&all)?;
-        sharing::fill_shares(&mut self.pipelines, &all);
-        sharing::fill_leaders(&mut self.pipelines, &all);
+        pipeline_conflicts::check_journals(&all)?;
+        pipeline_conflicts::fill_shares(&mut self.pipelines, &all);
+        pipeline_conflicts::fill_leaders(&mut self.pipelines, &all);
         let names = self.names();
         if let Some(name) = names
             .iter()
@@ -130,8 +130,8 @@ impl Config {
                 "two pipelines are called `{name}`; give each a `name` of its own"
             )));
         }
-        sharing::check_backups(&self.sources().collect::<Vec<_>>())?;
-        sharing::check_readers(&self.pipelines)
+        pipeline_conflicts::check_backups(&self.sources().collect::<Vec<_>>())?;
+        pipeline_conflicts::check_readers(&self.pipelines)
     }
 
     /// Returns the pipelines that read rows: first those with a destination.
@@ -246,7 +246,7 @@ impl Config {
         let replicas = || self.all_pipelines().filter(|one| !one.dst.is_topic());
         let announcer = replicas().find(|one| Some(&one.name) == pipeline.announced_by.as_ref());
 
-        sharing::only_standby(replicas())
+        pipeline_conflicts::only_standby(replicas())
             .or(announcer)
             .or_else(|| replicas().next())
             .map(PipelineConfig::cluster_name)
@@ -409,7 +409,7 @@ impl ExpansionEnvironment for RecordingProcess {
 }
 
 fn load_into(collector: ConfigCollector, path: &Path) -> Result<Config> {
-    let text = expand::read_text(path).map_err(|why| {
+    let text = variable_expansion::read_text(path).map_err(|why| {
         Error::config(format!(
             "cannot read configuration {}: {why}",
             path.display()
@@ -715,7 +715,7 @@ impl ConfigCollector {
             section,
             "memory",
             &mut self.memory,
-            section.size("memory", memory::MIN_MEMORY)?,
+            section.size("memory", memory_budget::MIN_MEMORY)?,
         )?;
         merge_key(section, "listen", &mut self.listen, listen(section)?)
     }

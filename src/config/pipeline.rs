@@ -9,14 +9,14 @@ use driftless_core::model::{DataLayout, EventRetention, TopicPartition};
 use driftless_core::yaml::{ConfigSection, SecretString};
 use driftless_engine::brake::BrakeThreshold;
 use driftless_lifecycle::{ReplicationDirection, SiteName};
-use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::filter::rules::FilterRules;
-use driftless_teleport::resource;
+use driftless_teleport::resource_name;
 
 use crate::config::backup::{self, BackupConfig};
-use crate::config::rules;
+use crate::config::filter_rules;
 use crate::config::side::{self, DestinationSlot};
-use crate::config::unreadable::UNKNOWN;
+use crate::config::unreadable_source::UNKNOWN;
 use crate::registry::BackendRegistry;
 
 /// The configuration of a pipeline: one source, one sink, one stream name.
@@ -156,7 +156,7 @@ pub(super) fn read(
         journal: journal(section, usual.journal)?,
         brake,
         brake_kinds,
-        rules: rules::read(section, &*usual.src)?,
+        rules: filter_rules::read(section, &*usual.src)?,
         parallel: read_parallel(section, usual.parallel)?,
         force: section.boolean("force")?.unwrap_or(usual.force),
         prune: section.boolean("prune")?.unwrap_or(usual.prune),
@@ -621,7 +621,7 @@ fn brake(
 
     let kinds = keys.texts("kinds")?.unwrap_or_default();
     let is_known =
-        |name: &String| name.starts_with('/') || resource::kinds().any(|kind| kind == name);
+        |name: &String| name.starts_with('/') || resource_name::kinds().any(|kind| kind == name);
     if !kinds.iter().all(is_known) {
         return Err(keys.wrong("kinds", "names an unknown kind; write it as `tctl` does, such as `lock`, or as a prefix of keys, such as `/locks/`"));
     }

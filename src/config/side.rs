@@ -8,7 +8,7 @@ use driftless_core::model::DatasetKind;
 use driftless_core::yaml::ConfigSection;
 use driftless_teleport::init::{ACTIVE_ACTIVE, NEW_TABLE};
 
-use crate::config::unreadable::{UNKNOWN, UnreadableSource};
+use crate::config::unreadable_source::{UNKNOWN, UnreadableSource};
 use crate::registry::{BackendRegistry, HAS_ALL_BACKENDS};
 
 /// The type of a pipeline's `dst`: settings, or settings that may be absent.

@@ -8,7 +8,7 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::yaml::tree::{YamlKey, YamlNode, YamlValue};
 use driftless_core::yaml::{ConfigSection, ExpansionEnvironment as _, ProcessEnvironment};
-use driftless_teleport::cluster;
+use driftless_teleport::cluster_summary;
 use driftless_teleport::init::UriSide;
 
 use super::{
@@ -83,7 +83,7 @@ async fn recognise(src: &UriSide) -> Result<DatasetKind> {
         // etcd has no tables, whose shape would tell.
         Ok(_) if backend.backend.0 == "etcd" => {
             let codec = registry::codec(&*pipeline.src)?;
-            let contents = cluster::read_authorities(&*store, &*codec).await?;
+            let contents = cluster_summary::read_authorities(&*store, &*codec).await?;
             !contents.authorities.is_empty() || !contents.cluster.is_empty()
         }
         Ok(_) => true,

@@ -17,7 +17,7 @@ use driftless_core::timing::PeerTimeouts;
 
 use crate::config::Config;
 use crate::owner::{self, PipelineOwnership};
-use crate::pipeline::shared;
+use crate::pipeline::source_readers;
 use crate::state_dir::{StateDir, unusable};
 
 const COMMAND: &str = "command";
@@ -43,7 +43,7 @@ impl CommandLock {
         let limits = &config.timing.limits;
         let mut folders = BTreeSet::new();
         for pipeline in &config.pipelines {
-            folders.extend(shared::folders(config, pipeline));
+            folders.extend(source_readers::folders(config, pipeline));
             folders.insert(StateDir::new(&config.state_dir, pipeline.cluster_name()));
         }
 

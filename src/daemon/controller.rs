@@ -11,9 +11,9 @@ use std::time::Duration;
 use driftless_core::backoff;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::TopicPartition;
-use driftless_engine::reason::StatusReason;
-use driftless_engine::report;
+use driftless_engine::gauges;
 use driftless_engine::status::{EngineStatus, LoginStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{
     LifecycleCommand, Refusal, ReplicationDirection, SiteName, SiteReading, TimelineId,
     TopologyCertainty, TransitionAction,
@@ -24,10 +24,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
-use crate::daemon::monitor::ProtectionMonitor;
 use crate::daemon::pipelines::{OpenedPipelines, PipelineRoster, RosterEntry};
-use crate::daemon::{command_lock, protect};
-use crate::pipeline::work::StopSignals;
+use crate::daemon::verdict_monitor::ProtectionMonitor;
+use crate::daemon::{command_lock, lone_primary};
+use crate::pipeline::pipeline_builder::StopSignals;
 use crate::recovery::direction::{self, ClusterDirections};
 use crate::recovery::execute::PromotionReceipts;
 use crate::recovery::observe::{ClusterView, CommandFacts};
@@ -211,7 +211,7 @@ impl DaemonController {
             self.assigned(plan)
                 .filter(|(_, one)| matches!(one.duty, ControllerDuty::Protect(_)))
                 .map(|(sites, one)| {
-                    Box::pin(protect::protect(
+                    Box::pin(lone_primary::protect(
                         &self.written,
                         sites,
                         one.direction,
@@ -343,7 +343,7 @@ impl DaemonController {
             {
                 status.reset();
                 status.update(|status| status.phase = PipelinePhase::Passive);
-                report::status(&report::PipelineGauges::new(name), &status.get());
+                gauges::status(&gauges::PipelineGauges::new(name), &status.get());
             }
         }
         self.roster.send_replace(roster);
@@ -663,5 +663,5 @@ fn show(duty: &ControllerDuty, status: &mut EngineStatus) {
             status.reason = Some(StatusReason::Yielding);
         }
     }
-    report::status(&report::PipelineGauges::new(&status.name), status);
+    gauges::status(&gauges::PipelineGauges::new(&status.name), status);
 }

@@ -14,10 +14,10 @@ use driftless_core::source::Source;
 use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use driftless_core::timing::wall_clock;
 use driftless_core::transform::RowTransform;
-use driftless_engine::diff::tally::ComparisonCounts;
+use driftless_engine::diff::comparison_counts::ComparisonCounts;
 use driftless_engine::pipeline::RepairRequest;
-use driftless_engine::reason::StatusReason;
 use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status_reason::StatusReason;
 use driftless_journal::relay::{AckPolicy, JournalRelay};
 use futures_util::future::join_all;
 use serde_json::json;
@@ -26,23 +26,23 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::capture;
-use crate::backup::ship::ContinuousBackup;
+use crate::backup::continuous::ContinuousBackup;
 use crate::config::{BackupConfig, Config, PipelineRef};
+use crate::daemon::background_capture::StandIn;
+use crate::daemon::consumer_group::ConsumerGroupMember;
 use crate::daemon::fresh_login::WatchedSide;
-use crate::daemon::group::ConsumerGroupMember;
-use crate::daemon::stand_in::StandIn;
-use crate::daemon::{clock, opposite, watch};
+use crate::daemon::{clock_repair, drift_monitor, loop_detection};
 use crate::objects::announcements::AnnouncedSessions;
 use crate::objects::run::RecordingAnnouncer;
 use crate::objects::{self, ObjectRoute};
 use crate::owner;
-use crate::pipeline::control::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
+use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer, REPAIR_STOPPED};
+use crate::pipeline::open_pipeline::{FollowedSource, OpenPipeline};
+use crate::pipeline::pipeline_builder::{self, StopSignals, halt_on};
 use crate::pipeline::probe::inspect;
-use crate::pipeline::route::{FollowedSource, OpenPipeline};
-use crate::pipeline::shared::{self, reader};
-use crate::pipeline::view::was_consistent;
-use crate::pipeline::work::{self, StopSignals, halt_on};
-use crate::pipeline::{hold, pair, pins, remote_head, scratch};
+use crate::pipeline::source_readers::{self, reader};
+use crate::pipeline::status::was_consistent;
+use crate::pipeline::{ca_pins, compatibility, hold, remote_head, scratch_folder};
 use crate::state_dir::StateDir;
 
 /// LIMIT: while a side is unreachable, driftless logs only one failed attempt out of this many, about one a minute. An
@@ -121,7 +121,7 @@ impl OpenJob {
                     .await
                 }
                 PipelineKind::Rows(route) => {
-                    let watch = Box::pin(pins::watch(&route, self.status.clone()));
+                    let watch = Box::pin(ca_pins::watch(&route, self.status.clone()));
                     tokio::select! {
                         ended = Box::pin(whenever_assigned(config, *route, self.status.clone(), self.leader, stops)) => ended,
                         never = watch => match never {},
@@ -234,7 +234,7 @@ impl OpenedPipelines {
                         })?;
                     // Only a copy at the start of `run` may do that, and never a pipeline that keeps running.
                     route.overwrites_primary = false;
-                    let relay = all.readers.get(&shared::folder(config, pipeline));
+                    let relay = all.readers.get(&source_readers::folder(config, pipeline));
                     let backup =
                         ContinuousBackup::open(config, &pipeline.to_any(), relay, &status)?;
                     watch(PipelineSide::Source, &route.source.inspector);
@@ -320,7 +320,10 @@ impl OpenedPipelines {
         if !pipeline.is_journaled() {
             return Ok(source.0);
         }
-        let reader = match self.readers.entry(shared::folder(&self.config, pipeline)) {
+        let reader = match self
+            .readers
+            .entry(source_readers::folder(&self.config, pipeline))
+        {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(reader(
                 &self.config,
@@ -460,7 +463,7 @@ impl OpenedPipelines {
             let (term, reader) = match &job.sides {
                 PipelineKind::Rows(route) => (
                     stops.term.clone(),
-                    Some(shared::folder(&self.config, &route.pipeline)),
+                    Some(source_readers::folder(&self.config, &route.pipeline)),
                 ),
                 PipelineKind::Objects(..) | PipelineKind::Backup(..) => {
                     (stop_objects.clone(), None)
@@ -592,14 +595,14 @@ async fn run_pipeline(
             error
         }
     };
-    let ownership = match work::own(&route.local, &status, &stops.term).await {
+    let ownership = match pipeline_builder::own(&route.local, &status, &stops.term).await {
         Ok(ownership) => ownership,
         Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),
     };
     route.local.save_end_reason("");
-    shared::remove_old_journals(config, &route.pipeline);
-    scratch::remove_abandoned(&route.local);
+    source_readers::remove_old_journals(config, &route.pipeline);
+    scratch_folder::remove_abandoned(&route.local);
 
     let halt = stops.term.child_token();
     let (requests, mut repairs) = mpsc::channel(1);
@@ -626,7 +629,7 @@ async fn run_pipeline(
         };
 
         if is_new || config.permissions.replace_copy {
-            pins::forget(&route.local);
+            ca_pins::forget(&route.local);
         }
         if is_new {
             route.local.forget_complete();
@@ -634,7 +637,7 @@ async fn run_pipeline(
             route.local.note(|state| state.found = None);
         }
 
-        let mut pipeline = work::pipeline(
+        let mut pipeline = pipeline_builder::pipeline(
             route,
             config,
             ownership.owner().clone(),
@@ -642,13 +645,14 @@ async fn run_pipeline(
             halt.clone(),
         );
         pipeline.settings.permissions.takeover |= is_led;
-        let running = Box::pin(pair::with_warnings(
+        let running = Box::pin(compatibility::with_warnings(
             route,
             &status,
             Box::pin(pipeline.run(&mut repairs)),
         ));
         let running = saving_progress(config, route, &status, running);
-        let (result, opposed) = halt_on(opposite::wait_for_opposite(route), &halt, running).await;
+        let (result, opposed) =
+            halt_on(loop_detection::wait_for_opposite(route), &halt, running).await;
         let result = opposed.map_or(result, Err);
 
         // Otherwise a command is waiting, or the pipeline is about to go on.
@@ -746,7 +750,7 @@ async fn saving_progress<T>(
     tokio::select! {
         biased;
         // First, so that the time is saved before the pipeline acts on it.
-        never = clock::watch(route, status) => match never {},
+        never = clock_repair::watch(route, status) => match never {},
         result = pipeline => {
             let status = status.get();
             let is_whole = status.is_settled
@@ -759,7 +763,7 @@ async fn saving_progress<T>(
         }
         never = note => never,
         never = Box::pin(crate::pipeline::tamper_alarm::watch(route, status)) => match never {},
-        never = Box::pin(watch::watch(config, route, status)) => match never {},
+        never = Box::pin(drift_monitor::watch(config, route, status)) => match never {},
     }
 }
 
@@ -834,10 +838,10 @@ fn router(
 ) -> axum::Router {
     let source = Arc::clone(&route.source.source);
     let head = move || async move {
-        control::answer(source.head().await.map(|head| remote_head::to_json(&head)))
+        control_socket::answer(source.head().await.map(|head| remote_head::to_json(&head)))
     };
     let repair = move || async move {
-        control::answer(
+        control_socket::answer(
             repair(&requests)
                 .await
                 .map(|tally| json!({ "repaired": tally.repaired() })),
@@ -848,7 +852,7 @@ fn router(
         let period = route.timing.periods.quiet;
         move || async move { axum::Json(is_quiet(&status, period).await) }
     };
-    control::router(status.clone())
+    control_socket::router(status.clone())
         .route(ControlRequest::Quiet.path(), get(quiet))
         .route(ControlRequest::Head.path(), get(head))
         .route(ControlRequest::Repair.path(), post(repair))

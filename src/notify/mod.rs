@@ -21,7 +21,7 @@ use serde::Serialize;
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, NotifyConfig};
-use crate::pipeline::overview::{self, ProtectionOverview};
+use crate::pipeline::protection_overview::{self, ProtectionOverview};
 use crate::verdict::ProtectionVerdict;
 use crate::{PromotionReceipt, owner};
 
@@ -110,7 +110,7 @@ fn cluster_name(config: &Config) -> String {
         .sources()
         .map(|pipeline| ProtectionOverview::read(config, pipeline))
         .collect();
-    overview::title(&all, config.names())
+    protection_overview::title(&all, config.names())
 }
 
 /// Sends to the addresses of `notify`. Does nothing for one that is not set.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckFinding, FindingSeverity};
-use driftless_objects::judge::SyncTask;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::pass::SyncTally;
+use driftless_objects::object_verdict::SyncTask;
 use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
 use driftless_objects::store::find;
+use driftless_objects::sync_pass::SyncTally;
 use driftless_objects::transfer::requests;
 
 use crate::objects::{ObjectRoute, warnings};

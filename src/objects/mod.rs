@@ -1,13 +1,13 @@
 //! What the commands do with a pipeline that copies objects.
 //!
-//! `run.rs` keeps the copy up to date. `schedule.rs` decides when to list the objects. `announcements.rs` queues the
-//! recordings that audit events have announced. `check.rs` has `check`, and `once.rs` has the other one-off commands.
+//! `run.rs` keeps the copy up to date. `listing_schedule.rs` decides when to list the objects. `announcements.rs` queues the
+//! recordings that audit events have announced. `check.rs` has `check`, and `one_shot.rs` has the other one-off commands.
 
 pub(crate) mod announcements;
 pub(crate) mod check;
-pub(crate) mod once;
+mod listing_schedule;
+pub(crate) mod one_shot;
 pub(crate) mod run;
-mod schedule;
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use driftless_core::telemetry::names;
 use driftless_core::timing::TimingSettings;
 use driftless_engine::status::{ObjectStatus, ScanProgress, StatusHandle};
 use driftless_objects as objects;
-use driftless_objects::judge::SyncTask;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::pass::{SyncTally, pass};
+use driftless_objects::object_verdict::SyncTask;
 use driftless_objects::store::{ListedObject, ObjectSkipReason};
+use driftless_objects::sync_pass::{SyncTally, pass};
 use driftless_objects::transfer::{ObjectCopier, TransferBudget};
 use futures_util::TryStreamExt as _;
 use metrics::counter;
@@ -85,7 +85,7 @@ impl ObjectRoute {
         [self.pipeline.src.to_string(), self.pipeline.dst.to_string()]
     }
 
-    /// Returns a text that names both sides, like [`crate::pipeline::route::OpenPipeline::sides`].
+    /// Returns a text that names both sides, like [`crate::pipeline::open_pipeline::OpenPipeline::sides`].
     fn sides_text(&self) -> String {
         self.sides().join("\n") + "\n"
     }

@@ -11,12 +11,12 @@ use driftless_core::model::{Checkpoint, PartitionId, Position, UnixMicros, time}
 use driftless_core::telemetry::names;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::reason::StatusReason;
-use driftless_engine::report::{self, PipelineGauges};
+use driftless_engine::gauges::{self, PipelineGauges};
 use driftless_engine::status::{ObjectStatus, PipelinePhase, StatusHandle};
-use driftless_objects::judge::SyncTask;
-use driftless_objects::pass::{SyncTally, pass};
+use driftless_engine::status_reason::StatusReason;
+use driftless_objects::object_verdict::SyncTask;
 use driftless_objects::store::ObjectSkipReason;
+use driftless_objects::sync_pass::{SyncTally, pass};
 use driftless_objects::transfer::ObjectCopier;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -25,10 +25,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::objects::announcements::{AnnouncedSessions, RecordingProgress};
-use crate::objects::schedule::ListingSchedule;
+use crate::objects::listing_schedule::ListingSchedule;
 use crate::objects::{ObjectRoute, problem, warnings};
-use crate::pipeline::control::{self, ControlRequest, ControlSocketServer};
-use crate::pipeline::work::{self, StopSignals};
+use crate::pipeline::control_socket::{self, ControlRequest, ControlSocketServer};
+use crate::pipeline::pipeline_builder::{self, StopSignals};
 
 /// How often to poll the schedule, the announcements and the status.
 const POLL: Duration = Duration::from_millis(100);
@@ -77,7 +77,7 @@ pub(crate) async fn run(
     leader: Option<StatusHandle>,
     stops: StopSignals,
 ) -> Result<()> {
-    let _ownership = match work::own(&route.local, &route.status, &stops.term).await {
+    let _ownership = match pipeline_builder::own(&route.local, &route.status, &stops.term).await {
         Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
@@ -90,7 +90,8 @@ pub(crate) async fn run(
         asked.notify_one();
         axum::Json(())
     });
-    let router = control::router(route.status.clone()).route(ControlRequest::Repair.path(), repair);
+    let router =
+        control_socket::router(route.status.clone()).route(ControlRequest::Repair.path(), repair);
     ControlSocketServer::bind(&route.local)?
         .during(
             router,
@@ -162,7 +163,7 @@ async fn pause_after(route: &ObjectRoute, error: &Error, failures: u32, longest:
     route
         .status
         .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
-    report::objects_failed(&route.pipeline.name, error, failures);
+    gauges::objects_failed(&route.pipeline.name, error, failures);
     tokio::time::sleep(pause).await;
 }
 
@@ -413,7 +414,7 @@ impl ObjectPipelineRunner<'_> {
                     Some(lag) if lag.as_secs() > 0 || open > 0 => PipelinePhase::CatchingUp,
                     Some(_) => PipelinePhase::Following,
                 };
-                report::status(&gauges, status);
+                gauges::status(&gauges, status);
             });
             tokio::time::sleep(POLL).await;
         }

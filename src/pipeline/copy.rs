@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
 use crate::owner;
-use crate::pipeline::outcome::CloneReport;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::{hold, pair, pins, schema, work};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::CloneReport;
+use crate::pipeline::{ca_pins, compatibility, hold, pipeline_builder, schema_sync};
 
 /// Copies the source once, as it is now. Also works if the source's changes cannot be followed.
 ///
@@ -53,7 +53,7 @@ pub(crate) async fn copy(
             route.local.forget_complete();
         }
         route.warn_of_unseen().await;
-        pair::warn(&route, Vec::new()).await;
+        compatibility::warn(&route, Vec::new()).await;
         Result::Ok(())
     };
     tokio::select! {
@@ -61,19 +61,19 @@ pub(crate) async fn copy(
         () = stop.cancelled() => return Ok(None),
     }
     let owner = ownership.owner().clone();
-    let work = work::pipeline(&route, config, owner, status, stop.clone());
+    let work = pipeline_builder::pipeline(&route, config, owner, status, stop.clone());
     let overridden = hold::edit(&route, |known| known).await?;
     let Some(copied) = once(work, &route).await? else {
         return Ok(None);
     };
-    let aligned = Box::pin(schema::align(&route, None, SchemaAlignment::Replica));
+    let aligned = Box::pin(schema_sync::align(&route, None, SchemaAlignment::Replica));
     let Some(differences) = stop.run_until_cancelled(aligned).await else {
         return Ok(None);
     };
     let differences = differences?;
     differences
         .iter()
-        .for_each(|finding| schema::log(&route, finding));
+        .for_each(|finding| schema_sync::log(&route, finding));
     if let Some(overridden) = overridden {
         // Another process may own the pipeline by now, and have a hold of its own.
         hold::edit(&route, |known| {
@@ -82,10 +82,10 @@ pub(crate) async fn copy(
         .await?;
     }
     if config.permissions.replace_copy {
-        pins::forget(&route.local);
+        ca_pins::forget(&route.local);
     }
     if route.is_cluster() {
-        pins::note(&route.local, &*route.whole_sink, &*route.codecs()?[1]).await;
+        ca_pins::note(&route.local, &*route.whole_sink, &*route.codecs()?[1]).await;
     }
     if copied.kept > 0 {
         tracing::warn!(
@@ -94,7 +94,7 @@ pub(crate) async fn copy(
             "kept items that only the destination has; `prune: true` removes them"
         );
     }
-    if let Some(what) = schema::summary(&differences, FindingSeverity::Error) {
+    if let Some(what) = schema_sync::summary(&differences, FindingSeverity::Error) {
         let subject = format!("{}: only the rows are copied", route.id);
         return Err(what.into_error(ErrorKind::Rejected).about(subject));
     }

@@ -1,12 +1,12 @@
 //! Reads and changes the hold of a pipeline.
 
-use driftless_core::control::ControlRecord;
+use driftless_core::control_record::ControlRecord;
 use driftless_core::error::Result;
 use driftless_core::model::BrakeHold;
-use driftless_engine::admit::{Overrides, WriteRefusal, admit};
+use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::status::EngineStatus;
 
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
 
 /// Changes the hold of a pipeline; see [`ControlRecord::edit_hold`].
 pub(crate) async fn edit(

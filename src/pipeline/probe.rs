@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, CheckpointEntry, PipelineRecord, Position, WalkId};
-use driftless_engine::plan::{self, SessionPlan};
+use driftless_engine::session_plan::{self, SessionPlan};
 
 use crate::owner;
-use crate::pipeline::control::{self, LocalProcessState};
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::view::PipelineState;
+use crate::pipeline::control_socket::{self, LocalProcessState};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::status::PipelineState;
 
 /// How often to poll the pipeline's record.
 const POLL: Duration = Duration::from_millis(250);
@@ -39,7 +39,7 @@ pub(crate) async fn in_time<T>(
 /// When the destination does not answer.
 pub(crate) async fn is_running(route: &OpenPipeline) -> Result<bool> {
     if let Ok(LocalProcessState::Answers(view)) =
-        control::status(&route.local, route.timing.limits.status).await
+        control_socket::status(&route.local, route.timing.limits.status).await
         && !matches!(view.state, PipelineState::Passive | PipelineState::Stopped)
     {
         return Ok(true);
@@ -104,7 +104,7 @@ pub(crate) fn next_step(record: &PipelineRecord, extent: &str) -> SessionPlan {
         .iter()
         .map(|lane| lane.checkpoint.clone())
         .collect();
-    plan::plan(&lanes, extent, false, record.foreign)
+    session_plan::plan(&lanes, extent, false, record.foreign)
 }
 
 /// Whether a replica that was complete is in the resync with which a source without a log begins, as after each restart.
@@ -114,21 +114,21 @@ pub(crate) fn resyncs_after_restart(record: &PipelineRecord) -> bool {
         .iter()
         .any(|(partition, _)| partition.is_volatile())
         && frontier.names(&CheckpointEntry::Loaded.id())
-        && plan::generation(&record.checkpoints()) > 1
+        && session_plan::generation(&record.checkpoints()) > 1
 }
 
 /// Whether a `failback` has claimed the old primary, and has not made it a complete replica yet.
 pub(crate) fn is_rejoining(route: &OpenPipeline, record: &PipelineRecord) -> bool {
     let lanes = record.checkpoints();
     route.pipeline.direction.is_seeded
-        && plan::generation(&lanes) <= 1
-        && !plan::was_consistent(&lanes)
+        && session_plan::generation(&lanes) <= 1
+        && !session_plan::was_consistent(&lanes)
         && !is_copied_once(record)
 }
 
 /// Whether `clone` has finished this copy, and no process has followed the source since.
 pub(crate) fn is_copied_once(record: &PipelineRecord) -> bool {
     let frontier = record.frontier();
-    *frontier.get(&WalkId::Clone(plan::newest_clone(std::slice::from_ref(&frontier))).id())
+    *frontier.get(&WalkId::Clone(session_plan::newest_clone(std::slice::from_ref(&frontier))).id())
         == Position::End
 }

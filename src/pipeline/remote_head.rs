@@ -11,7 +11,7 @@ use driftless_core::telemetry::waits::waiting;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::pipeline::control::{self, ControlRequest};
+use crate::pipeline::control_socket::{self, ControlRequest};
 use crate::state_dir::StateDir;
 
 /// LIMIT: how long to wait for the running process to report the head, which it knows only after catching up. One day
@@ -26,7 +26,7 @@ async fn ask(local: &StateDir) -> Result<Option<Value>> {
     loop {
         match waiting(
             "the running process to catch up with the source",
-            control::ask(local, ControlRequest::Head, TIMEOUT),
+            control_socket::ask(local, ControlRequest::Head, TIMEOUT),
         )
         .await
         {

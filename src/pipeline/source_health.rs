@@ -2,14 +2,14 @@
 
 use driftless_core::error::Result;
 use driftless_core::model::PipelineRecord;
-use driftless_core::pages::any_row;
-use driftless_engine::admit::WriteRefusal;
+use driftless_core::page_reader::any_row;
+use driftless_engine::admission::WriteRefusal;
 use driftless_engine::preflight;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::{probe, work};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::{pipeline_builder, probe};
 
 /// What `promote` has found at the source. Only a healthy source is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -62,7 +62,9 @@ pub(crate) async fn harm_since(
     route: &OpenPipeline,
     record: Option<&PipelineRecord>,
 ) -> Result<Option<(SourceHealth, Option<String>)>> {
-    let Some(fact) = preflight::distrust(&work::observer(route, config), record).await? else {
+    let Some(fact) =
+        preflight::distrust(&pipeline_builder::observer(route, config), record).await?
+    else {
         return Ok(None);
     };
     Ok(Some(match fact {

@@ -4,18 +4,18 @@
 use std::convert::Infallible;
 
 use driftless_core::append_only::{LogComparison, TamperAlarm};
-use driftless_core::control::{ControlRecord, ControlStore};
+use driftless_core::control_record::{ControlRecord, ControlStore};
 use driftless_core::error::Result;
 use driftless_core::telemetry::names;
 use driftless_core::timing::wall_clock;
 use driftless_engine::diff::missing_events;
-use driftless_engine::report;
+use driftless_engine::gauges;
 use driftless_engine::status::StatusHandle;
 use metrics::gauge;
 
 use crate::config::{Config, SnapshotConfig};
-use crate::pipeline::outcome::VerifyReport;
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::VerifyReport;
 
 fn control(route: &OpenPipeline) -> Option<&dyn ControlStore> {
     route
@@ -106,7 +106,7 @@ pub(crate) async fn note_comparison(route: &OpenPipeline, verified: &VerifyRepor
         Ok(Some(*alarm))
     });
     if let Some(alarm) = raised.await? {
-        report::tampered(name, alarm);
+        gauges::tampered(name, alarm);
     }
     Ok(())
 }

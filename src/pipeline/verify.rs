@@ -5,26 +5,26 @@ use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{self, UncomparedData, time};
-use driftless_core::pages::any_row;
+use driftless_core::page_reader::any_row;
 use driftless_core::source::{CaptureProfile, CompletenessEvidence};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{WriteRefusal, admit};
+use driftless_engine::admission::{WriteRefusal, admit};
 use driftless_engine::clock::RealClock;
 use driftless_engine::diff::compare::RowDifference;
 use driftless_engine::diff::verify;
-use driftless_engine::plan;
+use driftless_engine::session_plan;
 use driftless_engine::status::StatusHandle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
 use crate::owner;
-use crate::pipeline::control::{self, ControlRequest, LocalProcessState, REPAIR_STOPPED};
-use crate::pipeline::outcome::VerifyReport;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::view::positions;
-use crate::pipeline::{copy, hold, probe, remote_head, work};
+use crate::pipeline::control_socket::{self, ControlRequest, LocalProcessState, REPAIR_STOPPED};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::VerifyReport;
+use crate::pipeline::status::positions;
+use crate::pipeline::{copy, hold, pipeline_builder, probe, remote_head};
 
 /// LIMIT: how long a repair may take. It reads both sides once, which takes less than a day.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -76,7 +76,7 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unrecor
         .map(|record| record.frontier())
         .unwrap_or_default();
     let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
-    let feed = match control::status(&route.local, route.timing.limits.status).await {
+    let feed = match control_socket::status(&route.local, route.timing.limits.status).await {
         Ok(LocalProcessState::Answers(view)) => view.feed,
         _ => None,
     };
@@ -185,7 +185,7 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
         .await?
         .map(|hold| WriteRefusal::of_hold(&hold));
     admit(&format!("repair {}", route.id), held, config.permissions)?;
-    let repaired = control::ask(&route.local, ControlRequest::Repair, REPAIR_TIMEOUT);
+    let repaired = control_socket::ask(&route.local, ControlRequest::Repair, REPAIR_TIMEOUT);
     if let Some(answer) = waiting(
         "the running process to compare both sides and repair the replica",
         repaired,
@@ -210,8 +210,8 @@ async fn repair_copy(config: &Config, pipeline: &PipelineConfig) -> Result<u64> 
     let owner = ownership.owner().clone();
     let shared = StatusHandle::new(&pipeline.name);
     let record = probe::inspect(&route).await?;
-    let mut work = work::pipeline(&route, config, owner, shared.clone(), stop.clone());
-    if record.is_some_and(|record| plan::newest_clone(&[record.frontier()]) > 0) {
+    let mut work = pipeline_builder::pipeline(&route, config, owner, shared.clone(), stop.clone());
+    if record.is_some_and(|record| session_plan::newest_clone(&[record.frontier()]) > 0) {
         // `clone` made this copy, so correct it once. Following the source would leave a slot there that no process
         // reads.
         work.settings.permissions.starts_with_diff = true;
@@ -264,7 +264,7 @@ fn shown((table, key, difference): &DifferenceSample, is_cluster: bool) -> (&'st
     // The name of a sequence is not secret.
     let shown = match table.strip_prefix('!') {
         Some(table) => format!("{table} {}", String::from_utf8_lossy(key)),
-        None if is_cluster => driftless_teleport::resource::name(key, false),
+        None if is_cluster => driftless_teleport::resource_name::name(key, false),
         None => model::shown(table, key),
     };
     (what, shown)

@@ -11,7 +11,7 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{PartitionId, Position, UnixMicros};
 use driftless_core::yaml::units;
-use driftless_journal::past::RecoveryTarget as Resolved;
+use driftless_journal::pitr::RecoveryTarget as Resolved;
 use driftless_journal::{
     self, JournalDisk, JournalKeyring, JournalSnapshot, ReaderCursor, SegmentInfo,
     list as segments, snapshots, verify_beside,
@@ -19,8 +19,8 @@ use driftless_journal::{
 use serde::Serialize;
 
 use crate::config::{AnyPipeline, Config};
-use crate::pipeline::control::{self, ControlRequest};
-use crate::pipeline::shared::{self, ReadOnlyJournal, unread};
+use crate::pipeline::control_socket::{self, ControlRequest};
+use crate::pipeline::source_readers::{self, ReadOnlyJournal, unread};
 use crate::recovery::direction;
 use crate::state_dir::StateDir;
 
@@ -180,7 +180,7 @@ fn journaled_readers(config: &Config, written: &AnyPipeline) -> Vec<AnyPipeline>
     let all = direction::readers_by_timeline(config, written).into_iter();
     let (mut present, mut absent): (Vec<_>, Vec<_>) = all
         .map(|(_, reader)| reader)
-        .partition(|reader| shared::folder(config, reader).is_dir());
+        .partition(|reader| source_readers::folder(config, reader).is_dir());
     if present.is_empty() {
         present.extend(absent.pop());
     }
@@ -230,7 +230,7 @@ pub(crate) async fn warn_of_unread(config: &Config) {
         let local = StateDir::new(&config.state_dir, &log.name);
         // If a process answers, another configuration with the same `state_dir` uses this journal.
         if matches!(
-            control::ask(&local, ControlRequest::Status, config.timing.limits.status).await,
+            control_socket::ask(&local, ControlRequest::Status, config.timing.limits.status).await,
             Ok(None)
         ) {
             tracing::warn!(

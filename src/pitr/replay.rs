@@ -6,26 +6,26 @@
 
 use std::sync::Arc;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, HistoryRange, RowChange, family};
-use driftless_core::pool::BatchPool;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{
+use driftless_journal::pitr::{
     EmptyStore, RecoveryPoint, RecoveryTarget as Resolved, ReplaySource, ReplaySpeed, SpanSummary,
     find_point, survey,
 };
 use driftless_journal::time_range;
 use driftless_journal::{JournalDisk, JournalKeyring, JournalReader};
-use driftless_teleport::filter::classes;
+use driftless_teleport::filter::item_classes;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
-use crate::pipeline::outcome::{PlannedChanges, ReplayReport};
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::shared::ReadOnlyJournal;
-use crate::pipeline::view::positions;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::{PlannedChanges, ReplayReport};
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pipeline::status::positions;
+use crate::pitr::history_writer::{PastRun, seek, speed};
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::past::{PastRun, seek, speed};
 
 /// What to replay.
 #[derive(Clone, Debug)]
@@ -156,7 +156,7 @@ fn category(row: RowChange<'_>, layout: DataLayout) -> std::borrow::Cow<'_, str>
     if layout == DataLayout::Raw {
         return row.table.name.trim_start_matches('!').into();
     }
-    match (row.op, classes::of(row.key)) {
+    match (row.op, item_classes::of(row.key)) {
         (ChangeOp::Clear, _) => "all".into(),
         (_, Some(known)) => known.class.name().into(),
         (_, None) => family(row.key).unwrap_or("other").into(),

@@ -12,7 +12,7 @@ use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_journal::JournalReader;
 use driftless_journal::backup::{DownloadedJournal, LogEntryManifest, RestoreWindow, WindowFit};
-use driftless_journal::past::{RecoveryPoint, last_observed_time};
+use driftless_journal::pitr::{RecoveryPoint, last_observed_time};
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};
 use jiff::Timestamp;
@@ -20,11 +20,11 @@ use tokio::time::timeout;
 
 use crate::backup::{read, writers};
 use crate::config::{AnyPipeline, BackupConfig, Config};
-use crate::pipeline::control::{self, LocalProcessState};
-use crate::pipeline::shared::{self, ReadOnlyJournal, usual_delay};
-use crate::pipeline::view::PipelineState;
+use crate::pipeline::control_socket::{self, LocalProcessState};
+use crate::pipeline::source_readers::{self, ReadOnlyJournal, usual_delay};
+use crate::pipeline::status::PipelineState;
+use crate::pitr::history_writer::seek;
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::past::seek;
 use crate::recovery::direction::readers_by_timeline;
 use crate::state_dir::{ObservedPeriods, StateDir};
 
@@ -337,7 +337,7 @@ async fn wait_for_journal(
     log: &ReadOnlyJournal,
     time: Timestamp,
 ) -> Result<()> {
-    let observed = || shared::observed(config, reader).complete;
+    let observed = || source_readers::observed(config, reader).complete;
     let Some(end) = ends_before(log, observed(), time).await? else {
         return Ok(());
     };
@@ -350,7 +350,7 @@ async fn wait_for_journal(
     let catching_up = async {
         while observed() < Some(time.as_microsecond())
             && let Ok(LocalProcessState::Answers(view)) =
-                control::status(&local, timing.limits.status).await
+                control_socket::status(&local, timing.limits.status).await
             && view.state != PipelineState::Passive
         {
             tokio::time::sleep(timing.periods.tick).await;
@@ -417,7 +417,8 @@ pub(crate) async fn refuse_outrun(
     }
 
     let local = StateDir::new(&config.state_dir, &reader.name);
-    if let Ok(LocalProcessState::Answers(view)) = control::status(&local, limits.status).await
+    if let Ok(LocalProcessState::Answers(view)) =
+        control_socket::status(&local, limits.status).await
         && view.state == PipelineState::Passive
     {
         later = Some(Timestamp::now());
@@ -551,7 +552,7 @@ impl CaptureTimes {
 
     fn of_journal(config: &Config, reader: &AnyPipeline) -> Self {
         Self {
-            observed: shared::observed(config, reader),
+            observed: source_readers::observed(config, reader),
             usual_delay: reader
                 .src
                 .traits()

@@ -10,7 +10,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, HistoryRange, commit_time};
 use driftless_core::store::RowStore as _;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::past::{
+use driftless_journal::pitr::{
     RecoveryPoint, ReplaySource, ReplaySpeed, SnapshotStore, SpanSummary, base, survey,
 };
 use driftless_journal::{
@@ -20,12 +20,12 @@ use driftless_journal::{
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, PipelineConfig};
-use crate::pipeline::outcome::RestoreReport;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::shared::ReadOnlyJournal;
-use crate::pipeline::view::positions;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::reports::RestoreReport;
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pipeline::status::positions;
+use crate::pitr::history_writer::{PastRun, seek};
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::past::{PastRun, seek};
 
 /// How a state is written.
 #[derive(Default)]

@@ -8,18 +8,18 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, HistoryRange, LaneClaim, LaneCommit,
 };
-use driftless_core::pages::each_row;
+use driftless_core::page_reader::each_row;
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::admit::{Overrides, WriteRefusal, admit};
+use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::status::StatusHandle;
 use driftless_journal::JournalReader;
-use driftless_journal::past::SnapshotStore;
+use driftless_journal::pitr::SnapshotStore;
 use driftless_teleport::test_cluster::TestClusterComparison;
 use tokio_util::sync::CancellationToken;
 
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pitr::history_writer::PastRun;
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::past::PastRun;
 use crate::pitr::restore;
 
 impl PastRun<'_> {

@@ -9,7 +9,7 @@ use driftless_core::model::TopicPartition;
 use driftless_lifecycle::{
     LifecycleCommand, PrimaryClaim, ReplicationDirection, SiteName, Timeline, TransitionAction,
 };
-use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::item_classes::ItemClass;
 
 use crate::config::{
     AnyPipeline, Config, FilterRules, LaneCount, ObjectPipeline, PipelineConfig, SnapshotConfig,

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_core::control::{ControlLease, ControlRecord};
+use driftless_core::control_record::{ControlLease, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;

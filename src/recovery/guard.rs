@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
-use driftless_core::guard::{CheckpointEdit, LiveClusterGuard};
+use driftless_core::live_cluster_guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{ChangeBatch, Checkpoint, PipelineId, PipelineRecord, UnixMicros};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, CaptureProfile, ChangeStream, Source};
 use driftless_engine::pipeline::DestinationDemoter;
 use driftless_lifecycle::{
     LifecycleCommand, ReplicationDirection, SiteName, SiteReading, TransitionAction,
     TransitionOverrides,
 };
-use driftless_teleport::guard::ClusterGuard;
+use driftless_teleport::live_cluster_guard::ClusterGuard;
 use driftless_teleport::test_cluster::TestClusterCheck;
 
 use crate::recovery::execute::PromotionReceipts;

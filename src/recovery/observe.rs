@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use driftless_core::control::{self, ControlRecord};
+use driftless_core::control_record::{self, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BrakeHold, DetectedDamage, OwnerId};
-use driftless_core::pages::any_row;
+use driftless_core::page_reader::any_row;
 use driftless_journal::backup::LogEntryManifest;
 use driftless_lifecycle::{
     AdvisedCommand, BySite, ClusterObservation, ClusterTopology, LifecycleCommand, PrimaryClaim,
@@ -16,7 +16,7 @@ use driftless_lifecycle::{
     TimelineId, TopologyCertainty, TransitionAction, TransitionEvidence, TransitionOverrides,
     decide, resolve,
 };
-use driftless_teleport::cluster::read_authorities;
+use driftless_teleport::cluster_summary::read_authorities;
 use jiff::Timestamp;
 use serde_json::Value;
 use uuid::Uuid;
@@ -91,7 +91,7 @@ impl SiteAnswer {
 
     fn of_error(error: &Error) -> Self {
         let is_final = matches!(error.fault(), ErrorKind::Refused | ErrorKind::Config)
-            || error.code() == Some(control::STANDBY);
+            || error.code() == Some(control_record::STANDBY);
         Self {
             reading: if is_final {
                 SiteReading::Unreadable

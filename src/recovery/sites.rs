@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::control::ControlStore;
+use driftless_core::control_record::ControlStore;
 use driftless_core::convert::ItemCodec;
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, Result};

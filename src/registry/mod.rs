@@ -12,12 +12,12 @@ mod tests;
 use std::sync::Arc;
 
 use driftless_core::convert::{AuditEventCodec, ItemCodec, ItemSizeLimit, RowConverter};
-use driftless_core::damage::{DamagePolicy, RawPolicy};
+use driftless_core::damage_policy::{DamagePolicy, RawPolicy};
 use driftless_core::endpoint::{BackendRegistration, EndpointSettings};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, DataLayout};
-use driftless_teleport::damage::ClusterPolicy;
-use driftless_teleport::items::ItemConverter;
+use driftless_teleport::damage_policy::ClusterPolicy;
+use driftless_teleport::item_converter::ItemConverter;
 
 /// The backends of this build, in the order in which messages name them.
 const ALL: &[BackendRegistration] = &[

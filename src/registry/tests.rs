@@ -8,11 +8,11 @@ use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::{
     BackendItem, BackendName, ChangeOp, DataLayout, RowChange, SourceTable, UnixMicros,
 };
-use driftless_dynamodb::{BACKEND as DYNAMODB, item as dynamodb};
+use driftless_dynamodb::{BACKEND as DYNAMODB, teleport_item as dynamodb};
 use driftless_etcd::{BACKEND as ETCD, body as etcd};
 use driftless_postgres::BACKEND as POSTGRESQL;
-use driftless_postgres::kvrow::{self, KvColumnIndexes};
-use driftless_postgres::rowcodec::{self, ColumnValue};
+use driftless_postgres::body::{self, ColumnValue};
+use driftless_postgres::kv_row::{self, KvColumnIndexes};
 use driftless_sqlite::BACKEND as SQLITE;
 use driftless_sqlite::body::{self, SqliteRowBody};
 use rusqlite::types::ValueRef;
@@ -97,7 +97,7 @@ fn stored(backend: BackendName, key: &str, item: &BackendItem) -> Stored {
             Arc::default()
         }
         _ => {
-            let shape = kvrow::shape("public");
+            let shape = kv_row::shape("public");
             KvColumnIndexes::of(&shape)
                 .unwrap()
                 .from_item(key.as_bytes(), item, &mut out);
@@ -122,7 +122,7 @@ fn carried(converter: &dyn RowConverter, from: &Stored, sink: BackendName) -> St
         }
     };
     let table = if sink == POSTGRESQL {
-        kvrow::shape("public").table()
+        kv_row::shape("public").table()
     } else {
         Arc::default()
     };
@@ -150,7 +150,7 @@ fn read(backend: BackendName, body: &[u8]) -> BackendItem {
         SQLITE => body::to_item(body).unwrap(),
         ETCD => etcd::to_item(body).unwrap(),
         DYNAMODB => dynamodb::to_item(body).unwrap(),
-        _ => KvColumnIndexes::of(&kvrow::shape("public"))
+        _ => KvColumnIndexes::of(&kv_row::shape("public"))
             .unwrap()
             .to_item(body)
             .unwrap(),
@@ -326,7 +326,7 @@ fn too_precise_expiry_is_rounded_up_and_counts_as_equal() {
     let source = stored(SQLITE, "/k", &item(b"v", fine, R));
     let sink = carried(&*converter, &source, POSTGRESQL);
     assert!(converter.same(source.row(), sink.row()).unwrap());
-    let read = KvColumnIndexes::of(&kvrow::shape("public"))
+    let read = KvColumnIndexes::of(&kv_row::shape("public"))
         .unwrap()
         .to_item(&sink.body)
         .unwrap();
@@ -439,17 +439,17 @@ fn rewriting_key_or_value_keeps_the_other_fields() {
 #[test]
 fn rewriting_keeps_text_format_and_unchanged_columns() {
     let bodies = (registration(POSTGRESQL).codec)(&ItemSizeLimit::default()).unwrap();
-    let table = kvrow::shape("public").table();
+    let table = kv_row::shape("public").table();
     let body = |key: ColumnValue<'_>, value: ColumnValue<'_>| {
         let mut out = Vec::new();
-        rowcodec::begin(&mut out, 4);
+        body::begin(&mut out, 4);
         for value in [
             key,
             value,
             ColumnValue::Text(b"infinity"),
             ColumnValue::Text(R.as_bytes()),
         ] {
-            rowcodec::push(&mut out, value);
+            body::push(&mut out, value);
         }
         out
     };

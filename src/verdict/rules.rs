@@ -5,7 +5,7 @@
 
 use driftless_core::error::RemedyCommand;
 use driftless_core::model::{BrakeHold, TopicPartition};
-use driftless_engine::reason::StatusReason;
+use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 
 use super::safeguards::DestinationRole;
@@ -13,8 +13,8 @@ use super::{
     ConcernKind, CopyKind, PipelineSafeguards, ProtectionConcern, ProtectionLevel,
     ProtectionVerdict, RecoverableCopy, span,
 };
-use crate::pipeline::reasons::{StatusReasons, undo_command};
-use crate::pipeline::view::{PipelineState, PipelineStatus};
+use crate::pipeline::status::{PipelineState, PipelineStatus};
+use crate::pipeline::status_reasons::{StatusReasons, undo_command};
 
 /// LIMIT: seconds that the backup beside a replica may lack. It is shipped every ten.
 pub(crate) const OLD_BACKUP: f64 = 300.0;

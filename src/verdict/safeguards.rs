@@ -6,7 +6,7 @@ use driftless_core::model::{BrakeHold, TopicPartition, commit_time};
 use jiff::Timestamp;
 
 use crate::config::{Config, DestinationSlot, PipelineConfig};
-use crate::pipeline::overview;
+use crate::pipeline::protection_overview;
 use crate::state_dir::{FailedDrill, StateDir};
 
 /// What the configuration expects of one pipeline, and what this machine has found out about it.
@@ -106,7 +106,8 @@ impl PipelineSafeguards {
             .flatten();
         let local = StateDir::new(&written.state_dir, name);
         let state = local.state();
-        let cluster = overview::cluster(pipeline, &state).filter(|_| pipeline.is_standby());
+        let cluster =
+            protection_overview::cluster(pipeline, &state).filter(|_| pipeline.is_standby());
 
         Self {
             destination,

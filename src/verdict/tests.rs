@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use driftless_core::model::{BrakeHold, DetectedDamage};
-use driftless_engine::reason::StatusReason;
 use driftless_engine::status::BackupStatus;
+use driftless_engine::status_reason::StatusReason;
 use jiff::SignedDuration;
 
 use super::ConcernKind::*;
 use super::ProtectionLevel::{Degraded, Protected, Unknown, Unprotected};
 use super::safeguards::DestinationRole;
 use super::*;
-use crate::pipeline::view::{PipelineState, PipelineStatus};
+use crate::pipeline::status::{PipelineState, PipelineStatus};
 
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
 

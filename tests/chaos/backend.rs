@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_testkit::dynamodb::{DynamoService, simulator_at, teleport_key, teleport_table};
 use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup};
-use driftless_testkit::pg::PostgresServer;
+use driftless_testkit::postgres::PostgresServer;
 use driftless_testkit::teleport::{self, PgDb, SqliteDb, TeleportItem, hex};
 use driftless_testkit::until::until;
 use serde_json::{Value, json};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use driftless_testkit::etcd::{
     EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault, TestCertificates,
 };
-use driftless_testkit::pg;
 use driftless_testkit::pgbouncer::PgBouncer;
+use driftless_testkit::postgres;
 use driftless_testkit::program::has_passed;
 use driftless_testkit::until::{until, within};
 use serde_json::json;
@@ -53,7 +53,9 @@ fn start_backend(
     certificates: &TestCertificates,
 ) -> ChaosBackend {
     if kind != BackendKind::Etcd {
-        return ChaosBackend::start(kind, folder, || pg::own("routine", &["shared_buffers=8MB"]));
+        return ChaosBackend::start(kind, folder, || {
+            postgres::own("routine", &["shared_buffers=8MB"])
+        });
     }
 
     let setup = EtcdSetup {
@@ -115,7 +117,7 @@ impl ManagedSite {
                     None => json!({"type": "postgresql", "conn_string": direct}),
                     Some((name, _)) => json!({
                         "type": "postgresql",
-                        "conn_string": url(&format!("postgres:{}", pg::PASSWORD), name.port),
+                        "conn_string": url(&format!("postgres:{}", postgres::PASSWORD), name.port),
                         "change_feed_conn_string": direct,
                     }),
                 }

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use driftless_testkit::etcd::{FaultProxy, NetworkFault};
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::uuid;
 use jiff::Timestamp;
@@ -45,7 +45,11 @@ impl ChaosSite {
         fs::create_dir_all(mount.join("recordings")).unwrap();
         fs::write(mount.with_extension("away"), "").unwrap();
 
-        let backend = ChaosBackend::start(kind, &mount, [pg::primary, pg::secondary][index]);
+        let backend = ChaosBackend::start(
+            kind,
+            &mount,
+            [postgres::primary, postgres::secondary][index],
+        );
         let proxy = backend.port().map(FaultProxy::to);
         let (yaml, uri) = backend.addresses(proxy.as_ref().map(|proxy| proxy.port));
         Self {

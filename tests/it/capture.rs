@@ -1,6 +1,6 @@
 //! A pipeline without a destination fills its journal. A sink that was down then catches up from there.
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
@@ -70,7 +70,7 @@ fn captured_changes_reach_the_sink_after_the_source_trims_its_log() {
 
 #[test]
 fn a_capture_resumes_after_a_kill_and_a_second_process_stands_by() {
-    let source = PgDb::create(pg::primary(), "capture", &items(50));
+    let source = PgDb::create(postgres::primary(), "capture", &items(50));
     let folder = tempfile::tempdir().unwrap();
     let yaml = format!(
         "name: captured\nsrc: {{ type: postgresql, conn_string: {:?} }}\ndst: {{ type: sqlite, path: {:?} }}\n",
@@ -113,7 +113,7 @@ fn a_capture_resumes_after_a_kill_and_a_second_process_stands_by() {
 /// This pipeline read its source directly, so it has no journal yet when its sink goes down.
 #[test]
 fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
-    let source = PgDb::create(pg::primary(), "captured_later", &items(50));
+    let source = PgDb::create(postgres::primary(), "captured_later", &items(50));
     let folder = tempfile::tempdir().unwrap();
     let sink = SqliteDb::at(folder.path().join("dst"));
     let yaml = format!(
@@ -157,8 +157,8 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
 #[ignore = "make test-long"]
 fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
     let (shared, own) = (
-        PgDb::create(pg::primary(), "slots", &items(5)),
-        PgDb::create(pg::primary(), "slots", &items(5)),
+        PgDb::create(postgres::primary(), "slots", &items(5)),
+        PgDb::create(postgres::primary(), "slots", &items(5)),
     );
     let folder = tempfile::tempdir().unwrap();
     let yaml = |more: &str| {

@@ -11,7 +11,7 @@ use driftless_dynamodb as dynamodb;
 use driftless_etcd::EtcdSettings;
 use driftless_postgres as postgres;
 use driftless_sqlite as sqlite;
-use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::filter::rules::{
     FilterProfile, FilterRules, RenameRule, ReplaceRule, ValueSubstitution,
 };

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use driftless_testkit::boto::{DynamoDb, simulated};
-use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::etcd_backend::EtcdDb;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{etcd, pg};
+use driftless_testkit::{etcd, postgres};
 use serde_json::{Value, json};
 
 pub fn teleport() -> PathBuf {
@@ -95,7 +95,7 @@ fn auth_server_runs_on_a_copy_in_each_backend() {
     let source = new_cluster(folder.path());
     let sinks = [
         SqliteDb::at(folder.path().join("dst")).yaml(),
-        PgDb::empty(pg::secondary(), "drill").yaml_by(pg::secondary().port),
+        PgDb::empty(postgres::secondary(), "drill").yaml_by(postgres::secondary().port),
         EtcdDb::empty(etcd::sink(), "drill").yaml(),
         DynamoDb::absent_at(simulated(&json!({})), "drill").yaml(),
     ];
@@ -384,7 +384,7 @@ fn assert_only_marked_stores_go(sink: &str, stores: impl Fn() -> usize) {
 #[test]
 #[ignore = "make test-long"]
 fn leftovers_on_a_real_backend_are_removed_by_their_mark() {
-    let database = PgDb::empty(pg::secondary(), "drill_real");
+    let database = PgDb::empty(postgres::secondary(), "drill_real");
     database.run("create database driftless_drill_0");
     database.run("comment on database driftless_drill_0 is 'mine'");
     assert_only_marked_stores_go(&database.yaml_by(database.server.port), || {

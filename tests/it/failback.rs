@@ -3,11 +3,11 @@
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{boto, etcd, pg};
+use driftless_testkit::{boto, etcd, postgres};
 use serde_json::json;
 
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 use crate::standby::cloned;
 
 fn resource(kind: &str, name: &str) -> String {
@@ -108,7 +108,7 @@ fn from_sqlite_to_etcd_and_back() {
 fn from_postgresql_to_dynamodb_and_back() {
     round_trip(
         "failback-b",
-        &RouteSide::pg(pg::primary(), "failback", Some(&cluster_items())),
+        &RouteSide::pg(postgres::primary(), "failback", Some(&cluster_items())),
         &RouteSide::dynamo(boto::simulated(&json!({})), "failback", None),
     );
 }
@@ -117,8 +117,8 @@ fn from_postgresql_to_dynamodb_and_back() {
 #[ignore = "make test-long"]
 fn raw_tables_fail_back() {
     let (old, new) = (
-        PgDb::empty(pg::primary(), "failback_old"),
-        PgDb::empty(pg::primary(), "failback_new"),
+        PgDb::empty(postgres::primary(), "failback_old"),
+        PgDb::empty(postgres::primary(), "failback_new"),
     );
     old.run("create table t (id serial primary key); insert into t default values");
     let side = |db: &PgDb, more| {

@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{FUTURE, TeleportItem, assert_same, expected, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 
 /// A route between two stores, with a folder for SQLite files.
 struct FilterFixture {
@@ -29,11 +29,11 @@ impl FilterFixture {
         let hint = format!("filter_{name}");
         let source = match &route[..1] {
             "s" => RouteSide::sqlite(&folder.path().join("src"), Some(items)),
-            _ => RouteSide::pg(pg::primary(), &hint, Some(items)),
+            _ => RouteSide::pg(postgres::primary(), &hint, Some(items)),
         };
         let sink = match &route[1..] {
             "s" => RouteSide::sqlite(&folder.path().join("dst"), None),
-            _ => RouteSide::pg(pg::own("searched", &[]), &hint, None),
+            _ => RouteSide::pg(postgres::own("searched", &[]), &hint, None),
         };
         Self {
             name: format!("{hint}_{route}"),

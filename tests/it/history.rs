@@ -3,11 +3,11 @@
 use std::process::Command;
 
 use driftless_testkit::boto::DynamoDb;
-use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::etcd_backend::EtcdDb;
 use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, uuid};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{etcd, pg};
+use driftless_testkit::{etcd, postgres};
 use serde_json::{Value, json};
 
 /// The stdout of a command that succeeds. It goes to no log, so it may hold secrets.
@@ -337,12 +337,12 @@ fn a_gap_is_listed_and_no_version_is_carried_across_it() {
 fn a_role_survives_a_patch_and_a_truncate_of_postgresql() {
     let (site, source) = (
         TestSite::new("history-pg", ""),
-        PgDb::create(pg::primary(), "history", &[]),
+        PgDb::create(postgres::primary(), "history", &[]),
     );
     source.run("alter table kv replica identity default, alter value set storage external");
     let large = "x".repeat(20_000);
     source.put(&stored("dev", &large));
-    let [src, dst] = [&source, &PgDb::empty(pg::secondary(), "history")]
+    let [src, dst] = [&source, &PgDb::empty(postgres::secondary(), "history")]
         .map(|db| format!("{{ type: postgresql, conn_string: {:?} }}", db.url()));
     site.configure(&format!("name: history_kv\nsrc: {src}\ndst: {dst}"));
     let _running = start(&site, 1);
@@ -364,7 +364,7 @@ fn a_role_survives_a_patch_and_a_truncate_of_postgresql() {
 #[ignore = "make test-long"]
 fn a_raw_row_is_followed_through_patches_new_keys_and_a_truncate() {
     let [source, sink] =
-        [pg::primary(), pg::secondary()].map(|server| PgDb::empty(server, "history"));
+        [postgres::primary(), postgres::secondary()].map(|server| PgDb::empty(server, "history"));
     source.run(
         "create table t (id serial primary key, v text, big text); alter table t alter big set storage external;
          create table tt (id int primary key); insert into tt values (1);

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use driftless_testkit::program::{RunningProgram, TestSite};
-use driftless_testkit::scale::PLANTED;
 use driftless_testkit::secrets::leaks;
 use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, uuid};
+use driftless_testkit::test_size::PLANTED;
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{paths, pg, scale};
+use driftless_testkit::{paths, postgres, test_size};
 
 use crate::backup::until_shipped;
 use crate::promote::{assert_says, cluster_items};
@@ -17,9 +17,9 @@ fn compared_at(site: &TestSite, pipeline: usize) -> Option<i64> {
 /// Goes through a snapshot, a backlog, comparisons and a restore with the `mib` that a refusal advises.
 fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
     let site = TestSite::new("memory", "");
-    let source = PgDb::create(pg::own("memory", &[]), "memory", &cluster_items());
+    let source = PgDb::create(postgres::own("memory", &[]), "memory", &cluster_items());
     let replicas: Vec<_> = (0..replicas)
-        .map(|_| PgDb::empty(pg::secondary(), "memory"))
+        .map(|_| PgDb::empty(postgres::secondary(), "memory"))
         .collect();
 
     let mut pipelines = "reader: p0\npipelines:\n".to_owned();
@@ -38,7 +38,7 @@ fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
     site.timing("first_verify=1s,guard=1s,backup=1s");
 
     let mut peaks = Vec::new();
-    fill(&source, scale::pick(1_000, 100_000));
+    fill(&source, test_size::pick(1_000, 100_000));
     for work in ["snapshot", "backlog"] {
         source.run("update kv set revision = gen_random_uuid()");
         let started = jiff::Timestamp::now().as_microsecond();
@@ -62,7 +62,7 @@ fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
             .all(|replica| replica.run(CHECKSUM) == expected)
     );
     if has_backup {
-        let copy = PgDb::empty(pg::secondary(), "restored");
+        let copy = PgDb::empty(postgres::secondary(), "restored");
         let restore = [
             &paths::program(),
             "restore",
@@ -79,8 +79,8 @@ fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
         assert_eq!(copy.run(CHECKSUM), expected);
     }
 
-    scale::figure("12.4", &advice, format!("peaks in MiB: {peaks:?}"));
-    assert!(!scale::full() || peaks.iter().all(|(_, peak)| *peak <= mib + 32));
+    test_size::figure("12.4", &advice, format!("peaks in MiB: {peaks:?}"));
+    assert!(!test_size::full() || peaks.iter().all(|(_, peak)| *peak <= mib + 32));
 }
 
 #[test]

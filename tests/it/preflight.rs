@@ -3,8 +3,8 @@
 
 use driftless_testkit::dynamodb::{DynamoService, simulator_at, teleport_table};
 use driftless_testkit::etcd;
-use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::etcd_backend::EtcdDb;
+use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::program::{CommandOutput, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb, items};
 use driftless_testkit::until::PATIENCE;
@@ -124,8 +124,8 @@ const REFUSED_TABLES: [(&str, &str, &str, &str); 10] = [
 #[ignore = "make test-long"]
 fn check_names_every_table_that_run_refuses() {
     let (source, sink) = (
-        PgDb::empty(pg::primary(), "refused"),
-        PgDb::empty(pg::secondary(), "refused"),
+        PgDb::empty(postgres::primary(), "refused"),
+        PgDb::empty(postgres::secondary(), "refused"),
     );
     let mut all = Vec::new();
     for (schema, there, here, says) in REFUSED_TABLES {
@@ -179,9 +179,9 @@ fn check_names_what_each_backend_refuses() {
     ] {
         assert_eq!(service.call("CreateTable", &description).status, 200);
     }
-    let newer = PgDb::create(pg::secondary(), "refused_newer", &[]);
+    let newer = PgDb::create(postgres::secondary(), "refused_newer", &[]);
     newer.run("insert into backend_version (version) values (3)");
-    let strange = PgDb::empty(pg::secondary(), "refused_strange");
+    let strange = PgDb::empty(postgres::secondary(), "refused_strange");
     strange.run("create table kv (key bytea primary key)");
     let etcd = EtcdDb::empty(etcd::sink(), "refused");
     let within = EtcdDb {
@@ -249,8 +249,8 @@ fn check_names_what_each_backend_refuses() {
 /// The source, the sink and the site of a copy of all tables in the schema `public`.
 fn route(name: &str) -> (PgDb, PgDb, TestSite) {
     let (source, sink) = (
-        PgDb::empty(pg::primary(), name),
-        PgDb::empty(pg::secondary(), name),
+        PgDb::empty(postgres::primary(), name),
+        PgDb::empty(postgres::secondary(), name),
     );
     let site = TestSite::new(name, &yaml(name, &source, &sink));
     (source, sink, site)
@@ -326,7 +326,7 @@ fn missing_schema_objects_are_reported_until_the_schema_is_loaded() {
         said(&cloned)
     );
 
-    let whole = PgDb::empty(pg::secondary(), "lacks_nothing");
+    let whole = PgDb::empty(postgres::secondary(), "lacks_nothing");
     load_schema(source.server, &source, &whole);
     site.configure(&yaml("lacks_nothing", &source, &whole));
     let checked = site.run("check", &["-v"]);
@@ -440,12 +440,12 @@ fn ascii(server: &'static PostgresServer, hint: &str) -> PgDb {
 #[test]
 #[ignore = "make test-long"]
 fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
-    let source = ascii(pg::primary(), "ascii");
+    let source = ascii(postgres::primary(), "ascii");
     source
         .run("create table t (id int primary key, v text); insert into t values (1, 'fine'), (2, E'planted-caf\\xe9')");
     let bytes = "select id, encode(convert_to(v, 'SQL_ASCII'), 'hex') from t order by id";
 
-    let sink = PgDb::empty(pg::secondary(), "ascii_refused");
+    let sink = PgDb::empty(postgres::secondary(), "ascii_refused");
     sink.run(&format!(
         "alter database {} set log_min_messages = fatal",
         sink.name
@@ -475,7 +475,7 @@ fn bytes_that_are_not_text_are_copied_or_their_row_is_named() {
         .unwrap();
     assert_eq!(source.run(query), "2", "{query}");
 
-    let sink = ascii(pg::secondary(), "ascii_taken");
+    let sink = ascii(postgres::secondary(), "ascii_taken");
     let site = TestSite::new("ascii-taken", &yaml("ascii_taken", &source, &sink));
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -549,7 +549,7 @@ fn check_reports_a_state_dir_that_cannot_be_created() {
 #[test]
 fn a_wrong_source_creates_no_database() {
     let (there, site) = (
-        PgDb::empty(pg::primary(), "uncreated"),
+        PgDb::empty(postgres::primary(), "uncreated"),
         TestSite::new("uncreated", ""),
     );
     let dst = there

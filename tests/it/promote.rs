@@ -5,8 +5,8 @@ use std::process::Command;
 
 use driftless_testkit::boto::{DynamoDb, simulated};
 use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
-use driftless_testkit::etcddb::EtcdDb;
-use driftless_testkit::pg;
+use driftless_testkit::etcd_backend::EtcdDb;
+use driftless_testkit::postgres;
 use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::teleport::{
     PgDb, REVISION, SqliteDb, TeleportItem, hex, items, now_us, sqlite_time,
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::brake::side;
 use crate::lifecycle::outlives_promotion;
-use crate::prove::sides::{ClusterWorkload, RouteSide};
+use crate::prove::route_side::{ClusterWorkload, RouteSide};
 
 const CLUSTER: &str = "example.com";
 
@@ -339,7 +339,7 @@ fn sqlite_is_promoted_and_the_cluster_goes_home() {
 #[test]
 #[ignore = "make test-long"]
 fn postgresql_is_promoted_and_the_cluster_goes_home() {
-    let sink = PgDb::empty(pg::secondary(), "promote");
+    let sink = PgDb::empty(postgres::secondary(), "promote");
     let has = |key: &str| {
         sink.dump(now_us())
             .iter()
@@ -524,8 +524,8 @@ fn last_changes_remove_the_authorities(brake: bool) {
 fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let folder = tempfile::tempdir().unwrap();
     let (source, way) = (
-        PgDb::create(pg::primary(), "promote_silent", &cluster_items()),
-        FaultProxy::to(pg::primary().port),
+        PgDb::create(postgres::primary(), "promote_silent", &cluster_items()),
+        FaultProxy::to(postgres::primary().port),
     );
     let sink = SqliteDb::at(folder.path());
     let yaml = format!(
@@ -552,10 +552,10 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
 #[test]
 #[ignore = "make test-long"]
 fn copies_of_tables_are_promoted_although_their_source_is_lost() {
-    let server = pg::own("promote-raw", &[]);
+    let server = postgres::own("promote-raw", &[]);
     let (source, sink) = (
         PgDb::empty(server, "promote_raw"),
-        PgDb::empty(pg::secondary(), "promote_raw"),
+        PgDb::empty(postgres::secondary(), "promote_raw"),
     );
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
     let yaml = format!(
@@ -886,7 +886,7 @@ fn the_slower_of_two_operators_keeps_the_first_receipt() {
 #[test]
 #[ignore = "make test-long"]
 fn a_source_is_quiet_although_the_journal_repeats_its_last_large_transaction() {
-    let source = PgDb::create(pg::primary(), "repeated", &cluster_items());
+    let source = PgDb::create(postgres::primary(), "repeated", &cluster_items());
     let site = TestSite::new("repeated", "");
     let sink = SqliteDb::at(site.folder().join("dst"));
     let src = source.yaml_by(source.server.port);
@@ -941,7 +941,7 @@ fn a_write_is_not_lost_while_another_pipeline_is_compared() {
         let mut yaml = "pipelines:\n".to_owned();
         let [(source, replica), _] = [("small", 0), ("large", 50_000)].map(|(name, items)| {
             // Each has its own server, so that a write moves only its own head.
-            let source = RouteSide::pg(pg::own(name, &[]), name, Some(&cluster_items()));
+            let source = RouteSide::pg(postgres::own(name, &[]), name, Some(&cluster_items()));
             if let RouteSide::Pg(db) = &source {
                 crate::scaling::fill(db, items);
             }

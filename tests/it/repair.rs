@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::Instant;
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
@@ -14,7 +14,7 @@ use driftless_testkit::until::PATIENCE;
 fn a_repair_returns_only_when_it_is_durable() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
-    let sink = PgDb::empty(pg::secondary(), "repair");
+    let sink = PgDb::empty(postgres::secondary(), "repair");
     let site = TestSite::new(
         "repair",
         &format!(
@@ -73,8 +73,8 @@ fn a_repair_returns_only_when_it_is_durable() {
 #[ignore = "make test-long"]
 fn a_partial_update_of_a_missing_row_names_the_repair() {
     let (source, sink) = (
-        PgDb::empty(pg::primary(), "missing"),
-        PgDb::empty(pg::secondary(), "missing"),
+        PgDb::empty(postgres::primary(), "missing"),
+        PgDb::empty(postgres::secondary(), "missing"),
     );
     // PostgreSQL stores a large value outside its row if it does not compress. An update of another column
     // does not include it.
@@ -160,8 +160,8 @@ fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
 #[ignore = "make test-long"]
 fn tables_with_a_locale_key_order_are_resynced_during_writes() {
     let (source, sink) = (
-        PgDb::empty(pg::primary(), "collated"),
-        PgDb::empty(pg::secondary(), "collated"),
+        PgDb::empty(postgres::primary(), "collated"),
+        PgDb::empty(postgres::secondary(), "collated"),
     );
     source.run(
         "create table t (k text collate \"en-x-icu\" primary key, n int not null, v text);

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use driftless_testkit::pg;
-use driftless_testkit::scale::PLANTED;
+use driftless_testkit::postgres;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items, now_us, uuid};
+use driftless_testkit::test_size::PLANTED;
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
@@ -86,7 +86,11 @@ fn sqlite_changes_are_replayed_between_times_and_positions() {
 #[test]
 #[ignore = "make test-long"]
 fn postgresql_changes_are_replayed_between_times_and_positions() {
-    let source = RestoreBackend::Pg(PgDb::create(pg::own("replay", &[]), "replay", &items(100)));
+    let source = RestoreBackend::Pg(PgDb::create(
+        postgres::own("replay", &[]),
+        "replay",
+        &items(100),
+    ));
     from_place_to_place(&FinishedJournal::made(
         "replay-pg",
         source,
@@ -245,7 +249,11 @@ fn large(n: u64) -> Vec<u8> {
 #[test]
 #[ignore = "make test-long"]
 fn a_partial_update_needs_the_state_before_it() {
-    let source = PgDb::create(pg::own("replay_toast", &[]), "replay_toast", &items(30));
+    let source = PgDb::create(
+        postgres::own("replay_toast", &[]),
+        "replay_toast",
+        &items(30),
+    );
     source.run("alter table kv replica identity default");
     source.run("alter table kv alter column value set storage external");
     let key = |n: u64| format!("/apps/{PLANTED}large-{n}");
@@ -282,7 +290,7 @@ fn a_partial_update_needs_the_state_before_it() {
         .site
         .done("replay", &["--since", at(0), "--until", at(2), "--dry-run"]);
     assert_eq!(told["classes"][0]["patches"], 2, "{told}");
-    let pg = RestoreBackend::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
+    let pg = RestoreBackend::Pg(PgDb::empty(postgres::secondary(), "replay_toast"));
     past.aim(&pg, "");
     let stopped = past
         .site
@@ -294,7 +302,7 @@ fn a_partial_update_needs_the_state_before_it() {
         stopped.stderr
     );
 
-    let pg = RestoreBackend::Pg(PgDb::empty(pg::secondary(), "replay_toast"));
+    let pg = RestoreBackend::Pg(PgDb::empty(postgres::secondary(), "replay_toast"));
     past.aim(&pg, "");
     past.site.done("restore", &["--at", at(0)]);
     past.assert_is(&pg, &past.moments[0]);

@@ -1,10 +1,10 @@
 //! `restore` recreates the state of any moment from a journal. The result must match what the source's own
 //! tools showed then.
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{PLANTED, pick};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
+use driftless_testkit::test_size::{PLANTED, pick};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 
@@ -238,7 +238,7 @@ pub fn shown(site: &TestSite) -> u64 {
 fn every_instant(past: &FinishedJournal, to_pg: bool) {
     for (number, moment) in past.moments.iter().enumerate() {
         let dst = match to_pg && number % 2 == 0 {
-            true => RestoreBackend::Pg(PgDb::empty(pg::secondary(), "restored")),
+            true => RestoreBackend::Pg(PgDb::empty(postgres::secondary(), "restored")),
             false => past.empty(&format!("restored-{number}")),
         };
         past.aim(&dst, "");
@@ -271,7 +271,7 @@ fn any_moment_of_sqlite_can_be_restored_without_its_source() {
 #[ignore = "make test-long"]
 fn any_moment_of_postgresql_can_be_restored_into_either_backend() {
     let source = RestoreBackend::Pg(PgDb::create(
-        pg::own("restore", &[]),
+        postgres::own("restore", &[]),
         "restore",
         &items(200),
     ));
@@ -407,7 +407,7 @@ fn raw(db: &PgDb) -> String {
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
-    let source = PgDb::empty(pg::primary(), "raw_past");
+    let source = PgDb::empty(postgres::primary(), "raw_past");
     source.run(
         "create table accounts (id bigint primary key, name text not null, large text, at timestamptz default now());
          alter table accounts alter column large set storage external;
@@ -471,7 +471,7 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
     site.done("forget --slot-only", &[]);
     let mut first = None;
     for moment in &moments {
-        let dst = PgDb::empty(pg::secondary(), "raw_restored");
+        let dst = PgDb::empty(postgres::secondary(), "raw_restored");
         site.configure(&yaml("postgresql://user@127.0.0.1:1/none", &dst.url()));
         let done = site.done("restore", &["--at", &moment.at]);
         assert_eq!(raw(&dst), moment.lines[0], "at {}: {done}", moment.at);

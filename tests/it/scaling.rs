@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use driftless_testkit::bench::{self, Measurement};
 use driftless_testkit::program::{TestSite, has_passed};
 use driftless_testkit::teleport::PgDb;
-use driftless_testkit::{etcd, pg, scale};
+use driftless_testkit::{etcd, postgres, test_size};
 
 use crate::promote::cluster_items;
 
@@ -86,7 +86,7 @@ fn round(source: &PgDb, items: u64) {
                       seconds,
                       peak_bytes,
                   }| {
-        scale::figure(
+        test_size::figure(
             "12.2",
             work,
             format!(
@@ -104,10 +104,10 @@ fn round(source: &PgDb, items: u64) {
             peak_bytes: Some(peak_bytes),
         }
         .record();
-        assert!(!scale::full() || peak_bytes <= MEMORY_LIMIT);
+        assert!(!test_size::full() || peak_bytes <= MEMORY_LIMIT);
 
         // No program may start with the unwritten pages of another.
-        pg::secondary().psql("postgres", "checkpoint");
+        postgres::secondary().psql("postgres", "checkpoint");
     };
     let expected = source.run(CHECKSUM);
     let check_and_remove = |copy: &PgDb| {
@@ -116,7 +116,7 @@ fn round(source: &PgDb, items: u64) {
     };
 
     let [replica, by_us, by_peer] =
-        ["replica", "restored", "dumped"].map(|name| PgDb::empty(pg::secondary(), name));
+        ["replica", "restored", "dumped"].map(|name| PgDb::empty(postgres::secondary(), name));
     let site = TestSite::new("scaling", "");
     let [src, dst] = [source, &replica].map(|db| db.yaml_by(db.server.port));
     site.configure(&format!(
@@ -125,7 +125,7 @@ fn round(source: &PgDb, items: u64) {
     ));
     let ours = &driftless_testkit::paths::program();
     let [pg_dump, pg_restore] =
-        ["pg_dump", "pg_restore"].map(|name| pg::bin_dir().join(name).display().to_string());
+        ["pg_dump", "pg_restore"].map(|name| postgres::bin_dir().join(name).display().to_string());
 
     report("initial snapshot", "driftless", initial_snapshot(&site));
     report(
@@ -176,13 +176,13 @@ fn round(source: &PgDb, items: u64) {
 fn time_and_memory_for_each_item() {
     for items in bench::numbers(
         "SIZES",
-        scale::pick("1000", "10000,100000,1000000,10000000"),
+        test_size::pick("1000", "10000,100000,1000000,10000000"),
     ) {
-        let source = PgDb::create(pg::primary(), "scaling", &cluster_items());
+        let source = PgDb::create(postgres::primary(), "scaling", &cluster_items());
         fill(&source, items);
         source.run("checkpoint");
 
-        for _ in 0..bench::setting("REPEAT", scale::pick(1, 5)) {
+        for _ in 0..bench::setting("REPEAT", test_size::pick(1, 5)) {
             round(&source, items);
         }
         remove(&source);

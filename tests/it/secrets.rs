@@ -4,14 +4,14 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use driftless_testkit::pg::{self, PostgresServer};
-use driftless_testkit::pg_tls;
+use driftless_testkit::postgres::{self, PostgresServer};
+use driftless_testkit::postgres_tls;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::secrets::{CANARY, leaks, of_driftless};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 
 /// Fails if a secret has leaked from a site's programs, from their pages, or from servers because of them.
 fn assert_silent(site: &TestSite, servers: &[&PostgresServer]) {
@@ -46,14 +46,14 @@ fn no_secret_leaks_from_sqlite_to_postgresql() {
     route(
         "sp",
         &source,
-        &RouteSide::pg(pg::secondary(), "secrets_sp", None),
+        &RouteSide::pg(postgres::secondary(), "secrets_sp", None),
     );
 }
 
 #[test]
 fn no_secret_leaks_from_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = RouteSide::pg(pg::primary(), "secrets_ps", Some(&items(1_500)));
+    let source = RouteSide::pg(postgres::primary(), "secrets_ps", Some(&items(1_500)));
     route(
         "ps",
         &source,
@@ -64,11 +64,11 @@ fn no_secret_leaks_from_postgresql_to_sqlite() {
 #[test]
 #[ignore = "make test-long"]
 fn no_secret_leaks_from_postgresql_to_postgresql() {
-    let source = RouteSide::pg(pg::primary(), "secrets_pp", Some(&items(1_500)));
+    let source = RouteSide::pg(postgres::primary(), "secrets_pp", Some(&items(1_500)));
     route(
         "pp",
         &source,
-        &RouteSide::pg(pg::secondary(), "secrets_pp", None),
+        &RouteSide::pg(postgres::secondary(), "secrets_pp", None),
     );
 }
 
@@ -126,7 +126,7 @@ fn route(route: &str, source: &RouteSide, sink: &RouteSide) {
         pages.contains(&format!("driftless_state{{pipeline=\"{CANARY}-{route}\"")),
         "{pages}"
     );
-    assert_silent(&site, &[pg::primary(), pg::secondary()]);
+    assert_silent(&site, &[postgres::primary(), postgres::secondary()]);
 }
 
 fn put(side: &RouteSide, key: &str, n: u64) {
@@ -155,8 +155,8 @@ fn delete(side: &RouteSide, key: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn refused_rows_are_reported_without_their_values() {
-    let source = PgDb::empty(pg::primary(), "secrets_raw");
-    let sink = PgDb::empty(pg::secondary(), "secrets_raw");
+    let source = PgDb::empty(postgres::primary(), "secrets_raw");
+    let sink = PgDb::empty(postgres::secondary(), "secrets_raw");
     // For raw tables, the server's own log is the operator's business.
     sink.run(&format!(
         "alter database {} set log_min_messages = fatal",
@@ -217,7 +217,7 @@ fn refused_rows_are_reported_without_their_values() {
     assert_eq!(source.run(sum), sink.run(sum));
     assert!(program.stop(PATIENCE).success());
     site.done("forget --slot-only", &[]);
-    assert_silent(&site, &[pg::primary(), pg::secondary()]);
+    assert_silent(&site, &[postgres::primary(), postgres::secondary()]);
 }
 
 /// Unusable connection strings, each with a secret in it.
@@ -232,7 +232,7 @@ fn unusable(folder: &Path) -> Vec<String> {
         "-----BEGIN PRIVATE KEY-----\nplanted-key\n-----END PRIVATE KEY-----\n",
     );
     let passfile = file("passfile", "*:*:*:*:planted-pass\n");
-    let port = pg::primary().port;
+    let port = postgres::primary().port;
     let mut all: Vec<String> = [
         "planted-alone",
         "mysql://u:planted-1@h/d",
@@ -258,19 +258,19 @@ fn unusable(folder: &Path) -> Vec<String> {
         format!("host=127.0.0.1 port={port} user=postgres password=planted-wrong sslmode=require"),
         format!(
             "host=0.0.0.0 port={port} user=postgres password={} dbname=postgres",
-            pg::PASSWORD
+            postgres::PASSWORD
         ),
-        pg_tls::secured("scram_user", "password=planted-wrong sslmode=require"),
-        pg_tls::secured("scram_user", "password=planted-wrong sslmode=verify-full"),
-        pg_tls::secured(
+        postgres_tls::secured("scram_user", "password=planted-wrong sslmode=require"),
+        postgres_tls::secured("scram_user", "password=planted-wrong sslmode=verify-full"),
+        postgres_tls::secured(
             "scram_user",
             "password=planted-wrong sslmode=verify-full sslrootcert=CERTS/other.crt",
         ),
-        pg_tls::secured(
+        postgres_tls::secured(
             "scram_user",
             &format!("password=planted-wrong sslmode=verify-ca sslrootcert={garbage}"),
         ),
-        pg_tls::secured(
+        postgres_tls::secured(
             "cert_user",
             &format!("sslmode=require sslcert=CERTS/client.crt sslkey={garbage}"),
         ),
@@ -315,7 +315,7 @@ fn an_unusable_connection_string_is_never_repeated() {
             }
         }
     }
-    assert_silent(&site, &[pg::primary(), &pg_tls::secure().pg]);
+    assert_silent(&site, &[postgres::primary(), &postgres_tls::secure().pg]);
 }
 
 #[test]

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{bench, pg, scale};
+use driftless_testkit::{bench, postgres, test_size};
 
 use crate::backup::until_shipped;
 use crate::promote::cluster_items;
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 
 const MIB: u64 = 1 << 20;
 
@@ -120,12 +120,12 @@ fn a_slow_leak_counts_as_growth_and_a_warm_up_does_not() {
 #[ignore = "make test-long"]
 fn nothing_grows_under_a_steady_load() {
     let site = TestSite::new("soak", "");
-    let source = RouteSide::pg(pg::own("soak", &[]), "soak", Some(&cluster_items()));
+    let source = RouteSide::pg(postgres::own("soak", &[]), "soak", Some(&cluster_items()));
     let RouteSide::Pg(db) = &source else {
         unreachable!()
     };
     let replicas = [
-        RouteSide::pg(pg::secondary(), "soak", None),
+        RouteSide::pg(postgres::secondary(), "soak", None),
         RouteSide::sqlite(&site.folder().join("dst"), None),
     ];
 
@@ -139,7 +139,7 @@ fn nothing_grows_under_a_steady_load() {
     site.until_caught_up(PATIENCE);
 
     let end =
-        Instant::now() + Duration::from_secs(bench::setting("SECONDS", scale::pick(0, 3_600)));
+        Instant::now() + Duration::from_secs(bench::setting("SECONDS", test_size::pick(0, 3_600)));
     let mut all = BTreeMap::new();
     for _ in (0..).take_while(|round| *round < 6 || Instant::now() < end) {
         db.run(LOAD);
@@ -154,7 +154,7 @@ fn nothing_grows_under_a_steady_load() {
         }
     }
 
-    crate::prove::sides::until_same(&source, &replicas, PATIENCE);
+    crate::prove::route_side::until_same(&source, &replicas, PATIENCE);
     // The comparisons would have repaired a lost change.
     assert!(
         !site.log().contains("corrected the replica"),
@@ -165,12 +165,12 @@ fn nothing_grows_under_a_steady_load() {
 
     for (name, series) in &all {
         let [early, late] = series.early_and_late();
-        scale::figure("12.3", name, format!("{early} early, {late} late"));
+        test_size::figure("12.3", name, format!("{early} early, {late} late"));
     }
     let peak = running.peak_memory() / MIB;
-    scale::figure("12.3", "peak memory", format!("{peak} MiB"));
+    test_size::figure("12.3", "peak memory", format!("{peak} MiB"));
 
-    if scale::full() {
+    if test_size::full() {
         all.retain(|_, series| series.has_grown());
         assert!(all.is_empty(), "these have grown: {:?}", all.keys());
         assert!(peak <= 256 + 32);

@@ -7,7 +7,7 @@ use driftless_testkit::boto::DynamoDb;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{boto, pg};
+use driftless_testkit::{boto, postgres};
 use serde_json::{Value, json};
 
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
@@ -241,7 +241,7 @@ fn a_version_that_is_too_far_away_is_found() {
 #[ignore = "make test-long"]
 fn a_role_without_rights_and_a_small_table_are_found() {
     let (site, source, _) = cloned("rights", &[], "");
-    let sink = PgDb::empty(pg::secondary(), "rights");
+    let sink = PgDb::empty(postgres::secondary(), "rights");
     site.configure(&format!(
         "src: {}\ndst: {}\n{STANDBY}",
         source.yaml(),
@@ -456,7 +456,7 @@ fn a_file_with_one_key_would_discard_what_tctl_has_set() {
 #[ignore = "make test-long"]
 fn a_member_of_teleports_role_leaves_it_tables_that_it_can_use() {
     let (site, source, _) = cloned("member", &[], "");
-    let sink = PgDb::empty(pg::secondary(), "member");
+    let sink = PgDb::empty(postgres::secondary(), "member");
     let database = &sink.name;
     sink.run(&format!(
         "create role {database} login replication password 'planted-1'; \
@@ -543,7 +543,7 @@ fn a_member_of_teleports_role_leaves_it_tables_that_it_can_use() {
 #[test]
 #[ignore = "make test-long"]
 fn each_auth_server_is_left_a_slot_on_both_sides() {
-    let server = pg::own("few-slots", &[]);
+    let server = postgres::own("few-slots", &[]);
     let apply = |statement: &str| {
         server.psql("postgres", statement);
         server.stop();

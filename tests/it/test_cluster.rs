@@ -7,7 +7,7 @@ use std::process::Command;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, hex, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{paths, pg};
+use driftless_testkit::{paths, postgres};
 use serde_json::{Value, json};
 
 use crate::filter::files_with;
@@ -248,7 +248,7 @@ fn any_period_may_follow_a_finished_or_killed_one() {
     let (past, _) = production(&folder);
     for test in [
         past.empty("test"),
-        RestoreBackend::Pg(PgDb::empty(pg::secondary(), "test_cluster")),
+        RestoreBackend::Pg(PgDb::empty(postgres::secondary(), "test_cluster")),
     ] {
         past.aim(&test, "");
         let has = |name: &str| {

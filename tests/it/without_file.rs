@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use driftless_testkit::etcd::{self, EtcdRelease};
-use driftless_testkit::etcddb::EtcdDb;
+use driftless_testkit::etcd_backend::EtcdDb;
 use driftless_testkit::program::{RunningProgram, TestSite};
-use driftless_testkit::simulated::{SimulatedDynamo, TABLE};
+use driftless_testkit::simulated_dynamodb::{SimulatedDynamo, TABLE};
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{pg, port};
+use driftless_testkit::{port, postgres};
 use serde_json::{Value, json};
 
 use crate::promote::{assert_says, cluster_items, heartbeat, item};
@@ -144,8 +144,8 @@ fn a_file_without_a_layout_copies_no_foreign_keys() {
 #[test]
 fn postgresql_tables_are_mirrored_and_watched_and_a_killed_tail_leaves_nothing() {
     let laptop = Laptop::new("uris-postgresql");
-    let source = PgDb::empty(pg::primary(), "plain");
-    let sink = PgDb::empty(pg::secondary(), "plain");
+    let source = PgDb::empty(postgres::primary(), "plain");
+    let sink = PgDb::empty(postgres::secondary(), "plain");
     source.run(
         "create table \"Orders\" (id int primary key, paid bool, note text, at timestamptz);
          insert into \"Orders\" values (1, false, 'first', null)",
@@ -256,7 +256,7 @@ fn the_tail_of_a_cluster_on_dynamodb_leaves_its_stream_alone() {
 
 #[test]
 fn the_tail_of_a_cluster_hides_its_secrets_unless_asked() {
-    let source = PgDb::create(pg::primary(), "watched", &cluster_items());
+    let source = PgDb::create(postgres::primary(), "watched", &cluster_items());
     let change = || {
         source.put(&heartbeat("auth-1"));
         source.put(&item(

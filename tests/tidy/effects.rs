@@ -5,42 +5,43 @@ use crate::{programs, report, sources};
 /// Whether a file must be pure. Pure files decide but never act, and get time and data as arguments.
 fn is_pure(path: &str) -> bool {
     const ENGINE: &[&str] = &[
-        "admit.rs",
+        "admission.rs",
         "brake.rs",
         "diff/compare.rs",
         "flow/ended_partitions.rs",
         "flow/frontier.rs",
-        "flow/window.rs",
+        "flow/changed_key_window.rs",
         "lane/coalesce.rs",
         "lane/mod.rs",
-        "lane/route.rs",
-        "lane/take.rs",
-        "plan.rs",
+        "lane/router.rs",
+        "lane/commit_builder.rs",
+        "session_plan.rs",
         "retry.rs",
-        "passive.rs",
+        "passive_watcher.rs",
     ];
     const BACKENDS: &[&str] = &[
         "audit.rs",
-        "wire.rs",
         "shape.rs",
-        "rowcodec.rs",
-        "kvrow.rs",
-        "translate.rs",
+        "table_shape.rs",
+        "kv_row.rs",
         "body.rs",
         "time.rs",
+        "time_format.rs",
         "convert.rs",
         "log.rs",
+        "log_continuity.rs",
         "format.rs",
+        "record_format.rs",
         "codec.rs",
         "records.rs",
-        "pieces.rs",
-        "crypt.rs",
+        "batch_pieces.rs",
+        "record_seal.rs",
         "frame.rs",
-        "layout.rs",
+        "key_codec.rs",
         "recovery_point.rs",
-        "offset.rs",
+        "shard_offset.rs",
         "position.rs",
-        "lineage.rs",
+        "shard_lineage.rs",
         "listener.rs",
         "version.rs",
         "columns.rs",
@@ -51,8 +52,8 @@ fn is_pure(path: &str) -> bool {
         .and_then(|path| path.split_once("/src/"))
     else {
         return [
-            "src/objects/schedule.rs",
-            "src/commands/promote/steps.rs",
+            "src/objects/listing_schedule.rs",
+            "src/commands/promote/operator_steps.rs",
             "src/notify/debounce.rs",
             "src/verdict/mod.rs",
             "src/verdict/rules.rs",
@@ -65,20 +66,29 @@ fn is_pure(path: &str) -> bool {
         "teleport" => ![
             "audit/sink.rs",
             "audit/source.rs",
-            "cluster.rs",
-            "filter/one_way.rs",
+            "cluster_summary.rs",
+            "filter/pseudonymized_source.rs",
             "filter/transforms.rs",
-            "guard.rs",
+            "live_cluster_guard.rs",
             "init/mod.rs",
-            "proxy.rs",
+            "proxy_lookup.rs",
             "test_cluster.rs",
         ]
         .contains(&file),
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
-        "journal" if ["backup/lines.rs", "backup/plan.rs"].contains(&file) => true,
+        "journal"
+            if [
+                "backup/json_lines.rs",
+                "backup/download_plan.rs",
+                "encryption.rs",
+            ]
+            .contains(&file) =>
+        {
+            true
+        }
         "lifecycle" => true,
         "objects" => file == "layout.rs",
-        "kafka" if file == "state.rs" => true,
+        "kafka" if file == "ledger.rs" => true,
         _ => file.starts_with("wire/") || BACKENDS.contains(&name),
     }
 }
@@ -147,12 +157,15 @@ fn only_the_command_line_writes_to_the_terminal() {
 /// Files that may start tasks or threads, each with the reason. All other code runs in the task of its caller.
 const SPAWNERS: &[(&str, &str)] = &[
     (
-        "crates/engine/src/lane/host.rs",
+        "crates/engine/src/lane/executor.rs",
         "a lane runs on a thread of its own",
     ),
     ("src/cli/", "the runtime, the status server, signals"),
     ("src/daemon/pipelines.rs", "one task per pipeline"),
-    ("src/daemon/monitor.rs", "no pipeline waits for a webhook"),
+    (
+        "src/daemon/verdict_monitor.rs",
+        "no pipeline waits for a webhook",
+    ),
     (
         "src/backup/",
         "no pipeline waits for a bucket, and reading files blocks",
@@ -166,9 +179,9 @@ const SPAWNERS: &[(&str, &str)] = &[
         "crates/journal/src/relay/",
         "a capture runs whether or not a stream follows it, and waiting for a disk blocks",
     ),
-    ("crates/journal/src/past/", "reading a disk blocks"),
+    ("crates/journal/src/pitr/", "reading a disk blocks"),
     (
-        "crates/objects/src/pass.rs",
+        "crates/objects/src/sync_pass.rs",
         "checksums of several objects are computed at once",
     ),
     (
@@ -185,27 +198,27 @@ const SPAWNERS: &[(&str, &str)] = &[
         "a connection that writes lives on one thread",
     ),
     (
-        "crates/core/src/tail.rs",
+        "crates/core/src/background_stream.rs",
         "a source is read whether or not a batch is taken",
     ),
     (
-        "crates/dynamodb/src/stream/pages.rs",
+        "crates/dynamodb/src/stream/page_requests.rs",
         "pages arrive while another one is passed on",
     ),
     (
-        "crates/core/src/conditional/writer.rs",
+        "crates/core/src/conditional_sink/writer.rs",
         "several commits are in flight",
     ),
     (
-        "crates/files/src/folder.rs",
+        "crates/files/src/log_folder.rs",
         "reading and writing files blocks",
     ),
     (
-        "crates/firestore/src/series.rs",
+        "crates/firestore/src/running_listener.rs",
         "a listener outlives the tails that read it",
     ),
     (
-        "crates/kafka/src/client.rs",
+        "crates/kafka/src/connect.rs",
         "the calls of librdkafka block",
     ),
     (
@@ -213,7 +226,7 @@ const SPAWNERS: &[(&str, &str)] = &[
         "repairs leases beside the commits",
     ),
     (
-        "crates/postgres/src/conn/",
+        "crates/postgres/src/connect/",
         "a connection is driven beside its users",
     ),
     (

@@ -12,7 +12,7 @@
 #![warn(unreachable_pub)]
 
 mod credentials;
-pub mod fault;
+pub mod errors;
 pub mod rds;
 
 use std::sync::Arc;
@@ -37,7 +37,7 @@ use serde_json::{Value, json};
 
 use self::credentials::ReloadingProvider;
 pub use self::credentials::{AccessKey, CredentialCache};
-use self::fault::of_credentials;
+use self::errors::of_credentials;
 
 /// The configured region and credentials of a source or a destination.
 #[derive(Clone, Default)]
@@ -104,7 +104,7 @@ impl AwsSession {
                 .ok_or_else(|| Error::transient("the answer is empty")),
             Err(error) => Err(match (error.as_service_error(), error.raw_response()) {
                 (Some(refusal), Some(raw)) => {
-                    Error::refused(fault::describe_response(refusal, raw))
+                    Error::refused(errors::describe_response(refusal, raw))
                 }
                 _ => Error::transient(root_cause(&error)),
             }),

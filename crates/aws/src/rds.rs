@@ -13,7 +13,7 @@ use driftless_core::yaml::SecretString;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::AwsSession;
-use crate::fault::of_credentials;
+use crate::errors::of_credentials;
 
 /// The characters that a signed query must escape.
 pub const QUERY: &AsciiSet = &NON_ALPHANUMERIC

@@ -5,35 +5,35 @@
 //! | modules | what |
 //! |---|---|
 //! | [`model`], [`error`], [`timing`] | plain values: batches, checkpoints, claims; the one error type; periods and limits |
-//! | [`source`], [`sink`], [`store`], [`convert`], [`transform`], [`guard`], [`pool`] | the contracts between the engine and a backend |
+//! | [`source`], [`sink`], [`store`], [`convert`], [`transform`], [`live_cluster_guard`], [`batch_pool`] | the contracts between the engine and a backend |
 //! | [`endpoint`], [`yaml`] | how a backend reads its settings, and opens a source or a destination |
-//! | [`ledger`], [`control`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
-//! | [`conditional`], [`tail`], [`pages`], [`passes`], [`backoff`], [`key`], [`tls`] | parts that several crates would otherwise repeat |
+//! | [`ledger`], [`control_record`] | who owns a pipeline, which commit comes next, and which side is live: the rules of all sinks |
+//! | [`conditional_sink`], [`background_stream`], [`page_reader`], [`polling_source`], [`backoff`], [`encryption_key`], [`tls`] | parts that several crates would otherwise repeat |
 //! | [`telemetry`], [`failpoint`] | logs and metrics; places at which a test can stop the program |
 #![warn(unreachable_pub)]
 
 pub mod append_only;
+pub mod background_stream;
 pub mod backoff;
+pub mod batch_pool;
 mod clock;
-pub mod conditional;
-pub mod control;
+pub mod conditional_sink;
+pub mod control_record;
 pub mod convert;
-pub mod damage;
+pub mod damage_policy;
+pub mod encryption_key;
 pub mod endpoint;
-pub mod entry;
 pub mod error;
 pub mod failpoint;
-pub mod guard;
-pub mod key;
+pub mod folder_entry;
 pub mod ledger;
+pub mod live_cluster_guard;
 pub mod model;
-pub mod pages;
-pub mod passes;
-pub mod pool;
+pub mod page_reader;
+pub mod polling_source;
 pub mod sink;
 pub mod source;
 pub mod store;
-pub mod tail;
 pub mod telemetry;
 pub mod timing;
 pub mod tls;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::batch_pool::BatchPool;
 use crate::error::{Error, Result};
 use crate::model::{ChangeBatch, Checkpoint, UnixMicros};
-use crate::pool::BatchPool;
 
 /// A boxed future that returns a [`Result`]. It costs one allocation per batch, and none per change.
 pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;

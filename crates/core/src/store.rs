@@ -95,7 +95,7 @@ pub trait RowStore: Send + Sync {
     /// row that is added after the first page may be missing. So if the store can change, start to follow its changes
     /// before you scan it.
     ///
-    /// Each call must read the current rows; `crates/engine/src/flow/window.rs` depends on that. Only a store from
+    /// Each call must read the current rows; `crates/engine/src/flow/changed_key_window.rs` depends on that. Only a store from
     /// [`RowStore::frozen`] may continue its last query instead, which makes the first copy faster.
     fn scan<'a>(
         &'a self,

@@ -6,11 +6,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use crate::batch_pool::BatchPool;
 use crate::error::{Error, Result};
 use crate::model::{
     ChangeBatch, ChangeEdit, Checkpoint, Position, SourceTable, TopicPartition, UnixMicros,
 };
-use crate::pool::BatchPool;
 use crate::source::{BoxedFuture, CaptureProfile, ChangeObserver, ChangeStream, Source};
 use crate::store::{RowStore, ScanRange, TableFingerprint};
 

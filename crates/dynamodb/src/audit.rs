@@ -26,12 +26,12 @@ use uuid::Uuid;
 use crate::body::{
     AttributeRef, ItemAttributes, {self},
 };
-use crate::item::EXPIRES;
-use crate::layout::DynamoKeyCodec;
+use crate::canonical_number::seconds;
+use crate::key_codec::DynamoKeyCodec;
 use crate::ledger::{n, s};
-use crate::number::seconds;
-use crate::shape::{DynamoTableShape, KeyAttributeShape, SecondaryIndexShape};
-use crate::txn::LARGEST;
+use crate::table_shape::{DynamoTableShape, KeyAttributeShape, SecondaryIndexShape};
+use crate::teleport_item::EXPIRES;
+use crate::transaction::LARGEST;
 
 const SESSION: &str = "SessionID";
 const INDEX: &str = "EventIndex";

@@ -23,7 +23,7 @@ use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue;
 use driftless_core::error::{Error, Result};
 
-use crate::number::canonical;
+use crate::canonical_number::canonical;
 
 const VERSION: u8 = 1;
 /// LIMIT: nested levels of maps and lists. DynamoDB allows 32.

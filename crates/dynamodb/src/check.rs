@@ -4,16 +4,16 @@ use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 
 use crate::connect::TableClient;
-use crate::cut::MAX_KEYS;
-use crate::describe::{DescribedTable, describe, expiry};
-use crate::item::EXPIRES;
+use crate::describe_table::{DescribedTable, describe, expiry};
 use crate::options::{CaptureSetting, DynamoOptions, DynamoRole};
-use crate::read::TableReader;
+use crate::range_split::MAX_KEYS;
+use crate::read_items::TableReader;
 use crate::store::refuse_unless_teleport;
 use crate::stream::{
     StreamsClient, {self},
 };
-use crate::{cost, create, protection, rights, units};
+use crate::teleport_item::EXPIRES;
+use crate::{capacity_units, cost, create_tables, permission_check, table_protection};
 
 /// Checks the table, and at a destination also the checkpoint table. Returns what it finds.
 pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
@@ -65,7 +65,7 @@ pub(crate) async fn findings(access: &TableClient) -> Vec<CheckFinding> {
     }
     found.extend(checkpoints);
     if let Ok(table) = &described {
-        found.extend(Box::pin(rights::findings(access, table.as_ref())).await);
+        found.extend(Box::pin(permission_check::findings(access, table.as_ref())).await);
     }
     found
 }
@@ -93,7 +93,7 @@ async fn check_table(
     let lacking = async {
         match options.role {
             DynamoRole::Source => Ok(Vec::new()),
-            DynamoRole::Sink => Box::pin(protection::findings(access, table)).await,
+            DynamoRole::Sink => Box::pin(table_protection::findings(access, table)).await,
         }
     };
     let (is_readable, lacking) = tokio::join!(may_read(access), lacking);
@@ -190,7 +190,7 @@ fn check_reading(table: &DescribedTable, options: &DynamoOptions, found: &mut Ve
             "lower `read_limit`, so that the application is not throttled; the default is at most a third of the units",
         ));
     }
-    let written = units::of_items(table.items, table.bytes);
+    let written = capacity_units::of_items(table.items, table.bytes);
     found.push(CheckFinding::note(format!(
         "if the destination is DynamoDB, the initial snapshot takes about {written} write units"
     )));
@@ -223,7 +223,7 @@ async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut 
         (Ok(listing), servers) => (listing, servers.map_or(0, |servers| servers.len())),
         (Err(error), _) => return found.push(CheckFinding::of_error(&error)),
     };
-    let open = stream::lineage::leaves(&listing.shards).len();
+    let open = stream::shard_lineage::leaves(&listing.shards).len();
     let what = format!(
         "the table's stream has {} shards, {open} of them without child shards; DynamoDB keeps changes for 24 hours",
         listing.shards.len()
@@ -266,7 +266,7 @@ fn check_writing(table: &DescribedTable, found: &mut Vec<CheckFinding>) {
 
 /// Returns a note if driftless will create the checkpoint table, or an error if another program uses that table.
 async fn check_checkpoint_table(access: &TableClient) -> Option<CheckFinding> {
-    match create::find_checkpoint_table(access).await {
+    match create_tables::find_checkpoint_table(access).await {
         Err(error) => Some(CheckFinding::of_error(&error)),
         Ok(None) => {
             let name = &access.options().checkpoints;

@@ -1,5 +1,5 @@
 //! Changes a pipeline's records in the checkpoint table. Each change is one transaction. [`super::ledger`] describes
-//! the records, and [`driftless_core::conditional`] decides what changes.
+//! the records, and [`driftless_core::conditional_sink`] decides what changes.
 //!
 //! The positions are in the checkpoint table, so they remain if an operator deletes the data table or restores it from
 //! a backup. A claim detects this by the data table's id: DynamoDB gives a new table a new id, even under the same
@@ -9,22 +9,22 @@
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::operation::transact_write_items::TransactWriteItemsError;
 use aws_sdk_dynamodb::types::{AttributeValue, Delete, TransactWriteItem};
-use driftless_core::conditional::{CONFLICTS, ClaimedLane, StoredPipeline};
-use driftless_core::control::ControlStore;
+use driftless_core::conditional_sink::{CONFLICTS, ClaimedLane, StoredPipeline};
+use driftless_core::control_record::ControlStore;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::ledger::LaneTakeover;
 use driftless_core::model::{LaneClaim, LaneRecord, PipelineId, TopicPartition};
 use driftless_core::source::BoxedFuture;
 use futures_util::{TryStreamExt as _, stream};
 
-use crate::change::ConditionalUpdate;
+use crate::conditional_update::ConditionalUpdate;
 use crate::connect::{TableClient, is_transient};
-use crate::fault::{DynamoErrorCause, cause, of_cause, of_reason};
-use crate::inspect;
+use crate::errors::{DynamoErrorCause, cause, of_cause, of_reason};
 use crate::ledger::{
     DynamoLedgerFields, n, s, {self},
 };
-use crate::txn::incomplete;
+use crate::read_ledger;
+use crate::transaction::incomplete;
 use crate::writer::DynamoLane;
 
 /// Claims a lane. Returns `None` if another process has changed a record since it was read. `table_id` is the id of the
@@ -64,7 +64,7 @@ pub(crate) async fn claim(
     if !write(access, &claim.to_string(), actions).await? {
         return Ok(None);
     }
-    let lane = inspect::lane(access, &claim.pipeline, &division, claim.lane).await?;
+    let lane = read_ledger::lane(access, &claim.pipeline, &division, claim.lane).await?;
     let lane = lane.filter(|lane| lane.epoch == takeover.lane.epoch);
     let lane = lane.ok_or_else(|| {
         Error::fenced(format!(
@@ -396,7 +396,7 @@ impl ControlStore for TableClient {
                 Some(seen) => record.require(ledger::JSON, s(seen)),
                 None => record.require_absent(),
             }
-            crate::create::checkpoint_table(self).await?;
+            crate::create_tables::checkpoint_table(self).await?;
             // With one token for all attempts, DynamoDB reports success if only an answer was lost.
             let (action, token) = (
                 record.action(&self.options().checkpoints)?,

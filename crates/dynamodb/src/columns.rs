@@ -13,8 +13,8 @@ use serde_json::{Map, Value, json};
 use crate::body::{
     ItemAttributes, {self},
 };
-use crate::layout::DynamoKeyCodec;
-use crate::shape::DynamoTableShape;
+use crate::key_codec::DynamoKeyCodec;
+use crate::table_shape::DynamoTableShape;
 
 /// Reads the items of a raw table as columns. Caches the key schema of the table that it read last.
 #[derive(Default)]

@@ -21,11 +21,11 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::address::LastAddress;
-use crate::budget::WriteBudget;
-use crate::fault::{ApiError, DynamoErrorCause, cause, fault};
+use crate::errors::{ApiError, DynamoErrorCause, cause, fault};
 use crate::options::DynamoOptions;
 use crate::rate_limit::RateLimit;
+use crate::request_address::LastAddress;
+use crate::write_budget::WriteBudget;
 
 /// LIMIT: how long a request is retried while the service is unavailable. It is the default time to connect.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(5);

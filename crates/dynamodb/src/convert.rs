@@ -9,11 +9,11 @@ use driftless_core::convert::{
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
-use crate::item::{
+use crate::capacity_units;
+use crate::table_shape::TtlAttributeCache;
+use crate::teleport_item::{
     TeleportItemRef, {self},
 };
-use crate::shape::TtlAttributeCache;
-use crate::units;
 
 /// A timestamp with many digits. The size check assumes this timestamp, to avoid underestimating an item's size.
 const LONGEST_TIME: UnixMicros = 1_999_999_999_000_000;
@@ -22,7 +22,7 @@ pub(crate) struct DynamoItemCodec;
 
 impl ItemCodec for DynamoItemCodec {
     fn item(&self, row: RowChange<'_>) -> Result<BackendItem> {
-        item::to_item(row.body)
+        teleport_item::to_item(row.body)
     }
 
     fn encode(
@@ -33,7 +33,7 @@ impl ItemCodec for DynamoItemCodec {
         out: &mut Vec<u8>,
     ) -> Result<()> {
         // In a first copy, `row.at` is 0, because the time of writing is not known. As a time, that would be 1970.
-        item::from_item(item, if row.at == 0 { now } else { row.at }, out)
+        teleport_item::from_item(item, if row.at == 0 { now } else { row.at }, out)
     }
 
     fn expired(&self, row: RowChange<'_>, now: UnixMicros) -> Result<bool> {
@@ -54,22 +54,22 @@ impl ItemCodec for DynamoItemCodec {
     }
 
     fn may_leave_out(&self, row: RowChange<'_>) -> bool {
-        !units::surely_fits(row.key, row.body)
+        !capacity_units::surely_fits(row.key, row.body)
     }
 
     fn left_out(&self, key: &[u8], item: &BackendItem) -> Result<Option<UnstorableReason>> {
         // Nearly all items are small enough to fit in any case. Only the others are encoded and measured.
-        if units::surely_fits(key, &item.value) {
+        if capacity_units::surely_fits(key, &item.value) {
             return Ok(None);
         }
         let mut body = Vec::new();
-        item::from_item(item, LONGEST_TIME, &mut body)?;
-        let fits = units::size(key, &body)?.is_some_and(units::fits);
+        teleport_item::from_item(item, LONGEST_TIME, &mut body)?;
+        let fits = capacity_units::size(key, &body)?.is_some_and(capacity_units::fits);
         Ok((!fits).then_some(UnstorableReason::TooLarge))
     }
 
     fn holds_revision(&self, revision: &[u8]) -> bool {
-        item::can_store(revision)
+        teleport_item::can_store(revision)
     }
 }
 
@@ -91,7 +91,7 @@ impl ItemBodyEditor for DynamoItemCodec {
     ) -> Result<bool> {
         // The key is not part of the body, so a new key changes nothing here.
         value.map_or(Ok(false), |value| {
-            item::with_value(row.body, value, out).map(|()| true)
+            teleport_item::with_value(row.body, value, out).map(|()| true)
         })
     }
 }
@@ -127,14 +127,16 @@ impl RowConverter for RawDynamoConverter {
 
     fn expired(&self, row: RowChange<'_>, _: bool, now: UnixMicros) -> Result<bool> {
         match self.expiries.get(row.table)? {
-            Some(attribute) => item::expired_on(&attribute, row.body, now),
+            Some(attribute) => teleport_item::expired_on(&attribute, row.body, now),
             None => Ok(false),
         }
     }
 
     fn expires(&self, row: RowChange<'_>, _: bool) -> Result<bool> {
         match self.expiries.get(row.table)? {
-            Some(attribute) => item::expiry_on(&attribute, row.body).map(|expiry| expiry.is_some()),
+            Some(attribute) => {
+                teleport_item::expiry_on(&attribute, row.body).map(|expiry| expiry.is_some())
+            }
             None => Ok(false),
         }
     }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use driftless_core::passes::PollingInterval;
+use driftless_core::polling_source::PollingInterval;
 use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
 
 use crate::options::DynamoOptions;

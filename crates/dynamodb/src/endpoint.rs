@@ -8,13 +8,13 @@ use driftless_core::endpoint::{
     SinkEndpoint, SourceEndpoint, settings_of,
 };
 use driftless_core::model::{CheckFinding, Checkpoint, DataLayout, SourceTable};
-use driftless_core::passes;
+use driftless_core::polling_source;
 use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
 use crate::{
-    DynamoOptions, DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient, check, clock,
-    describe, iam, units,
+    DynamoOptions, DynamoRole, DynamoSink, DynamoSource, DynamoStore, TableClient, capacity_units,
+    check, describe_table, iam, server_clock,
 };
 
 pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SourceEndpoint {
@@ -25,7 +25,7 @@ pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -
         u32::try_from(pipeline.readers).unwrap_or(u32::MAX),
     );
     let source = Arc::new(DynamoSource::new(&access));
-    let store = passes::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
+    let store = polling_source::observed(settings.place(), Arc::new(DynamoStore::new(&access)));
     SourceEndpoint {
         policy: Some(iam::policy(&options_in_region(&access))),
         inspector: Arc::new(TableInspector { access }),
@@ -44,7 +44,8 @@ pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> 
         largest: ItemSizeLimit::default(),
         unit_price: Some(crate::cost::WRITE_UNIT),
         write_units: Some(|key, body| {
-            Ok(units::size(key, body)?.map_or(0, |size| units::of_item(size as u64)))
+            Ok(capacity_units::size(key, body)?
+                .map_or(0, |size| capacity_units::of_item(size as u64)))
         }),
     };
     let options = options_in_region(&access);
@@ -103,8 +104,10 @@ struct TableInspector {
 impl BackendInspector for TableInspector {
     fn log_in(&self) -> BoxedFuture<'_, FreshLogin> {
         Box::pin(async {
-            let open = describe::by_role(&self.access).await?.map(|table| table.id);
-            let fresh = describe::by_role(&self.access.reconnected().await?).await?;
+            let open = describe_table::by_role(&self.access)
+                .await?
+                .map(|table| table.id);
+            let fresh = describe_table::by_role(&self.access.reconnected().await?).await?;
             let has_moved = match fresh {
                 Some(table) => open
                     .iter()
@@ -124,7 +127,7 @@ impl BackendInspector for TableInspector {
     /// Returns the unique id that DynamoDB gave the table.
     fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
-            let found = describe::by_role(&self.access).await?;
+            let found = describe_table::by_role(&self.access).await?;
             Ok(found.map(|found| format!("dynamodb {}", found.id)))
         })
     }
@@ -132,13 +135,13 @@ impl BackendInspector for TableInspector {
     /// Returns the ARN of the table, and those of its replicas if it belongs to a global table.
     fn replicas(&self) -> BoxedFuture<'_, Option<GlobalTableReplicas>> {
         Box::pin(async {
-            let found = describe::describe(&self.access, self.access.table()).await?;
+            let found = describe_table::describe(&self.access, self.access.table()).await?;
             Ok(found.map(|found| (found.arn, found.replicas)))
         })
     }
 
     fn lineage(&self) -> BoxedFuture<'_, Option<String>> {
-        Box::pin(async { Ok(Some(describe::present(&self.access).await?.id)) })
+        Box::pin(async { Ok(Some(describe_table::present(&self.access).await?.id)) })
     }
 
     fn rollback<'a>(
@@ -155,7 +158,7 @@ impl BackendInspector for TableInspector {
 
     fn server_findings<'a>(&'a self, storage: &'a Value) -> BoxedFuture<'a, Vec<CheckFinding>> {
         Box::pin(async {
-            let found = describe::describe(&self.access, self.access.table()).await?;
+            let found = describe_table::describe(&self.access, self.access.table()).await?;
             Ok(Vec::from_iter(found.and_then(|table| {
                 check::server_capacity(self.access.options(), &table, storage)
             })))
@@ -169,13 +172,15 @@ impl BackendInspector for TableInspector {
     fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
         Box::pin(async {
             let (access, mut facts) = (&self.access, SideSummary::default());
-            facts.clock_ahead = clock::ahead(access).await?;
+            facts.clock_ahead = server_clock::ahead(access).await?;
             // Teleport sets the expiry of its own tables, so only a raw table's expiry needs a check.
             if access.options().layout == DataLayout::Raw
-                && describe::describe(access, access.table()).await?.is_some()
+                && describe_table::describe(access, access.table())
+                    .await?
+                    .is_some()
             {
                 // If an access policy forbids this request, the expiry stays unknown.
-                facts.expiry = describe::expiry(access).await.ok();
+                facts.expiry = describe_table::expiry(access).await.ok();
             }
             Ok(facts)
         })

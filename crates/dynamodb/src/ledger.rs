@@ -31,10 +31,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dynamodb::types::AttributeValue;
-use driftless_core::conditional::StoredPipeline;
+use driftless_core::conditional_sink::StoredPipeline;
 use driftless_core::error::Result;
 use driftless_core::ledger::slot_of;
-use driftless_core::model::document::damaged;
+use driftless_core::model::versioned_document::damaged;
 use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineRecord, Position};
 
 use crate::body::ItemAttributes;

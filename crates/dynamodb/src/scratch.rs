@@ -12,10 +12,10 @@ use driftless_core::source::BoxedFuture;
 use serde_json::Value;
 
 use crate::connect::account;
-use crate::fault::{DynamoErrorCause, cause};
+use crate::errors::{DynamoErrorCause, cause};
 use crate::options::BillingSetting;
-use crate::shape::DynamoTableShape;
-use crate::{DynamoOptions, TableClient, create, ledger};
+use crate::table_shape::DynamoTableShape;
+use crate::{DynamoOptions, TableClient, create_tables, ledger};
 
 const CHECKPOINTS: &str = ".checkpoints";
 /// The partition key of the mark. Its sort key is the store's name.
@@ -44,7 +44,7 @@ impl ScratchSpace for TableClient {
                 ..self.options().clone()
             };
             let scratch = TableClient::new(&options);
-            Box::pin(create::checkpoint_table(&scratch)).await?;
+            Box::pin(create_tables::checkpoint_table(&scratch)).await?;
 
             let mut item = ledger::key(MARK, name);
             item.insert(ledger::JSON.to_owned(), AttributeValue::S(mark.to_owned()));
@@ -57,7 +57,7 @@ impl ScratchSpace for TableClient {
             };
             scratch.send("mark a scratch table", put).await?;
             // A copy would give it the replica's protection against deletion.
-            Box::pin(create::data_table(
+            Box::pin(create_tables::data_table(
                 &scratch,
                 &DynamoTableShape::teleport(None),
             ))
@@ -136,7 +136,7 @@ impl ScratchSpace for TableClient {
 
 async fn mark_of(access: &TableClient, name: &str) -> Result<Option<String>> {
     let table = format!("{name}{CHECKPOINTS}");
-    if !create::is_checkpoint_table(access, &table).await? {
+    if !create_tables::is_checkpoint_table(access, &table).await? {
         return Ok(None);
     }
 

@@ -10,7 +10,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use driftless_core::conditional::{
+use driftless_core::conditional_sink::{
     CheckpointStore, ClaimedLane, ConditionalSink, NeighbourPipelines, StoredPipeline, WriteTarget,
 };
 use driftless_core::error::{Error, Result};
@@ -20,12 +20,12 @@ use driftless_core::sink::CommitLimits;
 use parking_lot::Mutex;
 
 use crate::connect::TableClient;
-use crate::describe::describe;
+use crate::describe_table::describe;
 use crate::ledger::DynamoLedgerFields;
-use crate::shape::DynamoTableShape;
-use crate::txn::ACTIONS;
+use crate::table_shape::DynamoTableShape;
+use crate::transaction::ACTIONS;
 use crate::writer::DynamoLane;
-use crate::{claim, create, inspect};
+use crate::{claim, create_tables, read_ledger};
 /// How many actions of each transaction are reserved for writing position slots, see [`super::ledger`]. One is enough,
 /// because the lane's own item holds the positions that are not in a slot yet.
 const SLOTS_EACH: usize = 1;
@@ -169,7 +169,7 @@ impl CheckpointStore for DestinationTables {
     async fn open(&self, create: bool) -> Result<()> {
         let checkpoints = async {
             if create {
-                create::checkpoint_table(&self.access).await
+                create_tables::checkpoint_table(&self.access).await
             } else {
                 Ok(())
             }
@@ -177,7 +177,7 @@ impl CheckpointStore for DestinationTables {
         let (checkpoints, id) = tokio::join!(Box::pin(checkpoints), Box::pin(self.find()));
         let mut id = checkpoints.and(id)?;
         if create && !self.is_raw() {
-            id = create::data_table(&self.access, &DynamoTableShape::teleport(None)).await?;
+            id = create_tables::data_table(&self.access, &DynamoTableShape::teleport(None)).await?;
         }
         *self.id() = id;
         Ok(())
@@ -187,14 +187,14 @@ impl CheckpointStore for DestinationTables {
         &self,
         pipeline: &PipelineId,
     ) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
-        inspect::read(&self.access, pipeline, self.pipeline.get().is_some()).await
+        read_ledger::read(&self.access, pipeline, self.pipeline.get().is_some()).await
     }
 
     async fn neighbours(
         &self,
         pipeline: &PipelineId,
     ) -> Result<NeighbourPipelines<Option<String>>> {
-        inspect::neighbours(&self.access, pipeline).await
+        read_ledger::neighbours(&self.access, pipeline).await
     }
 
     fn is_replaced(&self, own: &DynamoLedgerFields) -> bool {
@@ -237,7 +237,8 @@ impl CheckpointStore for DestinationTables {
         let known = self.access.write_units();
         for table in tables {
             let id =
-                create::data_table(&self.access, &DynamoTableShape::decode(&table.shape)?).await?;
+                create_tables::data_table(&self.access, &DynamoTableShape::decode(&table.shape)?)
+                    .await?;
             if let Some(pipeline) = self.pipeline.get() {
                 claim::note_table(&self.access, pipeline, &id).await?;
             }
@@ -247,7 +248,8 @@ impl CheckpointStore for DestinationTables {
 
     async fn check_tables(&self, tables: &[Arc<SourceTable>]) -> Result<()> {
         for table in tables.iter().filter(|_| self.is_raw()) {
-            create::find_data_table(&self.access, &DynamoTableShape::decode(&table.shape)?).await?;
+            create_tables::find_data_table(&self.access, &DynamoTableShape::decode(&table.shape)?)
+                .await?;
         }
         Ok(())
     }

@@ -6,10 +6,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, DataLayout, UnixMicros};
-use driftless_core::passes::{self, PolledStore, PollingInterval, PollingSource, StoreProbe};
-use driftless_core::pool::BatchPool;
+use driftless_core::polling_source::{
+    self, PolledStore, PollingInterval, PollingSource, StoreProbe,
+};
 use driftless_core::source::{
     BoxedFuture, CaptureProfile, ChangeObserver, ChangeStream, Source, TailSpectator,
 };
@@ -18,7 +20,7 @@ use tokio::time::Instant;
 use crate::connect::TableClient;
 use crate::options::CaptureSetting;
 use crate::stream::{self, StreamState, StreamsClient};
-use crate::{DynamoStore, cost, describe};
+use crate::{DynamoStore, cost, describe_table};
 
 /// A source that is one DynamoDB table.
 pub struct DynamoSource {
@@ -105,7 +107,7 @@ impl Source for DynamoSource {
         from: &'a Checkpoint,
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
-        if self.compares() || passes::stamp(from).is_some() {
+        if self.compares() || polling_source::stamp(from).is_some() {
             return self.passes.tail(from, pool);
         }
         Box::pin(async move {
@@ -132,7 +134,7 @@ impl Source for DynamoSource {
     }
 
     fn repeats_until(&self, from: &Checkpoint) -> Option<UnixMicros> {
-        stream::offset::snapshot_time(from)
+        stream::shard_offset::snapshot_time(from)
     }
 
     fn feed(&self) -> Option<CaptureProfile> {
@@ -166,7 +168,10 @@ impl PolledStore for PolledTable {
     fn look(&self) -> BoxedFuture<'_, StoreProbe> {
         Box::pin(async {
             Ok(StoreProbe {
-                lineage: format!("dynamodb {}", describe::present(&self.access).await?.id),
+                lineage: format!(
+                    "dynamodb {}",
+                    describe_table::present(&self.access).await?.id
+                ),
                 ..StoreProbe::default()
             })
         })

@@ -21,13 +21,13 @@ use tokio::time::Instant;
 
 use crate::body::ItemAttributes;
 use crate::connect::TableClient;
-use crate::layout::{
+use crate::key_codec::{
     DynamoKeyCodec, {self},
 };
 use crate::options::DynamoRole;
-use crate::read::TableReader;
-use crate::shape::{DynamoTableShape, PATH};
-use crate::{create, describe};
+use crate::read_items::TableReader;
+use crate::table_shape::{DynamoTableShape, PATH};
+use crate::{create_tables, describe_table};
 
 /// LIMIT: the most ranges into which a table is divided, even if the caller wants more.
 const MAX_RANGES: usize = 1024;
@@ -67,7 +67,7 @@ impl DynamoStore {
     async fn table(&self) -> Result<Option<Arc<SourceTable>>> {
         let access = &self.reader.access;
         *self.seen.lock() = None;
-        let Some(found) = describe::by_role(access).await? else {
+        let Some(found) = describe_table::by_role(access).await? else {
             return Ok(None);
         };
         match self.layout() {
@@ -78,7 +78,7 @@ impl DynamoStore {
                 Ok(Some(Arc::clone(&self.teleport)))
             }
             DataLayout::Raw => {
-                let expiry = describe::expiry(access).await?;
+                let expiry = describe_table::expiry(access).await?;
                 self.described(&DynamoTableShape {
                     expiry,
                     ..found.shape
@@ -127,7 +127,7 @@ impl DynamoStore {
         let paths = self.reader.cuts(count).await?;
         let keys = paths
             .iter()
-            .filter_map(|path| path.strip_prefix(layout::TELEPORT))
+            .filter_map(|path| path.strip_prefix(key_codec::TELEPORT))
             .map(str::as_bytes);
         let ends: Vec<&[u8]> = [&b""[..]]
             .into_iter()
@@ -171,9 +171,9 @@ impl DynamoStore {
     ) -> Result<Position> {
         let index = batch.table(&range.table);
         let (from, to) = bounds(&range.name)
-            .and_then(|(from, to)| layout::between(&from, &to))
+            .and_then(|(from, to)| key_codec::between(&from, &to))
             .ok_or_else(mismatch)?;
-        let (start_after, _) = layout::between(after, b"").ok_or_else(mismatch)?;
+        let (start_after, _) = key_codec::between(after, b"").ok_or_else(mismatch)?;
         // If `after` is empty or before the range, the scan starts at the beginning of the range.
         let mut start_after =
             Some(start_after).filter(|start_after| !after.is_empty() && *start_after >= from);
@@ -279,7 +279,7 @@ impl DynamoStore {
             }
             // If the table was replaced by one with another key, `find_data_table` returns an error that says so.
             Err(error) if self.layout() == DataLayout::Raw => {
-                create::find_data_table(
+                create_tables::find_data_table(
                     &self.reader.access,
                     &DynamoTableShape::decode(&table.shape)?,
                 )
@@ -373,7 +373,10 @@ impl RowStore for DynamoStore {
 }
 
 /// Fails unless the table `name` has Teleport's layout. `found` is its description.
-pub(crate) fn refuse_unless_teleport(name: &str, found: &describe::DescribedTable) -> Result<()> {
+pub(crate) fn refuse_unless_teleport(
+    name: &str,
+    found: &describe_table::DescribedTable,
+) -> Result<()> {
     if found.has_legacy_layout {
         return Err(Error::config(format!(
             "cannot open table {name}: it has Teleport's layout from before 2018, which Teleport itself now refuses; \

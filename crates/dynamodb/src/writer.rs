@@ -1,4 +1,4 @@
-//! Sends the commits of one lane. [`driftless_core::conditional`] decides which commit is next.
+//! Sends the commits of one lane. [`driftless_core::conditional_sink`] decides which commit is next.
 //!
 //! DynamoDB applies a commit only if the lane still has this writer's epoch. That holds during the first copy, too.
 //! Otherwise a suspended process could wake up later and overwrite newer data. All commits of a lane write the same
@@ -17,21 +17,21 @@ use aws_sdk_dynamodb::types::{
     CancellationReason, ConditionCheck, ReturnValuesOnConditionCheckFailure, TransactWriteItem,
 };
 use driftless_core::backoff::RetryBackoff;
-use driftless_core::conditional::{CommitResponse, LaneCommits};
+use driftless_core::conditional_sink::{CommitResponse, LaneCommits};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, LaneClaim, LaneCommit, LaneRecord, PartitionId};
 use driftless_core::timing::wall_clock;
 use tokio::time::{Instant, sleep_until};
 
 use crate::body::ItemAttributes;
-use crate::change::ConditionalUpdate;
+use crate::conditional_update::ConditionalUpdate;
 use crate::connect::{TableClient, is_transient};
-use crate::fault::{DynamoErrorCause, IndexMismatch, cause, of_cause, of_reason};
-use crate::layout::DynamoKeyCodec;
+use crate::errors::{DynamoErrorCause, IndexMismatch, cause, of_cause, of_reason};
+use crate::key_codec::DynamoKeyCodec;
 use crate::ledger::{
     PositionWrites, n, {self},
 };
-use crate::txn::{
+use crate::transaction::{
     ACTIONS, CoalescedItemChanges, incomplete, {self},
 };
 
@@ -139,7 +139,7 @@ impl LaneCommits for DynamoLane {
         let mut actions = vec![lane.action(ours)?];
         for (slot, inside) in &writes.slots {
             let record = ledger::at(&self.division, self.number, *slot);
-            actions.push(txn::put(
+            actions.push(transaction::put(
                 ours,
                 ledger::positions(&self.pipeline, &record, inside),
             )?);
@@ -228,7 +228,7 @@ impl DynamoLane {
                 .map_err(|_| incomplete())?;
             let mut actions = vec![TransactWriteItem::builder().condition_check(check).build()];
             for key in found {
-                actions.push(txn::delete(self.access.table(), key)?);
+                actions.push(transaction::delete(self.access.table(), key)?);
             }
             let answer = self.transact(actions, &|_| "a deletion".to_owned()).await?;
             if answer != CommitResponse::Applied {
@@ -279,7 +279,7 @@ impl DynamoLane {
         let client = self.access.client().await?;
         let (token, units) = (
             uuid::Uuid::new_v4().to_string(),
-            crate::units::of_actions(&actions, self.access.table()),
+            crate::capacity_units::of_actions(&actions, self.access.table()),
         );
         // The inner error is worth a retry.
         let attempt = || async {
@@ -312,9 +312,9 @@ impl DynamoLane {
                     .and_then(|error| IndexMismatch::read(error.message()?));
                 let at = wanted
                     .as_ref()
-                    .and_then(|wanted| txn::refused(&actions, self.access.table(), wanted));
+                    .and_then(|wanted| transaction::refused(&actions, self.access.table(), wanted));
                 let item = at.map_or_else(|| "an item of this commit".to_owned(), name);
-                return Err(txn::index_mismatch(&item, wanted.as_ref()));
+                return Err(transaction::index_mismatch(&item, wanted.as_ref()));
             }
             if found == DynamoErrorCause::Throttled {
                 self.access
@@ -359,7 +359,7 @@ impl DynamoLane {
                 }
                 DynamoErrorCause::IndexMismatch => {
                     let wanted = reason.message().and_then(IndexMismatch::read);
-                    return Err(txn::index_mismatch(&name(index), wanted.as_ref()));
+                    return Err(transaction::index_mismatch(&name(index), wanted.as_ref()));
                 }
                 cause if is_transient(cause) => later = cause,
                 cause => return Err(of_cause(&format!("write {}", name(index)), cause)),

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-use driftless_core::damage::{DamagePolicy, ItemWeight, VitalItems};
+use driftless_core::damage_policy::{DamagePolicy, ItemWeight, VitalItems};
 use driftless_core::model::{
     BrakeHold, ChangeBatch, ChangeOp, Checkpoint, DetectedDamage, HeldBacklog, ItemCensus,
     PartitionId, Position, RowChange, UnixMicros, commit_time,

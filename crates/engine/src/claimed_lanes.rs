@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     Checkpoint, LaneClaim, PartitionId, PipelineRecord, PipelineScope, Position, UnixMicros,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::{BoxedFuture, CaptureMethod};
 use driftless_core::telemetry::waits::waiting;
@@ -22,19 +22,19 @@ use futures_util::stream::FuturesUnordered;
 use crate::flow::dispatcher::LaneDispatcher;
 use crate::flow::ended_partitions::EndedPartitions;
 use crate::flow::frontier::CommitFrontier;
-use crate::flow::guard_watch::GuardMonitor;
+use crate::flow::guard_monitor::GuardMonitor;
 use crate::lane::LaneStateMachine;
 use crate::lane::append_only::AppendOnlyFilter;
-use crate::lane::inbox::{LaneQueueReceiver, inbox};
 use crate::lane::keepalive::LaneKeepalive;
 use crate::lane::patches::{PatchResolver, StagedKeys};
 use crate::lane::progress::LaneProgress;
+use crate::lane::queue::{LaneQueueReceiver, inbox};
 use crate::lane::runner::{LaneRunner, LaneSignals};
-use crate::mode::ReplicationMode;
 use crate::pipeline::EnginePipeline;
-use crate::reason::StatusReason;
+use crate::replication_mode::ReplicationMode;
 use crate::status::{PipelinePhase, RequestKind};
-use crate::{preflight, report};
+use crate::status_reason::StatusReason;
+use crate::{gauges, preflight};
 
 pub(crate) const TABLES: &str = "the source to describe its tables";
 pub(crate) const PREPARE: &str = "the destination to create its tables";
@@ -48,7 +48,7 @@ pub(crate) struct ClaimedLanes<'a> {
     pub(crate) signals: LaneSignals,
     pub(crate) pool: BatchPool,
     pub(crate) foreign: bool,
-    pub(crate) gauges: report::PipelineGauges,
+    pub(crate) gauges: gauges::PipelineGauges,
     pub(crate) ended: EndedPartitions,
     /// The epoch under which each lane was claimed.
     pub(crate) epochs: Vec<u64>,
@@ -156,7 +156,7 @@ impl<'a> ClaimedLanes<'a> {
         let ended = EndedPartitions::recover(&mut checkpoints);
         let epochs: Vec<_> = claimed.iter().map(|(record, _)| record.epoch).collect();
         let epoch = epochs.iter().copied().max().unwrap_or(0);
-        report::claimed(settings.id.as_str(), epoch);
+        gauges::claimed(settings.id.as_str(), epoch);
         let before = record
             .iter()
             .flat_map(|record| &record.lanes)
@@ -196,7 +196,7 @@ impl<'a> ClaimedLanes<'a> {
             signals,
             pool,
             foreign,
-            gauges: report::PipelineGauges::new(settings.id.as_str()),
+            gauges: gauges::PipelineGauges::new(settings.id.as_str()),
             ended,
             epochs,
             watch: GuardMonitor::new(
@@ -229,7 +229,7 @@ impl<'a> ClaimedLanes<'a> {
         lane.shows_life = number == 0;
         lane.coalescer.append_only.clone_from(&pipeline.append_only);
         LaneRunner {
-            report: report::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
+            report: gauges::LaneReport::new(id.as_str(), number, pipeline.status.clone()),
             lane,
             writer,
             inbox,
@@ -419,7 +419,7 @@ impl<'a> ClaimedLanes<'a> {
             status.lag = (!status.head.is_empty()).then_some(lag + status.delay);
             status.clone()
         });
-        report::status(&self.gauges, &status);
+        gauges::status(&self.gauges, &status);
     }
 
     /// Handles the result of a request for the source's head. An error usually ends the session. But the session
@@ -434,7 +434,7 @@ impl<'a> ClaimedLanes<'a> {
         let limit = self.pipeline.silence_limit();
         let away = self.pipeline.status.lag().silence(now, limit);
         if !away.is_zero() {
-            report::answers_again(self.pipeline.settings.id.as_str(), "source", away);
+            gauges::answers_again(self.pipeline.settings.id.as_str(), "source", away);
         }
         self.pipeline
             .status

@@ -15,23 +15,23 @@
 //! Of driftless, this crate uses only `driftless-core`. Start at `supervisor.rs`.
 #![warn(unreachable_pub)]
 
-pub mod admit;
+pub mod admission;
 pub mod brake;
 mod claimed_lanes;
 pub mod clock;
 pub mod diff;
 mod flow;
+pub mod gauges;
 mod key_hash;
 pub mod lane;
-pub mod mode;
-mod passive;
+mod passive_watcher;
 pub mod phase;
 pub mod pipeline;
-pub mod plan;
 pub mod preflight;
-pub mod reason;
-pub mod report;
+pub mod replication_mode;
 pub mod retry;
 mod session;
+pub mod session_plan;
 pub mod status;
+pub mod status_reason;
 mod supervisor;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use driftless_core::append_only::AppendOnly;
-use driftless_core::control::ControlStore;
+use driftless_core::control_record::ControlStore;
 use driftless_core::convert::RowConverter;
-use driftless_core::damage::DamagePolicy;
+use driftless_core::damage_policy::DamagePolicy;
 use driftless_core::endpoint::BackendInspector;
 use driftless_core::error::Result;
-use driftless_core::guard::LiveClusterGuard;
+use driftless_core::live_cluster_guard::LiveClusterGuard;
 use driftless_core::model::{
     BrakeHold, ChangeBatch, OwnerId, PipelineId, PipelineScope, UnixMicros,
 };
@@ -19,13 +19,13 @@ use driftless_core::timing::TimingSettings;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::admit::{Overrides, WriteRefusal, admit};
+use crate::admission::{Overrides, WriteRefusal, admit};
 use crate::brake::BrakeThreshold;
 use crate::clock::Clock;
-use crate::diff::tally::ComparisonCounts;
-use crate::lane::host::LaneExecutor;
+use crate::diff::comparison_counts::ComparisonCounts;
+use crate::lane::executor::LaneExecutor;
 use crate::lane::runner::unless_stopped;
-use crate::mode::ReplicationMode;
+use crate::replication_mode::ReplicationMode;
 use crate::status::StatusHandle;
 
 /// A request to a running pipeline: compare both sides and write the differences. The pipeline sends the result through

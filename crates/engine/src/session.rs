@@ -14,13 +14,13 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     BrakeHold, Checkpoint, DetectedDamage, PipelineRecord, Position, SourceTable, WalkId,
 };
-use driftless_core::pages::each_row_within;
+use driftless_core::page_reader::each_row_within;
 use driftless_core::source::ChangeStream;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::transform::{RowTransform, WithTransform};
 use tokio::sync::mpsc;
 
-use crate::admit::WriteRefusal;
+use crate::admission::WriteRefusal;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, TABLES};
 use crate::diff::rollback_loss::RollbackLoss;
 use crate::flow::needless_deletes::NeedlessDeletes;
@@ -30,11 +30,11 @@ use crate::phase::gap::SuspectedGap;
 use crate::phase::stale_tables::{RefittedTables, WithoutTables};
 use crate::phase::{covered_tables, follow, hold, snapshot, stale_tables};
 use crate::pipeline::{EnginePipeline, RepairRequest};
-use crate::plan::{self, SessionPlan};
-use crate::reason::StatusReason;
 use crate::retry::{self, ErrorReaction};
+use crate::session_plan::{self, SessionPlan};
 use crate::status::PipelinePhase;
-use crate::{preflight, report};
+use crate::status_reason::StatusReason;
+use crate::{gauges, preflight};
 
 /// LIMIT: largest number of ranges in a first copy. Each range is an entry in every lane's checkpoint until all are
 /// copied.
@@ -120,7 +120,8 @@ pub(crate) async fn run(
         let at = frontier.tail();
         // If this session has made no new pin, the gap that it began with remains.
         let remaining = gap_here.filter(|_| {
-            plan::generation(std::slice::from_ref(frontier)) == plan::generation(&lanes)
+            session_plan::generation(std::slice::from_ref(frontier))
+                == session_plan::generation(&lanes)
         });
         let error = if remaining.is_none() {
             stale_tables::isolate(&claimed, error)
@@ -167,7 +168,7 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
         return Err(error);
     }
     pipeline.status.lag().unanswered(pipeline.clock.now());
-    report::attempt_ended(pipeline.settings.id.as_str(), &error, failures, pause);
+    gauges::attempt_ended(pipeline.settings.id.as_str(), &error, failures, pause);
     claimed.idle(pipeline.clock.sleep(pause)).await
 }
 
@@ -197,7 +198,7 @@ async fn run_phases(
         claimed.edit_checkpoint(&step.forget, &step.upto).await?;
     }
     snapshot::align_lanes(claimed, lanes).await?;
-    let mut plan = plan::plan(
+    let mut plan = session_plan::plan(
         lanes,
         &pipeline.settings.scope.extent,
         has_gap,
@@ -215,7 +216,7 @@ async fn run_phases(
         plan,
         SessionPlan::Begin { resync: false, .. } | SessionPlan::Load { .. }
     );
-    let was_consistent = plan == SessionPlan::Follow && plan::was_consistent(lanes);
+    let was_consistent = plan == SessionPlan::Follow && session_plan::was_consistent(lanes);
     claimed.signals.read_ahead.set_consistent(was_consistent);
     if matches!(plan, SessionPlan::Begin { generation: 1, .. }) {
         pipeline.source_store.begin().await?;
@@ -226,7 +227,7 @@ async fn run_phases(
         && let Some(hold) = Box::pin(check_resync(claimed, lanes, !repairs.is_empty())).await?
     {
         return Ok(BrakeHold {
-            gap_in: Some(plan::generation(lanes)),
+            gap_in: Some(session_plan::generation(lanes)),
             ..hold
         });
     }
@@ -400,7 +401,7 @@ async fn check_resync(
         match Box::pin(RollbackLoss::find(pipeline, policy, lanes)).await {
             Ok(Some(loss)) => *sign = format!("{sign}, and it differs from the replica in {loss}"),
             Ok(None) => {
-                report::harmless_rollback(pipeline.settings.id.as_str(), sign);
+                gauges::harmless_rollback(pipeline.settings.id.as_str(), sign);
                 hold = None;
             }
             Err(error) => *sign = format!("{sign}, and what it has lost is unknown ({error})"),
@@ -460,7 +461,7 @@ async fn snapshot_position(
         },
         StatusReason::Preparing,
     );
-    let scope = plan::scope(&pipeline.settings.scope.extent);
+    let scope = session_plan::scope(&pipeline.settings.scope.extent);
     if lanes.iter().any(|lane| lane.names(&scope)) {
         // Remove the scope's entry first, so that the next session pins again if this one crashes. Otherwise the source
         // might accept the old position after the new pin, and the next session would miss the gap.
@@ -506,9 +507,9 @@ async fn snapshot_position(
         upto.push((WalkId::Sweep(generation).id(), Position::Start));
     }
     claimed
-        .edit_checkpoint(&plan::obsolete_entries(lanes), &upto)
+        .edit_checkpoint(&session_plan::obsolete_entries(lanes), &upto)
         .await?;
-    report::began(
+    gauges::began(
         pipeline.settings.id.as_str(),
         generation,
         resync,

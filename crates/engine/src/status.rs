@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::diff::recent_changes::RecentChanges;
 use crate::diff::rollback_loss::SourceFork;
-use crate::reason::StatusReason;
+use crate::status_reason::StatusReason;
 
 /// What a pipeline is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -8,13 +8,13 @@ use driftless_core::telemetry::waits::{of_pipeline, waiting};
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
-use crate::passive::PassiveWatcher;
+use crate::passive_watcher::PassiveWatcher;
 use crate::phase::copy_once::CopyOutcome;
 use crate::pipeline::{EnginePipeline, RepairRequest};
-use crate::reason::StatusReason;
 use crate::retry::{self, ErrorReaction};
 use crate::status::{PipelinePhase, RequestKind};
-use crate::{preflight, report, session};
+use crate::status_reason::StatusReason;
+use crate::{gauges, preflight, session};
 
 /// LIMIT: how many times `clone` retries. The pauses between the attempts add up to about a minute.
 const COPY_TRIES: u32 = 15;
@@ -47,8 +47,8 @@ impl EnginePipeline {
                 .map(|error| StatusReason::Failed(error.to_string()));
             status.clone()
         });
-        report::status(
-            &report::PipelineGauges::new(self.settings.id.as_str()),
+        gauges::status(
+            &gauges::PipelineGauges::new(self.settings.id.as_str()),
             &status,
         );
         result
@@ -91,7 +91,7 @@ impl EnginePipeline {
                     return Err(error);
                 }
                 ErrorReaction::Retry(pause) | ErrorReaction::Restart(pause) => {
-                    report::attempt_ended(self.settings.id.as_str(), &error, failures, pause);
+                    gauges::attempt_ended(self.settings.id.as_str(), &error, failures, pause);
                     if self.pause(pause).await.is_err() {
                         return Ok(None);
                     }
@@ -102,7 +102,7 @@ impl EnginePipeline {
 
     /// Reports for how long either side has not answered, and raises the lag, even if no session is running.
     async fn track_silence(&self) -> std::convert::Infallible {
-        let gauges = report::PipelineGauges::new(self.settings.id.as_str());
+        let gauges = gauges::PipelineGauges::new(self.settings.id.as_str());
         loop {
             self.clock.sleep(self.settings.timing.periods.tick).await;
             let stall = self
@@ -128,7 +128,7 @@ impl EnginePipeline {
                 }
                 status.clone()
             });
-            report::status(&gauges, &status);
+            gauges::status(&gauges, &status);
         }
     }
 
@@ -146,7 +146,7 @@ impl EnginePipeline {
             {
                 Ok(record) => {
                     if let Some(since) = away.take() {
-                        report::answers_again(
+                        gauges::answers_again(
                             id,
                             "destination",
                             self.clock.now().saturating_sub(since),
@@ -203,7 +203,7 @@ impl EnginePipeline {
                 ErrorReaction::Resync => retry::pause(failures, self.settings.timing.periods.retry),
                 ErrorReaction::Retry(pause) | ErrorReaction::Restart(pause) => pause,
             };
-            report::attempt_ended(id, &error, failures, pause);
+            gauges::attempt_ended(id, &error, failures, pause);
             self.status.update(|status| {
                 status.consistent &= reaction != ErrorReaction::Resync;
                 status.reason = Some(StatusReason::Failed(error.to_string()));
@@ -249,7 +249,7 @@ impl EnginePipeline {
                     .as_ref()
                     .map(|record| record.owner.host().to_owned())
                     .unwrap_or_default();
-                report::passive(
+                gauges::passive(
                     settings.id.as_str(),
                     &owner,
                     settings.timing.limits.takeover,

@@ -7,12 +7,12 @@ use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
 
 use crate::connect::{EtcdCluster, MemberConnection};
-use crate::fault::{EtcdErrorCause, cause};
-use crate::layout::EtcdKeyCodec;
+use crate::errors::{EtcdErrorCause, cause};
+use crate::key_codec::EtcdKeyCodec;
 use crate::ledger;
-use crate::limits::MeasuredLimits;
 use crate::options::{EtcdOptions, EtcdRole};
-use crate::read::KeyReader;
+use crate::read_rows::KeyReader;
+use crate::transaction_limits::MeasuredLimits;
 
 /// The assumed speed of a first copy over a slow network, in keys per second. A local copy is ten times as fast.
 const KEYS_PER_SECOND: u64 = 4_000;

@@ -13,7 +13,7 @@ use driftless_core::model::{BackendItem, DataLayout, RowChange, UnixMicros};
 use crate::body::{
     EtcdRowBody, {self},
 };
-use crate::limits::stored;
+use crate::transaction_limits::stored;
 
 /// Reads and writes Teleport's items as bodies of etcd rows. The field is the cluster's size limit for an item.
 #[derive(Default)]

@@ -17,7 +17,7 @@ use futures_util::stream::{
 
 use crate::connect::EtcdCluster;
 use crate::connect::lease::left;
-use crate::grant::{ExpiryBucket, LeaseGrantCache};
+use crate::lease_grants::{ExpiryBucket, LeaseGrantCache};
 
 /// LIMIT: concurrent lease checks. Kept low, so that the repair does not slow the cluster down.
 const AT_ONCE: usize = 8;

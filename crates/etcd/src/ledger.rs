@@ -21,14 +21,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use driftless_core::conditional::StoredPipeline;
+use driftless_core::conditional_sink::StoredPipeline;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::slot_of;
-use driftless_core::model::document::damaged;
+use driftless_core::model::versioned_document::damaged;
 use driftless_core::model::{Checkpoint, LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use etcd_client::proto::PbKeyValue;
 
-use crate::layout::OURS;
+use crate::key_codec::OURS;
 
 /// LIMIT: how many keys (slots) store a lane's positions. With fewer slots, a commit would rewrite more unchanged
 /// positions. With more slots, a commit could need more operations: one for each changed slot. By default, etcd allows

@@ -3,23 +3,23 @@
 //! | file | what |
 //! |---|---|
 //! | `endpoint::settings`, `options` | reads the configuration; the options of one side |
-//! | `layout` | converts keys and values between a cluster's layout and the common form; pure |
+//! | `key_codec` | converts keys and values between a cluster's layout and the common form; pure |
 //! | `body` | the body of a row: value, expiry time, revision; pure |
 //! | `position` | the partition's name, and positions as text; pure |
 //! | `version` | which watch defects a server's version has; pure |
-//! | `fault` | translates every error of the client library |
+//! | `errors` | translates every error of the client library |
 //! | `tls`, `connect` | certificates, users, and one shared connection that moves to another peer when it is lost |
 //! | `connect::lease` | reads when leases expire, with a rate limit and a cache |
-//! | `read`, `store` | reads the current rows: pages, single keys, ranges |
-//! | `cut`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
-//! | `watch` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
+//! | `read_rows`, `store` | reads the current rows: pages, single keys, ranges |
+//! | `range_split`, `page_bounds` | divides ranges by key count; bounds each page so that the server counts few keys; pure |
+//! | `stream` | follows changes: reads the watch, and asks again for leases, because no watch reports a renewal |
 //! | `source` | the control side of a source: reads its head, and opens its stream of changes |
 //! | `check` | checks a cluster before a pipeline uses it |
 //! | `ledger` | the stream records at a destination: keys, values; pure |
 //! | `sink` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
-//! | `sink::writer`, `txn` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
-//! | `grant`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
-//! | `limits` | measures how much one transaction at a destination can hold |
+//! | `sink::writer`, `transaction` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
+//! | `lease_grants`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
+//! | `transaction_limits` | measures how much one transaction at a destination can hold |
 //!
 //! driftless only reads a source: it never grants, keeps alive or revokes a lease there.
 //!
@@ -30,26 +30,26 @@ pub mod body;
 pub mod check;
 mod connect;
 mod convert;
-mod cut;
 mod endpoint;
-mod fault;
-mod grant;
-mod layout;
+mod errors;
+mod key_codec;
+mod lease_grants;
 mod lease_repair;
 mod ledger;
-mod limits;
 mod options;
 mod page_bounds;
 mod position;
-mod read;
+mod range_split;
+mod read_rows;
 mod scratch;
 pub mod sink;
 pub mod source;
 mod store;
+mod stream;
 mod tls;
-mod txn;
+mod transaction;
+mod transaction_limits;
 mod version;
-mod watch;
 
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::layout::after_all;
+use crate::key_codec::after_all;
 
 /// LIMIT: how many keys the server should count for one request. Counting them takes a few milliseconds, about as long
 /// as reading a full page.

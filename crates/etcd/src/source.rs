@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::model::Checkpoint;
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
 
 use crate::connect::EtcdCluster;
 use crate::position;
-use crate::read::KeyReader;
-use crate::watch::{
+use crate::read_rows::KeyReader;
+use crate::stream::{
     WatchState, {self},
 };
 
@@ -68,7 +68,7 @@ impl Source for EtcdSource {
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
-            let tail = watch::tail::open(&self.reader, &self.shared, from, pool).await?;
+            let tail = stream::tail::open(&self.reader, &self.shared, from, pool).await?;
             Ok(Box::new(tail) as Box<dyn ChangeStream>)
         })
     }

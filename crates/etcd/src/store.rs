@@ -14,9 +14,9 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, between, bounds};
 
 use crate::connect::EtcdCluster;
-use crate::cut::cuts;
 use crate::options::EtcdRole;
-use crate::read::KeyReader;
+use crate::range_split::cuts;
+use crate::read_rows::KeyReader;
 
 /// LIMIT: the most ranges of a scan, even if the caller asks for more.
 const MAX_RANGES: usize = 1024;

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `settings` | reads the configuration; opens a side, and checks it |
 //! | `audit` | lines as events; pure |
-//! | `folder` | lists the files, and reads their lines |
-//! | `store`, `index` | reads all lines; finds the line of an event |
+//! | `log_folder` | lists the files, and reads their lines |
+//! | `store`, `line_index` | reads all lines; finds the line of an event |
 //! | `source` | follows the files as they grow |
 //! | `sink` | appends to files of its own, and keeps the records of pipelines |
 //!
@@ -15,8 +15,8 @@
 #![warn(unreachable_pub)]
 
 mod audit;
-mod folder;
-mod index;
+mod line_index;
+mod log_folder;
 mod settings;
 mod sink;
 mod source;

@@ -16,7 +16,7 @@ use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::ConfigSection;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::folder::{self, LogFileListing, blocking, end_of_lines};
+use crate::log_folder::{self, LogFileListing, blocking, end_of_lines};
 use crate::sink::LogSink;
 use crate::source::LogSource;
 use crate::store::LogStore;
@@ -179,13 +179,13 @@ impl BackendInspector for LogFolderInspector {
     /// A log has none: each machine may mount it elsewhere.
     fn identity(&self) -> BoxedFuture<'_, Option<String>> {
         let root = self.0.clone();
-        blocking(move || folder::list(&root).map(|_| None))
+        blocking(move || log_folder::list(&root).map(|_| None))
     }
 
     fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         let root = self.0.clone();
         blocking(move || {
-            let files = folder::list(&root)?.files;
+            let files = log_folder::list(&root)?.files;
             files
                 .iter()
                 .try_for_each(|file| file.read(&root, |_| Ok(())))?;
@@ -206,7 +206,7 @@ impl BackendInspector for LogFolderInspector {
     fn unseen(&self, _: bool) -> BoxedFuture<'_, Vec<UncomparedData>> {
         let root = self.0.clone();
         blocking(move || {
-            let LogFileListing { files, skipped } = folder::list(&root)?;
+            let LogFileListing { files, skipped } = log_folder::list(&root)?;
             let mut all = Vec::from_iter(skipped.iter().min().map(|first| {
                 let what = format!(
                     "{} compressed, renamed or linked files are not copied, such as {first:?}",

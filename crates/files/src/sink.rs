@@ -10,14 +10,14 @@ use std::io::{self, Read as _, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use driftless_core::control::ControlStore;
-use driftless_core::entry::FolderEntry;
+use driftless_core::control_record::ControlStore;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::failpoint;
+use driftless_core::folder_entry::FolderEntry;
 use driftless_core::ledger::{CommitState, LaneTakeover, refuse_if_claimed, refuse_neighbours};
 use driftless_core::model::{
     ChangeOp, ChangeSelection, CheckFinding, LaneClaim, LaneCommit, LaneRecord, PipelineId,
-    PipelineRecord, SourceTable, document,
+    PipelineRecord, SourceTable, versioned_document,
 };
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
@@ -25,7 +25,7 @@ use rustix::fs::{Access, OFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::audit;
-use crate::folder::{OWN, blocking, end_of_lines, failed};
+use crate::log_folder::{OWN, blocking, end_of_lines, failed};
 use crate::store::LogStore;
 
 // Plain files, because Teleport's search fails if it cannot open a subfolder.
@@ -127,8 +127,11 @@ impl LogSink {
                 .values()
                 .all(|(one, lanes)| lanes.len() == usize::from(one.scope.lanes))
         };
-        let records = document::decode(&bytes)
-            .and_then(|all| Some(all).filter(is_whole).ok_or_else(document::damaged));
+        let records = versioned_document::decode(&bytes).and_then(|all| {
+            Some(all)
+                .filter(is_whole)
+                .ok_or_else(versioned_document::damaged)
+        });
         records.map_err(|error| error.during(format!("read {}", path.display())))
     }
 
@@ -175,7 +178,7 @@ impl LogSink {
                 let next = FolderEntry::find(root, NEXT_RECORDS)?;
                 drop(next.remove());
                 let mut file = next.create(OFlags::WRONLY)?;
-                file.write_all(document::encode(&records).as_bytes())
+                file.write_all(versioned_document::encode(&records).as_bytes())
                     .and_then(|()| file.sync_data())?;
                 next.replace(&FolderEntry::find(root, RECORDS)?)
             };

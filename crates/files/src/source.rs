@@ -9,19 +9,19 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use driftless_core::background_stream::TaskTail;
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
-use driftless_core::tail::TaskTail;
 use driftless_core::timing::wall_clock;
 use jiff::civil::Date;
 use tokio::sync::mpsc::Sender;
 
 use crate::audit;
-use crate::folder::{self, LogFile, blocking, end_of_lines, fingerprint};
+use crate::log_folder::{self, LogFile, blocking, end_of_lines, fingerprint};
 use crate::store::LogStore;
 
 /// A point between two lines of a series.
@@ -105,7 +105,7 @@ impl Source for LogSource {
                 })?;
                 Ok((partition, end.position()))
             };
-            let head: Checkpoint = each_series(&folder::list(&root)?.files)
+            let head: Checkpoint = each_series(&log_folder::list(&root)?.files)
                 .map(end)
                 .collect::<Result<_>>()?;
             Ok(if head.is_empty() {
@@ -201,7 +201,7 @@ impl LogFileFollower {
     /// Lists the files, and proves that each series goes on where it was left.
     fn list(&mut self) -> Result<Vec<LogFile>> {
         let root = &self.source.store.root;
-        let files = folder::list(root)?.files;
+        let files = log_folder::list(root)?.files;
         if files.iter().all(|file| file.size == 0)
             && self.read.values().any(|at| at.offset + at.earlier > 0)
         {
@@ -333,7 +333,7 @@ mod tests {
         );
 
         let rewritten =
-            folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
+            log_folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
         assert_eq!(rewritten.unwrap_err().fault(), ErrorKind::Transient);
     }
 }

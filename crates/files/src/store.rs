@@ -6,7 +6,7 @@ use std::sync::Arc;
 use driftless_core::endpoint::PipelineSide;
 use driftless_core::error::Result;
 use driftless_core::model::{
-    ChangeBatch, ChangeOp, Position, PositionStepping, SourceTable, document,
+    ChangeBatch, ChangeOp, Position, PositionStepping, SourceTable, versioned_document,
 };
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
@@ -14,8 +14,8 @@ use jiff::civil::Date;
 use parking_lot::Mutex;
 
 use crate::audit;
-use crate::folder::{self, LogFile, blocking, failed};
-use crate::index::LogLineIndex;
+use crate::line_index::LogLineIndex;
+use crate::log_folder::{self, LogFile, blocking, failed};
 
 #[derive(Clone)]
 pub(crate) struct LogStore {
@@ -42,7 +42,7 @@ impl LogStore {
         {
             return Ok(None);
         }
-        Ok(Some(folder::list(&self.root)?.files))
+        Ok(Some(log_folder::list(&self.root)?.files))
     }
 
     /// See [`LogLineIndex::find`].
@@ -61,7 +61,7 @@ impl LogStore {
     ) -> Result<ChangeBatch> {
         let cursor = String::from_utf8_lossy(after.boundary().unwrap_or_default());
         let (name, offset) = cursor.rsplit_once('+').unwrap_or(("", "0"));
-        let offset = offset.parse().map_err(|_| document::damaged())?;
+        let offset = offset.parse().map_err(|_| versioned_document::damaged())?;
         let (mut files, table) = (self.files()?.unwrap_or_default(), batch.table(&self.table));
         files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         batch.steps = PositionStepping::Cursor;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use driftless_core::conditional::ConditionalSink;
-use driftless_core::control::ControlStore as _;
+use driftless_core::conditional_sink::ConditionalSink;
+use driftless_core::control_record::ControlStore as _;
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::endpoint::{
     BackendInspector, BackendRegistration, EndpointSettings, ItemCapacity, PipelineOptions,
@@ -18,7 +18,7 @@ use driftless_core::timing::wall_clock;
 use serde_json::Value;
 
 use crate::body::{CollectionContents, SECOND};
-use crate::client::CollectionClient;
+use crate::connect::CollectionClient;
 use crate::query::FirestoreQuery;
 use crate::settings::{DEFAULT_DATABASE, FirestoreOptions};
 use crate::sink::FirestoreCheckpointStore;

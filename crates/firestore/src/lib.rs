@@ -3,12 +3,12 @@
 //! | file | what |
 //! |---|---|
 //! | `settings`, `endpoint` | read the configuration; open a side, and check it |
-//! | `client`, `query` | the connection, credentials and errors; builds queries |
+//! | `connect`, `query` | the connection, credentials and errors; builds queries |
 //! | `body`, `convert`, `audit` | documents as rows, as items, and as events; pure |
 //! | `store` | reads the current rows |
 //! | `listener` | turns the messages of `Listen` into steps between consistent points; pure |
-//! | `series`, `source` | runs a listener and keeps its last steps; sends them as batches |
-//! | `sink`, `lane` | the records of pipelines; one `Commit` for each commit of a lane |
+//! | `running_listener`, `source` | runs a listener and keeps its last steps; sends them as batches |
+//! | `sink`, `writer` | the records of pipelines; one `Commit` for each commit of a lane |
 //!
 //! Firestore has no log. `Listen` sends states, and may merge writes. Its protocol is described in
 //! <https://cloud.google.com/firestore/docs/reference/rpc/google.firestore.v1#listenresponse>.
@@ -18,19 +18,19 @@
 
 mod audit;
 mod body;
-mod client;
+mod connect;
 mod convert;
 mod endpoint;
-mod lane;
 mod listener;
 #[cfg(test)]
 mod listener_tests;
 mod query;
-mod series;
+mod running_listener;
 mod settings;
 mod sink;
 mod source;
 mod store;
+mod writer;
 
 use std::sync::Arc;
 

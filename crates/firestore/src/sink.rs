@@ -1,4 +1,4 @@
-//! The records of pipelines, in the collection `<name>_driftless`. [`driftless_core::conditional`] decides how they change.
+//! The records of pipelines, in the collection `<name>_driftless`. [`driftless_core::conditional_sink`] decides how they change.
 //!
 //! | id, after `state.` or `events.` | fields |
 //! |---|---|
@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use driftless_core::conditional::{
+use driftless_core::conditional_sink::{
     CheckpointStore, ClaimedLane, NeighbourPipelines, StoredPipeline, WriteTarget,
 };
-use driftless_core::control::ControlStore;
+use driftless_core::control_record::ControlStore;
 use driftless_core::error::Result;
 use driftless_core::ledger::LaneTakeover;
 use driftless_core::model::{
-    DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, document,
+    DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, versioned_document,
 };
 use driftless_core::sink::CommitLimits;
 use driftless_core::source::BoxedFuture;
@@ -29,10 +29,10 @@ use prost_types::Timestamp;
 use crate::api::value::ValueType::StringValue;
 use crate::api::{Document, Write};
 use crate::body::{DocumentFields, timestamp};
-use crate::client::{CollectionClient, delete, if_unchanged, patch, put};
-use crate::lane::{self, CLAIM, EPOCH, FirestoreLane, NUMBER, counter};
+use crate::connect::{CollectionClient, delete, if_unchanged, patch, put};
 use crate::query::FirestoreQuery;
 use crate::settings::RECORDS;
+use crate::writer::{self, CLAIM, EPOCH, FirestoreLane, NUMBER, counter};
 
 /// LIMIT: a commit has at most 500 writes, one of them the lane's. With names and keys, it stays below the 4 MiB that
 /// the emulator takes. The next commit needs the update time from the answer.
@@ -165,7 +165,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
             else {
                 continue;
             };
-            *found = lane::decode(&stored.0)?;
+            *found = writer::decode(&stored.0)?;
             let keepalive =
                 keepalive.filter(|keepalive| keepalive.0.integer(EPOCH) == stored.0.integer(EPOCH));
             found.keepalive = keepalive
@@ -183,7 +183,10 @@ impl CheckpointStore for FirestoreCheckpointStore {
                 .strip_prefix(MANIFEST)
                 .filter(|name| *name != pipeline.as_str())
             {
-                let manifest = proof.0.text(field).ok_or_else(document::damaged)?;
+                let manifest = proof
+                    .0
+                    .text(field)
+                    .ok_or_else(versioned_document::damaged)?;
                 pipelines.push((
                     name.to_owned(),
                     PipelineRecord::from_manifest(manifest.as_bytes())?.foreign,
@@ -225,7 +228,7 @@ impl CheckpointStore for FirestoreCheckpointStore {
         // Without a precondition and without its progress, so that a busy owner neither delays the claim nor loses a commit.
         let progress = takeover
             .creates
-            .then(|| lane::progress(takeover.lane.number, &takeover.lane.checkpoint));
+            .then(|| writer::progress(takeover.lane.number, &takeover.lane.checkpoint));
         let owned = progress
             .unwrap_or_default()
             .with(CLAIM, StringValue(id.clone()))
@@ -311,7 +314,7 @@ impl CollectionClient {
                     fields
                         .text("record")
                         .map(str::to_owned)
-                        .ok_or_else(document::damaged)
+                        .ok_or_else(versioned_document::damaged)
                 })
                 .transpose()?,
             updated,

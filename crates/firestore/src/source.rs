@@ -10,20 +10,20 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use driftless_core::background_stream::TaskTail;
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable,
     UnixMicros,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
-use driftless_core::tail::TaskTail;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::client::CollectionClient;
+use crate::connect::CollectionClient;
 use crate::listener::{ConsistentChanges, DocumentBody, DocumentUpdate};
-use crate::series::{PAST, RunningListener};
+use crate::running_listener::{PAST, RunningListener};
 
 /// LIMIT: dropped bodies that are read at once. Each may have 1 MiB.
 const AT_ONCE: usize = 64;

@@ -17,9 +17,9 @@ use crate::api::value::ValueType::{
     self, ArrayValue, BytesValue, IntegerValue, ReferenceValue, StringValue,
 };
 use crate::api::{self, Document, Value};
-use crate::client::{CollectionClient, DocumentStream};
+use crate::connect::{CollectionClient, DocumentStream};
 use crate::query::{FirestoreQuery, NAME};
-use crate::{body, series};
+use crate::{body, running_listener};
 
 /// LIMIT: documents of one query. A scan expects 1 KiB each, and pays also for those that its page has no room for.
 const PAGE: (usize, usize) = (8, 2_000);
@@ -193,7 +193,7 @@ fn row(
     document: Document,
     at: Option<UnixMicros>,
 ) -> Result<Option<KeyAndBody>> {
-    series::note_read(
+    running_listener::note_read(
         client.options(),
         &document,
         at.ok_or_else(|| client.incomplete())?,

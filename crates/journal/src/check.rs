@@ -9,10 +9,10 @@ use std::sync::Arc;
 use driftless_core::model::{CheckFinding, FindingSeverity, UnixMicros};
 use rustix::fs::{Access, access};
 
-use crate::crypt::JournalKeyring;
-use crate::files::{JournalDisk, LocalDisk, free};
+use crate::crash_recovery::ASIDE;
+use crate::disk::{JournalDisk, LocalDisk, free};
+use crate::encryption::JournalKeyring;
 use crate::inspect::verify_beside;
-use crate::recover::ASIDE;
 use crate::seek::{reached, snapshots};
 
 /// LIMIT: the check warns if the disk space for the journal is less than `max_bytes / NEARLY_FULL`.

@@ -7,9 +7,9 @@ use driftless_core::error::ErrorKind;
 use proptest::prelude::*;
 
 use crate::durable_offset::{DurableOffset, DurableOffsetFile};
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::format::segment_name;
-use crate::segment::segments;
+use crate::segment_reader::segments;
 use crate::tests::*;
 use crate::*;
 
@@ -187,7 +187,7 @@ fn state_record(
 
 fn run(batch: &driftless_core::model::ChangeBatch) -> Vec<u8> {
     let (mut out, mut tables) = (Vec::new(), records::DefinedTables::default());
-    let piece = pieces::BatchPiece::whole(batch);
+    let piece = batch_pieces::BatchPiece::whole(batch);
     records::encode_run(
         &mut out,
         &mut tables,

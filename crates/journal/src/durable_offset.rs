@@ -16,7 +16,7 @@
 //! up to the durable offset.
 
 use crate::codec::{put, take};
-use crate::files::{DiskFile, JournalDisk};
+use crate::disk::{DiskFile, JournalDisk};
 
 const NAME: &str = "mark";
 const MAGIC: &[u8; 8] = b"driftmrk";
@@ -103,7 +103,7 @@ impl DurableOffsetFile {
 
 #[cfg(test)]
 mod tests {
-    use super::super::faulty::FaultyDisk;
+    use super::super::faulty_disk::FaultyDisk;
     use super::*;
 
     #[test]

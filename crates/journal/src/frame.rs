@@ -6,7 +6,7 @@
 use driftless_core::error::{Error, Result};
 use zstd::bulk::{Compressor, Decompressor};
 
-use crate::crypt::{JournalKeyring, SegmentKey, TAG};
+use crate::encryption::{JournalKeyring, SegmentKey, TAG};
 use crate::format::{FRAME, FrameHead, RECORDS_MAX, SegmentHead, SegmentSalt, salted};
 
 /// LIMIT: the smallest frame to pack, in bytes of records. Below that, compression costs more than it saves.
@@ -155,7 +155,7 @@ fn failed(verb: &str, error: std::io::Error) -> Error {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::crypt::{JournalKey, KEY};
+    use super::super::encryption::{JournalKey, KEY};
     use super::*;
 
     /// Seals records into a frame and opens it again. Returns the frame, its head, and the opened records.

@@ -10,9 +10,9 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, PartitionId, Position, PositionStepping, SourceTable,
 };
 
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::format::{FRAME, segment_name};
-use crate::segment::segments;
+use crate::segment_reader::segments;
 use crate::tests::{LINEAGE, disk, keys, verify};
 use crate::*;
 

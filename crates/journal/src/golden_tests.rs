@@ -3,7 +3,7 @@
 
 use driftless_core::model::Checkpoint;
 
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::roundtrip_tests::{pages, tail};
 use crate::tests::*;
 use crate::*;

@@ -8,11 +8,11 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, commit_time};
 use jiff::Timestamp;
 
-use crate::crypt::JournalKeyring;
-use crate::files::JournalDisk;
+use crate::disk::JournalDisk;
+use crate::encryption::JournalKeyring;
 use crate::format::segment_name;
 use crate::reader::{JournalReader, ReadOutcome};
-use crate::segment::{SegmentReadResult, SegmentReader, head_of, segment_size, segments};
+use crate::segment_reader::{SegmentReadResult, SegmentReader, head_of, segment_size, segments};
 
 /// LIMIT: a run is read in pieces of about this many bytes.
 const FILL: usize = 1 << 20;

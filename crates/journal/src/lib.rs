@@ -15,72 +15,72 @@
 //!
 //! The writer and the reader have no clock and start no thread: callers pass the time.
 //!
-//! `format` defines the bytes of segments and frames, `codec` those of records, and `crypt` their encryption.
+//! `format` defines the bytes of segments and frames, `codec` those of records, and `encryption` their encryption.
 //!
 //! Of driftless, this crate uses `driftless-core`, and `driftless-objects` for a [`backup`].
 //! Start at [`JournalWriter`] and [`JournalReader`].
 #![warn(unreachable_pub)]
 
-mod back;
 pub mod backup;
+mod batch_pieces;
 pub mod check;
 mod codec;
-mod coverage;
-mod crypt;
-mod cursors;
+mod crash_recovery;
+#[cfg(test)]
+mod crash_recovery_tests;
 #[cfg(test)]
 mod damage_tests;
+mod disk;
 mod durable_offset;
+mod encryption;
 #[cfg(test)]
-mod faulty;
-mod files;
+mod faulty_disk;
 mod format;
 mod frame;
-mod front;
 #[cfg(test)]
 mod fuzz_tests;
 #[cfg(test)]
 mod golden_tests;
-mod index;
 mod inspect;
-mod items;
-#[cfg(test)]
-mod keep_tests;
+mod item_reader;
 mod options;
-pub mod past;
-mod pieces;
+pub mod pitr;
 mod reader;
+mod reader_cursors;
 mod records;
-mod recover;
-#[cfg(test)]
-mod recover_tests;
 pub mod relay;
-mod retain;
+mod retention;
+#[cfg(test)]
+mod retention_tests;
 #[cfg(test)]
 mod roundtrip_tests;
 mod seek;
 #[cfg(test)]
 mod seek_tests;
-mod segment;
+mod segment_index;
+mod segment_reader;
+mod segment_writer;
+mod snapshot_coverage;
 #[cfg(test)]
 mod tests;
+mod write_buffer;
 mod writer;
 
 pub use codec::JournalSnapshot;
-pub use coverage::{SnapshotCoverage, TableDifferences};
-pub use crypt::{JournalKey, JournalKeyring, KEY};
-pub use cursors::ReaderCursor;
-pub use files::{DiskFile, JournalDisk, LocalDisk};
+pub use crash_recovery::RecoveredJournal;
+pub use disk::{DiskFile, JournalDisk, LocalDisk};
+pub use encryption::{JournalKey, JournalKeyring, KEY};
 pub use format::SegmentSalt;
-pub use index::QuietStretch;
 pub use inspect::{JournalVerifyReport, SegmentInfo, list, time_range, verify_beside};
-pub use items::JournalItemReader;
+pub use item_reader::JournalItemReader;
 pub use options::{Compression, JournalOptions, OnDamage, generate_key};
 pub use reader::{JournalReader, ReadOutcome, TornTail};
+pub use reader_cursors::ReaderCursor;
 pub use records::JournalNote;
-pub use recover::RecoveredJournal;
-pub use retain::{
+pub use retention::{
     EvictionPolicy, JournalRetention, RetentionBlocker, RetentionPin, RetentionReport,
 };
 pub use seek::{PositionAlias, aliases, reached, snapshots, unbroken};
+pub use segment_index::QuietStretch;
+pub use snapshot_coverage::{SnapshotCoverage, TableDifferences};
 pub use writer::JournalWriter;

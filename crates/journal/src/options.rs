@@ -4,9 +4,9 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 use driftless_core::yaml::SecretString;
 
-use crate::crypt::{JournalKeyring, KEY};
+use crate::encryption::{JournalKeyring, KEY};
 use crate::format::SegmentSalt;
-use crate::items::JournalItemReader;
+use crate::item_reader::JournalItemReader;
 
 /// Which frames are packed (compressed).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, SourceTable};
 
-use crate::crypt::JournalKeyring;
+use crate::disk::JournalDisk;
 use crate::durable_offset::DurableOffset;
-use crate::files::JournalDisk;
+use crate::encryption::JournalKeyring;
 use crate::format::{SegmentSalt, segment_name};
-use crate::index::{QuietStretch, SegmentIndex};
 use crate::records::{
     ChangeRun, DefinedTables, JournalNote, JournalRecord, JournalState, {self},
 };
-use crate::segment::{
+use crate::segment_index::{QuietStretch, SegmentIndex};
+use crate::segment_reader::{
     SegmentReadResult, SegmentReader, damaged, missing, outrun, segment_size, segments,
 };
 

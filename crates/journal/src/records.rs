@@ -11,13 +11,13 @@ use driftless_core::model::{
     SourceTable, UnixMicros,
 };
 
+use crate::batch_pieces::BatchPiece;
 use crate::codec::{
     JournalSnapshot, RunHead, StoredPosition, StoredResumePoint, StoredRow, TableDefinition, kind,
     put, put_checkpoint, put_texts, take, take_checkpoint, take_texts,
 };
-use crate::coverage::SnapshotCoverage;
-use crate::index::SegmentIndex;
-use crate::pieces::BatchPiece;
+use crate::segment_index::SegmentIndex;
+use crate::snapshot_coverage::SnapshotCoverage;
 
 /// LIMIT: how many tables a segment can define. The same limit applies to the tables of a batch.
 pub(crate) const TABLES_MAX: usize = u16::MAX as usize;

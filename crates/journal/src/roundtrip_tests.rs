@@ -7,9 +7,9 @@ use driftless_core::model::{
 };
 use proptest::prelude::*;
 
+use crate::batch_pieces::BatchPiece;
 use crate::codec::put;
-use crate::faulty::FaultyDisk;
-use crate::pieces::BatchPiece;
+use crate::faulty_disk::FaultyDisk;
 use crate::records::{CommitTimeRange, DefinedTables, JournalRecord, decode, encode_run, reached};
 use crate::tests::*;
 use crate::*;
@@ -210,7 +210,10 @@ fn notes_are_read_where_they_were_written() {
     assert_eq!(writer.begin_snapshot(&head, 4).unwrap(), 2);
     writer
         .front()
-        .note(&JournalNote::Covers(crate::coverage::tests::example()), 4)
+        .note(
+            &JournalNote::Covers(crate::snapshot_coverage::tests::example()),
+            4,
+        )
         .unwrap();
     assert!(
         writer.append_page(1, &pages()[0], 4).is_err(),
@@ -258,7 +261,7 @@ fn notes_are_read_where_they_were_written() {
             at: 4,
             head: head.clone(),
         },
-        JournalNote::Covers(crate::coverage::tests::example()),
+        JournalNote::Covers(crate::snapshot_coverage::tests::example()),
         JournalNote::Ended {
             snapshot: 2,
             at: 5,

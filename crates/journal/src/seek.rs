@@ -11,13 +11,13 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros};
 
 use crate::codec::JournalSnapshot;
-use crate::crypt::JournalKeyring;
-use crate::files::JournalDisk;
+use crate::disk::JournalDisk;
+use crate::encryption::JournalKeyring;
 use crate::reader::{JournalReader, ReadOutcome, ReaderBookmark};
 use crate::records::{
     JournalNote, JournalState, {self},
 };
-use crate::segment::{SegmentReadResult, SegmentReader, segments};
+use crate::segment_reader::{SegmentReadResult, SegmentReader, segments};
 
 /// LIMIT: about how many bytes of changes are read at a time.
 const FILL: usize = 256 << 10;

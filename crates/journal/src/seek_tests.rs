@@ -4,9 +4,9 @@
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
 
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::format::segment_name;
-use crate::segment::segments;
+use crate::segment_reader::segments;
 use crate::tests::*;
 use crate::*;
 

@@ -8,9 +8,9 @@ use driftless_core::model::{
 };
 use proptest::prelude::*;
 
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::format::segment_name;
-use crate::segment::segments;
+use crate::segment_reader::segments;
 use crate::*;
 
 pub(crate) const LINEAGE: &str = "state pg/7/1/s";

@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, UnixMicros};
 
-use crate::back::SegmentWriter;
 use crate::codec::JournalSnapshot;
-use crate::files::JournalDisk;
-use crate::front::WriteBuffer;
+use crate::crash_recovery::{RecoveredJournal, recover};
+use crate::disk::JournalDisk;
 use crate::options::JournalOptions;
 use crate::records::JournalNote;
-use crate::recover::{RecoveredJournal, recover};
+use crate::segment_writer::SegmentWriter;
+use crate::write_buffer::WriteBuffer;
 
 /// The writer of a journal. Cheap to clone; all clones share one writer. When the last clone is dropped, uncommitted
 /// data is lost.

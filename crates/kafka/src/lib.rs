@@ -7,14 +7,14 @@
 //! | file | what |
 //! |---|---|
 //! | `endpoint::settings`, `endpoint` | reads the configuration; opens a side |
-//! | `client` | creates the clients of librdkafka, and translates their errors |
-//! | `admin` | creates topics, and checks their settings |
-//! | `state` | the capture's state, and positions; pure |
-//! | `format`, `convert` | a change as a record; Teleport's items as bodies; pure |
-//! | `crypt` | authenticates and encrypts a record; pure |
-//! | `census` | proves that a partition has exactly the rows that the capture wrote |
+//! | `connect` | creates the clients of librdkafka, and translates their errors |
+//! | `topic_admin` | creates topics, and checks their settings |
+//! | `ledger` | the capture's state, and positions; pure |
+//! | `record_format`, `convert` | a change as a record; Teleport's items as bodies; pure |
+//! | `record_seal` | authenticates and encrypts a record; pure |
+//! | `row_stamps` | proves that a partition has exactly the rows that the capture wrote |
 //! | `topic::reader`, `topic` | reads partitions up to an offset; reads the newest state |
-//! | `index`, `temporary`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
+//! | `row_index`, `temporary_database`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
 //! | `sink`, `sink::writer` | the capture: claims the topic, and writes one transaction for each commit |
 //! | `source`, `topic::group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
@@ -23,21 +23,21 @@
 //! Of driftless, this crate uses only `driftless-core`. Start at [`REGISTRATION`].
 #![warn(unreachable_pub)]
 
-mod admin;
-mod census;
-mod client;
+mod connect;
 mod convert;
-mod crypt;
 mod endpoint;
-mod format;
-mod index;
+mod ledger;
 mod partition;
+mod record_format;
+mod record_seal;
+mod row_index;
+mod row_stamps;
 mod sink;
 mod source;
-mod state;
 mod store;
-mod temporary;
+mod temporary_database;
 mod topic;
+mod topic_admin;
 
 use std::sync::Arc;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::Checkpoint;
 
-use crate::admin;
-use crate::state::CaptureState;
+use crate::ledger::CaptureState;
 use crate::topic::KafkaTopic;
+use crate::topic_admin;
 
 /// One partition of a topic. All methods block.
 pub(crate) struct PartitionHandle {
@@ -39,7 +39,7 @@ impl PartitionHandle {
             );
             return Err(Error::config(what).during(self.topic.attempt("apply")));
         }
-        admin::refuse_other_partitions(&self.topic, &state)?;
+        topic_admin::refuse_other_partitions(&self.topic, &state)?;
         if state.contents != self.contents {
             let what = format!(
                 "it holds `{}`, but this pipeline needs `{}`; set the same `layout` as in the capture; with `raw`, \

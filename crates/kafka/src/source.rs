@@ -7,27 +7,27 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::crypt::{RecordSealer, UnsealedRecord};
-use crate::format::{RecordEffect, RecordHeader};
-use crate::index::TopicRowIndex;
+use crate::ledger::{PartitionPosition, TableId};
 use crate::partition::PartitionHandle;
-use crate::state::{PartitionPosition, TableId};
+use crate::record_format::{RecordEffect, RecordHeader};
+use crate::record_seal::{RecordSealer, UnsealedRecord};
+use crate::row_index::TopicRowIndex;
 use crate::topic::reader::{
     PartitionReader, PollResult, {self},
 };
 use crate::topic::{CaptureMetadata, KafkaTopic};
-use crate::{client, store};
+use crate::{connect, store};
 
 /// How long the tail's thread waits for a record before it checks whether the engine has dropped the tail.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -45,7 +45,7 @@ pub(crate) struct KafkaSource {
 impl Source for KafkaSource {
     fn head(&self) -> BoxedFuture<'_, Checkpoint> {
         let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
-        client::blocking(move || {
+        connect::blocking(move || {
             index.drop_if_idle();
             Ok(partition.end(&*partition.state()?))
         })
@@ -53,7 +53,7 @@ impl Source for KafkaSource {
 
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
         let partition = Arc::clone(&self.partition);
-        client::blocking(move || Ok(partition.end(&*partition.complete_state()?)))
+        connect::blocking(move || Ok(partition.end(&*partition.complete_state()?)))
     }
 
     fn tail<'a>(
@@ -65,11 +65,12 @@ impl Source for KafkaSource {
             (Arc::clone(&self.partition), from.clone(), self.prefetch);
         Box::pin(async move {
             let (mut follower, mut reader) =
-                client::blocking(move || PartitionFollower::open(partition, &from, prefetch))
+                connect::blocking(move || PartitionFollower::open(partition, &from, prefetch))
                     .await?;
             let (pool, runtime, (out, batches)) =
                 (pool.clone(), Handle::current(), mpsc::channel(1));
-            let thread = client::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
+            let thread =
+                connect::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
             Ok(Box::new(KafkaTail {
                 partition: Arc::clone(&self.partition),
                 batches,

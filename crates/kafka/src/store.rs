@@ -9,10 +9,10 @@ use driftless_core::model::{ChangeBatch, ChangeOp, DataLayout, Position, SourceT
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, TableFingerprint};
 
-use crate::index::TopicRowIndex;
+use crate::ledger::{CaptureState, TableId};
 use crate::partition::PartitionHandle;
+use crate::row_index::TopicRowIndex;
 use crate::sink::CapturedSourceCatalog;
-use crate::state::{CaptureState, TableId};
 use crate::topic::{CaptureMetadata, KafkaTopic};
 
 /// A range's name is its table's name plus this suffix. Each table is a single range, because one index file holds all

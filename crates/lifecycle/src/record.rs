@@ -3,9 +3,9 @@
 //! On timeline 1 neither site needs one. A record may also be missing or old, as on a site that
 //! was rebuilt from a dump, so no record is believed alone: see [`crate::resolve`].
 
-use driftless_core::control::ControlRecord;
+use driftless_core::control_record::ControlRecord;
 use driftless_core::error::Result;
-use driftless_core::model::document;
+use driftless_core::model::versioned_document;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -70,7 +70,7 @@ impl SiteRecord {
     /// Corrupt, if it is damaged.
     pub fn of(control: &ControlRecord) -> Result<Option<Self>> {
         let record = control.site.as_ref().map(Self::deserialize).transpose();
-        record.map_err(|_| document::damaged())
+        record.map_err(|_| versioned_document::damaged())
     }
 
     /// Puts this record into `control`.

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use driftless_core::entry::FolderEntry;
 use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_core::folder_entry::FolderEntry;
 use driftless_core::model::CheckFinding;
 use driftless_core::source::BoxedFuture;
 use futures_util::stream::{self, BoxStream};

@@ -6,21 +6,21 @@
 //! Invariant: driftless never removes an object that the destination had, and replaces only those that Teleport itself
 //! overwrites, by a later version. So any number of passes may run at once, or end at any moment.
 //!
-//! Read the files in this order: `store.rs` is the contract, `compare.rs` pairs two listings, `pass.rs` goes through the
-//! pairs, `judge.rs` decides about one, and `transfer.rs` copies one object.
+//! Read the files in this order: `store.rs` is the contract, `listing_merge.rs` pairs two listings, `sync_pass.rs` goes through the
+//! pairs, `object_verdict.rs` decides about one, and `transfer.rs` copies one object.
 //!
 //! Of driftless, this crate uses only `driftless-core` and `driftless-aws`.
 #![warn(unreachable_pub)]
 
 #[cfg(feature = "buckets")]
 pub mod bucket;
-pub mod compare;
 pub mod folder;
-pub mod judge;
 pub mod layout;
-pub mod pass;
+pub mod listing_merge;
+pub mod object_verdict;
 pub mod settings;
 pub mod store;
+pub mod sync_pass;
 pub mod transfer;
 
 use std::sync::Arc;

@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use crate::judge::{ObjectVerdict, ObjectVerdictCache};
 use crate::layout::ObjectLayout;
+use crate::object_verdict::{ObjectVerdict, ObjectVerdictCache};
 use crate::store::{ListedObject, ObjectAttributes, ObjectStorage, PartedUpload, find};
 
 /// Size of a part in bytes. S3 and GCS need at least 5 MiB.

@@ -10,7 +10,7 @@ use driftless_core::model::{AuditEvent, RowChange, SourceTable, UnixMicros};
 use jiff::Timestamp;
 use uuid::Uuid;
 
-use crate::rowcodec::{self, ColumnValue, ColumnValueIter};
+use crate::body::{self, ColumnValue, ColumnValueIter};
 use crate::shape::{ColumnShape, IndexShape, TableConstraint, TableShape, TableShapeCache};
 use crate::wire::frames::EPOCH_MICROS;
 
@@ -166,7 +166,7 @@ impl AuditEventCodec for PostgresAuditCodec {
     fn is_early_delete(&self, delete: RowChange<'_>, kept_since: UnixMicros) -> bool {
         let time = || {
             let shape = self.shapes.get(delete.table).ok()?;
-            let column = rowcodec::key_columns(&shape, delete.key).next()?.ok()?;
+            let column = body::key_columns(&shape, delete.key).next()?.ok()?;
             instant(if shape.binary {
                 ColumnValue::Binary(column)
             } else {
@@ -205,11 +205,11 @@ impl AuditEventCodec for PostgresAuditCodec {
         let (mut key, mut body) = (Vec::new(), Vec::new());
         values[..2]
             .iter()
-            .for_each(|value| rowcodec::push_bytes(&mut key, value));
-        rowcodec::begin(&mut body, values.len());
+            .for_each(|value| body::push_bytes(&mut key, value));
+        body::begin(&mut body, values.len());
         values
             .iter()
-            .for_each(|value| rowcodec::push(&mut body, ColumnValue::Binary(value)));
+            .for_each(|value| body::push(&mut body, ColumnValue::Binary(value)));
         Ok((key, body))
     }
 }
@@ -267,7 +267,7 @@ mod tests {
     /// Reads a row as a server before version 14 streams it.
     fn streamed(time: &str, session: &str, data: &str) -> Option<AuditEvent> {
         let mut body = Vec::new();
-        rowcodec::begin(&mut body, 6);
+        body::begin(&mut body, 6);
         for text in [
             time,
             ID,
@@ -276,7 +276,7 @@ mod tests {
             data,
             "2026-04-01 12:00:01+00",
         ] {
-            rowcodec::push(&mut body, ColumnValue::Text(text.as_bytes()));
+            body::push(&mut body, ColumnValue::Text(text.as_bytes()));
         }
         decode(&body)
     }

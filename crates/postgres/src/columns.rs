@@ -13,7 +13,7 @@ use driftless_core::model::{RowChange, SourceTable};
 use fallible_iterator::FallibleIterator as _;
 use serde_json::Value as Json;
 
-use crate::rowcodec::{self, ColumnValue};
+use crate::body::{self, ColumnValue};
 use crate::shape::{ColumnShape, TableShapeCache};
 
 const JSONB: u32 = 3802;
@@ -91,7 +91,7 @@ impl ColumnReader for PgColumns {
             return Ok(vec![text(key)]);
         }
         let shape = self.0.get(table)?;
-        let columns = rowcodec::key_columns(&shape, key).zip(&shape.key);
+        let columns = body::key_columns(&shape, key).zip(&shape.key);
         // Two keys that cannot be decoded must still differ.
         let exact = |column: &ColumnShape, value| {
             json(column, value, column.binary).unwrap_or_else(|| text(value))
@@ -114,7 +114,7 @@ impl ColumnReader for PgColumns {
             )
         };
         let values =
-            rowcodec::ColumnValueIter::expect(row.body, shape.columns.len())?.zip(&shape.columns);
+            body::ColumnValueIter::expect(row.body, shape.columns.len())?.zip(&shape.columns);
         values
             .map(|(value, column)| Ok(shown(column, value?).unwrap_or_default()))
             .collect()

@@ -1,7 +1,7 @@
 //! Converts the bodies (encoded rows) of PostgreSQL. In the Teleport layout, an item is a row of table `kv`. Its expiry
 //! is exact to the microsecond, and its revision is a UUID or blank. In the raw layout, rows are copied unchanged.
 //!
-//! A revision that is not a canonical UUID is hashed to a UUID, see `postgres::kvrow`.
+//! A revision that is not a canonical UUID is hashed to a UUID, see `kv_row`.
 
 use std::borrow::Cow;
 
@@ -11,9 +11,9 @@ use driftless_core::convert::{
 use driftless_core::error::Result;
 use driftless_core::model::{BackendItem, RowChange, UnixMicros};
 
-use crate::kvrow::{self, KvColumnIndexes};
+use crate::kv_row::{self, KvColumnIndexes};
 use crate::shape::TableShapeCache;
-use crate::{rowcodec, sequence};
+use crate::{body, sequence};
 
 pub(crate) struct PostgresItemCodec {
     shapes: TableShapeCache,
@@ -25,7 +25,7 @@ impl PostgresItemCodec {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
             shapes: TableShapeCache::default(),
-            teleport_kv: KvColumnIndexes::of(&kvrow::shape("public"))?,
+            teleport_kv: KvColumnIndexes::of(&kv_row::shape("public"))?,
         })
     }
 
@@ -110,7 +110,7 @@ pub(crate) fn fill(
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     let (old, new) = (shapes.get(older.table)?, shapes.get(patch.table)?);
-    rowcodec::fill((&old, older.body), (&new, patch.body), out)
+    body::fill((&old, older.body), (&new, patch.body), out)
 }
 
 /// The converter of the raw layout: copies the rows of any PostgreSQL table unchanged. No row expires.
@@ -138,7 +138,7 @@ impl RowConverter for RawPostgresConverter {
             return sequence::is_covered(source.body, sink.body);
         }
         let (ours, theirs) = (self.shapes.get(source.table)?, self.shapes.get(sink.table)?);
-        rowcodec::same((&ours, source.body), (&theirs, sink.body))
+        body::same((&ours, source.body), (&theirs, sink.body))
     }
 
     fn expired(&self, _: RowChange<'_>, _: bool, _: UnixMicros) -> Result<bool> {

@@ -16,7 +16,7 @@ use driftless_core::store::RowStore;
 use crate::admin::switchover::ServerWatch;
 use crate::admin::{check, unseen};
 use crate::catalog::{CatalogPurpose, TableScope};
-use crate::conn::conninfo::{ConnInfo, Host};
+use crate::connect::conninfo::{ConnInfo, Host};
 use crate::schema::{self, SchemaSync};
 use crate::shape::TableShape;
 use crate::sink::ledger;

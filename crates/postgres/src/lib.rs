@@ -1,9 +1,9 @@
 //! PostgreSQL 13 and later, self-hosted or managed, as a source and as a sink.
 //!
-//! - `settings` reads the configuration; `options` holds the settings of one endpoint; [`conn`] connects with them.
+//! - `settings` reads the configuration; `options` holds the settings of one endpoint; [`connect`] connects with them.
 //! - [`admin`] manages the replication slot and the publication. It finds the head (the end of the server's log), takes
 //!   pins (positions from which the server keeps all changes), and tells the operator what is wrong.
-//! - `name` is a table's name, and [`shape`] its definition. [`rowcodec`] encodes rows, in both the Teleport and the
+//! - `name` is a table's name, and [`shape`] its definition. [`body`] encodes rows, in both the Teleport and the
 //!   raw layout. `audit` converts the rows of Teleport's audit log. `columns` shows rows as JSON.
 //! - [`catalog`] reads table definitions from a server. `schema` copies a whole schema to another one, with
 //!   `pg_dump` and `pg_restore`.
@@ -16,16 +16,16 @@
 
 pub mod admin;
 mod audit;
+pub mod body;
 pub mod catalog;
 mod columns;
-pub mod conn;
+pub mod connect;
 mod convert;
 mod endpoint;
 mod fingerprint;
-pub mod kvrow;
+pub mod kv_row;
 mod name;
 mod options;
-pub mod rowcodec;
 mod schema;
 mod sequence;
 mod settings;
@@ -38,7 +38,7 @@ mod writer;
 
 use std::sync::Arc;
 
-pub use conn::{PostgresConnector, ReplicationConn, SessionSettings};
+pub use connect::{PostgresConnector, ReplicationConn, SessionSettings};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
 pub use options::{AuthMode, PostgresOptions};

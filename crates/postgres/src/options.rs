@@ -11,7 +11,7 @@ use driftless_core::timing::TimingSettings;
 use driftless_core::yaml::SecretString;
 use sha2::{Digest, Sha256};
 
-use crate::conn::SessionPool;
+use crate::connect::SessionPool;
 
 /// Longest name that a PostgreSQL server does not truncate, in bytes.
 const NAME_MAX: usize = 63;

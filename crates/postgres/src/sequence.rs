@@ -14,7 +14,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name::TableName;
 
 /// Name of the virtual table of sequences. The `!` marks a virtual table, see [`SourceTable::is_pseudo`].

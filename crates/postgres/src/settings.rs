@@ -13,7 +13,7 @@ use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
 use crate::columns::PgColumns;
-use crate::conn::text;
+use crate::connect::dsn_parser;
 use crate::{AuthMode, PostgresOptions, audit, endpoint};
 
 /// The values of `auth_mode`.
@@ -48,9 +48,9 @@ pub(crate) fn read(
     let feed = keys
         .secret("change_feed_conn_string")?
         .filter(|feed| !feed.reveal().is_empty());
-    let mut options = PostgresOptions::new("", text::escaped(own.first()));
+    let mut options = PostgresOptions::new("", dsn_parser::escaped(own.first()));
     options.timing = keys.context.timing;
-    options.change_feed_conn_string = feed.as_ref().map(|feed| text::escaped(feed.first()));
+    options.change_feed_conn_string = feed.as_ref().map(|feed| dsn_parser::escaped(feed.first()));
     options.secrets = [own].into_iter().chain(feed).collect();
     options.tables = if is_audit {
         audit_tables(&keys)?
@@ -102,7 +102,7 @@ impl EndpointSettings for PostgresOptions {
         let mode = mode_name(self.auth_mode)
             .map(|name| format!("#auth_mode={name}"))
             .unwrap_or_default();
-        text::url_without_passwords(&self.conn_string)
+        dsn_parser::url_without_passwords(&self.conn_string)
             .filter(|_| self.is_audit)
             .map(|url| url + &mode)
     }
@@ -152,7 +152,7 @@ impl EndpointSettings for PostgresOptions {
         let texts = [("conn_string", self.conn_string.as_str())]
             .into_iter()
             .chain(feed);
-        let texts = texts.map(|(key, text)| (key, text::without_passwords(text).into()));
+        let texts = texts.map(|(key, text)| (key, dsn_parser::without_passwords(text).into()));
         texts
             .chain(mode_name(self.auth_mode).map(|name| ("auth_mode", name.into())))
             .collect()

@@ -20,7 +20,7 @@ pub mod teleport;
 
 use std::sync::Arc;
 
-use driftless_core::control::ControlStore;
+use driftless_core::control_record::ControlStore;
 use driftless_core::error::Result;
 use driftless_core::model::{
     CheckFinding, LaneClaim, LaneRecord, PipelineId, PipelineRecord, SourceTable,

@@ -18,7 +18,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, UnixMicros};
 use rusqlite::types::ValueRef;
 
-use crate::time;
+use crate::time_format;
 
 const VERSION: u8 = 1;
 
@@ -73,8 +73,8 @@ impl<'a> SqliteRowBody<'a> {
             |why: &str| Error::corrupt(format!("cannot read the expiry of a SQLite row: {why}"));
         match self.expires {
             ValueRef::Null => Ok(None),
-            ValueRef::Integer(value) => Ok(Some(time::from_integer(value))),
-            ValueRef::Text(text) => time::parse(text).map(Some).ok_or_else(|| {
+            ValueRef::Integer(value) => Ok(Some(time_format::from_integer(value))),
+            ValueRef::Text(text) => time_format::parse(text).map(Some).ok_or_else(|| {
                 unreadable("the text is not a time in any form that Teleport writes")
             }),
             ValueRef::Real(_) | ValueRef::Blob(_) => {
@@ -105,7 +105,7 @@ pub fn to_item(body: &[u8]) -> Result<BackendItem> {
 /// Appends the SQLite body of an item from another backend to `out`. `at`: the item's commit time at the source; 0 if
 /// unknown.
 pub fn from_item(item: &BackendItem, at: UnixMicros, out: &mut Vec<u8>) -> Result<()> {
-    let expires = item.expires.map(time::format);
+    let expires = item.expires.map(time_format::format);
     let revision = String::from_utf8_lossy(&item.revision);
     SqliteRowBody {
         modified: ValueRef::Integer(at.saturating_mul(1_000)),
@@ -335,7 +335,7 @@ mod tests {
     proptest! {
         #[test]
         fn items_survive_a_round_trip(value in proptest::collection::vec(any::<u8>(), 0..50),
-            expires in proptest::option::of(time::FIRST..time::LAST), revision in "[a-f0-9-]{0,36}", at in any::<i32>())
+            expires in proptest::option::of(time_format::FIRST..time_format::LAST), revision in "[a-f0-9-]{0,36}", at in any::<i32>())
         {
             let item = BackendItem { value, expires, revision: revision.into_bytes() };
             let mut body = Vec::new();

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
-use driftless_core::passes::MAX_ITEMS;
+use driftless_core::polling_source::MAX_ITEMS;
 use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
 
 use crate::clock::now;
-use crate::fault::fault;
-use crate::open::locate;
+use crate::errors::fault;
 use crate::options::{JournalMode, SqliteOptions, SqliteRole, SynchronousMode};
+use crate::path_check::locate;
 use crate::reader::FileReader;
-use crate::time;
+use crate::time_format;
 
 /// Selects the time at which the newest item was written. It reads only the rows with the highest rowids. These are the
 /// newest, because Teleport replaces the whole row on each change.
@@ -69,7 +69,7 @@ fn check_source(options: &SqliteOptions, found: &mut Vec<CheckFinding>) -> Resul
         found.push(CheckFinding::warning(
             format!(
                 "the newest item was written at {}, and table events is empty: Teleport seems to run with `events_off`",
-                time::format(i128::from(newest))
+                time_format::format(i128::from(newest))
             ),
             "set `events_off: true` here; or remove it from Teleport's configuration to see changes in milliseconds",
         ));

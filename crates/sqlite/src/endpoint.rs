@@ -6,11 +6,11 @@ use std::sync::Arc;
 use driftless_core::endpoint::{BackendInspector, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, Checkpoint};
-use driftless_core::passes;
+use driftless_core::polling_source;
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
-use crate::open::locate;
+use crate::path_check::locate;
 use crate::reader::{FileReader, blocking};
 use crate::source::polled;
 use crate::{SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, check};
@@ -30,7 +30,11 @@ pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
     });
     let endpoint = if options.events_off {
         let source = Arc::new(polled::passes(place.clone(), options, Arc::clone(&store)));
-        SourceEndpoint::new(place.clone(), source, passes::observed(place, store))
+        SourceEndpoint::new(
+            place.clone(),
+            source,
+            polling_source::observed(place, store),
+        )
     } else {
         SourceEndpoint::new(place, Arc::new(SqliteSource::open(options)?), store)
     };

@@ -32,8 +32,8 @@ use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
-use crate::fault::fault;
-use crate::watch::{FileChangeWatcher, FileId, FileSignature, beside};
+use crate::errors::fault;
+use crate::file_watcher::{FileChangeWatcher, FileId, FileSignature, beside};
 
 /// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
 const KEPT: usize = 4;

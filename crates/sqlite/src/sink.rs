@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use driftless_core::control::ControlStore;
+use driftless_core::control_record::ControlStore;
 use driftless_core::error::{Error, Result};
 use driftless_core::ledger::refuse_if_claimed;
 use driftless_core::model::{
@@ -25,12 +25,12 @@ use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use crate::fault::fault;
-use crate::open::{connect, locate, locate_early};
+use crate::errors::fault;
 use crate::options::{JournalMode, SqliteOptions, SqliteRole};
+use crate::path_check::{connect, locate, locate_early};
 use crate::reader::blocking;
 use crate::writer::SqliteWriter;
-use crate::{record, schema};
+use crate::{ledger, schema};
 
 /// One SQLite file as a destination.
 pub struct SqliteSink {
@@ -76,7 +76,7 @@ impl Sink for SqliteSink {
                 |view| match schema::has_ours(view.connection)
                     .map_err(|error| fault("look for driftless' tables", error))?
                 {
-                    true => record::inspect(view.connection, &pipeline),
+                    true => ledger::inspect(view.connection, &pipeline),
                     false => Ok(None),
                 },
             )
@@ -111,7 +111,7 @@ impl Sink for SqliteSink {
                 if schema::has_ours(view.connection)
                     .map_err(|error| fault("look for driftless' tables", error))?
                 {
-                    record::admit(view.connection, &claim, &attempt)?;
+                    ledger::admit(view.connection, &claim, &attempt)?;
                 }
                 Ok(Vec::new())
             })
@@ -227,7 +227,7 @@ fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord)
     if !schema::has_ours(&transaction).map_err(failed)? {
         return Ok(());
     }
-    if let Some(known) = record::inspect(&transaction, pipeline)? {
+    if let Some(known) = ledger::inspect(&transaction, pipeline)? {
         refuse_if_claimed(pipeline, seen, &known)?;
     }
     schema::forget(&transaction, pipeline.as_str()).map_err(failed)?;
@@ -253,9 +253,9 @@ fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord,
     let made = schema::create(&transaction)
         .map_err(|error| fault(&format!("create the tables to {attempt}"), error))?;
     if made {
-        record::mark_replaced(&transaction)?;
+        ledger::mark_replaced(&transaction)?;
     }
-    let taken = record::claim(&transaction, claim)?;
+    let taken = ledger::claim(&transaction, claim)?;
     transaction
         .commit()
         .map_err(|error| fault(attempt, error))?;

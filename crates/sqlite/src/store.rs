@@ -12,12 +12,12 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, between};
 use rusqlite::types::ValueRef;
 
-use crate::fault::fault;
-use crate::open::{locate, locate_early};
+use crate::errors::fault;
+use crate::key_range_page::{KeyRangePage, bounds_of};
 use crate::options::{SqliteOptions, SqliteRole};
-use crate::page::{KeyRangePage, bounds_of};
+use crate::path_check::{locate, locate_early};
 use crate::reader::{FileReader, ReadTransaction, blocking, no_table};
-use crate::rows::{RowBuffer, TextKey};
+use crate::row_buffer::{RowBuffer, TextKey};
 
 /// LIMIT: samples per range when the table is divided. With this many, the sizes of the ranges differ by only some tens
 /// of percent.

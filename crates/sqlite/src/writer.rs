@@ -33,12 +33,12 @@ use tokio::sync::oneshot;
 
 use crate::body::SqliteRowBody;
 use crate::clock::now;
-use crate::fault::fault;
-use crate::open::connect;
+use crate::errors::fault;
+use crate::file_watcher::{FileId, file_id};
 use crate::options::SqliteOptions;
-use crate::rows::TextKey;
-use crate::watch::{FileId, file_id};
-use crate::{record, time};
+use crate::path_check::connect;
+use crate::row_buffer::TextKey;
+use crate::{ledger, time_format};
 
 /// How long events are kept, here and by Teleport.
 const KEEP_EVENTS: Duration = Duration::from_secs(600);
@@ -156,7 +156,7 @@ impl WriterThread {
             if !self.open {
                 self.execute("begin immediate")?;
                 self.open = true;
-                record::still_ours(self.connected()?, &self.pipeline, self.lane, self.epoch)?;
+                ledger::still_ours(self.connected()?, &self.pipeline, self.lane, self.epoch)?;
             }
             self.apply(changes)
         });
@@ -199,7 +199,7 @@ impl WriterThread {
             self.execute("begin immediate")?;
         }
         let connection = self.connected()?;
-        let state = record::raise_number(
+        let state = ledger::raise_number(
             connection,
             &self.pipeline,
             self.lane,
@@ -212,12 +212,12 @@ impl WriterThread {
         }
         self.apply(&commit.changes)?;
         for partition in &commit.forget {
-            record::forget(connection, &self.pipeline, self.lane, partition)?;
+            ledger::forget(connection, &self.pipeline, self.lane, partition)?;
         }
         for (partition, position) in commit.upto.iter() {
             let is_known = self.checkpoint.names(partition) && !commit.forget.contains(partition);
             if !is_known || self.checkpoint.get(partition) < position {
-                record::move_to(connection, &self.pipeline, self.lane, partition, position)?;
+                ledger::move_to(connection, &self.pipeline, self.lane, partition, position)?;
             }
         }
         let trimmed = self.trim()?;
@@ -297,7 +297,7 @@ impl WriterThread {
         let failed = |error| fault("write changes", error);
         let connection = self.connected()?;
         let now = now();
-        let created = time::format(now);
+        let created = time_format::format(now);
         let nanos = i64::try_from(now).unwrap_or(i64::MAX);
         let events = !self.options.events_off;
         for op in [
@@ -345,10 +345,10 @@ impl WriterThread {
         if self.trimmed.is_some_and(|last| last.elapsed() < TRIM_EVERY) {
             return Ok(self.trimmed);
         }
-        let before = time::format(now() - KEEP_EVENTS.as_nanos().cast_signed());
+        let before = time_format::format(now() - KEEP_EVENTS.as_nanos().cast_signed());
         let sql = "delete from events where id in (select id from events where created < ?1 \
                    and id < (select max(id) from events) order by created limit ?2)";
-        let removed = record::execute(
+        let removed = ledger::execute(
             self.connected()?,
             "remove old events",
             sql,

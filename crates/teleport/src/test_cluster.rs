@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_core::convert::ItemBodyEditor;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeOp, RowChange};
-use driftless_core::pages::{any_row, each_row};
+use driftless_core::page_reader::{any_row, each_row};
 
-use crate::authority::{CertAuthority, PrivateKeyStorage};
 use crate::catalog::resource_at;
-use crate::filter::fields::MissingFields;
+use crate::cert_authority::{CertAuthority, PrivateKeyStorage};
 use crate::filter::rules::FilterRules;
+use crate::filter::unmatched_fields::MissingFields;
 use crate::filter::{FilterDecision, ItemFilter};
-use crate::guard::ClusterStore;
-use crate::{resource, vital};
+use crate::live_cluster_guard::ClusterStore;
+use crate::{resource_name, vital_items};
 
 /// What is known so far. Takes the destination's rows first, and then those of the history.
 pub struct TestClusterComparison {
@@ -130,7 +130,7 @@ impl TestClusterCheck {
         each_row(&**store, |row| {
             own.extend(identities(row, &**codec));
             if authored.is_none() && shows_use(row, &**codec) {
-                authored = Some(resource::name(row.key, false));
+                authored = Some(resource_name::name(row.key, false));
             }
         })
         .await?;
@@ -175,7 +175,8 @@ fn shows_use(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> bool {
     let Some(found) = resource_at(row.key).filter(|found| found.kind.guarded.is_some()) else {
         return false;
     };
-    let resource = vital::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
+    let resource =
+        vital_items::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
     let is_preset = resource["metadata"]["labels"]["teleport.internal/resource-type"].is_string()
         || (found.kind_name == "role"
             && found.name.is_some_and(|name| OLD_PRESETS.contains(&name)));
@@ -184,11 +185,12 @@ fn shows_use(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> bool {
 
 /// Returns the cluster's id, or the pins of one of its own authorities, if `row` has them.
 fn identities(row: RowChange<'_>, bodies: &dyn ItemBodyEditor) -> Vec<String> {
-    if row.op != ChangeOp::Put || !vital::is_watched(row.key) {
+    if row.op != ChangeOp::Put || !vital_items::is_watched(row.key) {
         return Vec::new();
     }
-    let resource = vital::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
-    if row.key == vital::NAME {
+    let resource =
+        vital_items::resource(&bodies.value(row).unwrap_or_default().unwrap_or_default());
+    if row.key == vital_items::NAME {
         return Vec::from_iter(resource["spec"]["cluster_id"].as_str().map(str::to_owned));
     }
     let authority = CertAuthority::new("", "", &resource);

@@ -13,10 +13,10 @@ use serde_json::{Map, Value};
 use crate::catalog::{
     CreationOrder, KINDS, ResourceKey, USERS, is_derived, part_of_user, resource_at, user_key,
 };
-use crate::filter::classes::{self, ItemClass};
-use crate::freeze::shell_word;
-use crate::resource::{BOOKKEEPING, ResourceAuthor, is_equivalent, is_public, name};
-use crate::vital::resource;
+use crate::change_freeze::shell_word;
+use crate::filter::item_classes::{self, ItemClass};
+use crate::resource_name::{BOOKKEEPING, ResourceAuthor, is_equivalent, is_public, name};
+use crate::vital_items::resource;
 
 /// The items of a cluster at one moment, by their keys.
 pub type ClusterItems = BTreeMap<Vec<u8>, BackendItem>;
@@ -59,7 +59,7 @@ pub struct UndoPlan {
 pub fn concerns(key: &[u8]) -> bool {
     key != b"/cluster_configuration/audit"
         && !is_derived(key)
-        && classes::of(key).is_none_or(|known| known.class != ItemClass::Requests)
+        && item_classes::of(key).is_none_or(|known| known.class != ItemClass::Requests)
 }
 
 /// Whether the item under `key` can be the [`parent`] of others.
@@ -84,7 +84,7 @@ pub fn parent(key: &[u8]) -> Option<String> {
 fn is_worth_undoing(key: &[u8], item: &BackendItem, now: UnixMicros) -> bool {
     let is_authored = || {
         resource_at(key).is_some_and(|found| {
-            !classes::is_presence(key)
+            !item_classes::is_presence(key)
                 && found.kind_name != "user_token"
                 && matches!(
                     ResourceAuthor::of(&resource(&item.value)),

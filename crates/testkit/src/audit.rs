@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::boto::{self, DynamoServer};
-use crate::pg;
+use crate::postgres;
 use crate::teleport::{PgDb, uuid};
 
 /// The id of an application session, which is no UUID, and the UUID that Teleport derives from it.
@@ -154,7 +154,7 @@ impl TestAuditLog {
             AuditBackend::Files => Self::Files(tempfile::tempdir().unwrap()),
             AuditBackend::Dynamodb => Self::Dynamodb(simulated()),
             AuditBackend::Postgresql => Self::Postgresql(PgDb {
-                server: pg::secondary(),
+                server: postgres::secondary(),
                 name: boto::name("audit_copy").replace('.', "_"),
             }),
         }
@@ -168,7 +168,7 @@ impl TestAuditLog {
             return log;
         }
         if kind == AuditBackend::Postgresql {
-            let database = PgDb::empty(pg::primary(), "audit");
+            let database = PgDb::empty(postgres::primary(), "audit");
             database.run(SCHEMA);
             return Self::Postgresql(database);
         }

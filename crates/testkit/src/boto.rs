@@ -49,7 +49,7 @@ struct BotoProcess {
 
 /// Whether [`server`] and [`own`] are DynamoDB Local.
 pub fn is_local() -> bool {
-    crate::scale::long() && !is_off()
+    crate::test_size::long() && !is_off()
 }
 
 /// The test's server. Call it on the test's thread only: each thread has a simulator of its own. DynamoDB Local takes
@@ -58,7 +58,7 @@ pub fn server() -> &'static DynamoServer {
     static LOCAL: OnceLock<&DynamoServer> = OnceLock::new();
     thread_local!(static SIMULATOR: &'static DynamoServer = {
         let simulator = own();
-        crate::gone::with_this_thread(|| simulator.service.end());
+        crate::cleanup::with_this_thread(|| simulator.service.end());
         simulator
     });
     if is_local() {
@@ -162,7 +162,7 @@ impl BotoProcess {
         command.args(["--pdeathsig=KILL", python()]);
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/boto.py"));
         let mut child =
-            crate::gone::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+            crate::cleanup::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let (to, from) = (
             child.stdin.take().unwrap(),
             BufReader::new(child.stdout.take().unwrap()),

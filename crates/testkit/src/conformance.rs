@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::control::ControlStore;
+use driftless_core::batch_pool::BatchPool;
+use driftless_core::control_record::ControlStore;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord, OwnerId,
     PartitionId, PipelineId, PipelineRecord, PipelineScope, Position, PositionStepping,
     SourceTable,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::sink::{Sink, SinkWriter};
 use driftless_core::source::{ChangeStream, Source};
 use driftless_core::store::RowStore;

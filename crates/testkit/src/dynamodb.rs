@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
 
-use crate::gone::outliving;
-use crate::scale::pick;
+use crate::cleanup::outliving;
+use crate::test_size::pick;
 
 /// A service that listens on the loopback interface. Killed when dropped.
 pub struct DynamoService {

@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use crate::until::until;
-use crate::{gone, port, scale};
+use crate::{cleanup, port, test_size};
 
 /// Password of the users that tests create, planted so that leaks of it can be searched for.
 pub const PASSWORD: &str = "planted-etcd-password";
@@ -37,7 +37,7 @@ pub enum EtcdRelease {
 impl EtcdRelease {
     /// The versions of this tier, the newest first. The gate has only Debian's, which needs no build.
     pub fn tested() -> Vec<Self> {
-        if scale::long() {
+        if test_size::long() {
             vec![Self::New, Self::Old]
         } else {
             vec![Self::Old]
@@ -253,7 +253,7 @@ impl EtcdServer {
             ])
             .chain((!setup.durable).then_some("--unsafe-no-fsync"))
             // Two versions of a million items exceed the default of 2 GiB.
-            .chain(scale::full().then_some("--quota-backend-bytes=8000000000"))
+            .chain(test_size::full().then_some("--quota-backend-bytes=8000000000"))
             .map(str::to_owned)
             .collect();
         if let Some(certificates) = setup.certificates {
@@ -276,7 +276,7 @@ impl EtcdServer {
         let certificates = setup.certificates.cloned();
         let process = Arc::<AtomicI32>::default();
         let (running, files) = (Arc::clone(&process), data.clone());
-        gone::with_this_thread(move || end(&running, &files));
+        cleanup::with_this_thread(move || end(&running, &files));
         Self {
             port,
             peer,

@@ -12,8 +12,8 @@ use std::sync::{LazyLock, Mutex};
 use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use serde_json::{Value, json};
 
-use crate::etcddb::EtcdDump;
-use crate::gone::outliving;
+use crate::cleanup::outliving;
+use crate::etcd_backend::EtcdDump;
 use crate::teleport::{TeleportItem, now_us};
 use crate::{paths, port};
 

@@ -21,12 +21,12 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde_json::{Value, json};
 
+use crate::cleanup::outliving;
 use crate::etcd::TestCertificates;
-use crate::gone::outliving;
 use crate::program::TestSite;
 pub use crate::until::PATIENCE;
 use crate::until::until;
-use crate::{gone, port};
+use crate::{cleanup, port};
 
 /// The password of the user `copier`, with every mechanism.
 pub const PASSWORD: &str = "planted-kafka";
@@ -68,7 +68,7 @@ pub fn shared() -> &'static KafkaServer {
     static SHARED: OnceLock<KafkaServer> = OnceLock::new();
     SHARED.get_or_init(|| {
         let kafka = KafkaServer::start();
-        gone::with_this_process(kafka.folder.path());
+        cleanup::with_this_process(kafka.folder.path());
         kafka
     })
 }
@@ -108,7 +108,7 @@ pub fn java(program: &str, pom: &str, class: &str) -> Command {
         "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
     ]);
     // The simple compiler starts much faster, which matters more than speed in short tests.
-    java.args((!crate::scale::full()).then_some("-XX:TieredStopAtLevel=1"));
+    java.args((!crate::test_size::full()).then_some("-XX:TieredStopAtLevel=1"));
     java.arg("-cp")
         .arg(jars.join("*"))
         .arg(class)

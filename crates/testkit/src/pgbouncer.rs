@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command};
 
-use crate::pg::{self, PASSWORD, PostgresServer};
+use crate::postgres::{self, PASSWORD, PostgresServer};
 use crate::until::until;
 
 /// A running PgBouncer. Killed when dropped.
@@ -23,7 +23,7 @@ impl PgBouncer {
             "PgBouncer is missing: run `make servers-long`"
         );
 
-        let folder = pg::new_folder("pgbouncer");
+        let folder = postgres::new_folder("pgbouncer");
         let port = crate::port::free();
         let config = format!(
             "[databases]\n* = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
@@ -38,7 +38,7 @@ impl PgBouncer {
         )
         .unwrap();
 
-        let child = pg::server_command(program)
+        let child = postgres::server_command(program)
             .args(["--quiet", "config"])
             .current_dir(&folder)
             .spawn()

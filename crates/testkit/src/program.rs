@@ -1,6 +1,6 @@
 //! The real program: started as an operator starts it, stopped, killed, and queried.
 //!
-//! All its output goes to a file, which outlives the test where logs are kept (`scale::kept_logs`). There, and on
+//! All its output goes to a file, which outlives the test where logs are kept (`test_size::kept_logs`). There, and on
 //! watched sites, the program logs everything (`-vvv`), and a thread saves its HTTP pages beside the log. So a search
 //! for leaked secrets covers the most verbose output.
 
@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::until::{PATIENCE, until, within};
-use crate::{scale, secrets, timing};
+use crate::{secrets, test_size, timing};
 
 /// A folder with a configuration and a state directory, for one pipeline or several.
 pub struct TestSite {
@@ -66,7 +66,7 @@ impl TestSite {
     pub fn new(name: &str, yaml: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let file = format!("driftless-{name}-{}.log", std::process::id());
-        let kept = scale::kept_logs();
+        let kept = test_size::kept_logs();
         let watched = kept.is_some();
         let log = kept.unwrap_or_else(|| folder.path().to_owned()).join(file);
         let site = Self {

@@ -1,7 +1,7 @@
 //! Finds secrets in log texts.
 //!
 //! Tests plant one word ([`PLANTED`]) in values, keys, passwords and connection strings. They then search logs for it
-//! in every encoding that a log could use, and for any connection string. Where logs are kept (`scale::kept_logs`),
+//! in every encoding that a log could use, and for any connection string. Where logs are kept (`test_size::kept_logs`),
 //! `scripts/secrets.sh` repeats the search over the logs of a whole test run. For that search, the library's own logs
 //! are saved too, and every server must log a word ([`CANARY`]) that the search has to find.
 
@@ -9,7 +9,7 @@ use std::fs::{File, OpenOptions};
 use std::path::Path;
 use std::sync::Mutex;
 
-use crate::scale::{self, PLANTED};
+use crate::test_size::{self, PLANTED};
 
 /// A planted word that may appear in logs. If the search finds it, it would find the real secrets too.
 pub const CANARY: &str = "planted-canary";
@@ -88,7 +88,7 @@ pub fn of_driftless(server_log: &str) -> String {
 
 /// Saves everything that the library logs in this process, where logs are kept.
 pub fn hear_the_library() {
-    if let Some(kept) = scale::kept_logs() {
+    if let Some(kept) = test_size::kept_logs() {
         let path = kept.join(format!("driftless-library-{}.log", std::process::id()));
         let file = appended(&path);
         let logs = tracing_subscriber::fmt()

@@ -10,7 +10,7 @@ use std::io::{BufRead, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::scale::PLANTED;
+use crate::test_size::PLANTED;
 
 /// 2026-04-01T12:10:30Z in nanoseconds: the expiry of the fixed examples. It has passed.
 pub const PAST: i128 = 1_775_045_430_000_000_000;
@@ -558,7 +558,7 @@ pub fn event(item: &TeleportItem, kind: u8) -> String {
 
 /// Teleport's PostgreSQL backend in a database of a test server.
 pub struct PgDb {
-    pub server: &'static crate::pg::PostgresServer,
+    pub server: &'static crate::postgres::PostgresServer,
     pub name: String,
 }
 
@@ -573,7 +573,7 @@ insert into backend_version (version) values (2);
 
 impl PgDb {
     /// Creates an empty database with a unique name.
-    pub fn empty(server: &'static crate::pg::PostgresServer, hint: &str) -> Self {
+    pub fn empty(server: &'static crate::postgres::PostgresServer, hint: &str) -> Self {
         Self {
             server,
             name: server.database(hint),
@@ -582,7 +582,7 @@ impl PgDb {
 
     /// Creates a database with a unique name and these items.
     pub fn create(
-        server: &'static crate::pg::PostgresServer,
+        server: &'static crate::postgres::PostgresServer,
         hint: &str,
         items: &[TeleportItem],
     ) -> Self {
@@ -747,7 +747,7 @@ fn generated_postgresql_and_sqlite_backends_dump_the_same_items() {
     let folder = tempfile::tempdir().unwrap();
     let all = items(2_000);
     let sqlite = SqliteDb::create(folder.path(), &all);
-    let postgresql = PgDb::create(crate::pg::primary(), "teleport_generated", &all);
+    let postgresql = PgDb::create(crate::postgres::primary(), "teleport_generated", &all);
     let now = now_us();
     assert_same(&sqlite.dump(now), &postgresql.dump(now));
     postgresql.put(&TeleportItem::new("/apps/foo", b"other", Some(FUTURE + 1)));

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use driftless_core::timing::{PeerTimeouts, TaskPeriods, TimingSettings};
 
-use crate::scale;
+use crate::test_size;
 
 /// The timing of this run. Proofs at full size measure the product, so they get its defaults.
 pub fn timing() -> TimingSettings {
     // A repair would hide a change that the engine has lost.
     let first_verify = Duration::from_secs(3_600);
-    if scale::full() {
+    if test_size::full() {
         return TimingSettings {
             periods: TaskPeriods {
                 first_verify,

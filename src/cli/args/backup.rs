@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use driftless_lifecycle::TimelineName;
-use driftless_teleport::rewind::{RewindChoices, VersionChoice};
+use driftless_teleport::rewind_review::{RewindChoices, VersionChoice};
 
 /// Where the history comes from: the journal of a configuration, or a backup.
 #[derive(Clone, Debug, Args)]

@@ -8,7 +8,7 @@ use clap::{
     ValueEnum,
 };
 use clap_complete::Shell;
-use driftless_teleport::freeze::shell_word;
+use driftless_teleport::change_freeze::shell_word;
 
 mod backup;
 mod failover;

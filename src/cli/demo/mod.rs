@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use driftless_core::error::{Error, Result};
-use driftless_teleport::freeze::shell_word;
+use driftless_teleport::change_freeze::shell_word;
 use jiff::Timestamp;
 use reqwest::Url;
 use serde_json::json;
@@ -25,7 +25,7 @@ use crate::cli::print::{ResultPrinter, number};
 use crate::cli::{args, signals};
 use crate::commands::init::save;
 use crate::config::BackupKeyring;
-use crate::pipeline::control::{self, LocalProcessState};
+use crate::pipeline::control_socket::{self, LocalProcessState};
 use crate::state_dir::StateDir;
 use crate::{PipelineState, PipelineStatus};
 
@@ -327,7 +327,7 @@ impl DemoRun {
             StateDir::new(&self.folder.join("driftless-state"), "demo"),
         );
         while running.try_wait().map_err(failed)?.is_none() && begun.elapsed() < TIMEOUT {
-            match control::status(&local, TIMEOUT).await? {
+            match control_socket::status(&local, TIMEOUT).await? {
                 LocalProcessState::Answers(view) if accepts(&view) => return Ok(*view),
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }

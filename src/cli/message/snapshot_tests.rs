@@ -6,19 +6,19 @@ use std::path::Path;
 
 use driftless_core::error::{CommandObjection, Error};
 use driftless_core::model::{BrakeHold, Checkpoint, DetectedDamage, FindingSeverity, HeldBacklog};
-use driftless_engine::admit::{Overrides, WriteRefusal, admit};
-use driftless_engine::reason::StatusReason;
+use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_engine::status::BackupStatus;
+use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{BySite, Refusal, SiteName, SitePair};
-use driftless_teleport::cluster::ClusterSummary;
-use driftless_teleport::rewind::RewindConsequences;
+use driftless_teleport::cluster_summary::ClusterSummary;
+use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
 use serde_json::json;
 
 use super::{COLUMNS, TerminalStyle, UserMessage, refusal};
-use crate::cli::{past, print, receipt, restore};
-use crate::pipeline::outcome::ReplayReport;
-use crate::pipeline::view::ProcessStatus;
+use crate::cli::{print, receipts, replay, restore};
+use crate::pipeline::reports::ReplayReport;
+use crate::pipeline::status::ProcessStatus;
 use crate::verdict::{PipelineSafeguards, judge};
 use crate::{
     CheckResult, FailedBack, HeldChanges, HoldPreview, OperatorStep, OverwrittenItems,
@@ -345,16 +345,16 @@ fn receipts_of_a_failover() {
         },
     };
 
-    let promotions = promotions().map(|(title, one)| (title, receipt::promotion(&one)));
+    let promotions = promotions().map(|(title, one)| (title, receipts::promotion(&one)));
     let others = [
-        ("promote: the next steps", receipt::steps(&steps)),
-        ("promote --wait", receipt::confirmed(&confirmed)),
-        ("resume", receipt::hold_preview(&waiting)),
-        ("failback", receipt::failed_back(&failed_back)),
-        ("failback: the end", receipt::after_failback(true)),
+        ("promote: the next steps", receipts::steps(&steps)),
+        ("promote --wait", receipts::confirmed(&confirmed)),
+        ("resume", receipts::hold_preview(&waiting)),
+        ("failback", receipts::failed_back(&failed_back)),
+        ("failback: the end", receipts::after_failback(true)),
         (
             "failback: the end, back home",
-            receipt::after_failback(false),
+            receipts::after_failback(false),
         ),
     ];
     assert_snapshot(
@@ -408,7 +408,7 @@ fn receipts_of_the_other_commands() {
             "restore in place",
             restore::restored_site(&in_place, 0.6, false),
         ),
-        ("replay", past::replayed(&replayed, 0.1)),
+        ("replay", replay::replayed(&replayed, 0.1)),
         ("verify", print::comparison(&different)),
         ("check", print::finding_message(&finding)),
     ];
@@ -436,7 +436,7 @@ fn receipts_of_a_drill() {
         ..passed.clone()
     };
 
-    let all = [passed, failed].map(|one| ("drill", receipt::drill(&one)));
+    let all = [passed, failed].map(|one| ("drill", receipts::drill(&one)));
     assert_snapshot("drill-receipts.txt", all);
 }
 

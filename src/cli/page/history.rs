@@ -8,8 +8,8 @@ use driftless_core::model::{UnixMicros, commit_time};
 use driftless_engine::status::{EngineStatus, PipelinePhase};
 
 use crate::cli::progress::left;
-use crate::pipeline::view::{has_been_consistent, is_source_silent};
-use crate::pitr::periods::TimePeriod;
+use crate::pipeline::status::{has_been_consistent, is_source_silent};
+use crate::pitr::restorable_periods::TimePeriod;
 use crate::verdict::PipelineSafeguards;
 
 /// LIMIT: number of samples to keep. A sample covers one second at first. Whenever there are that many, each covers

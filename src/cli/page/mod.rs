@@ -10,8 +10,8 @@ mod sites;
 use std::time::Duration;
 
 use driftless_core::model::{UnixMicros, time};
-use driftless_engine::reason::StatusReason;
 use driftless_engine::status::{EngineStatus, PipelinePhase};
+use driftless_engine::status_reason::StatusReason;
 use jiff::Timestamp;
 use minijinja::{Environment, HtmlEscape, Value, context};
 
@@ -21,10 +21,10 @@ use self::recovery_window::recovery_window;
 use self::sites::sites;
 use crate::cli::print::number;
 use crate::owner::host;
-use crate::pipeline::overview::{self, ProtectionOverview};
-use crate::pipeline::reasons::StatusReasons;
-use crate::pipeline::view::{PipelineState, reasons, unready};
-use crate::pitr::periods::HistoryPeriods;
+use crate::pipeline::protection_overview::{self, ProtectionOverview};
+use crate::pipeline::status::{PipelineState, reasons, unready};
+use crate::pipeline::status_reasons::StatusReasons;
+use crate::pitr::restorable_periods::HistoryPeriods;
 use crate::verdict::{self, CopyKind, ProtectionLevel, ProtectionVerdict};
 
 /// The HTML template. It escapes every value.
@@ -56,7 +56,7 @@ pub(crate) fn page(
     let version = env!("CARGO_PKG_VERSION");
     let now = now.as_microsecond();
 
-    let name = overview::title(
+    let name = protection_overview::title(
         pipelines.iter().filter_map(|shown| shown.overview),
         pipelines.iter().map(|shown| &*shown.status.name),
     );
@@ -212,7 +212,7 @@ fn span(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pipeline::view::PipelineStatus;
+    use crate::pipeline::status::PipelineStatus;
     use crate::verdict::PipelineSafeguards;
 
     const NOW: Timestamp = Timestamp::constant(1_000, 0);

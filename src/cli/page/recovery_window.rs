@@ -7,7 +7,7 @@ use driftless_lifecycle::{ForkCause, TimelineFork};
 use serde::Serialize;
 
 use super::span;
-use crate::pitr::periods::{HistoryPeriods, TimePeriod, without};
+use crate::pitr::restorable_periods::{HistoryPeriods, TimePeriod, without};
 
 const SECOND: UnixMicros = 1_000_000;
 /// LIMIT: the least time that the width stands for.

@@ -3,13 +3,13 @@
 
 use driftless_core::model::{ChangeOp, DataLayout, UnixMicros, time};
 use driftless_engine::status::{BackupStatus, EngineStatus, PipelinePhase};
-use driftless_teleport::authority::{CertAuthority, PrivateKeyStorage};
+use driftless_teleport::cert_authority::{CertAuthority, PrivateKeyStorage};
 use minijinja::{Value, context};
 
 use super::span;
 use crate::cli::print::number;
 use crate::config::AnyPipeline;
-use crate::pipeline::overview::{ClassChangeCount, ProtectionOverview};
+use crate::pipeline::protection_overview::{ClassChangeCount, ProtectionOverview};
 use crate::verdict::OLD_BACKUP;
 
 /// The age in seconds at which the alert of a drill fires.

@@ -4,7 +4,7 @@ use driftless_engine::status::{EngineStatus, PipelinePhase};
 use serde::Serialize;
 
 use crate::config::AnyPipeline;
-use crate::pipeline::view::is_source_silent;
+use crate::pipeline::status::is_source_silent;
 use crate::verdict::DestinationRole;
 
 /// One site, as the page shows it.

@@ -1,7 +1,7 @@
 //! `restore`: chooses the moment, restores the state, and then the rest of the cluster. Nothing of the rest stops the
 //! state, and the cluster may start before the rest is there.
 
-mod rest;
+mod after_state;
 
 use std::sync::Arc;
 
@@ -9,27 +9,27 @@ use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, RemedyCommand, Result};
 use driftless_core::model::{BrakeHold, DataLayout, commit_time};
 use driftless_journal::backup::DownloadedJournal;
-use driftless_teleport::cluster::{ClusterSummary, read_authorities};
-use driftless_teleport::rewind::{RewindConsequences, RewindReview};
+use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
+use driftless_teleport::rewind_review::{RewindConsequences, RewindReview};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use self::rest::ClusterRest;
+use self::after_state::ClusterRest;
 use crate::Overrides;
-use crate::cli::archive::HistoryArchive;
 use crate::cli::args::RestoreArgs;
 use crate::cli::backup::about_branch;
 use crate::cli::exit::ProgramExit;
+use crate::cli::history_archive::HistoryArchive;
 use crate::cli::message::{TerminalColour, UserMessage};
-use crate::cli::past::{PipelineJournals, each, histories};
 use crate::cli::print::{ResultPrinter, counted, line, reach};
-use crate::cli::{receipt, signals};
-use crate::commands::promote::steps::{RestoredRole, after_restore};
+use crate::cli::replay::{PipelineJournals, each, histories};
+use crate::cli::{receipts, signals};
+use crate::commands::promote::operator_steps::{RestoredRole, after_restore};
 use crate::commands::restore_site::{RestoreConsent, RestoreSource, RestoredSite, SiteRestore};
 use crate::config::{Config, PipelineConfig, aimed};
-use crate::pipeline::outcome::RestoreReport;
+use crate::pipeline::reports::RestoreReport;
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, DefaultPoint, refuse_outrun};
 use crate::pitr::restore::{WriteOptions, restore};
@@ -111,7 +111,7 @@ pub(super) async fn run(
     }
     if let Some((contents, role)) = cluster {
         let steps = after_restore(&contents, role, rest.as_ref().and_then(ClusterRest::server));
-        printer.say(&receipt::steps(&steps))?;
+        printer.say(&receipts::steps(&steps))?;
     }
     if let Some(rest) = rest {
         Box::pin(rest.finish(&restoration.stop)).await?;
@@ -471,7 +471,7 @@ fn restored(
         }
     }
 
-    message.append(receipt::rewind(rewind));
+    message.append(receipts::rewind(rewind));
     message
 }
 

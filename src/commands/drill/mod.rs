@@ -26,10 +26,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, FindingSeverity, UnixMicros};
 use driftless_core::timing::wall_clock;
 use driftless_engine::status::StatusHandle;
-use driftless_teleport::cluster::{self, ClusterSummary};
-use driftless_teleport::filter::classes::ItemClass;
-use driftless_teleport::guard::ClusterGuard;
+use driftless_teleport::cluster_summary::{self, ClusterSummary};
+use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::init::below;
+use driftless_teleport::live_cluster_guard::ClusterGuard;
 use driftless_teleport::standby::DrillServer;
 use serde::Serialize;
 use serde_json::Value;
@@ -40,12 +40,12 @@ use tracing::subscriber::NoSubscriber;
 use self::real_backend::RealBackend;
 use crate::backup::files;
 use crate::commands::promote::{self, PromotionReceipt};
-use crate::commands::review::{EncodedLog, scratch_route};
+use crate::commands::rewind_review::{EncodedLog, scratch_route};
 use crate::commands::standby::isolated;
 use crate::config::{BackupConfig, Config, PipelineConfig, StandbyConfig};
+use crate::pipeline::ca_pins;
 use crate::pipeline::copy::copy;
-use crate::pipeline::pins;
-use crate::pipeline::scratch::ScratchFolder;
+use crate::pipeline::scratch_folder::ScratchFolder;
 use crate::pitr::resolver::BackupHistory;
 use crate::pitr::restore::{WriteOptions, restore};
 use crate::state_dir::{self, FailedDrill, StateDir};
@@ -237,7 +237,7 @@ pub(crate) async fn drill(
     }
     rehearsal.passed = rehearsal.problems.is_empty();
     if rehearsal.passed {
-        pins::save(&state, &rehearsal.contents);
+        ca_pins::save(&state, &rehearsal.contents);
         state.note(|state| state.drilled = Some(wall_clock()));
     }
     note_outcome(&state, CopyKind::Replica, &rehearsal);
@@ -299,7 +299,7 @@ pub(crate) async fn of_backup(
         .ok_or_else(stopped)?;
 
     let route = scratch_route(&filling, &filling.pipelines[0])?;
-    let contents = cluster::read(&*route.whole_sink, &*route.codecs()?[1]).await?;
+    let contents = cluster_summary::read(&*route.whole_sink, &*route.codecs()?[1]).await?;
     let mut rehearsal = DrillReport {
         pipeline: format!("the backup of {name}"),
         passed: false,
@@ -395,7 +395,7 @@ impl ScratchFolder {
         let route = scratch_route(config, &config.pipelines[0])?;
         let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
-        let copy = cluster::read(&**store, &*bodies).await?;
+        let copy = cluster_summary::read(&**store, &*bodies).await?;
         let guard = route
             .heartbeats()
             .ok_or_else(|| Error::bug("cannot read heartbeats without a guard"))?;
@@ -440,7 +440,7 @@ impl ScratchFolder {
                 return Ok(());
             }
         }
-        let running = cluster::read(&**store, &*bodies).await?;
+        let running = cluster_summary::read(&**store, &*bodies).await?;
         rehearsal.problems.extend(differences(&copy, &running));
         rehearsal
             .warnings
@@ -643,7 +643,7 @@ fn unusable(contents: &ClusterSummary) -> Option<String> {
 
 /// Reports the authorities that are not those which the pipeline first saw, nor their successors by a rotation.
 fn other_pins(state: &StateDir, contents: &ClusterSummary) -> Option<String> {
-    let kinds = contents.replaced_since(&pins::known(state)?).join(", ");
+    let kinds = contents.replaced_since(&ca_pins::known(state)?).join(", ");
     (!kinds.is_empty()).then(|| {
         format!(
             "these authorities are not those that the pipeline first saw, and no rotation explains it: {kinds}; if you \

@@ -8,8 +8,8 @@ use driftless_core::convert::columns::{ColumnReader, ColumnType, text};
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeOp, DataLayout, RowChange, shown};
-use driftless_teleport::filter::classes::{self, ItemClass};
-use driftless_teleport::resource;
+use driftless_teleport::filter::item_classes::{self, ItemClass};
+use driftless_teleport::resource_name;
 use serde_json::Value;
 
 use crate::registry;
@@ -36,8 +36,8 @@ impl ItemSelector {
             Self::Name(name) => name
                 .split('/')
                 .next()
-                .is_some_and(resource::is_presence_kind),
-            Self::Key(key) | Self::Prefix(key) => classes::prefixes(ItemClass::Presence)
+                .is_some_and(resource_name::is_presence_kind),
+            Self::Key(key) | Self::Prefix(key) => item_classes::prefixes(ItemClass::Presence)
                 .any(|prefix| prefix.starts_with(key) || key.starts_with(prefix)),
         }
     }
@@ -68,16 +68,16 @@ impl HistoryRowReader {
         }
         if matches!(self, Self::Raw(_))
             || text.contains('#')
-            || resource::parts_of_bot(text).is_some()
+            || resource_name::parts_of_bot(text).is_some()
         {
             return Ok(ItemSelector::Name(text.to_owned()));
         }
         let (word, name) = text.split_at(text.find('/').unwrap_or(text.len()));
         // `tctl` takes plurals, too.
-        let kind =
-            resource::kinds().find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
+        let kind = resource_name::kinds()
+            .find(|kind| *kind == word || word.strip_suffix('s') == Some(*kind));
         kind.map(|kind| ItemSelector::Name(format!("{kind}{}", name.trim_end_matches('/')))).ok_or_else(|| {
-            let kinds = resource::kinds().collect::<Vec<_>>().join(", ");
+            let kinds = resource_name::kinds().collect::<Vec<_>>().join(", ");
             Error::config(format!(
                 "cannot find that kind of resource; give a key that begins with /, or one of {kinds}"
             ))
@@ -102,7 +102,7 @@ impl HistoryRowReader {
         if text.contains('#') && self.name(row, false)? == *text {
             return Ok(true);
         }
-        if let (Some(parts), Self::Cluster(_)) = (resource::parts_of_bot(text), self) {
+        if let (Some(parts), Self::Cluster(_)) = (resource_name::parts_of_bot(text), self) {
             return Ok(parts.contains(&self.name(row, true)?));
         }
         Ok(match (selector, self) {
@@ -119,7 +119,7 @@ impl HistoryRowReader {
         let table = Some(&row.table.name).filter(|name| !name.is_empty());
         Ok(match self {
             _ if row.op == ChangeOp::Clear => table.map_or("everything", String::as_str).to_owned(),
-            Self::Cluster(_) => resource::name(row.key, with_secrets),
+            Self::Cluster(_) => resource_name::name(row.key, with_secrets),
             Self::Raw(_) if !with_secrets => shown(&row.table.name, row.key),
             Self::Raw(columns) => {
                 let key = columns.key(row.table, row.key)?;
@@ -139,7 +139,7 @@ impl HistoryRowReader {
 
     /// Returns the class of a cluster's item.
     pub(crate) fn class(&self, row: RowChange<'_>) -> Option<ItemClass> {
-        classes::of(row.key)
+        item_classes::of(row.key)
             .filter(|_| matches!(self, Self::Cluster(_)))
             .map(|known| known.class)
     }
@@ -162,7 +162,7 @@ impl HistoryRowReader {
         let may_embed_login = row.op == ChangeOp::Put && self.class(row) == Some(ItemClass::Users);
         let lacks_login = || codec.item(row).is_ok_and(|user| !embeds_login(&user.value));
 
-        resource::is_public(row.key) && (!may_embed_login || lacks_login())
+        resource_name::is_public(row.key) && (!may_embed_login || lacks_login())
     }
 
     /// Returns the value of the put `row`. For a raw row, that is a JSON object of its columns.

@@ -16,18 +16,18 @@ use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, Position, RowChange, UnixMicros, commit_time};
 use driftless_journal::QuietStretch;
-use driftless_journal::past::RecoveryTarget as Resolved;
+use driftless_journal::pitr::RecoveryTarget as Resolved;
 use driftless_journal::time_range;
 use driftless_journal::{JournalNote, JournalReader, JournalSnapshot, ReadOutcome, snapshots};
 use driftless_lifecycle::TimelineSpan;
-use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::item_classes::ItemClass;
 use jiff::Timestamp;
 use serde::Serialize;
 use similar::TextDiff;
 
 use self::items::{HistoryRowReader, ItemSelector};
 use self::versions::{ItemVersion, ItemVersionTracker};
-use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::pitr::journal::HistoryBound;
 
 pub(crate) use self::items::readable;

@@ -10,10 +10,10 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, RowChange, UnixMicros, commit_time,
 };
-use driftless_core::pages::each_row;
+use driftless_core::page_reader::each_row;
 use driftless_core::timing::wall_clock;
 use driftless_journal::QuietStretch;
-use driftless_journal::past::{RecoveryPoint, RecoveryTarget as Resolved, base, find_point};
+use driftless_journal::pitr::{RecoveryPoint, RecoveryTarget as Resolved, base, find_point};
 use driftless_journal::time_range;
 use driftless_journal::{JournalNote, JournalReader, JournalSnapshot};
 use driftless_teleport::undo::{self, ClusterItems, UndoPlan, UndoRemedy};
@@ -23,9 +23,9 @@ use super::items::{HistoryRowReader, ItemSelector};
 use super::versions::{ItemVersion, ItemVersionTracker};
 use super::{HistoryRecord, read};
 use crate::config::{AnyPipeline, Config};
-use crate::pipeline::shared::ReadOnlyJournal;
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::history_writer::seek;
 use crate::pitr::journal::HistoryBound;
-use crate::pitr::past::seek;
 use crate::recovery::direction::primary_of;
 use crate::registry;
 

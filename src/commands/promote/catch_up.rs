@@ -11,10 +11,10 @@ use driftless_core::model::{
 };
 use driftless_core::telemetry::waits::{WaitGuard, waiting};
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{Overrides, WriteRefusal, admit};
-use driftless_engine::plan::SessionPlan;
-use driftless_engine::reason::StatusReason;
+use driftless_engine::admission::{Overrides, WriteRefusal, admit};
+use driftless_engine::session_plan::SessionPlan;
 use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
+use driftless_engine::status_reason::StatusReason;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
@@ -23,9 +23,9 @@ use super::{PromotionCandidate, StopServers, planned};
 use crate::commands::promote::PromotionReceipt;
 use crate::config::{Config, LaneCount, PipelineConfig};
 use crate::daemon::pipelines::OpenedPipelines;
-use crate::pipeline::reasons::StatusReasons;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::{probe, schema, shared, verify, view};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::status_reasons::StatusReasons;
+use crate::pipeline::{probe, schema_sync, source_readers, status, verify};
 
 /// LIMIT: how long to wait for more changes from the journal. If a resync ran after the journal's last change, the
 /// journal has nothing to send, and the copy may never reach the journal's last position.
@@ -284,7 +284,7 @@ async fn goal(
         (false, true) => return Ok(Some(CatchUpGoal::Head(wall_clock()))),
         (true, true) => Ok(Some(probe::head(route).await?)),
         (true, false) => probe::head(route).await.map(Some),
-        (false, false) => shared::captured(config, &route.pipeline),
+        (false, false) => source_readers::captured(config, &route.pipeline),
     };
     let log = if has_topic { "topic" } else { "journal" };
     let end = end
@@ -437,10 +437,10 @@ pub(super) async fn align_schema(
     how: SchemaAlignment,
     confirmed: Overrides,
 ) -> Result<()> {
-    let found = schema::align(route, None, how).await?;
+    let found = schema_sync::align(route, None, how).await?;
     admit(
         &format!("promote {}", route.id),
-        schema::summary(&found, FindingSeverity::Error).map(WriteRefusal::Risky),
+        schema_sync::summary(&found, FindingSeverity::Error).map(WriteRefusal::Risky),
         confirmed,
     )
 }
@@ -529,7 +529,7 @@ pub(super) async fn wait_for_goal(
         }
         if status.is_any_table_stopped() {
             return Err(Error::config(
-                view::stale_tables(&status)
+                status::stale_tables(&status)
                     .collect::<StatusReasons>()
                     .to_string(),
             ));
@@ -556,7 +556,7 @@ pub(super) async fn wait_for_goal(
         }
         tokio::time::sleep(POLL).await;
     }
-    let why = view::reasons(&shared.get()).to_string();
+    let why = status::reasons(&shared.get()).to_string();
     let why = if why.is_empty() {
         "the source may have stopped answering"
     } else {

@@ -19,57 +19,57 @@ use driftless_core::model::{
     BackendItem, BrakeHold, CheckFinding, DatasetKind, DetectedDamage, FindingSeverity, ItemCensus,
     LaneClaim, OwnerId, PipelineRecord, TopicPartition, UnixMicros, commit_time,
 };
-use driftless_core::pages::any_row;
+use driftless_core::page_reader::any_row;
 use driftless_core::timing::wall_clock;
-use driftless_engine::admit::{Overrides, WriteRefusal, admit};
-use driftless_engine::plan;
-use driftless_engine::reason::StatusReason;
+use driftless_engine::admission::{Overrides, WriteRefusal, admit};
+use driftless_engine::session_plan;
+use driftless_engine::status_reason::StatusReason;
 use driftless_lifecycle::{
     AdvisedCommand, LifecycleCommand, SiteRole, TransitionAction, TransitionOverrides,
 };
-use driftless_teleport::cluster::{self, ClusterSummary};
-use driftless_teleport::rewind::RewindChoices;
+use driftless_teleport::cluster_summary::{self, ClusterSummary};
+use driftless_teleport::rewind_review::RewindChoices;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
-use self::moves::MoveGuard;
+use self::moved_address::MoveGuard;
 use self::rewind::EarlierState;
-use self::source::SourceProbeDepth;
+use self::source_probe::SourceProbeDepth;
 use crate::commands::promote::catch_up::catch_up;
-use crate::commands::promote::seal::{drop_slot, seal};
+use crate::commands::promote::mark_primary::{drop_slot, seal};
 use crate::commands::{standby, status};
 use crate::config::{BackupKeyring, Config, PipelineConfig, SnapshotConfig};
 use crate::daemon::command_lock::CommandLock;
 use crate::owner;
+use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe::{self, ObservedRecord};
-use crate::pipeline::reasons::StatusReasons;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::shared;
 use crate::pipeline::source_health::SourceHealth;
-use crate::pipeline::view::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
+use crate::pipeline::source_readers;
+use crate::pipeline::status::{LEFT_OUT, PipelineState, PipelineStatus, was_consistent};
+use crate::pipeline::status_reasons::StatusReasons;
 use crate::pitr::resolver::{earliest_commit, last_proven_time};
 use crate::recovery::execute::release;
 use crate::recovery::observe::{ClusterView, CommandFacts};
 
+pub use self::after_promotion::{PromotedDestinations, RunningClusterEvidence};
+pub use self::operator_steps::OperatorStep;
 pub use self::planned::StopServers;
-pub use self::promoted::{PromotedDestinations, RunningClusterEvidence};
 pub use self::receipt::{PromotedObjects, PromotionReceipt};
-pub use self::steps::OperatorStep;
 
+mod after_promotion;
 pub(crate) mod catch_up;
-mod held;
-mod moves;
+mod held_changes;
+pub(crate) mod mark_primary;
+mod moved_address;
 mod objections;
 pub(crate) mod objects;
-mod outdated;
+pub(crate) mod operator_steps;
+mod outdated_replica;
 mod planned;
-mod promoted;
 mod receipt;
 mod rewind;
-mod sample;
-pub(crate) mod seal;
-mod source;
-pub(crate) mod steps;
+mod source_activity;
+mod source_probe;
 mod up_to_date;
 
 /// The warning for a copy that is complete, but may be out of date.
@@ -322,10 +322,10 @@ impl PromotionCandidate {
             .map_err(|error| error.during(format!("promote {}", route.id)))?;
         slices
             .iter()
-            .flat_map(|one| shared::folders(config, one))
+            .flat_map(|one| source_readers::folders(config, one))
             .try_for_each(|local| owner::may_acquire(&local))?;
 
-        self.hold = held::dated_hold(config, slices).await?;
+        self.hold = held_changes::dated_hold(config, slices).await?;
         // An interrupted rewind has had its consent.
         self.options.source_lost |= self
             .hold
@@ -338,10 +338,12 @@ impl PromotionCandidate {
         let at = self.recovery_point().filter(|_| source_lost);
         let observed = async {
             let (earlier, obstacle) = match at {
-                Some(at) => match held::earlier_state(config, slices, at, &self.options).await? {
-                    Ok(earlier) => (Some(earlier), None),
-                    Err(obstacle) => (None, Some(obstacle)),
-                },
+                Some(at) => {
+                    match held_changes::earlier_state(config, slices, at, &self.options).await? {
+                        Ok(earlier) => (Some(earlier), None),
+                        Err(obstacle) => (None, Some(obstacle)),
+                    }
+                }
                 None => (None, None),
             };
             Result::Ok((
@@ -355,7 +357,7 @@ impl PromotionCandidate {
         } else {
             SourceProbeDepth::Writes
         };
-        let probed = source::probe(config, slices, source_lost, depth);
+        let probed = source_probe::probe(config, slices, source_lost, depth);
         let (observed, probed) = tokio::join!(Box::pin(observed), Box::pin(probed));
         let ((mut receipt, observed), earlier, obstacle) = observed?;
         let probed = probed?;
@@ -405,7 +407,7 @@ impl PromotionCandidate {
         self.has_topic = probed.has_topic;
         self.earlier = earlier;
         let record = observed[0].seen.record.as_ref();
-        self.consent = record.and_then(|record| plan::last_consent(&record.frontier()));
+        self.consent = record.and_then(|record| session_plan::last_consent(&record.frontier()));
         let applied = complete_until(&observed).await?;
         self.applied = applied.0.and_then(commit_time);
         self.review_hold(config, obstacle).await?;
@@ -468,7 +470,7 @@ impl PromotionCandidate {
         );
         facts.extend(self.hold_objection(confirmed));
         facts.extend(
-            source::objection(receipt.source, receipt.source_detail.as_deref())
+            source_probe::objection(receipt.source, receipt.source_detail.as_deref())
                 .filter(|_| !self.is_follower()),
         );
         if !receipt.servers.is_empty() {
@@ -527,12 +529,13 @@ impl PromotionCandidate {
     async fn check_source_again(&mut self, config: &Config, is_planned: bool) -> Result<()> {
         let mut trusted = Vec::new();
         for pipeline in self.slices.iter().filter(|_| !self.is_follower()) {
-            trusted.push(Box::pin(source::refuse_changed(config, pipeline)));
+            trusted.push(Box::pin(source_probe::refuse_changed(config, pipeline)));
         }
 
         let route = OpenPipeline::open(config, &self.slices[0])?;
-        let quiet =
-            async { Ok(self.is_current && !is_planned && sample::is_stream_quiet(&route).await) };
+        let quiet = async {
+            Ok(self.is_current && !is_planned && source_activity::is_stream_quiet(&route).await)
+        };
         (_, self.was_quiet) = tokio::try_join!(try_join_all(trusted), quiet)?;
         Ok(())
     }
@@ -581,7 +584,7 @@ pub(crate) async fn examine(
     for one in &observed {
         one.judge(config, false, None, &mut receipt).await?;
     }
-    if let Some((_, hold)) = held::first_hold(config, slices).await?
+    if let Some((_, hold)) = held_changes::first_hold(config, slices).await?
         && hold.accepted.is_none()
     {
         let why = format!("the brake holds all changes, because {}", hold.damage);
@@ -790,7 +793,7 @@ impl ObservedPipeline {
                 }
             }
             Some(record) if is_lost && probe::is_rejoining(route, record) => {
-                match plan::generation(&record.checkpoints()) {
+                match session_plan::generation(&record.checkpoints()) {
                     0 => receipt.warn(STALE),
                     _ => receipt
                         .replica_errors
@@ -800,7 +803,7 @@ impl ObservedPipeline {
             Some(record) if is_lost && probe::resyncs_after_restart(record) => receipt
                 .replica_errors
                 .push(self.why_mixed(config, record).await),
-            Some(record) if is_lost && plan::generation(&record.checkpoints()) > 1 => {
+            Some(record) if is_lost && session_plan::generation(&record.checkpoints()) > 1 => {
                 refusals.push(self.why_mixed(config, record).await)
             }
             None if is_lost && holds_older_state(route).await? => {
@@ -841,7 +844,9 @@ impl ObservedPipeline {
                 .as_ref()
                 .map(PipelineRecord::frontier)
                 .unwrap_or_default();
-            if let Some(folder) = shared::turned_off_ahead(config, &route.pipeline, &frontier) {
+            if let Some(folder) =
+                source_readers::turned_off_ahead(config, &route.pipeline, &frontier)
+            {
                 refusals.push(format!(
                     "the journal {} is turned off, and is ahead of the replica; set `enabled: true` in `journal` to \
                      apply its changes, or rename that folder to do without them",
@@ -921,7 +926,8 @@ async fn contents(route: &OpenPipeline) -> Result<ClusterSummary> {
         return Ok(ClusterSummary::default());
     }
     let [_, codec] = route.codecs()?;
-    cluster::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer).await
+    cluster_summary::read_with_timeout(&*route.whole_sink, &**codec, route.timing.limits.answer)
+        .await
 }
 
 /// Returns the time up to which the replica has every change of a lost source, if it is known, and whether that is an

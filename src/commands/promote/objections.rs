@@ -1,15 +1,15 @@
 //! What speaks against the items of a replica.
 
 use driftless_core::error::CommandObjection;
-use driftless_teleport::filter::classes::ItemClass;
+use driftless_teleport::filter::item_classes::ItemClass;
 use driftless_teleport::filter::rules::FilterRules;
-use driftless_teleport::rewind::RewindChoices;
-use driftless_teleport::vital::NEEDED;
+use driftless_teleport::rewind_review::RewindChoices;
+use driftless_teleport::vital_items::NEEDED;
 
 use super::PromotionReceipt;
 use crate::config::PipelineConfig;
-use crate::pipeline::pins;
-use crate::pipeline::route::OpenPipeline;
+use crate::pipeline::ca_pins;
+use crate::pipeline::open_pipeline::OpenPipeline;
 
 /// Objects to a cluster that no source will confirm, if it is not the one that this machine knows, or looks harmed.
 pub(super) fn check_contents(
@@ -17,7 +17,7 @@ pub(super) fn check_contents(
     choices: RewindChoices,
     receipt: &mut PromotionReceipt,
 ) {
-    let known = pins::known(&route.local)
+    let known = ca_pins::known(&route.local)
         .filter(|_| !receipt.source_used && (choices.ca_keys.is_none() || receipt.rewind.is_none()))
         .unwrap_or_default();
     let mut replaced = receipt.contents.replaced_since(&known);

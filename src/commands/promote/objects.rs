@@ -5,13 +5,13 @@ use std::time::Instant;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::time;
 use driftless_core::timing::wall_clock;
-use driftless_objects::judge::SyncTask;
 use driftless_objects::layout::ObjectLayout;
-use driftless_objects::pass::SyncTally;
+use driftless_objects::object_verdict::SyncTask;
+use driftless_objects::sync_pass::SyncTally;
 use jiff::Timestamp;
 
 use crate::commands::promote::{self, PromotionReceipt};
-use crate::objects::once::copy_all;
+use crate::objects::one_shot::copy_all;
 use crate::objects::{ObjectRoute, check};
 use crate::owner;
 use crate::pipeline::source_health::SourceHealth;

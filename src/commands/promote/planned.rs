@@ -14,10 +14,10 @@ use driftless_engine::status::StatusHandle;
 use futures_util::future::try_join_all;
 
 use super::catch_up::{CatchUpGoal, compare, wait_for_goal};
-use super::source;
+use super::source_probe;
 use crate::config::Config;
+use crate::pipeline::open_pipeline::OpenPipeline;
 use crate::pipeline::probe;
-use crate::pipeline::route::OpenPipeline;
 
 /// Has the auth servers of the source stopped, and returns when they are. It is called again, with `true`, if the source
 /// is written after that. An error ends the promotion, and the destination stays a replica.
@@ -117,7 +117,7 @@ async fn keep_comparing(config: &Config, running: &[(&OpenPipeline, &StatusHandl
 async fn is_drained(config: &Config, route: &OpenPipeline, status: &StatusHandle) -> Result<bool> {
     if route.source.topic.is_some() {
         // Other processes may apply the topic, so `status` does not show its writes.
-        let is_quiet = source::is_quiet(config, route).await?;
+        let is_quiet = source_probe::is_quiet(config, route).await?;
         return wait_for_goal(
             route,
             status,
@@ -128,7 +128,7 @@ async fn is_drained(config: &Config, route: &OpenPipeline, status: &StatusHandle
     }
     let (reached, trusted) = (
         CatchUpGoal::Head(wall_clock()),
-        Box::pin(source::refuse_harmed(config, route)),
+        Box::pin(source_probe::refuse_harmed(config, route)),
     );
     tokio::try_join!(wait_for_goal(route, status, &reached), trusted)?;
     let Some(written) = status.get().last_write else {

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use driftless_core::error::CommandObjection;
 use driftless_core::model::{TopicPartition, UnixMicros, time};
 use driftless_core::timing::wall_clock;
-use driftless_teleport::cluster::ClusterSummary;
-use driftless_teleport::rewind::RewindConsequences;
+use driftless_teleport::cluster_summary::ClusterSummary;
+use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::commands::resume::HeldChanges;
 use crate::config::PipelineConfig;
-use crate::pipeline::replaced::OverwrittenItems;
+use crate::pipeline::replaced_items::OverwrittenItems;
 use crate::pipeline::source_health::SourceHealth;
 use crate::recovery::observe::ClusterView;
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DetectedDamage};
 use driftless_core::telemetry::waits::waiting;
-use driftless_engine::plan;
+use driftless_engine::session_plan;
 use driftless_engine::status::StatusHandle;
 use driftless_journal::backup::RestoreWindow;
-use driftless_teleport::rewind::RewindConsequences;
+use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
@@ -19,14 +19,14 @@ use tracing::subscriber::NoSubscriber;
 
 use crate::backup::{read, save_replaced};
 use crate::commands::promote::FailoverOptions;
-use crate::commands::review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
+use crate::commands::rewind_review::{EncodedLog, RewindReviewer, add_kept, scratch_route};
 use crate::config::{BackupConfig, Config, PipelineConfig};
 use crate::daemon::command_lock::own;
-use crate::pipeline::replaced::{OverwrittenItems, UnrecordedItems};
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::scratch::ScratchFolder;
-use crate::pipeline::shared::ReadOnlyJournal;
-use crate::pipeline::{copy, hold, probe, work};
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::replaced_items::{OverwrittenItems, UnrecordedItems};
+use crate::pipeline::scratch_folder::ScratchFolder;
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pipeline::{copy, hold, pipeline_builder, probe};
 use crate::pitr::journal::HistoryBound;
 use crate::pitr::resolver::{BackupHistory, TimeOrigin, offer_backup, own_journal};
 use crate::pitr::restore::{WriteOptions, restore};
@@ -197,7 +197,7 @@ impl EarlierState {
         let gone = || Error::transient("another process has just removed the pipeline's record");
         let record = probe::inspect(&route).await?.ok_or_else(gone)?;
         // After a crash, `run` must not take the half-written replica for one that needs a resync.
-        let gap_in = Some(plan::generation(&record.checkpoints()));
+        let gap_in = Some(session_plan::generation(&record.checkpoints()));
         let hold = BrakeHold {
             before: Some(self.at),
             gap_in,
@@ -205,7 +205,7 @@ impl EarlierState {
         };
         hold::edit(&route, |_| Some(hold.clone())).await?;
         let status = StatusHandle::new(&pipeline.name);
-        let mut work = work::pipeline(
+        let mut work = pipeline_builder::pipeline(
             &route,
             config,
             ownership.owner().clone(),

@@ -4,17 +4,17 @@
 //! With any doubt the pipeline runs after all, and reports what is wrong.
 
 use driftless_core::error::Result;
-use driftless_core::guard::LiveClusterGuard as _;
+use driftless_core::live_cluster_guard::LiveClusterGuard as _;
 use driftless_core::model::Checkpoint;
-use driftless_engine::plan::SessionPlan;
+use driftless_engine::session_plan::SessionPlan;
 
 use crate::owner;
-use crate::pipeline::route::OpenPipeline;
-use crate::pipeline::view::was_consistent;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::status::was_consistent;
 use crate::pipeline::{hold, probe, verify};
 
 /// Whether the replica has all that its source has. A cluster's state is also compared.
-/// Call it only if [the stream was quiet](super::sample::is_stream_quiet), which rules out sources with inexact heads.
+/// Call it only if [the stream was quiet](super::source_activity::is_stream_quiet), which rules out sources with inexact heads.
 pub(super) async fn is_up_to_date(route: &OpenPipeline) -> bool {
     let silent = async {
         loop {

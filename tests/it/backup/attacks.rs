@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use driftless_testkit::scale::figure;
+use driftless_testkit::test_size::figure;
 
 use super::*;
-use crate::prove::sides::ClusterWorkload;
+use crate::prove::route_side::ClusterWorkload;
 
 /// Starts a server with the bucket `locked`, in which no version can be deleted.
 pub(super) fn locked() -> S3Server {

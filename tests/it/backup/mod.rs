@@ -1,9 +1,9 @@
 //! Backups: what `run` ships, and what comes back from a bucket and an identity alone.
 
-mod age;
 mod attacks;
+mod old_installation;
 mod prune;
-mod review;
+mod rewind_review;
 mod whole_cluster;
 mod without_replica;
 
@@ -16,13 +16,13 @@ use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::s3::{self, S3Server};
 use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, etcddb, pg};
+use driftless_testkit::{boto, etcd_backend, postgres};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::brake::{held, side, user};
 use crate::promote::{assert_says, cluster_items, event, item, receipt};
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 
 const ROLE: &str = r#"{"kind":"role","version":"v6","metadata":{"name":"dev"},"spec":{"allow":{"logins":["dev"]}}}"#;
 
@@ -222,7 +222,7 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
         running.kill();
         sh(&case.site, "rm -r state replica clone.yaml");
 
-        etcddb::assert_near(&earlier, &case.restored(&["--at", &at]).lines(), false);
+        etcd_backend::assert_near(&earlier, &case.restored(&["--at", &at]).lines(), false);
         let sink = side(&case.site, to, &format!("to_{to}"), None);
         let uri = match &sink {
             RouteSide::Sqlite(db) => format!("sqlite://{}", db.folder.display()),
@@ -760,7 +760,7 @@ fn a_transaction_of_several_objects_is_restored_whole_or_not_at_all() {
 #[ignore = "make test-long"]
 fn raw_tables_come_back_with_their_definitions() {
     let [source, sink] =
-        ["raw_backed_up", "raw_restored"].map(|name| PgDb::empty(pg::primary(), name));
+        ["raw_backed_up", "raw_restored"].map(|name| PgDb::empty(postgres::primary(), name));
     source.run(
         "create table t (id bigserial primary key, n int, large text); create table none (id int primary key);
          alter table t alter large set storage external; insert into t (n, large) values (1, repeat('x', 9000)), (2, null)",
@@ -895,7 +895,7 @@ pub fn round_trip(uri: &str, variables: Vec<String>) {
 fn a_restore_creates_its_database_once_it_has_something_to_write() {
     let (case, server) = (
         BackupFixture::new("new-database", "sqlite", None, ""),
-        pg::primary(),
+        postgres::primary(),
     );
     case.start().kill();
     let sink = PgDb {

@@ -1,6 +1,6 @@
 //! `backup prune`, and the beginning of what can be restored.
 
-use driftless_testkit::scale::{figure, pick};
+use driftless_testkit::test_size::{figure, pick};
 
 use super::attacks::{entry, locked};
 use super::*;
@@ -159,13 +159,13 @@ fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() 
     assert!(running.stop(PATIENCE).success());
 
     for round in 0..rounds {
-        age::beat(&case, 500, 41);
+        old_installation::beat(&case, 500, 41);
         let rolled_up = site.log().matches("rolled up the journal").count();
         site.start_until("journal-snapshot-page", 1 + round % 2)
             .kill();
         let running = case.start();
-        age::beat(&case, 500, 41);
-        age::until_rolled_up(site, rolled_up + 1);
+        old_installation::beat(&case, 500, 41);
+        old_installation::until_rolled_up(site, rolled_up + 1);
         without_nodes(&case);
         let point = next_point(&case);
         let (at, items) = &point;

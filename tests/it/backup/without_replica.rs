@@ -328,7 +328,7 @@ fn a_backup_on_demand_counts_in_a_failover_although_the_next_one_has_found_damag
     let refused = site.run("promote", &["--source-lost"]);
     assert_says(&follow_advice(site, &refused, &[]), 0, &["PROMOTED"]);
     let replica = RouteSide::sqlite(&site.folder().join("replica"), None);
-    etcddb::assert_near(&good, &replica.lines(), false);
+    etcd_backend::assert_near(&good, &replica.lines(), false);
 }
 
 #[test]

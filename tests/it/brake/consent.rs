@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{BrakeFixture, HOST, held, side, user};
 use crate::promote::{assert_says, cluster_items, item};
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 
 const USERS: &str = "/web/users/";
 /// 30 of the 100 users.

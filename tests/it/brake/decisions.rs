@@ -8,7 +8,7 @@ use driftless_core::model::{
     BackendItem, ChangeBatch, ChangeOp, DetectedDamage, Position, RowChange,
 };
 use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake};
-use driftless_teleport::damage::ClusterPolicy;
+use driftless_teleport::damage_policy::ClusterPolicy;
 use serde_json::{Value, json};
 
 const HOST: &str = "/authorities/host/root";

@@ -3,21 +3,21 @@
 mod consent;
 mod decisions;
 mod kinds;
+mod simulated_year;
 mod unfinished_resync;
-mod year;
 
 use driftless_testkit::etcd::EtcdRelease;
-use driftless_testkit::etcddb::assert_near;
+use driftless_testkit::etcd_backend::assert_near;
 use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{TeleportItem, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, pg};
+use driftless_testkit::{boto, postgres};
 use serde_json::{Value, json};
 
 use crate::history::proven_now;
 use crate::lifecycle::outlives_promotion;
 use crate::promote::{advised_time, assert_says, cluster_items, event, item, receipt};
-use crate::prove::sides::RouteSide;
+use crate::prove::route_side::RouteSide;
 
 const HOST: &str = "/authorities/host/example.com";
 const NAME: &str = "/cluster_configuration/name";
@@ -44,7 +44,7 @@ pub fn side(
 ) -> RouteSide {
     match backend {
         "sqlite" => RouteSide::sqlite(&site.folder().join(name), items),
-        "postgresql" => RouteSide::pg(pg::primary(), name, items),
+        "postgresql" => RouteSide::pg(postgres::primary(), name, items),
         "etcd" => RouteSide::own_etcd(name, EtcdRelease::usual(), items.unwrap_or_default()),
         "firestore" => RouteSide::firestore(items.unwrap_or_default()),
         _ => RouteSide::dynamo(boto::simulated(&json!({})), name, items),

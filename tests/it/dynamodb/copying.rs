@@ -2,12 +2,12 @@
 //! programs inspect the results.
 
 use driftless_testkit::boto::{self, DynamoDb, DynamoDump, assert_exact, server, simulated};
-use driftless_testkit::etcddb::{self, EtcdDb};
+use driftless_testkit::etcd_backend::{self, EtcdDb};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, long, pick};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, hex, items, now_us};
+use driftless_testkit::test_size::{figure, long, pick};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{etcd, pg};
+use driftless_testkit::{etcd, postgres};
 
 fn count() -> usize {
     pick(if long() { 1_500 } else { 250 }, 50_000)
@@ -160,7 +160,7 @@ fn sqlite_is_copied_to_dynamodb_and_back_with_expiries_in_seconds() {
 #[test]
 #[ignore = "make test-long"]
 fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
-    let source = PgDb::create(pg::primary(), "to_dynamodb", &items(count()));
+    let source = PgDb::create(postgres::primary(), "to_dynamodb", &items(count()));
     let sink = DynamoDb::absent_at(boto::own(), "pg");
     let site = site(
         "from_postgresql",
@@ -184,7 +184,7 @@ fn postgresql_is_replicated_to_dynamodb_and_copied_back() {
     assert_eq!(sink.dump(now_us()).len(), 300);
     running.stop(PATIENCE);
     assert_eq!(site.done("verify", &[])["equal"], true);
-    let back = PgDb::empty(pg::secondary(), "from_dynamodb");
+    let back = PgDb::empty(postgres::secondary(), "from_dynamodb");
     let again = self::site(
         "to_postgresql",
         &sink.yaml(),
@@ -201,7 +201,7 @@ fn etcd_is_copied_to_dynamodb_and_back() {
     let source = EtcdDb::create(etcd::source(), "to_dynamodb", &items(pick(500, 20_000)));
     let sink = DynamoDb::absent("etcd");
     site("from_etcd", &source.yaml(), &sink.yaml()).done("clone", &[]);
-    let micros = |lines: DynamoDump| -> etcddb::EtcdDump {
+    let micros = |lines: DynamoDump| -> etcd_backend::EtcdDump {
         lines
             .into_iter()
             .map(|(key, (value, at, revision))| {
@@ -210,10 +210,10 @@ fn etcd_is_copied_to_dynamodb_and_back() {
             .collect()
     };
     // An expiry in etcd is a lease. Revisions are copied unchanged.
-    etcddb::assert_near(&source.dump(), &micros(sink.dump(now_us())), true);
+    etcd_backend::assert_near(&source.dump(), &micros(sink.dump(now_us())), true);
     let back = EtcdDb::empty(etcd::sink(), "from_dynamodb");
     site("to_etcd", &sink.yaml(), &back.yaml()).done("clone", &[]);
-    etcddb::assert_near(&micros(sink.dump(now_us())), &back.dump(), false);
+    etcd_backend::assert_near(&micros(sink.dump(now_us())), &back.dump(), false);
 }
 
 #[test]

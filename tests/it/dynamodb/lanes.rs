@@ -6,12 +6,12 @@ use std::time::Duration;
 use aws_sdk_dynamodbstreams::types::{AttributeValue, ShardIteratorType};
 use driftless_testkit::boto::{DynamoDb, lines, simulated};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{items, now_us};
+use driftless_testkit::test_size::{figure, pick};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-use crate::prove::sides::{ClusterWorkload, RouteSide};
+use crate::prove::route_side::{ClusterWorkload, RouteSide};
 
 /// All values of each key, in order, from the table's own stream. `None` is a delete.
 async fn history(sink: &DynamoDb) -> BTreeMap<String, Vec<Option<String>>> {

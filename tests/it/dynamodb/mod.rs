@@ -1,14 +1,14 @@
 //! The program with DynamoDB.
 
-mod access;
+mod attribute_types;
 mod copying;
-mod crowded;
+mod credentials;
 mod faults;
 mod iam;
 mod lanes;
-mod namesakes;
-mod quiet;
-mod raw;
-mod replaced;
+mod quiet_stream;
+mod raw_tables;
+mod reader_limit;
+mod replaced_table;
+mod same_table_name;
 mod stream;
-mod types;

@@ -1,13 +1,13 @@
 //! The real program follows a table's stream: records are trimmed, the stream is missing or of the wrong type, and
-//! pipelines form a chain. `prove::dynamodb::seeds` has the shards that end and split.
+//! pipelines form a chain. `prove::dynamodb::stream_seeds` has the shards that end and split.
 
 use std::collections::BTreeMap;
 
 use driftless_testkit::boto::{self, DynamoDb, name, server};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::full;
-use driftless_testkit::simulated::{SimulatedDynamo, TABLE};
+use driftless_testkit::simulated_dynamodb::{SimulatedDynamo, TABLE};
 use driftless_testkit::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::test_size::full;
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
@@ -87,7 +87,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 1);
     running.stop(PATIENCE);
-    driftless_testkit::scale::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
+    driftless_testkit::test_size::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
     assert!(!full() || seconds < 50, "the resync took {seconds} s");
 }
 

@@ -2,10 +2,10 @@
 //! inspect the results.
 
 use driftless_testkit::etcd::{self, EtcdServer};
-use driftless_testkit::etcddb::{EtcdDb, EtcdDump, assert_near, lines};
+use driftless_testkit::etcd_backend::{EtcdDb, EtcdDump, assert_near, lines};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{SqliteDb, TeleportItem, items, now_us, uuid};
+use driftless_testkit::test_size::{figure, pick};
 
 fn count() -> usize {
     pick(2_000, 50_000)

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup, FaultProxy, NetworkFault};
-use driftless_testkit::etcddb::{EtcdDb, EtcdDump, assert_near, lines};
+use driftless_testkit::etcd_backend::{EtcdDb, EtcdDump, assert_near, lines};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::pick;
 use driftless_testkit::teleport::{SqliteDb, hex, items, now_us};
+use driftless_testkit::test_size::pick;
 use driftless_testkit::until::{PATIENCE, until, within};
 
 /// A pipeline from an etcd prefix into a new SQLite file.

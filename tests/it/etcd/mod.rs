@@ -1,8 +1,8 @@
 //! The program with etcd.
 
+mod as_destination;
+mod cluster_identity;
 mod copying;
-mod filling;
 mod following;
-mod identity;
-mod past;
+mod pitr;
 mod revisions;

@@ -8,17 +8,17 @@ use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
 use driftless_testkit::etcd::{EtcdRelease, NetworkFault};
 use driftless_testkit::firestore::{FirestoreDb, bytes, document, id};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{TeleportItem, items, uuid};
+use driftless_testkit::test_size::{figure, pick};
 use driftless_testkit::until::PATIENCE;
-use driftless_testkit::{boto, kafka, pg};
+use driftless_testkit::{boto, kafka, postgres};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::promote::cluster_items;
-use crate::prove::kills::{KillsByPhase, killed};
-use crate::prove::observer::DestinationObserver;
-use crate::prove::sides::{ClusterWorkload, RouteSide};
+use crate::prove::crashes::{KillsByPhase, killed};
+use crate::prove::destination_observer::DestinationObserver;
+use crate::prove::route_side::{ClusterWorkload, RouteSide};
 
 fn db(side: &RouteSide) -> &Arc<FirestoreDb> {
     let RouteSide::Firestore(db, _) = side else {
@@ -81,7 +81,7 @@ fn route_through_sqlite() {
 fn route_through_postgresql() {
     route(
         "postgresql",
-        &RouteSide::pg(pg::primary(), "firestore_middle", None),
+        &RouteSide::pg(postgres::primary(), "firestore_middle", None),
     );
 }
 

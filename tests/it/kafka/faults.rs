@@ -5,10 +5,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::kafka::{self, KafkaServer, PATIENCE, site, streams, until_applied};
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::{CommandOutput, TestSite};
-use driftless_testkit::scale::figure;
 use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, now_us, sqlite_time};
+use driftless_testkit::test_size::figure;
 use serde_json::{Value, json};
 
 use super::{KafkaFixture, item};
@@ -213,7 +213,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
     );
     let capture = site(
         &chain.topic,
-        &chain.source.yaml_by(pg::primary().port),
+        &chain.source.yaml_by(postgres::primary().port),
         &more,
         "",
     );

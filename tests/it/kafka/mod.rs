@@ -2,21 +2,21 @@
 
 mod failover;
 mod faults;
-mod forged;
+mod forged_records;
 mod logins;
-mod raw;
+mod raw_layout;
 
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_testkit::boto::{self, DynamoDb};
-use driftless_testkit::etcddb::{self, EtcdDb};
+use driftless_testkit::etcd_backend::{self, EtcdDb};
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
 use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{
     PgDb, REVISION, SqliteDb, TeleportItem, assert_same, items, now_us,
 };
-use driftless_testkit::{etcd, pg};
+use driftless_testkit::{etcd, postgres};
 use serde_json::json;
 
 use crate::history::proven_now;
@@ -51,13 +51,16 @@ impl KafkaFixture {
 
     /// `more` has further keys of the topic, each after a comma.
     fn with(broker: &kafka::KafkaServer, hint: &str, more: &str) -> Self {
-        let (source, topic) = (PgDb::create(pg::primary(), hint, &items(60)), name(hint));
+        let (source, topic) = (
+            PgDb::create(postgres::primary(), hint, &items(60)),
+            name(hint),
+        );
         let folder = tempfile::tempdir().unwrap();
         let (sink, side) = (
             SqliteDb::at(folder.path()),
             broker.yaml(&topic, &format!(", partitions: 3{more}")),
         );
-        let capture = site(&topic, &source.yaml_by(pg::primary().port), &side, "");
+        let capture = site(&topic, &source.yaml_by(postgres::primary().port), &side, "");
         let applier = site("apply", &side, &sink.yaml(), "");
         Self {
             source,
@@ -214,12 +217,12 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     let chain = KafkaFixture::new("kinds");
     let side = kafka::shared().yaml(&chain.topic, ", partitions: 3");
     let (postgres, etcd) = (
-        PgDb::empty(pg::secondary(), "kinds"),
+        PgDb::empty(postgres::secondary(), "kinds"),
         EtcdDb::empty(etcd::sink(), "kinds"),
     );
     let dynamodb = DynamoDb::absent_at(boto::simulated(&json!({})), "kinds");
     let sinks = [
-        ("pg", postgres.yaml_by(pg::secondary().port)),
+        ("pg", postgres.yaml_by(postgres::secondary().port)),
         ("etcd", etcd.yaml()),
         ("ddb", dynamodb.yaml()),
     ];
@@ -249,7 +252,7 @@ fn the_partitions_of_a_topic_share_every_kind_of_destination() {
         .filter(|line| !line.contains("  "))
         .cloned()
         .collect();
-    etcddb::assert_near(&etcddb::lines(&held), &etcd.dump(), false);
+    etcd_backend::assert_near(&etcd_backend::lines(&held), &etcd.dump(), false);
     assert_eq!(streams(&appliers).len(), 9);
 
     // The siblings keep other streams out.
@@ -311,7 +314,10 @@ fn clone_works_in_every_format_and_compression() {
 #[ignore = "make test-long"]
 fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     let chain = KafkaFixture::new("past");
-    let (broker, source) = (kafka::shared(), chain.source.yaml_by(pg::primary().port));
+    let (broker, source) = (
+        kafka::shared(),
+        chain.source.yaml_by(postgres::primary().port),
+    );
     let aim = |site: &TestSite, name: &str, src: &str, dst: &str| {
         site.configure(&format!(
             "name: {name}\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n"

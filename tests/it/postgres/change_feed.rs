@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::{Child, Stdio};
 
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
 use driftless_testkit::until::until;
@@ -86,7 +86,7 @@ impl Drop for OpenSession {
 
 #[test]
 fn a_replica_without_logical_decoding_is_promoted_only_by_force_and_confirmed_after_the_remedy() {
-    let server = pg::own("feed", &[]);
+    let server = postgres::own("feed", &[]);
     restart_after(server, "alter system set wal_level = replica");
     let sink = PgDb {
         server,
@@ -114,7 +114,7 @@ fn a_replica_without_logical_decoding_is_promoted_only_by_force_and_confirmed_af
 #[test]
 #[ignore = "make test-long"]
 fn only_teleports_slot_in_the_promoted_database_confirms_a_cluster() {
-    let sink = PgDb::empty(pg::secondary(), "feed");
+    let sink = PgDb::empty(postgres::secondary(), "feed");
     let site = site_for(&sink.url(), "");
     site.done("clone", &[]);
     site.done("promote", &[]);
@@ -135,12 +135,12 @@ fn only_teleports_slot_in_the_promoted_database_confirms_a_cluster() {
 #[test]
 #[ignore = "make test-long"]
 fn an_ordinary_role_finds_missing_rights_and_slots() {
-    let server = pg::own("feed", &[]);
+    let server = postgres::own("feed", &[]);
     server.psql(
         "postgres",
         &format!(
             "create role plain login createdb password '{}'; create role feed login",
-            pg::PASSWORD
+            postgres::PASSWORD
         ),
     );
     let sink = PgDb {
@@ -178,7 +178,7 @@ fn an_ordinary_role_finds_missing_rights_and_slots() {
 #[test]
 #[ignore = "make test-long"]
 fn a_forbidden_or_missing_wal2json_is_found_even_beside_an_open_transaction() {
-    let sink = PgDb::empty(pg::recent("feed"), "feed");
+    let sink = PgDb::empty(postgres::recent("feed"), "feed");
     restart_after(
         sink.server,
         "alter system set output_plugin_libraries = pgoutput",

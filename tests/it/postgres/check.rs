@@ -1,6 +1,6 @@
 //! `check` and `clone` agree about databases and tables.
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, items, now_us};
 
@@ -10,7 +10,7 @@ fn a_missing_destination_database_is_created_as_teleport_does() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(20));
     let sink = PgDb {
-        server: pg::secondary(),
+        server: postgres::secondary(),
         name: format!("unmade_{}", std::process::id()),
     };
     let dst = sink.yaml_by(sink.server.port);
@@ -50,8 +50,8 @@ fn a_missing_destination_database_is_created_as_teleport_does() {
 #[ignore = "make test-long"]
 fn a_table_excluded_by_a_pattern_is_not_copied() {
     let (source, sink) = (
-        PgDb::empty(pg::primary(), "left_out"),
-        PgDb::empty(pg::secondary(), "left_out"),
+        PgDb::empty(postgres::primary(), "left_out"),
+        PgDb::empty(postgres::secondary(), "left_out"),
     );
     source.run("create table kept (id int primary key); insert into kept values (1); create table left_out (id int)");
     let [src, dst] =

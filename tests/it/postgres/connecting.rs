@@ -5,8 +5,8 @@ use std::process::Command;
 
 use driftless_core::error::ErrorKind;
 use driftless_postgres::{PostgresConnector, PostgresOptions, SessionSettings};
-use driftless_testkit::pg::{self};
-use driftless_testkit::pg_tls::{elsewhere, secure};
+use driftless_testkit::postgres::{self};
+use driftless_testkit::postgres_tls::{elsewhere, secure};
 use driftless_testkit::program::TestSite;
 
 #[test]
@@ -42,12 +42,12 @@ fn a_remote_server_is_verified_with_the_systems_roots() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotated_password_is_read_from_its_file() {
-    let (server, folder) = (pg::primary(), tempfile::tempdir().unwrap());
+    let (server, folder) = (postgres::primary(), tempfile::tempdir().unwrap());
     let file = folder.path().join("password");
     std::fs::write(&file, "planted-old").unwrap();
     let url = server
         .url("postgres")
-        .replace(pg::PASSWORD, &format!("${{file:{}}}", file.display()));
+        .replace(postgres::PASSWORD, &format!("${{file:{}}}", file.display()));
     let yaml = format!(
         "src: {{type: sqlite, path: /src}}\ndst: {{type: postgresql, conn_string: '{url}'}}"
     );
@@ -70,7 +70,7 @@ async fn a_rotated_password_is_read_from_its_file() {
         error.fault() == ErrorKind::Refused && !error.to_string().contains("planted"),
         "{error}"
     );
-    std::fs::write(&file, pg::PASSWORD).unwrap();
+    std::fs::write(&file, postgres::PASSWORD).unwrap();
     for endpoint in [endpoint.to_database("postgres"), endpoint] {
         endpoint.replication().await.unwrap();
         endpoint.session(&SessionSettings::ADMIN).await.unwrap();
@@ -94,7 +94,7 @@ fn the_schema_is_copied_over_verified_tls() {
         let login = format!(
             "port={} user=postgres password={} dbname={database}",
             server.port,
-            pg::PASSWORD
+            postgres::PASSWORD
         );
         format!("type: postgresql, layout: raw, conn_string: 'host=localhost {login} {tls}'")
     };

@@ -1,6 +1,6 @@
 //! Temporary failures never end a stream that has worked: a failover of either side, a password rotation.
 
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, items};
 use driftless_testkit::until::{PATIENCE, until};
@@ -27,7 +27,7 @@ fn either(servers: [&PostgresServer; 2], database: &str) -> String {
     format!(
         "{{ type: postgresql, conn_string: 'host=127.0.0.1,127.0.0.1 port={one},{two} user=postgres password={} \
          dbname={database} sslmode=disable' }}",
-        pg::PASSWORD
+        postgres::PASSWORD
     )
 }
 
@@ -48,7 +48,7 @@ fn follow(name: &str, src: &str, dst: &str) -> (TestSite, RunningProgram) {
 #[ignore = "make test-long"]
 fn streams_from_and_to_a_server_survive_its_failover() {
     let folder = tempfile::tempdir().unwrap();
-    let primary = pg::own("failover", &[]);
+    let primary = postgres::own("failover", &[]);
     let read = PgDb::create(primary, "read", &items(5));
     let written = PgDb::empty(primary, "written");
     let standby = primary.standby("standby");
@@ -159,7 +159,7 @@ fn streams_from_and_to_a_server_survive_its_failover() {
 #[ignore = "make test-long"]
 fn a_rotated_password_is_awaited_while_running_and_at_startup() {
     let folder = tempfile::tempdir().unwrap();
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let db = PgDb::empty(server, "rotated");
     let role = &db.name;
     db.run(&format!(
@@ -213,8 +213,8 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
 #[ignore = "make test-long"]
 fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
     let (source, sink) = (
-        PgDb::empty(pg::primary(), "taken"),
-        PgDb::empty(pg::secondary(), "taken"),
+        PgDb::empty(postgres::primary(), "taken"),
+        PgDb::empty(postgres::secondary(), "taken"),
     );
     source.run("create table t (id int primary key)");
     // Without a takeover, the first process would keep the slot for longer than the test waits.
@@ -305,12 +305,12 @@ struct SynchronizedSlot {
 
 impl SynchronizedSlot {
     fn follow(name: &str) -> (Self, RunningProgram) {
-        let primary = PgDb::create(pg::recent(name), name, &items(5));
+        let primary = PgDb::create(postgres::recent(name), name, &items(5));
         let standby = PgDb {
             server: primary.server.synchronizing_standby("standby"),
             name: primary.name.clone(),
         };
-        let copy = PgDb::empty(pg::secondary(), name);
+        let copy = PgDb::empty(postgres::secondary(), name);
         let src = either([primary.server, standby.server], &primary.name);
         let (site, running) = follow(name, &src, &copy.yaml_by(copy.server.port));
         site.wait("the standby has the slot", PATIENCE, || {

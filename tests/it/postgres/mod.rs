@@ -1,15 +1,15 @@
 //! The program with PostgreSQL.
 
-mod alone;
-mod altered;
-mod buffered;
+mod buffered_table_isolation;
 mod change_feed;
 mod check;
 mod connecting;
+mod database_move;
 mod failover;
 mod poolers;
-mod retained;
-mod routine;
-mod schema;
-mod tables;
-mod unique;
+mod routine_operations;
+mod schema_changes;
+mod special_tables;
+mod table_isolation;
+mod unique_values;
+mod wal_retention;

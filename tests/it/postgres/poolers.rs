@@ -1,14 +1,14 @@
 //! No session state of driftless, or of `pg_dump`, reaches another client of a connection pooler.
 
 use driftless_testkit::etcd::FaultProxy;
-use driftless_testkit::pg;
 use driftless_testkit::pgbouncer::PgBouncer;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, assert_same, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
-use super::routine::{copy_of, has_key};
+use super::routine_operations::{copy_of, has_key};
 use crate::promote::{assert_says, cluster_items, item, receipt};
 
 /// In turn, so that a client meets each server process.
@@ -41,8 +41,8 @@ fn beside(pooler: &PgBouncer, db: &PgDb) -> String {
 #[test]
 #[ignore = "make test-long"]
 fn a_cluster_behind_poolers_fails_over_and_back_and_leaves_their_sessions_alone() {
-    let source = PgDb::create(pg::primary(), "pooled", &cluster_items());
-    let sink = PgDb::empty(pg::secondary(), "pooled");
+    let source = PgDb::create(postgres::primary(), "pooled", &cluster_items());
+    let sink = PgDb::empty(postgres::secondary(), "pooled");
     let source_pooler = PgBouncer::start(source.server, IN_TURN);
     let sink_pooler = PgBouncer::start(sink.server, IN_TURN);
     let src = beside(&source_pooler, &source);
@@ -74,8 +74,8 @@ fn a_cluster_behind_poolers_fails_over_and_back_and_leaves_their_sessions_alone(
 #[test]
 #[ignore = "make test-long"]
 fn pg_dump_and_pg_restore_go_around_a_pooler() {
-    let source = PgDb::empty(pg::primary(), "dumped");
-    let sink = PgDb::empty(pg::secondary(), "dumped");
+    let source = PgDb::empty(postgres::primary(), "dumped");
+    let sink = PgDb::empty(postgres::secondary(), "dumped");
     source.run(
         "create table t (id int primary key); insert into t values (1); create view v as table t",
     );
@@ -96,8 +96,8 @@ fn pg_dump_and_pg_restore_go_around_a_pooler() {
 #[test]
 #[ignore = "make test-long"]
 fn every_command_refuses_a_pooler_that_shares_sessions() {
-    let source = PgDb::create(pg::primary(), "shared", &items(5));
-    let sink = PgDb::empty(pg::primary(), "shared");
+    let source = PgDb::create(postgres::primary(), "shared", &items(5));
+    let sink = PgDb::empty(postgres::primary(), "shared");
     let direct = source.server.port;
     for settings in [
         IN_TURN,
@@ -129,8 +129,8 @@ fn every_command_refuses_a_pooler_that_shares_sessions() {
 #[test]
 #[ignore = "make test-long"]
 fn a_pooler_in_session_mode_is_used() {
-    let source = PgDb::create(pg::primary(), "session", &items(5));
-    let sink = PgDb::empty(pg::primary(), "session");
+    let source = PgDb::create(postgres::primary(), "session", &items(5));
+    let sink = PgDb::empty(postgres::primary(), "session");
     let pooler = PgBouncer::start(
         source.server,
         &["pool_mode = session", "server_round_robin = 1"],
@@ -150,8 +150,8 @@ fn a_pooler_in_session_mode_is_used() {
 #[ignore = "make test-long"]
 fn a_pooler_that_moves_without_the_change_feed_ends_every_claim() {
     for is_noticed in [true, false] {
-        let blue = PgDb::create(pg::primary(), "apart", &cluster_items());
-        let sink = PgDb::empty(pg::secondary(), "apart");
+        let blue = PgDb::create(postgres::primary(), "apart", &cluster_items());
+        let sink = PgDb::empty(postgres::secondary(), "apart");
         let green = copy_of(&blue);
         let [old, new] = [&blue, &green].map(|db| PgBouncer::start(db.server, IN_TURN));
         let name = FaultProxy::to(old.port);
@@ -190,8 +190,8 @@ fn a_pooler_that_moves_without_the_change_feed_ends_every_claim() {
 #[test]
 #[ignore = "make test-long"]
 fn a_change_feed_that_moves_after_its_pooler_is_followed() {
-    let blue = PgDb::create(pg::own("blue", &[]), "late_feed", &cluster_items());
-    let sink = PgDb::empty(pg::secondary(), "late_feed");
+    let blue = PgDb::create(postgres::own("blue", &[]), "late_feed", &cluster_items());
+    let sink = PgDb::empty(postgres::secondary(), "late_feed");
     let old = PgBouncer::start(blue.server, IN_TURN);
     let pooler_name = FaultProxy::to(old.port);
     let feed_name = FaultProxy::to(blue.server.port);
@@ -229,9 +229,9 @@ fn a_change_feed_that_moves_after_its_pooler_is_followed() {
 #[test]
 #[ignore = "make test-long"]
 fn a_pooler_that_waits_for_its_server_does_not_keep_driftless_from_the_next_one() {
-    let source = PgDb::create(pg::primary(), "queued", &cluster_items());
-    let sink = PgDb::empty(pg::secondary(), "queued");
-    let old_server = pg::own("old", &[]);
+    let source = PgDb::create(postgres::primary(), "queued", &cluster_items());
+    let sink = PgDb::empty(postgres::secondary(), "queued");
+    let old_server = postgres::own("old", &[]);
     old_server.psql("postgres", &format!("create database {}", sink.name));
     let old = PgBouncer::start(
         old_server,

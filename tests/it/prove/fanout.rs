@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::{RunningProgram, TestSite, has_passed};
-use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::{items, now_us};
+use driftless_testkit::test_size::{figure, full, pick};
 use driftless_testkit::until::PATIENCE;
 
-use super::sides::{ClusterWorkload, RouteSide};
+use super::route_side::{ClusterWorkload, RouteSide};
 
 /// The `memory` setting of the configuration.
 const MEMORY_MIB: u64 = 96;
@@ -212,8 +212,8 @@ fn retained(source: &RouteSide) -> (u64, u64) {
 #[ignore = "make test-long"]
 fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     let folder = tempfile::tempdir().unwrap();
-    let away = pg::own("fanout", &[]);
-    let source = RouteSide::pg(pg::primary(), "fanout", Some(&items(2_000)));
+    let away = postgres::own("fanout", &[]);
+    let source = RouteSide::pg(postgres::primary(), "fanout", Some(&items(2_000)));
     let sinks = [
         RouteSide::sqlite(&folder.path().join("one"), None),
         RouteSide::sqlite(&folder.path().join("two"), None),

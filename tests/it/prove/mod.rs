@@ -1,24 +1,24 @@
 //! The claims, small in `make test` and at full size in `make prove`.
 
-mod audit;
-mod cluster;
-mod damage;
-mod dynamodb;
-mod etcd;
-mod failover;
-mod fanout;
-mod fresh;
-mod full;
-mod kafka;
-pub mod kills;
-mod objects;
-pub mod observer;
+mod audit_crashes;
 #[cfg(feature = "prove")]
-mod page;
-mod past;
-mod raw;
+mod browser;
+pub mod crashes;
+mod damaged_journal;
+pub mod destination_observer;
+mod dynamodb;
+mod dynamodb_table;
+mod etcd;
+mod failover_under_load;
+mod fanout;
+mod full_disk;
+mod journal_corruption;
+mod kafka;
+mod pgbench;
+mod random_moments;
+mod recordings_at_scale;
+pub mod route_side;
 mod routes;
-pub mod sides;
-mod standby;
-mod table;
-mod vandal;
+mod snapshot_delay;
+mod takeover;
+mod whole_cluster;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::items;
+use driftless_testkit::test_size::{figure, pick};
 
-use super::sides::{ClusterWorkload, RouteSide};
+use super::route_side::{ClusterWorkload, RouteSide};
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -31,8 +31,8 @@ fn routes_sqlite_to_sqlite() {
 fn routes_sqlite_to_postgresql() {
     let folder = tempfile::tempdir().unwrap();
     let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(count())));
-    let sinks =
-        ["routes_sp_clone", "routes_sp_run"].map(|hint| RouteSide::pg(pg::secondary(), hint, None));
+    let sinks = ["routes_sp_clone", "routes_sp_run"]
+        .map(|hint| RouteSide::pg(postgres::secondary(), hint, None));
     route("sqlite→postgresql", &source, &sinks);
 }
 
@@ -40,7 +40,7 @@ fn routes_sqlite_to_postgresql() {
 #[ignore = "make test-long"]
 fn routes_postgresql_to_sqlite() {
     let folder = tempfile::tempdir().unwrap();
-    let source = RouteSide::pg(pg::primary(), "routes_ps", Some(&items(count())));
+    let source = RouteSide::pg(postgres::primary(), "routes_ps", Some(&items(count())));
     let sinks = [folder.path().join("cloned"), folder.path().join("run")]
         .map(|path| RouteSide::sqlite(&path, None));
     route("postgresql→sqlite", &source, &sinks);
@@ -49,9 +49,9 @@ fn routes_postgresql_to_sqlite() {
 #[test]
 #[ignore = "make test-long"]
 fn routes_postgresql_to_postgresql() {
-    let source = RouteSide::pg(pg::primary(), "routes_pp", Some(&items(count())));
-    let sinks =
-        ["routes_pp_clone", "routes_pp_run"].map(|hint| RouteSide::pg(pg::secondary(), hint, None));
+    let source = RouteSide::pg(postgres::primary(), "routes_pp", Some(&items(count())));
+    let sinks = ["routes_pp_clone", "routes_pp_run"]
+        .map(|hint| RouteSide::pg(postgres::secondary(), hint, None));
     route("postgresql→postgresql", &source, &sinks);
 }
 
@@ -74,7 +74,7 @@ fn routes_sqlite_to_etcd() {
 #[test]
 #[ignore = "make test-long"]
 fn routes_postgresql_to_etcd() {
-    let source = RouteSide::pg(pg::primary(), "routes_pe", Some(&items(count())));
+    let source = RouteSide::pg(postgres::primary(), "routes_pe", Some(&items(count())));
     route("postgresql→etcd", &source, &etcd_sinks("pe"));
 }
 
@@ -94,8 +94,8 @@ fn routes_etcd_to_sqlite() {
 #[test]
 #[ignore = "make test-long"]
 fn routes_etcd_to_postgresql() {
-    let sinks =
-        ["routes_ep_clone", "routes_ep_run"].map(|hint| RouteSide::pg(pg::secondary(), hint, None));
+    let sinks = ["routes_ep_clone", "routes_ep_run"]
+        .map(|hint| RouteSide::pg(postgres::secondary(), hint, None));
     route("etcd→postgresql", &etcd_source("routes_ep"), &sinks);
 }
 
@@ -167,7 +167,7 @@ fn change(source: &RouteSide) {
 #[ignore = "make test-long"]
 fn a_copy_that_keeps_up_with_a_busy_source_is_shown_as_following() {
     let folder = tempfile::tempdir().unwrap();
-    let source = RouteSide::pg(pg::own("busy", &[]), "busy", Some(&items(10)));
+    let source = RouteSide::pg(postgres::own("busy", &[]), "busy", Some(&items(10)));
     let site = TestSite::new(
         "busy",
         &published(&source, &RouteSide::sqlite(folder.path(), None)),

@@ -9,9 +9,9 @@
 mod capabilities;
 
 mod listed_tables;
-mod lost;
+mod lost_source;
 mod registration;
-mod scratch;
+mod scratch_store;
 mod settings;
 mod topic;
 
@@ -24,12 +24,12 @@ pub use self::capabilities::{
     ReplicationSlotAdmin, SchemaAlignment, SideSummary, WriteUnits, are_mirrored,
 };
 pub use self::registration::{BackendRegistration, EventCodec, RawConverter, ReadSettings};
-pub use self::scratch::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
+pub use self::scratch_store::{SCRATCH_PREFIX, ScratchSpace, ScratchStore};
 pub use self::settings::{
     EndpointSettings, PipelineOptions, PipelineSide, SourceManagement, SourceTraits, settings_of,
 };
 pub use self::topic::{TopicReader, TopicWriter};
-use crate::control::ControlStore;
+use crate::control_record::ControlStore;
 use crate::error::Result;
 use crate::model::SourceTable;
 use crate::sink::Sink;

@@ -1,44 +1,44 @@
 //! The data types that all parts of driftless share. Everything here is pure: no I/O, no clock, no runtime, no driver.
 
+mod audit_event;
 mod backend;
 mod batch;
-mod changes;
+mod brake_hold;
+mod check_finding;
 mod checkpoint;
-mod claim;
-pub mod document;
-mod entries;
-mod event;
-mod finding;
-mod hash;
-mod hold;
+mod checkpoint_entries;
 mod item;
+mod key_display;
+mod lane_claim;
+mod lane_commit;
 mod loopback;
 mod position;
 mod retention;
-mod shown;
-mod slice;
+mod stable_hash;
+mod topic_partition;
+pub mod versioned_document;
 
+pub use audit_event::AuditEvent;
 pub use backend::{BackendName, DataLayout, DatasetKind};
 pub use batch::{
     BatchBuffers, BufferRecycler, ChangeBatch, ChangeDraft, ChangeEdit, ChangeOp, PackedChange,
     PositionStepping, ResumePoint, RowChange, SourceTable,
 };
-pub use changes::{ChangeSelection, LaneCommit};
+pub use brake_hold::{
+    BrakeHold, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, ItemCensus,
+};
+pub use check_finding::{CheckFinding, FindingSeverity, UncomparedData};
 pub use checkpoint::Checkpoint;
-pub use claim::{
+pub use checkpoint_entries::{CheckpointEntry, WalkId};
+pub use item::{BackendItem, UnixMicros, commit_time, time};
+pub use key_display::{family, key_digest, shown};
+pub use lane_claim::{
     HistoryRange, LaneActivity, LaneClaim, LaneRecord, OwnerId, PipelineId, PipelineRecord,
     PipelineScope,
 };
-pub use entries::{CheckpointEntry, WalkId};
-pub use event::AuditEvent;
-pub use finding::{CheckFinding, FindingSeverity, UncomparedData};
-pub use hash::bucket;
-pub use hold::{
-    BrakeHold, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, ItemCensus,
-};
-pub use item::{BackendItem, UnixMicros, commit_time, time};
+pub use lane_commit::{ChangeSelection, LaneCommit};
 pub use loopback::is_loopback;
 pub use position::{PartitionId, Position};
 pub use retention::EventRetention;
-pub use shown::{family, key_digest, shown};
-pub use slice::{PartitionAssignment, TopicPartition};
+pub use stable_hash::bucket;
+pub use topic_partition::{PartitionAssignment, TopicPartition};

@@ -2,13 +2,13 @@
 //! because connection strings contain passwords.
 
 pub mod edit;
-pub mod expand;
 pub mod secret;
 pub mod section;
 pub mod tree;
 pub mod units;
+pub mod variable_expansion;
 pub mod write;
 
-pub use expand::{ExpansionEnvironment, ProcessEnvironment};
 pub use secret::SecretString;
 pub use section::{ConfigFileContext, ConfigSection};
+pub use variable_expansion::{ExpansionEnvironment, ProcessEnvironment};

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::yaml::expand::{ExpandedText, ExpansionEnvironment, ProcessEnvironment, expand_tracked};
+use crate::yaml::variable_expansion::{
+    ExpandedText, ExpansionEnvironment, ProcessEnvironment, expand_tracked,
+};
 
 /// A text that is never printed, such as a password or a connection string.
 #[derive(Clone)]
@@ -36,7 +38,7 @@ impl SecretString {
     /// Creates a secret from a text with references.
     ///
     /// # Errors
-    /// As [`crate::yaml::expand::expand`].
+    /// As [`crate::yaml::variable_expansion::expand`].
     pub fn expand(template: &str, environment: &dyn ExpansionEnvironment) -> Result<Self, String> {
         let first = expand_tracked(template, environment)?;
         let rotation = template.contains("${file:").then(|| {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use crate::error::{Error, Result};
 use crate::model::EventRetention;
 use crate::timing::TimingSettings;
-use crate::yaml::expand::{self, ExpansionEnvironment};
 use crate::yaml::secret::SecretString;
 use crate::yaml::tree::{YamlKey, YamlNode, YamlValue, shown};
+use crate::yaml::variable_expansion::{self, ExpansionEnvironment};
 use crate::yaml::{units, write};
 
 /// Data that all sections of a file share.
@@ -216,7 +216,8 @@ impl<'a> ConfigSection<'a> {
     }
 
     fn expand(&self, key: &str, text: &str) -> Result<String> {
-        expand::expand(text, self.context.environment).map_err(|why| self.wrong(key, why))
+        variable_expansion::expand(text, self.context.environment)
+            .map_err(|why| self.wrong(key, why))
     }
 
     /// Reads the value of `key` as text, and passes it to `parse`, which returns `None` if it is invalid. `kind`

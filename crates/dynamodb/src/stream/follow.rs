@@ -13,9 +13,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, Position};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{CaptureMethod, CaptureProfile, CompletenessEvidence};
 use driftless_core::telemetry::names;
 use futures_util::future::BoxFuture;
@@ -24,20 +24,20 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use super::api::{ReadError, RecordPage, ShardListing, StreamsClient, lost};
-use super::fill::BatchFiller;
-use super::head::{EmptyPages, PageTimes, PendingHead, ShardSearchTime};
-use super::lineage::ShardLineage;
-use super::offset::{
+use super::batch_filler::BatchFiller;
+use super::client::{ReadError, RecordPage, ShardListing, StreamsClient, lost};
+use super::head_requests::{EmptyPages, PageTimes, PendingHead, ShardSearchTime};
+use super::page_requests::{PageRequestOutcome, PendingPageRequests};
+use super::poll_schedule::{PageSize, ShardPollSchedule};
+use super::record;
+use super::resume_check::{OpenedStream, refuse_if_trimmed};
+use super::shard_lineage::ShardLineage;
+use super::shard_offset::{
     ShardOffset, {self},
 };
-use super::open::{OpenedStream, refuse_if_trimmed};
-use super::pages::{PageRequestOutcome, PendingPageRequests};
-use super::record;
-use super::schedule::{PageSize, ShardPollSchedule};
-use super::shared::{StreamHeadRequest, StreamState};
-use crate::clock::local_time;
+use super::shared_state::{StreamHeadRequest, StreamState};
 use crate::options::{CaptureSetting, DynamoOptions, SHARED_UNITS};
+use crate::server_clock::local_time;
 use crate::{DynamoStore, TableClient, cost};
 
 /// After a page with this many records, the shard's next page is requested as soon as the configured pause allows.
@@ -627,7 +627,7 @@ impl DynamoStreamFollower {
                 .map(|id| (id, Position::End))
                 .chain(open);
             let head = all
-                .map(|(id, at)| (offset::partition(&self.filler.arn, id), at))
+                .map(|(id, at)| (shard_offset::partition(&self.filler.arn, id), at))
                 .collect();
             // The caller may be gone.
             drop(answer.send(head));

@@ -3,37 +3,37 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `offset` | shards as partitions, and positions in them; pure |
-//! | `lineage` | which shards to read, from where, and what is missing; pure |
-//! | `schedule` | when to poll a shard again; pure |
-//! | `readers` | when to leave a shard to the auth servers; pure |
-//! | `head` | when a request for the head can be answered; pure |
+//! | `shard_offset` | shards as partitions, and positions in them; pure |
+//! | `shard_lineage` | which shards to read, from where, and what is missing; pure |
+//! | `poll_schedule` | when to poll a shard again; pure |
+//! | `reader_limit` | when to leave a shard to the auth servers; pure |
+//! | `head_requests` | when a request for the head can be answered; pure |
 //! | `record` | converts a record into a change; pure |
-//! | `lenient` | reads a page that the client cannot parse; pure |
-//! | `api` | the calls of a stream, and what their errors mean |
-//! | `pages` | the pages that are requested at the same time |
-//! | `open` | proves that a stream can continue |
-//! | `fill` | puts pages into batches |
+//! | `lenient_parser` | reads a page that the client cannot parse; pure |
+//! | `client` | the calls of a stream, and what their errors mean |
+//! | `page_requests` | the pages that are requested at the same time |
+//! | `resume_check` | proves that a stream can continue |
+//! | `batch_filler` | puts pages into batches |
 //! | `follow` | the task that reads all shards |
-//! | `shared` | the state that the source and the task share |
+//! | `shared_state` | the state that the source and the task share |
 //! | `tail` | opens the stream that the engine reads |
 
-mod api;
-mod fill;
+mod batch_filler;
+mod client;
 mod follow;
-pub(crate) mod head;
-mod lenient;
-pub(crate) mod lineage;
-pub(crate) mod offset;
-mod open;
-mod overlap;
-mod pages;
-pub(crate) mod readers;
+pub(crate) mod head_requests;
+mod lenient_parser;
+mod page_requests;
+pub(crate) mod poll_schedule;
+pub(crate) mod reader_limit;
 pub(crate) mod record;
-pub(crate) mod schedule;
-mod shared;
+mod resume_check;
+pub(crate) mod shard_lineage;
+pub(crate) mod shard_offset;
+mod shared_state;
+mod snapshot_overlap;
 pub(crate) mod tail;
 
-pub(crate) use api::{ReadError, StreamsClient};
-pub(crate) use open::{followable, snapshot_position};
-pub(crate) use shared::StreamState;
+pub(crate) use client::{ReadError, StreamsClient};
+pub(crate) use resume_check::{followable, snapshot_position};
+pub(crate) use shared_state::StreamState;

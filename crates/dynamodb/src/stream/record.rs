@@ -9,12 +9,12 @@ use aws_sdk_dynamodbstreams::types::{AttributeValue as Streamed, OperationType, 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, ChangeOp, UnixMicros};
 
-use super::offset::ShardOffset;
+use super::shard_offset::ShardOffset;
 use crate::body::{
     DEPTH, ItemAttributes, {self},
 };
-use crate::layout::{DynamoKeyCodec, TELEPORT};
-use crate::shape::PATH;
+use crate::key_codec::{DynamoKeyCodec, TELEPORT};
+use crate::table_shape::PATH;
 
 /// The bytes to reserve for an encoded item.
 const USUAL_BODY: usize = 2 << 10;

@@ -7,7 +7,7 @@ use aws_sdk_dynamodbstreams::types::{Identity, StreamRecord};
 use driftless_core::model::{PartitionId, PositionStepping};
 
 use super::*;
-use crate::shape::KeyAttributeShape;
+use crate::table_shape::KeyAttributeShape;
 
 fn keyed(path: &str) -> std::collections::HashMap<String, Streamed> {
     [

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use driftless_core::background_stream::TaskTail;
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::model::Checkpoint;
-use driftless_core::pool::BatchPool;
-use driftless_core::tail::TaskTail;
 use tokio::sync::mpsc;
 
-use super::api::StreamsClient;
+use super::client::StreamsClient;
 use super::follow::DynamoStreamFollower;
-use super::shared::StreamState;
+use super::shared_state::StreamState;
 
 /// Opens the stream after the checkpoint `from`.
 pub(crate) async fn open(
@@ -19,7 +19,7 @@ pub(crate) async fn open(
     from: &Checkpoint,
     pool: &BatchPool,
 ) -> Result<TaskTail> {
-    let (mut opened, ()) = tokio::try_join!(biased; super::open::open(streams, from), async {
+    let (mut opened, ()) = tokio::try_join!(biased; super::resume_check::open(streams, from), async {
         // The reader asks again soon, and the stream's own error says more.
         drop(shared.find_servers().await);
         Ok(())

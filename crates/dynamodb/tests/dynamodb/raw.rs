@@ -5,9 +5,9 @@ use driftless_core::model::{ChangeBatch, DataLayout, PartitionId, Position, Posi
 use driftless_core::sink::Sink as _;
 use driftless_core::store::RowStore as _;
 use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
-use driftless_testkit::attributes::{audit, event, put};
 use driftless_testkit::boto::{name, server};
-use driftless_testkit::scale::pick;
+use driftless_testkit::dynamodb_attributes::{audit, event, put};
+use driftless_testkit::test_size::pick;
 
 use super::writing::{blocking, claim};
 use crate::options_at;

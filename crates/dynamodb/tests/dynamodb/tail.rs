@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeOp, Checkpoint, PartitionId, Position};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{ChangeStream, Source as _};
 use driftless_core::yaml::SecretString;
 use driftless_dynamodb::{DynamoOptions, DynamoRole, DynamoSource, TableClient};
-use driftless_testkit::scale::{figure, full};
-use driftless_testkit::simulated::{OtherReader, SimulatedDynamo, TABLE};
+use driftless_testkit::simulated_dynamodb::{OtherReader, SimulatedDynamo, TABLE};
+use driftless_testkit::test_size::{figure, full};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
@@ -103,7 +103,7 @@ impl TestStreamReader {
             .expect("a batch arrives in time")?;
         for row in batch.rows() {
             let value = (row.op == ChangeOp::Put).then(|| {
-                let item = driftless_dynamodb::item::to_item(row.body).unwrap();
+                let item = driftless_dynamodb::teleport_item::to_item(row.body).unwrap();
                 String::from_utf8(item.value).unwrap()
             });
             self.got
@@ -342,7 +342,7 @@ pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
     head.covers(&reading.ledger)
 }
 
-/// After a longer run, the head is a guess, and says so: see `tests/it/dynamodb/quiet.rs`.
+/// After a longer run, the head is a guess, and says so: see `tests/it/dynamodb/quiet_stream.rs`.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_6260_a_run_of_few_empty_pages_is_not_the_head() {
     assert!(

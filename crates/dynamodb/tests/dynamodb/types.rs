@@ -10,8 +10,8 @@ use driftless_core::model::{
 use driftless_core::sink::Sink as _;
 use driftless_core::store::RowStore as _;
 use driftless_dynamodb::{DynamoRole, DynamoSink, DynamoStore, TableClient};
-use driftless_testkit::attributes::{item, put_at, servers, sorted_at, table};
 use driftless_testkit::boto::name;
+use driftless_testkit::dynamodb_attributes::{item, put_at, servers, sorted_at, table};
 use serde_json::json;
 
 use super::writing::blocking;

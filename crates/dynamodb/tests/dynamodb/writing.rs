@@ -8,7 +8,7 @@ use driftless_core::model::{
     OwnerId, PartitionId, PipelineId, PipelineScope, Position,
 };
 use driftless_core::sink::Sink as _;
-use driftless_dynamodb::item::from_item;
+use driftless_dynamodb::teleport_item::from_item;
 use driftless_dynamodb::{DynamoRole, DynamoSink, TableClient};
 use driftless_testkit::boto::{name, server, value};
 use driftless_testkit::teleport::now_us;

@@ -6,10 +6,10 @@
 use driftless_core::append_only::AppendOnly;
 use driftless_core::error::Result;
 use driftless_core::model::{RowChange, UnixMicros};
-use driftless_core::pages::{PageReader, each_row};
+use driftless_core::page_reader::{PageReader, each_row};
 use driftless_core::store::RowStore;
 
-use super::lookup::KeyLookup;
+use super::key_lookup::KeyLookup;
 
 /// LIMIT: bytes of a page of the source.
 const PAGE_BYTES: usize = 1 << 20;

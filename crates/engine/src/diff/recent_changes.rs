@@ -8,14 +8,14 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use driftless_core::damage::RollbackPolicy;
+use driftless_core::damage_policy::RollbackPolicy;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, RowChange, UnixMicros,
 };
 use twox_hash::XxHash64;
 
-use crate::lane::take::new_rows;
-use crate::plan;
+use crate::lane::commit_builder::new_rows;
+use crate::session_plan;
 
 /// LIMIT: changes that are remembered, in 56 bytes each. That is four minutes of a cluster with 10 000 nodes.
 const CAPACITY: usize = 8192;
@@ -46,7 +46,7 @@ impl RecentChanges {
         let lanes = std::slice::from_ref(from);
         if !self.has_seen(lanes) {
             *self = Self {
-                generation: plan::generation(lanes),
+                generation: session_plan::generation(lanes),
                 reached: from.tail(),
                 ..Self::default()
             };
@@ -79,7 +79,7 @@ impl RecentChanges {
 
     /// Whether neither a resync nor another process has taken the `lanes` further.
     fn has_seen(&self, lanes: &[Checkpoint]) -> bool {
-        self.generation == plan::generation(lanes)
+        self.generation == session_plan::generation(lanes)
             && lanes
                 .iter()
                 .all(|lane| self.reached.covers_open_partitions(&lane.tail()))
@@ -97,7 +97,7 @@ impl RecentChanges {
             .changes
             .iter()
             .any(|change| change.is_insert && change.key == identity);
-        if is_reloaded || !plan::was_consistent(lanes) || !self.has_seen(lanes) {
+        if is_reloaded || !session_plan::was_consistent(lanes) || !self.has_seen(lanes) {
             return None;
         }
 

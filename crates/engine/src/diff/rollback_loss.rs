@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use driftless_core::damage::RollbackPolicy;
+use driftless_core::damage_policy::RollbackPolicy;
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, Checkpoint};
-use driftless_core::pages::{PageReader, each_row_within};
+use driftless_core::page_reader::{PageReader, each_row_within};
 
 use super::recent_changes::ChangedSinceFork;
 use crate::pipeline::EnginePipeline;

@@ -20,7 +20,7 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     Checkpoint, PipelineId, RowChange, SourceTable, UncomparedData, UnixMicros,
 };
-use driftless_core::pages::PageReader;
+use driftless_core::page_reader::PageReader;
 use driftless_core::sink::Sink;
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
@@ -31,11 +31,11 @@ use tokio::sync::mpsc;
 
 use crate::clock::Clock;
 use crate::diff::compare::{self, RowDifference};
-use crate::diff::lookup::KeyLookup;
-use crate::diff::merge::{self, MergedPage, ScanPage};
+use crate::diff::key_lookup::KeyLookup;
+use crate::diff::merge_join::{self, MergedPage, ScanPage};
 use crate::diff::missing_events;
-use crate::mode::ReplicationMode;
-use crate::plan;
+use crate::replication_mode::ReplicationMode;
+use crate::session_plan;
 
 /// LIMIT: how many times to check a key that keeps changing. A key that changes every time is counted as unsettled.
 const CHECKS_MAX: u32 = 10;
@@ -297,7 +297,7 @@ async fn compare_part(
             ..ComparisonResult::default()
         };
         let (mut source, mut sink) = (sources.recv().await, sinks.recv().await);
-        while let Some(finished) = merge::step(
+        while let Some(finished) = merge_join::step(
             &mut source,
             &mut sink,
             sides.converter.as_ref(),
@@ -629,7 +629,7 @@ async fn frontier_passes(sides: &ComparedStores, head: &Checkpoint) -> Result<bo
             return Ok(true);
         }
         // A resync replaces the partitions of `head`, so the frontier would move for ever without covering it.
-        let generation = |frontier| plan::generation(std::slice::from_ref(frontier));
+        let generation = |frontier| session_plan::generation(std::slice::from_ref(frontier));
         if !seen.is_empty() && generation(&seen) != generation(&frontier) {
             return Err(Error::transient(
                 "cannot compare both sides: a resync has begun; try again when it is done",

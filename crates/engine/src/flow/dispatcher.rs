@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use driftless_core::error::Result;
-use driftless_core::guard::LiveClusterGuard;
+use driftless_core::live_cluster_guard::LiveClusterGuard;
 use driftless_core::model::{
     BrakeHold, ChangeBatch, Checkpoint, PartitionId, Position, UnixMicros,
 };
 
 use crate::brake::DamageBrake;
+use crate::flow::changed_key_window::ChangedKeyWindow;
 use crate::flow::frontier::CommitFrontier;
 use crate::flow::needless_deletes::NeedlessDeletes;
-use crate::flow::window::ChangedKeyWindow;
-use crate::lane::inbox::LaneQueueSender;
-use crate::lane::route::{LaneRouter, LaneWork};
+use crate::lane::queue::LaneQueueSender;
+use crate::lane::router::{LaneRouter, LaneWork};
 
 /// Feeds the lanes of one session.
 pub(crate) struct LaneDispatcher {

@@ -13,8 +13,8 @@ use driftless_core::telemetry::waits::waiting;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
+use crate::flow::changed_key_window::{ChangedKeyWindow, RowState};
 use crate::flow::dispatcher::LaneDispatcher;
-use crate::flow::window::{ChangedKeyWindow, RowState};
 
 /// A request of the comparer.
 enum ResyncRequest {
@@ -186,9 +186,9 @@ mod tests {
 
     use super::*;
     use crate::flow::frontier::CommitFrontier;
-    use crate::lane::inbox::inbox;
     use crate::lane::progress::LaneProgress;
-    use crate::lane::route::LaneWork;
+    use crate::lane::queue::inbox;
+    use crate::lane::router::LaneWork;
 
     fn tail_batch(key: &str, to: u8) -> ChangeBatch {
         let mut batch = ChangeBatch::unpooled();

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use driftless_core::append_only::{AppendOnly, EventAge, TamperAlarm};
-use driftless_core::control::{ControlRecord, ControlStore};
+use driftless_core::control_record::{ControlRecord, ControlStore};
 use driftless_core::convert::RowConverter;
 use driftless_core::error::Result;
 use driftless_core::model::{
@@ -17,10 +17,10 @@ use driftless_core::model::{
 };
 use driftless_core::store::RowStore;
 
-use crate::diff::lookup::KeyLookup;
+use crate::diff::key_lookup::KeyLookup;
 use crate::diff::missing_events;
+use crate::gauges;
 use crate::pipeline::EnginePipeline;
-use crate::report;
 use crate::status::StatusHandle;
 
 /// Removes the changes that would harm an event.
@@ -167,7 +167,7 @@ impl AppendOnlyFilter {
             .update(|status| status.tamper_alarm.replace(alarm))
             .is_none()
         {
-            report::tampered(pipeline, alarm);
+            gauges::tampered(pipeline, alarm);
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ mod tests {
     use driftless_testkit::memory;
 
     use super::*;
-    use crate::lane::route::{LaneBatchShare, LaneWork};
+    use crate::lane::router::{LaneBatchShare, LaneWork};
     use crate::lane::{LaneAction, LaneStateMachine};
 
     #[test]

@@ -8,19 +8,19 @@
 //!   After a restart, the lane drops each change that it has already committed.
 //!
 //! While the sink is busy, the lane collects arriving changes for the next commit. So commits grow when the sink is the
-//! slower side, and stay small when it is not. `take` decides where a commit ends.
+//! slower side, and stay small when it is not. `commit_builder` decides where a commit ends.
 
 pub(crate) mod append_only;
 pub(crate) mod coalesce;
-pub mod host;
-pub(crate) mod inbox;
+pub(crate) mod commit_builder;
+pub mod executor;
 pub(crate) mod keepalive;
 pub(crate) mod patches;
 pub mod progress;
+pub(crate) mod queue;
 pub(crate) mod read_ahead;
-pub mod route;
+pub mod router;
 pub mod runner;
-pub(crate) mod take;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -36,8 +36,8 @@ use driftless_core::sink::CommitLimits;
 use driftless_core::timing::TaskPeriods;
 
 use crate::lane::coalesce::ChangeCoalescer;
-use crate::lane::route::LaneWork;
-use crate::lane::take::CommitCutReason;
+use crate::lane::commit_builder::CommitCutReason;
+use crate::lane::router::LaneWork;
 
 /// LIMIT: the longest time that a lane delays a commit to coalesce changes to *hot rows*, which change very often. The
 /// lane waits only if the stream lags and at least half of the collected changes overwrite earlier ones. The wait

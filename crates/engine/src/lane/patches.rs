@@ -30,7 +30,7 @@ use driftless_core::store::RowStore;
 use foldhash::fast::FixedState;
 
 use crate::diff::compare;
-use crate::diff::lookup::KeyLookup;
+use crate::diff::key_lookup::KeyLookup;
 use crate::lane::read_ahead::ReadAheadTracker;
 
 /// The keys that the staged changes have touched. *Staged* changes were sent to the sink, but are not committed yet.

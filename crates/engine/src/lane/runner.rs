@@ -21,15 +21,15 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
+use crate::gauges::LaneReport;
 use crate::lane::append_only::AppendOnlyFilter;
-use crate::lane::inbox::LaneQueueReceiver;
 use crate::lane::keepalive::LaneKeepalive;
 use crate::lane::patches::{PatchResolver, StagedKeys};
 use crate::lane::progress::LaneProgress;
+use crate::lane::queue::LaneQueueReceiver;
 use crate::lane::read_ahead::ReadAheadTracker;
-use crate::lane::route::LaneWork;
+use crate::lane::router::LaneWork;
 use crate::lane::{LaneAction, LaneStateMachine};
-use crate::report::LaneReport;
 use crate::retry::{self, ErrorReaction};
 use crate::status::RequestKind;
 

@@ -4,7 +4,7 @@ use driftless_core::model::{ChangeBatch, PositionStepping, RowChange};
 use driftless_testkit::memory;
 
 use super::*;
-use crate::lane::route::LaneBatchShare;
+use crate::lane::router::LaneBatchShare;
 
 fn lane() -> LaneStateMachine {
     let limits = CommitLimits {
@@ -595,7 +595,7 @@ fn rows_that_a_tail_repeats_are_not_new() {
     // An empty batch may have moved the lane to 15, before the first transaction was committed.
     for (reached, new) in [("10", 2), ("15", 2), ("20", 1), ("30", 0)] {
         assert_eq!(
-            take::new_rows(&batch, &Position::at(reached)).count(),
+            commit_builder::new_rows(&batch, &Position::at(reached)).count(),
             new,
             "at {reached}"
         );

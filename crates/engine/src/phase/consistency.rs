@@ -7,7 +7,7 @@ use driftless_core::source::CompletenessEvidence;
 use crate::claimed_lanes::ClaimedLanes;
 use crate::phase::stale_tables::RefittedTables;
 use crate::status::PipelinePhase;
-use crate::{plan, report};
+use crate::{gauges, session_plan};
 
 /// How close the sink is to being consistent.
 pub(super) enum ConsistencyTracker {
@@ -49,7 +49,8 @@ pub(super) fn record_consistent(
         return Ok(());
     }
     // The entry tells later sessions that lanes may no longer read rows ahead of the tail.
-    let entry = CheckpointEntry::Settled(plan::generation(std::slice::from_ref(frontier))).id();
+    let entry =
+        CheckpointEntry::Settled(session_plan::generation(std::slice::from_ref(frontier))).id();
     let mut entries = Vec::new();
     if *frontier.get(&entry) != Position::End {
         // The first complete replica may come from a resync, too.
@@ -69,11 +70,15 @@ pub(super) fn record_consistent(
         && let Some(brake) = &claimed.dispatcher.brake
         && let Some(now) = commit_time(pipeline.clock.wall())
     {
-        let consent = plan::consent_entries(&brake.census(now).bounded());
+        let consent = session_plan::consent_entries(&brake.census(now).bounded());
 
         // A crash may have left entries in some of the lanes.
         let earlier = frontier.entries().map(|(entry, _)| entry);
-        replaced.extend(earlier.filter(plan::is_consent).map(CheckpointEntry::id));
+        replaced.extend(
+            earlier
+                .filter(session_plan::is_consent)
+                .map(CheckpointEntry::id),
+        );
         replaced.retain(|entry| !consent.contains(entry));
         entries.extend(consent.into_iter().map(|entry| (entry, Position::End)));
     }
@@ -111,9 +116,9 @@ pub(super) fn declare_consistent(
     match claimed.pipeline.source.feed().map(|feed| feed.evidence) {
         _ if !claimed.pipeline.status.get().stale_tables.is_empty() => {}
         Some(CompletenessEvidence::Unconfirmed) => {
-            report::unconfirmed(claimed.pipeline.settings.id.as_str())
+            gauges::unconfirmed(claimed.pipeline.settings.id.as_str())
         }
-        _ => report::consistency(claimed.pipeline.settings.id.as_str(), true),
+        _ => gauges::consistency(claimed.pipeline.settings.id.as_str(), true),
     }
     claimed.pipeline.status.update(|status| {
         status.consistent = true;

@@ -12,21 +12,21 @@ use driftless_core::error::Result;
 use driftless_core::model::{
     ChangeBatch, Checkpoint, CheckpointEntry, Position, UnixMicros, WalkId,
 };
-use driftless_core::pages::PageReader;
+use driftless_core::page_reader::PageReader;
 use driftless_core::store::RowStore;
 use driftless_core::telemetry::waits::waiting;
 
-use crate::admit::WriteRefusal;
+use crate::admission::WriteRefusal;
 use crate::claimed_lanes::{ClaimedLanes, PREPARE, SETTLE, SessionWakeup, TABLES};
+use crate::diff::comparison_counts::ComparisonCounts;
 use crate::diff::key_digest::KeyDigest;
-use crate::diff::tally::ComparisonCounts;
 use crate::flow::resync_handoff::ResyncHandoff;
 use crate::phase::resync::{OnPage, ResyncComparer, all_ranges, swept_ranges};
 use crate::phase::snapshot;
 use crate::pipeline::EnginePipeline;
-use crate::reason::StatusReason;
 use crate::status::PipelinePhase;
-use crate::{plan, preflight, report};
+use crate::status_reason::StatusReason;
+use crate::{gauges, preflight, session_plan};
 
 /// LIMIT: the page size, in bytes, of the scan that computes the digest of the sink's keys.
 const PAGE_BYTES: usize = 1 << 20;
@@ -62,13 +62,13 @@ pub(crate) async fn run(
     let pipeline = claimed.pipeline;
     claimed.set_phase(PipelinePhase::Snapshot, StatusReason::Copying);
     snapshot::align_lanes(claimed, lanes).await?;
-    let newest = plan::newest_clone(lanes);
+    let newest = session_plan::newest_clone(lanes);
     let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
     let resumes = newest > 0
         && lanes
             .iter()
             .all(|lane| lane.names(&entry) && *lane.get(&entry) == Position::Start);
-    let has_copy = plan::is_replaced(lanes)
+    let has_copy = session_plan::is_replaced(lanes)
         || lanes
             .iter()
             .any(|lane| lane.names(&CheckpointEntry::Loaded.id()));
@@ -123,7 +123,7 @@ pub(crate) async fn run(
     .await?;
     // Skip the comparison if one pass has copied the source's state at one moment into an empty destination: the two
     // cannot differ.
-    if !(one_moment && first) || lanes.iter().any(plan::has_data) {
+    if !(one_moment && first) || lanes.iter().any(session_plan::has_data) {
         if compares_all {
             copied = CopyOutcome::default();
         }
@@ -142,7 +142,7 @@ pub(crate) async fn run(
     }
     let entries = [
         CheckpointEntry::Loaded.id(),
-        plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
+        session_plan::cloned(&pipeline.settings.scope.extent, &copied.keys),
     ];
     snapshot::finish(claimed, walk, &entries).await?;
     claimed.drain().await?;
@@ -192,7 +192,7 @@ async fn begin(
     // This copy does not follow the source, so remove the positions that an earlier `run` reached. A later `run` begins
     // at a new head and resyncs.
     claimed
-        .edit_checkpoint(&plan::obsolete_entries(lanes), &upto)
+        .edit_checkpoint(&session_plan::obsolete_entries(lanes), &upto)
         .await?;
     Ok(walk)
 }
@@ -243,7 +243,7 @@ async fn compare(
             break tally;
         }
     };
-    report::compared(pipeline.settings.id.as_str(), &tally);
+    gauges::compared(pipeline.settings.id.as_str(), &tally);
     claimed.flush().await?;
     Ok((tally, common))
 }
@@ -262,13 +262,13 @@ pub(crate) async fn refuse_added_items(
     );
     if claimed.foreign
         || may_remove
-        || plan::is_replaced(lanes)
-        || !plan::has_key_digest(lanes, extent)
+        || session_plan::is_replaced(lanes)
+        || !session_plan::has_key_digest(lanes, extent)
     {
         return Ok(());
     }
     let keys = keys(pipeline).await?;
-    let entry = plan::cloned(extent, &keys);
+    let entry = session_plan::cloned(extent, &keys);
     if lanes.iter().any(|lane| lane.names(&entry)) {
         return Ok(());
     }

@@ -15,9 +15,9 @@ use driftless_core::model::{Checkpoint, CheckpointEntry, PartitionId, Position, 
 use driftless_core::store::{RowStore, TableFingerprint};
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::mode::ReplicationMode;
 use crate::phase::stale_tables;
 use crate::pipeline::EnginePipeline;
+use crate::replication_mode::ReplicationMode;
 
 /// The name and the stamp of each table in the stream.
 type StreamedTables = Vec<(String, TableFingerprint)>;

@@ -14,10 +14,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::brake::DamageBrake;
 use crate::claimed_lanes::{ClaimedLanes, SessionWakeup};
+use crate::diff::comparison_counts::ComparisonCounts;
 use crate::diff::recent_changes::RecentChanges;
-use crate::diff::tally::ComparisonCounts;
 use crate::flow::resync_handoff::ResyncHandoff;
-use crate::lane::take::new_rows;
+use crate::lane::commit_builder::new_rows;
 use crate::phase::consistency::{
     ConsistencyTracker, declare_consistent, is_recorded, publish_state, record_consistent,
 };
@@ -26,9 +26,9 @@ use crate::phase::resync::ResyncComparer;
 use crate::phase::stale_tables::{self, RefittedTables};
 use crate::phase::{covered_tables, hold, snapshot};
 use crate::pipeline::{EnginePipeline, RepairRequest};
-use crate::plan::{self, SessionPlan};
+use crate::session_plan::{self, SessionPlan};
 use crate::status::PipelinePhase;
-use crate::{preflight, report};
+use crate::{gauges, preflight};
 
 /// Why [`run`] has ended.
 pub(crate) enum FollowEndReason {
@@ -373,14 +373,14 @@ impl<'p> SideTasks<'p> {
                     self.consistency = ConsistencyTracker::NeedsHead;
                 } else if let ConsistencyTracker::WalkingTables = self.consistency {
                     let (pipeline, tally) = (claimed.pipeline.settings.id.as_str(), tally?);
-                    report::compared(pipeline, &tally);
-                    report::kept(pipeline, tally.kept);
+                    gauges::compared(pipeline, &tally);
+                    gauges::kept(pipeline, tally.kept);
                     self.consistency = ConsistencyTracker::NeedsHead;
                 } else {
                     match &tally {
                         Ok(tally) => report_comparison(claimed, tally),
                         Err(error) => {
-                            report::not_repaired(claimed.pipeline.settings.id.as_str(), error)
+                            gauges::not_repaired(claimed.pipeline.settings.id.as_str(), error)
                         }
                     }
                     // The operator may have left; the repair itself is done.
@@ -397,7 +397,7 @@ impl<'p> SideTasks<'p> {
                     }
                     Ok(hold) => return Ok(hold),
                     Err(error) => {
-                        report::not_repaired(claimed.pipeline.settings.id.as_str(), &error)
+                        gauges::not_repaired(claimed.pipeline.settings.id.as_str(), &error)
                     }
                 }
             }
@@ -474,14 +474,14 @@ async fn advance_and_release(
 async fn resync_first(claimed: &mut ClaimedLanes<'_>) -> Result<SessionPlan> {
     let pipeline = claimed.pipeline;
     preflight::refuse_untrusted_source(pipeline).await?;
-    let last = plan::generation(std::slice::from_ref(
+    let last = session_plan::generation(std::slice::from_ref(
         claimed.dispatcher.frontier().checkpoint(),
     ));
     let generation = last + 1;
     let (state, reason) = PipelinePhase::of_resync(generation);
     claimed.set_phase(state, reason);
     claimed.signals.read_ahead.set_consistent(false);
-    report::consistency(pipeline.settings.id.as_str(), false);
+    gauges::consistency(pipeline.settings.id.as_str(), false);
     let walk = WalkId::Snapshot(generation);
     let mut upto = vec![
         (walk.id(), Position::Start),
@@ -524,7 +524,7 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
 
 /// Reports a finished comparison and its repairs.
 fn report_comparison(claimed: &ClaimedLanes<'_>, tally: &ComparisonCounts) {
-    report::compared(claimed.pipeline.settings.id.as_str(), tally);
+    gauges::compared(claimed.pipeline.settings.id.as_str(), tally);
     claimed.pipeline.status.update(|status| {
         status.repaired += tally.repaired();
         status.difference = None;
@@ -553,7 +553,7 @@ fn finish_resync(
     let tally = tally?;
     report_comparison(claimed, &tally);
     if generation > 1 {
-        report::kept(claimed.pipeline.settings.id.as_str(), tally.kept);
+        gauges::kept(claimed.pipeline.settings.id.as_str(), tally.kept);
     }
     Ok(())
 }

@@ -3,9 +3,9 @@
 use driftless_core::model::Checkpoint;
 
 use crate::claimed_lanes::ClaimedLanes;
-use crate::reason::StatusReason;
 use crate::status::PipelinePhase;
-use crate::{plan, report};
+use crate::status_reason::StatusReason;
+use crate::{gauges, session_plan};
 
 /// A suspected gap: the source has refused to continue from a position. The next session treats it as a gap only if the
 /// sink's checkpoint is still at that position. If the checkpoint has moved, another process has continued the stream.
@@ -24,7 +24,7 @@ impl SuspectedGap {
     pub(crate) fn of_lost_data(lanes: &[Checkpoint]) -> Option<Self> {
         let why = "the destination does not hold all data that this pipeline wrote: tables were dropped, or another \
                    state was restored";
-        plan::is_replaced(lanes).then(|| Self {
+        session_plan::is_replaced(lanes).then(|| Self {
             at: Checkpoint::default(),
             why: why.to_owned(),
             reported: false,
@@ -36,7 +36,7 @@ impl ClaimedLanes<'_> {
     /// Reports a gap once, and shows it in the status.
     pub(crate) fn report_gap(&self, gap: &SuspectedGap) {
         if !gap.reported {
-            report::gap_opened(self.pipeline.settings.id.as_str(), &gap.why);
+            gauges::gap_opened(self.pipeline.settings.id.as_str(), &gap.why);
         }
         self.pipeline.status.update(|status| {
             status.gaps += u64::from(!gap.reported);

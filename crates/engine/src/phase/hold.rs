@@ -8,24 +8,24 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::control::ControlRecord;
+use driftless_core::batch_pool::BatchPool;
+use driftless_core::control_record::ControlRecord;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{
     BrakeHold, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage, HeldBacklog, commit_time,
 };
-use driftless_core::pages::each_row_within;
-use driftless_core::pool::BatchPool;
+use driftless_core::page_reader::each_row_within;
 use driftless_core::source::BoxedFuture;
 use driftless_core::telemetry::waits::waiting;
 use tokio::sync::mpsc;
 
-use crate::admit::WriteRefusal;
+use crate::admission::WriteRefusal;
 use crate::brake::{BrakeRules, BrakeThreshold, DamageBrake};
 use crate::claimed_lanes::ClaimedLanes;
 use crate::pipeline::{EnginePipeline, RepairRequest};
-use crate::reason::StatusReason;
 use crate::status::PipelinePhase;
-use crate::{plan, preflight, report};
+use crate::status_reason::StatusReason;
+use crate::{gauges, preflight, session_plan};
 
 const HOLD: &str = "the destination to say whether it is held";
 
@@ -62,7 +62,7 @@ pub(crate) async fn wait(
     };
     let known = edit(pipeline, &epochs, |known| known.map(decided)).await?;
     if let Some(hold) = known.filter(|hold| hold.accepted.is_none()) {
-        report::held(pipeline.settings.id.as_str(), &hold);
+        gauges::held(pipeline.settings.id.as_str(), &hold);
         pipeline.status.forget_lag();
         let held = async {
             tokio::select! {
@@ -72,7 +72,7 @@ pub(crate) async fn wait(
             }
         };
         claimed.idle(Box::pin(held)).await??;
-        report::resumed(pipeline.settings.id.as_str());
+        gauges::resumed(pipeline.settings.id.as_str());
     }
     Ok(pipeline.status.update(|status| {
         if status.phase == PipelinePhase::Held {
@@ -81,7 +81,7 @@ pub(crate) async fn wait(
         status
             .hold
             .as_ref()
-            .is_some_and(|hold| hold.gap_in == Some(plan::generation(lanes)))
+            .is_some_and(|hold| hold.gap_in == Some(session_plan::generation(lanes)))
     }))
 }
 
@@ -153,7 +153,7 @@ async fn until_accepted(
     pipeline: &EnginePipeline,
     repairs: &mut mpsc::Receiver<RepairRequest>,
 ) -> Result<()> {
-    let gauges = report::PipelineGauges::new(pipeline.settings.id.as_str());
+    let gauges = gauges::PipelineGauges::new(pipeline.settings.id.as_str());
     while let Some(hold) = pending(pipeline).await? {
         let age = pipeline
             .clock
@@ -163,7 +163,7 @@ async fn until_accepted(
             (status.phase, status.consistent) = (PipelinePhase::Held, false);
             status.lag = Some(Duration::from_micros(age.max(0).unsigned_abs()));
             status.problem = pipeline.source.problem();
-            report::status(&gauges, status);
+            gauges::status(&gauges, status);
         });
         while let Ok(request) = repairs.try_recv() {
             drop(request.send(Err(
@@ -198,7 +198,7 @@ async fn keep_capturing(
             .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
         if error.fault() == ErrorKind::PositionLost {
             // Remember it: a source that went back in time soon accepts the position again.
-            gap_in = Some(plan::generation(lanes));
+            gap_in = Some(session_plan::generation(lanes));
             edit(pipeline, epochs, |known| {
                 known.map(|known| BrakeHold { gap_in, ..known })
             })
@@ -230,7 +230,7 @@ async fn count_changes(
 
 /// Whether the replica has been a good one, so that there is something to protect.
 fn has_followed(lanes: &[Checkpoint]) -> bool {
-    plan::was_consistent(lanes) || plan::generation(lanes) > 1
+    session_plan::was_consistent(lanes) || session_plan::generation(lanes) > 1
 }
 
 /// Reads the replica into the census of the session's brake, if it has a brake. Call it before the first change.
@@ -336,7 +336,7 @@ pub(crate) fn on_harm(
 /// the held replica is still a state that the source had.
 pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> BoxedFuture<'p, Option<BrakeHold>> {
     let (pipeline, brake) = (claimed.pipeline, brake_for_resync(claimed).cloned());
-    let gap_in = Some(plan::generation(std::slice::from_ref(
+    let gap_in = Some(session_plan::generation(std::slice::from_ref(
         claimed.dispatcher.routed(),
     )));
     Box::pin(async move {

@@ -3,7 +3,7 @@
 //!
 //! While the tail runs, a row that was read for the comparison may be outdated before it is written. A *window* tracks
 //! the keys that the tail changes meanwhile, so that such a row never overwrites a newer change. See
-//! [`crate::flow::window`].
+//! [`crate::flow::changed_key_window`].
 //!
 //! A *walk* reads one store from end to end. The checkpoint records the walks of a resync (`!snapshot/<n>` over the
 //! source, then `!sweep/<n>` over the sink). So after a crash the walks continue, and no delete is lost. A repair is
@@ -12,21 +12,21 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, SourceTable, WalkId,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::store::{RowStore, ScanRange};
 
 use crate::claimed_lanes::ClaimedLanes;
 use crate::diff::compare::{self, RowDifference};
+use crate::diff::comparison_counts::ComparisonCounts;
 use crate::diff::key_digest::KeyDigest;
-use crate::diff::lookup::KeyLookup;
-use crate::diff::tally::ComparisonCounts;
+use crate::diff::key_lookup::KeyLookup;
+use crate::flow::changed_key_window::ChangedKeyWindow;
 use crate::flow::resync_handoff::ResyncHandoff;
-use crate::flow::window::ChangedKeyWindow;
 use crate::lane::append_only::AppendOnlyFilter;
 use crate::pipeline::EnginePipeline;
 use crate::preflight;

@@ -4,12 +4,12 @@
 
 use std::sync::Arc;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Result;
 use driftless_core::failpoint;
 use driftless_core::model::{
     ChangeBatch, Checkpoint, CheckpointEntry, PartitionId, Position, PositionStepping, WalkId,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
 use driftless_core::telemetry::waits::waiting;
@@ -17,9 +17,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use crate::claimed_lanes::{ClaimedLanes, SessionWakeup};
+use crate::gauges;
 use crate::phase::resync::{OnPage, resumed};
 use crate::pipeline::EnginePipeline;
-use crate::report;
 
 /// LIMIT: ranges to read in parallel. More would not be faster, because the sink's connection is already busy. Each
 /// range also holds a batch of the pool.
@@ -37,7 +37,7 @@ pub(crate) async fn run(claimed: &mut ClaimedLanes<'_>, generation: u64) -> Resu
     claimed.signals.set_fills_empty_sink(false);
     finish(claimed, walk, &[CheckpointEntry::Loaded.id()]).await?;
     let walk = claimed.pipeline.status.get().walk;
-    report::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);
+    gauges::loaded(claimed.pipeline.settings.id.as_str(), walk.rows, walk.bytes);
     Ok(())
 }
 

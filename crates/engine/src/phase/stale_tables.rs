@@ -22,18 +22,18 @@ use driftless_core::model::{
     ChangeBatch, ChangeEdit, Checkpoint, CheckpointEntry, DetectedDamage, PartitionId, Position,
     SourceTable,
 };
-use driftless_core::pages::each_row_of;
+use driftless_core::page_reader::each_row_of;
 use driftless_core::transform::RowTransform;
 
 use crate::brake::DamageBrake;
 use crate::claimed_lanes::ClaimedLanes;
-use crate::diff::tally::ComparisonCounts;
+use crate::diff::comparison_counts::ComparisonCounts;
 use crate::phase::covered_tables;
 use crate::phase::resync::ResyncComparer;
 use crate::pipeline::EnginePipeline;
-use crate::plan::{self, SessionPlan};
+use crate::session_plan::{self, SessionPlan};
 use crate::status::StaleTable;
-use crate::{preflight, report};
+use crate::{gauges, preflight};
 
 /// Returns whether a table may become stale now. The walks of a generation need all their tables.
 pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
@@ -42,7 +42,8 @@ pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
         slice::from_ref(claimed.dispatcher.routed()),
     );
     settings.isolates_tables
-        && plan::plan(routed, &settings.scope.extent, false, claimed.foreign) == SessionPlan::Follow
+        && session_plan::plan(routed, &settings.scope.extent, false, claimed.foreign)
+            == SessionPlan::Follow
 }
 
 /// Takes over the stale tables of the checkpoint, unless `plan` resyncs all tables anyway.
@@ -91,7 +92,7 @@ fn add<'n>(
         .into_iter()
         .partition(|name| stale.contains_key(*name));
     if !new.is_empty() {
-        report::tables_stale(pipeline.settings.id.as_str(), &new.join(", "), why);
+        gauges::tables_stale(pipeline.settings.id.as_str(), &new.join(", "), why);
     }
     pipeline.status.update(|status| {
         status
@@ -108,7 +109,7 @@ fn stop(pipeline: &EnginePipeline, name: &str, error: &Error) {
         table.error.replace(error.to_string())
     });
     if before != Some(error.to_string()) {
-        report::table_stopped(pipeline.settings.id.as_str(), name, error);
+        gauges::table_stopped(pipeline.settings.id.as_str(), name, error);
     }
 }
 
@@ -422,7 +423,7 @@ impl RefittedTables {
     pub(crate) fn publish(&self, pipeline: &EnginePipeline) {
         self.tables
             .iter()
-            .for_each(|table| report::table_resynced(pipeline.settings.id.as_str(), &table.name));
+            .for_each(|table| gauges::table_resynced(pipeline.settings.id.as_str(), &table.name));
         pipeline.status.update(|status| {
             status
                 .stale_tables

@@ -2,23 +2,23 @@
 //! write, and the source may no longer be the one that was copied.
 
 pub mod refusals;
-mod seed;
-mod trust;
+mod seeded_destination;
+mod source_identity;
 
 use driftless_core::error::{Error, Result};
 use driftless_core::model::PipelineRecord;
-use driftless_core::pages::PageReader;
+use driftless_core::page_reader::PageReader;
 use driftless_core::store::{RowStore, ScanRange};
 
-pub use self::trust::{distrust, holds_records, rollback};
-pub(crate) use self::trust::{
+pub use self::source_identity::{distrust, holds_records, rollback};
+pub(crate) use self::source_identity::{
     lost_cluster, refuse_other_source, refuse_untrusted_source, source_entries, untrusted_source,
 };
-use crate::admit::WriteRefusal;
+use crate::admission::WriteRefusal;
+use crate::gauges;
 use crate::pipeline::EnginePipeline;
-use crate::plan::SessionPlan;
-use crate::preflight::seed::SampleComparison;
-use crate::report;
+use crate::preflight::seeded_destination::SampleComparison;
+use crate::session_plan::SessionPlan;
 
 /// What a refusal says was attempted.
 const OPEN: &str = "open the destination";
@@ -50,7 +50,7 @@ pub async fn holds_data(pipeline: &EnginePipeline) -> Result<bool> {
 
     // An audit log keeps the events that it has.
     if pipeline.append_only.is_none() {
-        report::written_over(settings.id.as_str());
+        gauges::written_over(settings.id.as_str());
     }
     Ok(true)
 }
@@ -89,7 +89,7 @@ pub(crate) async fn lanes(
         fit = fit => fit,
         () = late => Err(Error::transient("the source is silent")),
     };
-    report::lane_count(
+    gauges::lane_count(
         pipeline.settings.id.as_str(),
         recorded,
         wanted,
@@ -120,10 +120,10 @@ pub(crate) async fn compare_seed(pipeline: &EnginePipeline) -> Result<Option<Sam
     }
     // Accept the same cluster even if few rows match: after a failover, items in the old region may have other
     // revisions.
-    match trust::kinship(pipeline, None).await? {
-        trust::SourceIdentityCheck::SameCluster(..) => return Ok(Some(sample)),
-        trust::SourceIdentityCheck::Other(fact) => pipeline.admit(UPDATE, fact)?,
-        trust::SourceIdentityCheck::Unknown => {}
+    match source_identity::kinship(pipeline, None).await? {
+        source_identity::SourceIdentityCheck::SameCluster(..) => return Ok(Some(sample)),
+        source_identity::SourceIdentityCheck::Other(fact) => pipeline.admit(UPDATE, fact)?,
+        source_identity::SourceIdentityCheck::Unknown => {}
     }
     refused.map(|()| Some(sample))
 }

@@ -5,11 +5,11 @@
 use driftless_core::error::Result;
 use driftless_core::model::{CheckFinding, Checkpoint, LaneClaim, PipelineRecord};
 
-use crate::admit::WriteRefusal;
+use crate::admission::WriteRefusal;
 use crate::pipeline::EnginePipeline;
-use crate::plan::{self, SessionPlan};
 use crate::preflight;
-use crate::preflight::seed::SampleComparison;
+use crate::preflight::seeded_destination::SampleComparison;
+use crate::session_plan::{self, SessionPlan};
 
 /// The reasons for which a session would refuse to run, grouped by side.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub async fn refusals(
     };
     let settings = &pipeline.settings;
     let lanes = record.map_or_else(|| vec![Checkpoint::default()], PipelineRecord::checkpoints);
-    let mut plan = plan::plan(&lanes, &settings.scope.extent, false, foreign);
+    let mut plan = session_plan::plan(&lanes, &settings.scope.extent, false, foreign);
     if let SessionPlan::Begin {
         resync: resync @ false,
         ..

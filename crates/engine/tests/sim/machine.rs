@@ -19,7 +19,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::UnixMicros;
 use driftless_core::source::BoxedFuture;
 use driftless_engine::clock::Clock;
-use driftless_engine::lane::host::LaneExecutor;
+use driftless_engine::lane::executor::LaneExecutor;
 use driftless_engine::lane::runner::{LaneRunner, RunnerStepResult};
 
 use crate::rng::Rng;

@@ -12,8 +12,8 @@ use driftless_core::model::{
     Checkpoint, CheckpointEntry, PartitionId, PipelineId, Position, WalkId,
 };
 use driftless_core::sink::Sink;
-use driftless_engine::lane::route::LaneRouter;
-use driftless_engine::plan::{self, SessionPlan};
+use driftless_engine::lane::router::LaneRouter;
+use driftless_engine::session_plan::{self, SessionPlan};
 use driftless_testkit::memory::{
     AppliedCommit, MemoryDatabase, MemoryRowBody, MemorySink, RowVersion,
 };
@@ -138,7 +138,7 @@ impl ReplicationOracle {
                 .and_then(|record| record.lanes.get(number))
                 .cloned()
                 .unwrap_or_default();
-            let generation = plan::generation(std::slice::from_ref(&stands.checkpoint));
+            let generation = session_plan::generation(std::slice::from_ref(&stands.checkpoint));
             let pins = std::mem::take(&mut lane.pins);
             let mut passed = pins.get(&generation).cloned().unwrap_or_default();
             passed.merge(&stands.checkpoint);
@@ -272,7 +272,7 @@ impl ReplicationOracle {
     /// P2, first half: a checkpoint never moves back, except with a new generation.
     fn checkpoint(&mut self, number: usize, landed: &AppliedCommit) -> Result<(), String> {
         let lane = &mut self.lanes[number];
-        let generation = plan::generation(std::slice::from_ref(&landed.checkpoint));
+        let generation = session_plan::generation(std::slice::from_ref(&landed.checkpoint));
         if generation < lane.generation {
             return Err(format!(
                 "P2: lane {number} went back to generation {generation}"
@@ -318,7 +318,7 @@ impl ReplicationOracle {
     fn settle(&mut self) {
         let checkpoints = || self.lanes.iter().map(|lane| &lane.checkpoint);
         let plan = || {
-            plan::plan(
+            session_plan::plan(
                 &Vec::from_iter(checkpoints().cloned()),
                 &self.extent,
                 false,

@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use driftless_core::damage::RawPolicy;
+use driftless_core::damage_policy::RawPolicy;
 use driftless_core::error::{ErrorKind, Result as Outcome};
 use driftless_core::model::{Checkpoint, ConsentScope, OwnerId, PipelineId, PipelineScope};
 use driftless_core::sink::CommitLimits;
 use driftless_core::timing::TimingSettings;
-use driftless_engine::admit::Overrides;
-use driftless_engine::diff::tally::ComparisonCounts;
-use driftless_engine::mode::ReplicationMode;
+use driftless_engine::admission::Overrides;
+use driftless_engine::diff::comparison_counts::ComparisonCounts;
 use driftless_engine::pipeline::{EnginePipeline, EngineSettings, RepairRequest};
-use driftless_engine::plan;
+use driftless_engine::replication_mode::ReplicationMode;
+use driftless_engine::session_plan;
 use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
 use driftless_testkit::memory::{
     MemoryDatabase, MemoryDatabaseDump, MemoryRowBody, MemorySink, SinkBackup, converter,
@@ -415,7 +415,7 @@ impl SimRun {
             // A process that starts without the source has only the record to go by.
             let lanes = owned
                 .map(|record| Vec::from_iter(record.lanes.into_iter().map(|lane| lane.checkpoint)));
-            if lanes.is_some_and(|lanes| !plan::was_consistent(&lanes))
+            if lanes.is_some_and(|lanes| !session_plan::was_consistent(&lanes))
                 && !self.oracle.has_hidden_gap()
             {
                 return Err(format!(

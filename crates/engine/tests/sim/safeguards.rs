@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use driftless_core::control::{ControlRecord, ControlStore};
-use driftless_core::damage::DamagePolicy;
+use driftless_core::control_record::{ControlRecord, ControlStore};
+use driftless_core::damage_policy::DamagePolicy;
 use driftless_core::error::{Error, ErrorKind, Result};
-use driftless_core::guard::{CheckpointEdit, LiveClusterGuard};
+use driftless_core::live_cluster_guard::{CheckpointEdit, LiveClusterGuard};
 use driftless_core::model::{
     BrakeHold, ChangeBatch, Checkpoint, ConsentScope, DamageAcceptance, DetectedDamage,
-    HeldBacklog, PipelineId, PipelineRecord, RowChange, document,
+    HeldBacklog, PipelineId, PipelineRecord, RowChange, versioned_document,
 };
 use driftless_core::sink::Sink;
 use driftless_core::source::BoxedFuture;
@@ -331,7 +331,7 @@ impl ControlStore for SimSafeguards {
             if state.text.as_deref() != seen {
                 return Ok(false);
             }
-            let mut record: ControlRecord = document::decode(new.as_bytes())?;
+            let mut record: ControlRecord = versioned_document::decode(new.as_bytes())?;
             state.hold = record.holds.remove(self.id.as_str());
             state.text = Some(new.to_owned());
             Ok(true)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use driftless_core::model::{PartitionId, PipelineId, Position};
 use driftless_engine::clock::Clock as _;
-use driftless_engine::plan;
+use driftless_engine::session_plan;
 use driftless_engine::status::PipelinePhase;
 use driftless_testkit::memory::{
     CallOutcome, FaultPlan, FaultPoint, MemoryRowBody, ScriptedFaults, TransactionWrite,
@@ -364,7 +364,7 @@ fn gap_is_resynced_even_if_the_old_position_works_again() {
     run.world
         .plan(script(&[(FaultPoint::SnapshotPosition, CallOutcome::Hold)]));
     let pid = run.start("first", false);
-    let scope = plan::scope("everything");
+    let scope = session_plan::scope("everything");
     run.until("the stream's record shows the gap", |run| {
         let record = run.sink.record(&PipelineId::new("simulated")).unwrap();
         record

@@ -23,8 +23,8 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use crate::connect::lease::LeaseCache;
-use crate::fault::{EtcdErrorCause, NO_TLS, cause, fault, is_cut_off, timed_out};
-use crate::layout::EtcdKeyCodec;
+use crate::errors::{EtcdErrorCause, NO_TLS, cause, fault, is_cut_off, timed_out};
+use crate::key_codec::EtcdKeyCodec;
 use crate::options::EtcdOptions;
 use crate::tls;
 use crate::version::{EtcdVersion, OLDEST, STATUS_ROOT_ONLY};

@@ -13,8 +13,8 @@ use driftless_core::model::{CheckFinding, Checkpoint};
 use driftless_core::source::BoxedFuture;
 
 use crate::endpoint::settings::EtcdSettings;
-use crate::fault::{EtcdErrorCause, cause};
-use crate::read::KeyReader;
+use crate::errors::{EtcdErrorCause, cause};
+use crate::read_rows::KeyReader;
 use crate::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore, check, position};
 
 pub(crate) fn source(

@@ -18,7 +18,7 @@ use driftless_core::yaml::ConfigSection;
 use serde_json::Value;
 
 use crate::connect::RecentConnection;
-use crate::layout::{overlap, span};
+use crate::key_codec::{overlap, span};
 use crate::{EtcdOptions, EtcdRole, body, endpoint};
 
 /// The settings of one side.

@@ -1,5 +1,5 @@
 //! The control side of a destination: reads and changes the records of pipelines, in one transaction each.
-//! [`driftless_core::conditional`] decides how a record must change.
+//! [`driftless_core::conditional_sink`] decides how a record must change.
 //!
 //! Nothing is created before the first claim: a prefix needs no preparation, and etcd has no tables. A commit writes
 //! data and positions in one transaction; `super::ledger` describes the conditions of that transaction. If a source
@@ -9,15 +9,15 @@ mod writer;
 
 use std::sync::Arc;
 
-use driftless_core::conditional::{
+use driftless_core::conditional_sink::{
     CheckpointStore, ClaimedLane, ConditionalSink, NeighbourPipelines, StoredPipeline, WriteTarget,
 };
-use driftless_core::control::{ControlRecord, ControlStore};
+use driftless_core::control_record::{ControlRecord, ControlStore};
 use driftless_core::convert::ItemSizeLimit;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::ledger::LaneTakeover;
 use driftless_core::model::{
-    DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, document,
+    DataLayout, LaneClaim, PipelineId, PipelineRecord, SourceTable, versioned_document,
 };
 use driftless_core::sink::CommitLimits;
 use driftless_core::source::BoxedFuture;
@@ -25,15 +25,15 @@ use driftless_lifecycle::SiteRecord;
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, Txn, TxnOp};
 
 use crate::connect::EtcdCluster;
-use crate::grant::LeaseGrantCache;
-use crate::layout::{EtcdKeyCodec, overlap, span};
+use crate::key_codec::{EtcdKeyCodec, overlap, span};
+use crate::lease_grants::LeaseGrantCache;
 use crate::lease_repair::RepairedTerm;
 use crate::ledger::{
     EtcdLaneRecord, EtcdLedgerFields, LaneNames, LedgerKeys, SLOTS, {self},
 };
-use crate::limits::{MeasuredLimits, limits};
-use crate::read::ranges;
+use crate::read_rows::ranges;
 use crate::sink::writer::EtcdLane;
+use crate::transaction_limits::{MeasuredLimits, limits};
 
 /// The control side of a destination: one prefix of a cluster.
 pub type EtcdSink = ConditionalSink<DestinationPrefix>;
@@ -80,7 +80,7 @@ impl DestinationPrefix {
                     &span(options.layout, &options.prefix),
                     &span(options.layout, &other),
                 )
-                && SiteRecord::of(&document::decode::<ControlRecord>(&row.value)?)?
+                && SiteRecord::of(&versioned_document::decode::<ControlRecord>(&row.value)?)?
                     .is_some_and(|record| record.is_primary())
             {
                 let what = format!(
@@ -359,7 +359,7 @@ impl ControlStore for EtcdCluster {
                 .0
                 .kvs
                 .pop()
-                .map(|row| String::from_utf8(row.value).map_err(|_| document::damaged()))
+                .map(|row| String::from_utf8(row.value).map_err(|_| versioned_document::damaged()))
                 .transpose()
         })
     }

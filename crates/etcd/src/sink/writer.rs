@@ -1,11 +1,11 @@
-//! Sends the commits of one lane. [`driftless_core::conditional`] decides which commit is next.
+//! Sends the commits of one lane. [`driftless_core::conditional_sink`] decides which commit is next.
 //!
 //! The cluster applies a commit only while this writer still owns the lane. A retry sends the same transaction, except
 //! that new leases replace those that have expired.
 
 use std::sync::Arc;
 
-use driftless_core::conditional::{CommitResponse, LaneCommits};
+use driftless_core::conditional_sink::{CommitResponse, LaneCommits};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeOp, Checkpoint, LaneClaim, LaneCommit, PipelineId, shown};
 use driftless_core::timing::wall_clock;
@@ -14,16 +14,16 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::body::EtcdRowBody;
-use crate::fault::{EtcdErrorCause, cause};
-use crate::layout::EtcdKeyCodec;
+use crate::errors::{EtcdErrorCause, cause};
+use crate::key_codec::EtcdKeyCodec;
 use crate::lease_repair;
 use crate::ledger::{
     LaneNames, {self},
 };
-use crate::limits::{TxnSize, stored};
-use crate::read::ranges;
+use crate::read_rows::ranges;
 use crate::sink::DestinationPrefix;
-use crate::txn::CoalescedKeyChanges;
+use crate::transaction::CoalescedKeyChanges;
+use crate::transaction_limits::{TxnSize, stored};
 
 /// LIMIT: how many times the writer retries a commit that failed because a lease no longer existed. A new lease lives
 /// for at least a second, so a few retries are enough.

@@ -3,8 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::model::Checkpoint;
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{ChangeStream, Source};
 use driftless_etcd::{EtcdCluster, EtcdSource};
 use driftless_testkit::etcd::{

@@ -7,11 +7,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::fetch::BackupLogSearch;
+use super::download::BackupLogSearch;
+use super::download_plan::RestoreWindow;
 use super::format::{
     LogEntryManifest, MemberKind, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
 };
-use super::plan::RestoreWindow;
 use super::repository::{BackupRepository, HEADERS, LogObject, before, unusable};
 
 /// A snapshot, as the bucket lists it. Its writer may not have finished it.

@@ -3,7 +3,7 @@
 //! ```text
 //! log/000000000042.jsonl.zst.age                                     an entry: changes and files
 //! snapshots/000000000040-20260401T060008Z-5f3a9c01/000000.jsonl.zst.age    a part of a snapshot
-//! members/audit/, members/recordings/                                the rest of the cluster: `events`, `objects`
+//! members/audit/, members/recordings/                                the rest of the cluster: `audit_events`, `objects`
 //! branch-0c1f77aa/, named by branches/0c1f77aa                       the backup of a copy of the cluster
 //! horizons/000000000040-20260401T070000Z                             where `prune` has cut
 //! ```
@@ -15,32 +15,32 @@
 //! A writer keeps no state of its own: the manifest of its last entry says where it continues. A reader turns a series
 //! into a temporary journal, so everything that reads a journal also reads a backup.
 //!
-//! Start at `format` and `seal`. `ship` writes; `plan` and `fetch` read; `inspect` lists and verifies.
+//! Start at `format` and `encryption`. `shipper` writes; `download_plan` and `download` read; `inspect` lists and verifies.
 
-mod events;
-mod fetch;
+mod audit_events;
+mod download;
+mod download_plan;
+mod encryption;
 mod format;
 mod inspect;
-mod lines;
+mod json_lines;
 mod objects;
-mod plan;
 mod prune;
 mod repository;
-mod seal;
-mod ship;
-mod upload;
+mod shipper;
+mod uploader;
 
-pub use self::events::{EventReader, EventShipper};
-pub use self::fetch::{DownloadedJournal, WindowFit};
+pub use self::audit_events::{EventReader, EventShipper};
+pub use self::download::{DownloadedJournal, WindowFit};
+pub use self::download_plan::RestoreWindow;
+pub use self::encryption::BackupKeyring;
 pub use self::format::{
     BackupOrigin, BrakeState, LastDurableChange, LogEntryManifest, MemberKind, SavedFile,
     SnapshotInfo,
 };
 pub use self::inspect::{BackupVerifyReport, ListedSnapshot};
 pub use self::objects::ObjectShipper;
-pub use self::plan::RestoreWindow;
 pub use self::prune::PruneReport;
 pub use self::repository::BackupRepository;
-pub use self::seal::BackupKeyring;
-pub use self::ship::{JournalShipper, ShipRound, ShippedPeriod};
-pub use self::upload::{BackupUploader, ProductionClaim};
+pub use self::shipper::{JournalShipper, ShipRound, ShippedPeriod};
+pub use self::uploader::{BackupUploader, ProductionClaim};

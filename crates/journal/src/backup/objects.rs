@@ -23,9 +23,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
+use super::encryption::BackupKeyring;
 use super::inspect::BackupVerifyReport;
 use super::repository::{BackupRepository, unusable};
-use super::seal::BackupKeyring;
 use crate::relay::blocking;
 
 /// LIMIT: bytes of a part before it is sealed. S3 takes 10 000 parts of at least 5 MiB.

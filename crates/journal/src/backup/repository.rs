@@ -15,11 +15,11 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 
+use super::encryption::{BackupKeyring, HEADER_BYTES, hash};
 use super::format::{
     BRANCHES, LOG, LogEntryManifest, MemberKind, ObjectManifest, SNAPSHOTS, SnapshotInfo,
     entry_name, entry_number, snapshot_of,
 };
-use super::seal::{BackupKeyring, HEADER_BYTES, hash};
 use crate::relay::blocking;
 
 /// LIMIT: headers that are read at a time.

@@ -21,9 +21,9 @@ use metrics::gauge;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::capture_hub::CaptureHub;
 use super::flusher::FlushThread;
-use super::hub::CaptureHub;
-use crate::segment::segments;
+use crate::segment_reader::segments;
 use crate::{
     EvictionPolicy, JournalDisk, JournalNote, JournalRetention, JournalWriter, ReaderCursor,
     RetentionBlocker, RetentionPin, RetentionReport, SnapshotCoverage,

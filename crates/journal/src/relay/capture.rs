@@ -11,9 +11,9 @@ use driftless_core::model::{Checkpoint, PartitionId};
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 
 use super::appender::AppendRequest;
-use super::hub::CaptureHub;
-use super::left_out::{ExcludedTables, TableNames};
-use super::observer::HeadObserver;
+use super::capture_hub::CaptureHub;
+use super::excluded_tables::{ExcludedTables, TableNames};
+use super::head_observer::HeadObserver;
 
 /// LIMIT: how often the capture requests the source's head, as a multiple of `TaskPeriods::tick`. It asks only while the
 /// journal tracks ended partitions. Once the head no longer lists such a partition, the journal may forget it.

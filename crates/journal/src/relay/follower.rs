@@ -7,17 +7,17 @@
 
 use std::sync::Arc;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
-use super::hub::CaptureHub;
+use super::capture_hub::CaptureHub;
+use super::excluded_tables::TableNames;
 use super::joined_runs::RunJoiner;
-use super::left_out::TableNames;
-use super::ring::RingLookup;
+use super::recent_batches::RingLookup;
 use super::{JournalRelay, blocking};
 use crate::reader::ReaderBookmark;
 use crate::{

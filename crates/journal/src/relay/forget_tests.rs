@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::tests::{LONG, pool, settings, until};
 use super::*;
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::{reached, snapshots};
 
 /// A source of partitions that follow each other, with ten changes each. It lists each partition before the previous

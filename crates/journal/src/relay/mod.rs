@@ -14,7 +14,7 @@
 //! The [`Source`] that [`JournalRelay::source`] returns has the same positions as the original one. So a stream can continue
 //! from the original source if the journal is lost.
 //!
-//! Invariants: the source discards only the history that `releases` allows. A capture continues exactly where the
+//! Invariants: the source discards only the history that `release_tracker` allows. A capture continues exactly where the
 //! journal ends, or the journal records a gap there. A destination that is behind does not slow the others, because it
 //! holds none of their batches.
 //!
@@ -23,24 +23,24 @@
 //! the disk has failed, no capture starts any more.
 
 mod appender;
-mod begin;
 mod capture;
+mod capture_hub;
+mod capture_start;
+#[cfg(test)]
+mod disk_space_tests;
+mod excluded_tables;
 mod flusher;
 mod follower;
 #[cfg(test)]
 mod forget_tests;
 mod frame_index;
-mod hub;
+mod head_observer;
 mod invalidation;
 mod joined_runs;
-mod left_out;
-mod observer;
-mod releases;
+mod recent_batches;
+mod release_tracker;
 mod restart;
-mod ring;
 mod roll_up;
-#[cfg(test)]
-mod room_tests;
 mod snapshot;
 #[cfg(test)]
 mod snapshot_tests;
@@ -51,9 +51,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_channel::{Receiver, Sender};
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{Checkpoint, UnixMicros};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{
     BoxedFuture, CaptureProfile, ChangeStream, CompletenessEvidence, Source,
 };
@@ -62,16 +62,16 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 
 use self::appender::{AppendRequest, GroupCommit, JournalAppender};
-use self::begin::CaptureRequester;
+use self::capture_hub::CaptureHub;
+use self::capture_start::CaptureRequester;
+use self::excluded_tables::ExcludedTables;
 use self::flusher::FlushThread;
 use self::follower::JournalFollower;
-use self::hub::CaptureHub;
+use self::head_observer::HeadObserver;
+pub use self::head_observer::{CapturePause, HeadObservation, ObservationLog};
 use self::invalidation::ValidStarts;
-use self::left_out::ExcludedTables;
-use self::observer::HeadObserver;
-pub use self::observer::{CapturePause, HeadObservation, ObservationLog};
-pub use self::releases::AckPolicy;
-use self::releases::ReleaseTracker;
+pub use self::release_tracker::AckPolicy;
+use self::release_tracker::ReleaseTracker;
 pub use self::snapshot::SnapshotSettings;
 use self::snapshot::{RollUps, SnapshotTaker};
 use crate::{

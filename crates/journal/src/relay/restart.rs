@@ -10,7 +10,7 @@ use std::time::Duration;
 use driftless_core::error::{Error, ErrorKind};
 
 use super::JournalRelay;
-use super::hub::CaptureHub;
+use super::capture_hub::CaptureHub;
 
 fn is_retryable(error: &Error) -> bool {
     error.fault().is_recoverable() || error.fault() == ErrorKind::StageLost

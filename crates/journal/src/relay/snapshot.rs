@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::convert::ItemCodec;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping, SourceTable, UnixMicros,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::Source;
 use driftless_core::store::RowStore;
 use driftless_core::timing::went_back;
@@ -30,8 +30,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::RelaySettings;
 use super::appender::{AppendRequest, SnapshotStep};
-use super::hub::CaptureHub;
-use super::left_out::ExcludedTables;
+use super::capture_hub::CaptureHub;
+use super::excluded_tables::ExcludedTables;
 use super::roll_up::{self, RollUp};
 use crate::JournalSnapshot;
 use crate::records::SNAPSHOTS_MAX;

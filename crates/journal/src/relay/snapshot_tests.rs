@@ -10,7 +10,7 @@ use driftless_core::store::{RowStore, ScanRange};
 
 use super::tests::{LONG, Numbers, at, number, partition, pool, settings, stream, take, until};
 use super::*;
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::tests::{place, put};
 use crate::{EvictionPolicy, JournalNote, JournalReader, ReadOutcome, snapshots};
 

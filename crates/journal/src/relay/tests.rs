@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::*;
-use crate::faulty::FaultyDisk;
+use crate::faulty_disk::FaultyDisk;
 use crate::{EvictionPolicy, ReaderCursor};
 
 /// A source of numbered transactions: number `n` puts `value-n` under the key `n % 7` of one partition.

@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::endpoint::settings::KafkaSettings;
-use crate::index::TopicRowIndex;
 use crate::partition::PartitionHandle;
+use crate::row_index::TopicRowIndex;
 use crate::sink::{
     CapturedSourceCatalog, KafkaSink, {self},
 };
@@ -30,7 +30,7 @@ use crate::source::KafkaSource;
 use crate::store::{CapturedHeartbeats, KafkaStore, TopicRole};
 use crate::topic::KafkaTopic;
 use crate::topic::group::GroupConsumer;
-use crate::{admin, convert};
+use crate::{convert, topic_admin};
 
 pub(crate) fn source(
     settings: &KafkaSettings,
@@ -174,7 +174,7 @@ impl BackendInspector for TopicSide {
             let state = partition.state()?;
             let delay = state.delay(driftless_core::timing::wall_clock());
             let partitions = topic.cluster.describe(&topic.options.topic)?.1.unwrap_or(0);
-            found.extend(admin::unused_partitions(topic, partitions));
+            found.extend(topic_admin::unused_partitions(topic, partitions));
             let incomplete = partition.refuse_incomplete(&state).err();
             found.extend(incomplete.map(|error| CheckFinding::warning(error.to_string(), "")));
             if delay > Duration::from_secs(10) {

@@ -4,20 +4,20 @@
 
 use std::sync::Arc;
 
+use driftless_core::encryption_key;
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, PipelineSide, SinkEndpoint,
     SourceEndpoint, SourceTraits, settings_of,
 };
 use driftless_core::error::Result;
-use driftless_core::key;
 use driftless_core::model::{DataLayout, DatasetKind, TopicPartition, is_loopback};
 use driftless_core::yaml::{ConfigSection, SecretString};
 use serde_json::Value;
 
-use crate::client::KafkaConnectionSettings;
-use crate::crypt::TopicKeys;
+use crate::connect::KafkaConnectionSettings;
 use crate::endpoint;
-use crate::format::RecordFormat;
+use crate::record_format::RecordFormat;
+use crate::record_seal::TopicKeys;
 use crate::topic::{KafkaTopic, TopicOptions};
 
 /// LIMIT: partitions of a topic. In an applier, each partition needs its own connections and a share of `memory`.
@@ -58,7 +58,8 @@ pub(crate) fn read(
     }
     let compressions = ["lz4", "zstd", "gzip", "snappy", "none"].map(|name| (name, name));
     let decode = |text: String| {
-        key::decode(&text).ok_or_else(|| keys.wrong("key", format!("must be {}", key::FORM)))
+        encryption_key::decode(&text)
+            .ok_or_else(|| keys.wrong("key", format!("must be {}", encryption_key::FORM)))
     };
     let key = keys
         .text("key")?

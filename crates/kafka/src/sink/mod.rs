@@ -24,16 +24,16 @@ use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::admin::{
-    TopicAdmin, {self},
-};
-use crate::index::{IndexedRowFile, TopicRowIndex};
-use crate::sink::transactions::TransactionalProducer;
-use crate::sink::writer::KafkaWriter;
-use crate::state::{
+use crate::ledger::{
     CaptureState, PartitionPosition, RecordSerial, TableId, TopicOwner, {self},
 };
+use crate::row_index::{IndexedRowFile, TopicRowIndex};
+use crate::sink::transactions::TransactionalProducer;
+use crate::sink::writer::KafkaWriter;
 use crate::topic::{CaptureMetadata, KafkaTopic};
+use crate::topic_admin::{
+    TopicAdmin, {self},
+};
 
 /// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
 /// round trips.
@@ -62,7 +62,7 @@ impl CapturedSourceCatalog {
     pub(crate) fn id(&self, table: &Arc<SourceTable>) -> Result<TableId> {
         match self.layout {
             DataLayout::Cluster => Ok(0),
-            DataLayout::Raw => Ok(state::table_id(
+            DataLayout::Raw => Ok(ledger::table_id(
                 &table.name,
                 &self.columns.describe(table)?.signature,
             )),
@@ -356,7 +356,7 @@ impl Sink for KafkaSink {
         self.run(move |sink, runtime| {
             let (topic, admin) = (&sink.topic, TopicAdmin::new(&sink.topic, runtime)?);
             if let Some(found) = admin.check(sink.admit(&claim)?.state.as_deref())? {
-                return Ok(admin::unused_partitions(topic, found.partitions)
+                return Ok(topic_admin::unused_partitions(topic, found.partitions)
                     .into_iter()
                     .collect());
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
-use driftless_core::model::document;
+use driftless_core::model::versioned_document;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use rdkafka::Message as _;
@@ -12,9 +12,9 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
 
-use crate::client::ClientCallbacks;
-use crate::format::HEADER;
-use crate::state::{self, CaptureState, RecordSerial};
+use crate::connect::ClientCallbacks;
+use crate::ledger::{self, CaptureState, RecordSerial};
+use crate::record_format::HEADER;
 use crate::topic::{CaptureMetadata, KafkaTopic};
 
 /// LIMIT: how long a transaction may stay open. The deletes for a large table take minutes. Brokers allow 15 minutes.
@@ -208,7 +208,7 @@ impl TransactionalProducer {
 
     /// Adds `state` to the open transaction, and commits it.
     pub(crate) fn commit(&mut self, state: &CaptureState) -> Result<()> {
-        self.send_to_state_topic(state::STATE, document::encode(state))?;
+        self.send_to_state_topic(ledger::STATE, versioned_document::encode(state))?;
         self.flush()?;
         self.producer
             .commit_transaction(self.topic.timing().limits.request)

@@ -25,16 +25,16 @@ use parking_lot::Mutex;
 use rdkafka::message::{self, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use crate::census::RowStampIndex;
-use crate::crypt::RecordSealer;
-use crate::format::{HEADER, RecordEffect, RecordFormat, RecordHeader, TableRecordEncoder};
-use crate::index::TopicSurvey;
-use crate::sink::KafkaSink;
-use crate::sink::transactions::{GROUP, TransactionalProducer};
-use crate::state::{
+use crate::ledger::{
     CaptureState, RecordSerial, TableId, {self},
 };
-use crate::{admin, client, convert};
+use crate::record_format::{HEADER, RecordEffect, RecordFormat, RecordHeader, TableRecordEncoder};
+use crate::record_seal::RecordSealer;
+use crate::row_index::TopicSurvey;
+use crate::row_stamps::RowStampIndex;
+use crate::sink::KafkaSink;
+use crate::sink::transactions::{GROUP, TransactionalProducer};
+use crate::{connect, convert, topic_admin};
 
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.
 const OVERHEAD: usize = 256;
@@ -157,9 +157,9 @@ impl TopicLane {
             }
         }
         for (id, table) in std::mem::take(&mut self.new_tables) {
-            let key = format!("{}{id}", state::TABLE);
+            let key = format!("{}{id}", ledger::TABLE);
             self.transactions
-                .send_to_state_topic(&key, state::encode_table(&table))?;
+                .send_to_state_topic(&key, ledger::encode_table(&table))?;
         }
         if let Some((lag, complete)) = *self.sink.catalog.progress.lock() {
             (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
@@ -213,7 +213,9 @@ impl TopicLane {
         self.new_tables.extend(topic.read()?.covered);
         let before = self.inspected.replace((Instant::now(), partitions));
         let has_changed = before.is_none_or(|(_, had)| had != partitions);
-        if let Some(grown) = admin::unused_partitions(topic, partitions).filter(|_| has_changed) {
+        if let Some(grown) =
+            topic_admin::unused_partitions(topic, partitions).filter(|_| has_changed)
+        {
             tracing::warn!(fix = grown.advice, "{}", grown.what);
         }
         Ok(())
@@ -612,6 +614,6 @@ impl SinkWriter for KafkaWriter {
 
     fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
         let lane = Arc::clone(&self.0);
-        client::blocking(move || lane.lock().commit(&commit))
+        connect::blocking(move || lane.lock().commit(&commit))
     }
 }

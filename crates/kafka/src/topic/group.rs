@@ -14,7 +14,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::watch;
 
-use crate::client::{
+use crate::connect::{
     ClientCallbacks, {self},
 };
 use crate::topic::KafkaTopic;
@@ -122,7 +122,7 @@ impl GroupConsumer {
             .subscribe(&[&options.topic])
             .map_err(|error| consumer.context().fault(&attempt, &error))?;
         let (member, topic) = (Arc::clone(&group), options.topic.clone());
-        drop(client::blocking(move || {
+        drop(connect::blocking(move || {
             member.serve(&consumer, &topic);
             drop(consumer);
             member.has_left.send_replace(true);
@@ -140,7 +140,7 @@ impl GroupConsumer {
             .all(|one| *one.borrow() != PartitionAssignment::Left)
         {
             if let Some(Err(error)) = consumer.poll(Duration::from_millis(100))
-                && client::is_refusal(client::code(&error))
+                && connect::is_refusal(connect::code(&error))
             {
                 let why = context.fault(&context.data.attempt, &error).to_string();
                 self.assign(|_, old| {

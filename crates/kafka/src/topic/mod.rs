@@ -19,14 +19,14 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
-use crate::client::{
+use crate::connect::{
     ClientCallbacks, KafkaConnectionSettings, {self},
 };
-use crate::crypt::{RecordSealer, TopicKeys};
-use crate::format::RecordFormat;
-use crate::state::{
+use crate::ledger::{
     CaptureState, RecordSerial, TableId, {self},
 };
+use crate::record_format::RecordFormat;
+use crate::record_seal::{RecordSealer, TopicKeys};
 use crate::topic::group::GroupConsumer;
 use crate::topic::reader::PartitionReader;
 
@@ -105,7 +105,7 @@ impl BrokerClient {
             Some(Code::UnknownTopicOrPartition | Code::UnknownTopic) => {
                 Ok((metadata.brokers().len(), None))
             }
-            Some(code) => Err(client::of_code(
+            Some(code) => Err(connect::of_code(
                 &self.attempt("reach", topic),
                 code,
                 &code.to_string(),
@@ -310,7 +310,7 @@ impl KafkaTopic {
         work: impl FnOnce(&Arc<Self>) -> Result<T> + Send + 'static,
     ) -> BoxedFuture<'static, T> {
         let topic = Arc::clone(self);
-        client::blocking(move || work(&topic))
+        connect::blocking(move || work(&topic))
     }
 
     /// Reads the state that is committed now. Blocks. Requests that wait at the same time share one read.
@@ -371,12 +371,12 @@ impl KafkaTopic {
         reader.read_to(&[(0, end)], |record| {
             let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
             let table = key
-                .strip_prefix(state::TABLE)
+                .strip_prefix(ledger::TABLE)
                 .and_then(|id| id.parse().ok());
             let opened = reader::open(&mut seal, record, &mut plain)
                 .filter(|opened| opened.serial > metadata.serial);
             let Some(opened) = opened else {
-                has_rejected |= key == state::STATE;
+                has_rejected |= key == ledger::STATE;
                 metadata
                     .covered
                     .extend(table.and_then(|id| Some((id, Arc::clone(metadata.tables.get(&id)?)))));
@@ -387,11 +387,11 @@ impl KafkaTopic {
                 return Ok(());
             };
             metadata.serial = opened.serial;
-            if key == state::STATE {
+            if key == ledger::STATE {
                 opened.value.clone_into(&mut newest);
             } else if let Some(id) = table {
                 metadata.covered.remove(&id);
-                Arc::make_mut(&mut metadata.tables).insert(id, state::decode_table(opened.value)?);
+                Arc::make_mut(&mut metadata.tables).insert(id, ledger::decode_table(opened.value)?);
             }
             Ok(())
         })?;

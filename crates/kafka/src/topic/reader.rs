@@ -18,11 +18,11 @@ use rdkafka::message::BorrowedMessage;
 use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR;
 use rdkafka::{Message as _, Offset, TopicPartitionList};
 
-use crate::client::{
+use crate::connect::{
     ClientCallbacks, {self},
 };
-use crate::crypt::{RecordAddress, RecordSealer, UnsealedRecord};
-use crate::format::C_HEADER;
+use crate::record_format::C_HEADER;
+use crate::record_seal::{RecordAddress, RecordSealer, UnsealedRecord};
 use crate::topic::BrokerClient;
 
 /// How long one step of [`PartitionReader::read_to`] waits for a record.
@@ -174,7 +174,7 @@ impl PartitionReader {
                 }
             }
             Some(Err(error))
-                if client::is_refusal(client::code(&error))
+                if connect::is_refusal(connect::code(&error))
                     || matches!(error, KafkaError::MessageConsumptionFatal(_)) =>
             {
                 return Err(self

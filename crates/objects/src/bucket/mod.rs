@@ -1,11 +1,11 @@
 //! The objects in a bucket of S3 or GCS, or in a container of Azure, through the crate `object_store`.
 //!
-//! `requests.rs` sends what that crate lacks: `listing.rs`, `attributes.rs` and `s3.rs` use it. `fault.rs` translates
+//! `requests.rs` sends what that crate lacks: `listing.rs`, `attributes.rs` and `s3.rs` use it. `errors.rs` translates
 //! errors, and `iam.rs` writes AWS policies.
 
 mod attributes;
 mod connections;
-mod fault;
+mod errors;
 pub mod iam;
 mod listing;
 mod protection;
@@ -36,7 +36,7 @@ use object_store::{
 };
 use tokio::sync::OnceCell;
 
-use self::fault::{NO_BUCKET, translated};
+use self::errors::{NO_BUCKET, translated};
 use self::iam::BucketPrincipal;
 use self::listing::ListingRequest;
 use self::requests::{BucketHttpClient, BucketRequest, CloudSigner};

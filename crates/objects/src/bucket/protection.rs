@@ -9,7 +9,7 @@ use driftless_core::model::CheckFinding;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::fault::{NO_BUCKET, element};
+use super::errors::{NO_BUCKET, element};
 use super::s3::{S3Extensions, SCHEMA};
 use crate::settings::S3Location;
 use crate::store::BucketProtection;

@@ -15,7 +15,7 @@ use object_store::gcp::GcpCredentialProvider;
 use percent_encoding::{AsciiSet, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
-use super::fault::{from_response, translated};
+use super::errors::{from_response, translated};
 use super::retries;
 
 /// The characters that a signed path must escape.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use driftless_aws::fault::of_credentials;
+use driftless_aws::errors::of_credentials;
 use driftless_aws::{self as aws, AwsSettings, CredentialCache};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::CheckFinding;
@@ -14,7 +14,7 @@ use object_store::client::HttpConnector as _;
 use object_store::{Certificate, ClientOptions, CredentialProvider, HeaderMap, HeaderValue};
 
 use super::connections::RenewingConnector;
-use super::fault::NO_BUCKET;
+use super::errors::NO_BUCKET;
 use super::requests::{BucketHttpClient, BucketRequest, CloudSigner, ExpectedOwner, OWNER};
 use super::{BucketClients, options, retries};
 use crate::layout::UNFINISHED;

@@ -13,7 +13,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::admin::check_settings::ServerSettings;
 use crate::admin::{quoted, server_role};
-use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
 
 /// LIMIT: a new slot waits for all open transactions, but only after the server has checked all that is asked here. So
 /// the wait can be cut short, and a hanging transaction does not hold up a promotion.

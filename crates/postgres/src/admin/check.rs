@@ -8,8 +8,8 @@ use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
 
 use crate::admin::{check_settings, check_sink, check_source, database, quoted, switchover};
-use crate::conn::conninfo::SslMode;
-use crate::conn::{PoolerKind, PostgresConnector};
+use crate::connect::conninfo::SslMode;
+use crate::connect::{PoolerKind, PostgresConnector};
 use crate::options::PostgresOptions;
 
 /// Checks a source. An error that ends the check becomes the last finding.

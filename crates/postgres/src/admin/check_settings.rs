@@ -10,7 +10,7 @@ use driftless_core::model::{CheckFinding, DataLayout, FindingSeverity};
 use tokio_postgres::Client;
 
 use crate::admin::quoted;
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 
 /// A server's settings by name, and how many slots and replication connections are in use.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl ServerSettings {
             let of_slots = "select (select count(*) from pg_catalog.pg_replication_slots where slot_name <> $1), \
                  (select count(*) from pg_catalog.pg_stat_replication), current_user::text, pg_catalog.pg_is_in_recovery(), \
                  (select count(*) from pg_catalog.pg_replication_slots where pg_catalog.starts_with(slot_name, 'teleport_'))";
-            let own_slot: crate::conn::QueryParameters<'_> = &[&slot];
+            let own_slot: crate::connect::QueryParameters<'_> = &[&slot];
             let (rows, row) =
                 tokio::try_join!(client.rows(of_server, &[]), client.row(of_slots, own_slot))?;
 

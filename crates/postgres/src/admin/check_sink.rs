@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use crate::admin::check_settings::{HostingProvider, ServerSettings};
 use crate::admin::{TableName, quoted};
 use crate::catalog::{TableScope, covers};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::options::PostgresOptions;
 use crate::writer::session::guard;
 

@@ -10,7 +10,7 @@ use crate::admin::check_settings::{HostingProvider, ServerSettings};
 use crate::admin::slot::{self, WalRetentionLevel};
 use crate::admin::{TableName, publication, quoted, snapshot_position};
 use crate::catalog::{self, CatalogPurpose, TableScope};
-use crate::conn::{PostgresConnector, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, TypedQueries as _, translate};
 use crate::options::PostgresOptions;
 use crate::shape::TableShape;
 

@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use crate::admin::quoted;
-use crate::conn::{
+use crate::connect::{
     PooledSession, PostgresConnector, SessionSettings, TypedQueries as _, translate,
 };
 

@@ -7,7 +7,7 @@ use driftless_core::error::Result;
 use tokio_postgres::Client;
 
 use crate::admin::TableName;
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 
 /// Asks for the server's time in seconds since 1970, and for the database's encoding.
 const CLOCK_AND_ENCODING: &str = "select extract(epoch from pg_catalog.clock_timestamp())::float8, pg_catalog.getdatabaseencoding()::text";

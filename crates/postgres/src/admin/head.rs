@@ -9,7 +9,7 @@ use driftless_core::model::{Checkpoint, PartitionId};
 use tokio_postgres::Client;
 
 use crate::admin::history::{self, WalTimelineFork};
-use crate::conn::{ReplicationConn, TextRow, TypedQueries as _, translate};
+use crate::connect::{ReplicationConn, TextRow, TypedQueries as _, translate};
 use crate::wire::lsn::Lsn;
 
 /// What identifies a server and the connected database.

@@ -4,7 +4,7 @@
 //! - [`head`] finds the end of the server's log. [`snapshot_position`] finds a position from which the server keeps all
 //!   changes.
 //! - `database` creates the database of a destination. `facts` reads the properties to compare between two servers.
-//! - [`prove`] decides whether a stream can continue from a saved position.
+//! - [`resume_check`] decides whether a stream can continue from a saved position.
 //! - [`check`] runs the preflight checks, and `unseen` finds data that is not copied.
 //!
 //! driftless changes a source only if `manage` allows it. If not, it returns an error with the statement to run.
@@ -14,8 +14,8 @@ pub mod check;
 pub(crate) mod database;
 pub(crate) mod facts;
 pub mod head;
-pub mod prove;
 pub mod publication;
+pub mod resume_check;
 pub(crate) mod rollback;
 pub(crate) mod scratch;
 pub(crate) mod server_role;

@@ -13,7 +13,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
 use crate::admin::{TableName, quoted};
-use crate::conn::{QueryParameters, TypedQueries as _, translate};
+use crate::connect::{QueryParameters, TypedQueries as _, translate};
 
 /// The state of a publication, as the catalog shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

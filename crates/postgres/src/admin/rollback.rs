@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
 use super::{head, slot};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::wire::Lsn;
 use crate::{PostgresConnector, PostgresOptions};
 

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio_postgres::error::SqlState;
 
 use crate::admin::database;
-use crate::conn::{SessionPool, TypedQueries as _, text, translate};
+use crate::connect::{SessionPool, TypedQueries as _, dsn_parser, translate};
 use crate::name::{literal, quoted};
 use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 
@@ -29,7 +29,7 @@ pub(crate) struct ScratchDatabases(pub PostgresOptions);
 impl ScratchDatabases {
     /// Returns the connection string of the database `name`, with the login of the string `login`. A pooler would not
     /// know that database, so it has the address of the change feed.
-    fn conn_string(&self, name: &str, login: Option<&str>) -> Result<text::DsnPairs> {
+    fn conn_string(&self, name: &str, login: Option<&str>) -> Result<dsn_parser::DsnPairs> {
         let own = self
             .0
             .change_feed_conn_string
@@ -37,12 +37,12 @@ impl ScratchDatabases {
             .unwrap_or(&self.0.conn_string);
         let is_address = |(key, _): &(String, String)| ADDRESS.contains(&key.as_str());
 
-        let mut pairs = text::read(login.unwrap_or(own))?;
+        let mut pairs = dsn_parser::read(login.unwrap_or(own))?;
         pairs.retain(|pair| {
             !is_address(pair)
                 && !["database", "dbname", "options", "search_path"].contains(&pair.0.as_str())
         });
-        pairs.extend(text::read(own)?.into_iter().filter(is_address));
+        pairs.extend(dsn_parser::read(own)?.into_iter().filter(is_address));
         pairs.push(("dbname".to_owned(), name.to_owned()));
         Ok(pairs)
     }
@@ -83,7 +83,7 @@ impl ScratchSpace for ScratchDatabases {
     ) -> BoxedFuture<'a, ScratchStore> {
         Box::pin(async move {
             let options = PostgresOptions {
-                conn_string: text::write(&self.conn_string(name, None)?),
+                conn_string: dsn_parser::write(&self.conn_string(name, None)?),
                 change_feed_conn_string: None,
                 secrets: Vec::new(),
                 pool: SessionPool::default(),
@@ -118,7 +118,7 @@ impl ScratchSpace for ScratchDatabases {
                 )?;
                 store
                     .storage
-                    .insert(key.to_owned(), text::write(&pairs).into());
+                    .insert(key.to_owned(), dsn_parser::write(&pairs).into());
 
                 if let Some((_, user)) = pairs.iter().rfind(|(key, _)| key == "user") {
                     let role = quoted(user);

@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
-use crate::conn::conninfo::ConnInfo;
-use crate::conn::{TypedQueries as _, text, translate};
+use crate::connect::conninfo::ConnInfo;
+use crate::connect::{TypedQueries as _, dsn_parser, translate};
 use crate::name::quoted;
 use crate::options::AuthMode;
 use crate::{PostgresConnector, PostgresOptions, SessionSettings};
@@ -199,7 +199,7 @@ async fn try_password(
 }
 
 fn value_in(conn_string: &Value, wanted: &str) -> Option<String> {
-    let pairs = text::read(conn_string.as_str()?).ok()?;
+    let pairs = dsn_parser::read(conn_string.as_str()?).ok()?;
     pairs
         .into_iter()
         .rfind(|(key, _)| key == wanted)

@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::admin::head::{FLUSHED, column};
 use crate::admin::quoted;
-use crate::conn::{QueryError, ReplicationConn, TypedQueries as _, translate};
+use crate::connect::{QueryError, ReplicationConn, TypedQueries as _, translate};
 use crate::name::literal;
 use crate::wire::lsn::Lsn;
 

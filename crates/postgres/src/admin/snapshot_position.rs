@@ -19,8 +19,8 @@ use crate::admin::check_settings::{ServerSettings, last_slot, require_decoding};
 use crate::admin::head::{self, ServerIdentity};
 use crate::admin::slot::{self, SlotState};
 use crate::admin::{TableName, publication};
-use crate::conn::feed::FeedConnections;
-use crate::conn::{PostgresConnector, TypedQueries as _, translate};
+use crate::connect::feed::FeedConnections;
+use crate::connect::{PostgresConnector, TypedQueries as _, translate};
 use crate::options::PostgresOptions;
 use crate::wire::lsn::Lsn;
 

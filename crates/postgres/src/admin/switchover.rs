@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use crate::admin::{head, slot};
-use crate::conn::{TypedQueries as _, start_time, translate};
+use crate::connect::{TypedQueries as _, start_time, translate};
 use crate::wire::Lsn;
 use crate::{PostgresConnector, PostgresOptions, SessionSettings};
 

@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 
 use crate::admin::TableName;
 use crate::catalog::{self, CatalogPurpose, TablePattern, TableScope};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::shape::{ColumnShape, GeneratedColumn, TableShape};
 use crate::{name, sequence};
 

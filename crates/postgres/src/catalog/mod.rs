@@ -20,12 +20,12 @@ pub use pattern::{TablePattern, covers};
 pub(crate) use read::version;
 use tokio_postgres::Client;
 
-use crate::conn::TypedQueries as _;
-use crate::conn::errors::LOCKED;
+use crate::connect::TypedQueries as _;
+use crate::connect::errors::LOCKED;
 use crate::name::TableName;
 use crate::options::PostgresOptions;
 use crate::shape::TableShape;
-use crate::{kvrow, sequence};
+use crate::{kv_row, sequence};
 
 /// Expands to SQL that names the equality of the B-tree operator class `oc` for which `$condition` holds, or is null if
 /// a plain `=` finds it. An extension's operator may be outside the search path.
@@ -207,11 +207,11 @@ pub(crate) async fn teleport_counterpart(client: &Client) -> Result<Option<Table
 }
 
 /// Reads the definition of Teleport's table, if there is one. The definition always says that rows are in
-/// binary form. If a server streams rows as text, [`kvrow::KvColumnIndexes::to_binary`] converts them.
+/// binary form. If a server streams rows as text, [`kv_row::KvColumnIndexes::to_binary`] converts them.
 async fn teleport(client: &Client, need: CatalogPurpose) -> Result<FoundTables> {
     let mut found = read::tables(client, read::TableSelection::Teleport, need).await?;
     for shape in &mut found.tables {
-        kvrow::KvColumnIndexes::of(shape)?;
+        kv_row::KvColumnIndexes::of(shape)?;
         shape.flat_key = true;
         set_form(shape, true);
         if shape.key.len() != 1
@@ -220,7 +220,7 @@ async fn teleport(client: &Client, need: CatalogPurpose) -> Result<FoundTables> 
                 .iter()
                 .any(|&column| shape.columns[column].name != "key")
         {
-            return Err(kvrow::not_teleports(
+            return Err(kv_row::not_teleports(
                 shape,
                 "its primary key is not the column `key`",
             ));

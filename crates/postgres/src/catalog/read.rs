@@ -15,7 +15,7 @@ use super::key::{self, KeyIndexCandidate};
 use super::pattern::{TablePattern, covers};
 use super::types::TypeCatalog;
 use super::{CatalogPurpose, FoundTables, UnsupportedTable};
-use crate::conn::{QueryParameters, TypedQueries as _, translate};
+use crate::connect::{QueryParameters, TypedQueries as _, translate};
 
 /// `ATTACH PARTITION` updates the catalog's rows of a table's columns. So a table was created as a partition if one of
 /// these is as old as that of a system column.

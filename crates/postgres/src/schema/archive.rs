@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 
 use super::toc::{self, TocEntry};
 use crate::PostgresConnector;
-use crate::conn::TypedQueries as _;
+use crate::connect::TypedQueries as _;
 use crate::name::TableName;
 
 /// LIMIT: keys and indexes that are built at once. Each takes a connection and `maintenance_work_mem`.

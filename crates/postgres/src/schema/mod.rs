@@ -24,7 +24,7 @@ use self::tables::{SchemaRelations, TableInventory};
 use self::toc::TocEntry;
 use crate::PostgresConnector;
 use crate::catalog::{self, TablePattern};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name::TableName;
 use crate::shape::TableShape;
 use crate::writer::session::{WriterSession, get};
@@ -697,7 +697,7 @@ pub(crate) async fn refresh_views(
             && let Err(error) = sink.batch_execute(&sql).await
         {
             found.push(CheckFinding::warning(
-                crate::conn::translate_of_rows(&error, format!("refresh {name}")).to_string(),
+                crate::connect::translate_of_rows(&error, format!("refresh {name}")).to_string(),
                 sql,
             ));
         }

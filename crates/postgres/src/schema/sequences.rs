@@ -9,7 +9,7 @@ use driftless_core::model::{CheckFinding, FindingSeverity};
 
 use super::{SchemaSync, failed};
 use crate::catalog::{self, SequenceValue};
-use crate::conn::TypedQueries as _;
+use crate::connect::TypedQueries as _;
 use crate::shape::TableShape;
 use crate::writer::session::{WriterSession, get};
 use crate::writer::sql;

@@ -10,7 +10,7 @@ use driftless_core::model::CheckFinding;
 use tokio_postgres::Client;
 
 use super::{SchemaStage, diff, failed};
-use crate::conn::TypedQueries as _;
+use crate::connect::TypedQueries as _;
 use crate::name::TableName;
 use crate::name::quoted;
 use crate::shape::TableShape;

@@ -13,7 +13,7 @@ use crate::shape::TableShape;
 use crate::writer::destination::DestinationDatabase;
 use crate::writer::session::WriterSession;
 use crate::writer::target::DestinationTable;
-use crate::writer::{types, widen};
+use crate::writer::{add_columns, types};
 
 pub(crate) async fn align(
     destination: &DestinationDatabase,
@@ -89,7 +89,7 @@ pub(crate) async fn align(
                 && let Some(target) =
                     DestinationTable::find(&session, &shape.schema, &shape.name).await?
             {
-                note(widen::widen(&session, destination, &target, shape).await)?;
+                note(add_columns::widen(&session, destination, &target, shape).await)?;
             }
             if has_other_type(shape, other) {
                 note(types::extend(&session, shape).await)?;

@@ -16,17 +16,17 @@ use futures_util::future::join_all;
 use tokio_postgres::error::SqlState;
 
 use crate::audit;
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::schema::SchemaStage;
 use crate::shape::TableShape;
 use crate::sink::create::{self, dry_run};
 use crate::sink::survey::{DestinationSurvey, UpcomingRowOrigin};
 use crate::sink::{names, teleport};
+use crate::writer::add_columns::unfilled;
 use crate::writer::destination::DestinationDatabase;
 use crate::writer::locks;
 use crate::writer::session::WriterSession;
 use crate::writer::target::DestinationTable;
-use crate::writer::widen::unfilled;
 
 /// Returns the tables that were dropped, or that have a column without its values: see
 /// [`driftless_core::sink::Sink::lost`].

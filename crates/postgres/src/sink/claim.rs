@@ -21,7 +21,7 @@ use tokio_postgres::error::SqlState;
 
 use super::{keepalive, ledger};
 use crate::admin::check_sink;
-use crate::conn::{QueryParameters, TypedQueries as _, translate};
+use crate::connect::{QueryParameters, TypedQueries as _, translate};
 use crate::writer::destination::DestinationDatabase;
 use crate::writer::fence::{HOLD, end_sessions};
 use crate::writer::lane::PgLane;
@@ -302,7 +302,7 @@ async fn record_claim(
     Ok(())
 }
 
-/// Replaces the control record: see [`driftless_core::control::ControlStore::swap`].
+/// Replaces the control record: see [`driftless_core::control_record::ControlStore::swap`].
 pub(crate) async fn swap_control(
     destination: &DestinationDatabase,
     seen: Option<&str>,

@@ -9,7 +9,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::CheckFinding;
 use tokio_postgres::error::SqlState;
 
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name::{literal, qualified, quoted, unless};
 use crate::shape::{ReplicaIdentity, TableShape};
 use crate::writer::session::WriterSession;

@@ -10,7 +10,7 @@ use driftless_core::model::{PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
 use super::{claim, ledger};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::writer::destination::DestinationDatabase;
 use crate::writer::session::refuse_standby;
 

@@ -7,7 +7,7 @@
 use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
 
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::shape::TableShape;
 use crate::writer::session::{WriterSession, get};
 use crate::writer::target::DestinationTable;

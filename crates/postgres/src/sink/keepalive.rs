@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use crate::conn::{SessionSettings, translate};
+use crate::connect::{SessionSettings, translate};
 use crate::writer::destination::DestinationDatabase;
 
 /// Makes keepalives wait for neither the disk nor a synchronous standby, because a lost keepalive does no harm.

@@ -14,7 +14,7 @@ use driftless_core::error::Result;
 use driftless_core::model::{LaneRecord, PartitionId, PipelineId, PipelineRecord};
 use tokio_postgres::Client;
 
-use crate::conn::{QueryParameters, TypedQueries as _, translate};
+use crate::connect::{QueryParameters, TypedQueries as _, translate};
 use crate::writer::session::{get, unsigned};
 
 /// Creates the schema `driftless` and its tables, unless they exist. Avoids `create schema if not exists`, which fails
@@ -199,7 +199,7 @@ pub(crate) async fn delete_lanes(
         .await
 }
 
-/// Reads the control record: see [`driftless_core::control::ControlStore::load`].
+/// Reads the control record: see [`driftless_core::control_record::ControlStore::load`].
 pub(crate) async fn load_control(client: &Client) -> Result<Option<String>> {
     let broken = |error| translate(&error, "read the control record");
     // A query of a missing table would put an error into the server's log every few seconds.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use driftless_core::error::Result;
 use uuid::Uuid;
 
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name;
 use crate::shape::TableShape;
 use crate::writer::session::WriterSession;

@@ -6,7 +6,7 @@ use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{CheckFinding, DataLayout, LaneClaim, SourceTable};
 
 use super::{build, create, ledger, teleport};
-use crate::conn::TypedQueries;
+use crate::connect::TypedQueries;
 use crate::writer::destination::DestinationDatabase;
 use crate::writer::locks;
 use crate::writer::session::WriterSession;

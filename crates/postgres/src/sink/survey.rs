@@ -7,14 +7,14 @@ use driftless_core::model::CheckFinding;
 use tokio_postgres::error::SqlState;
 
 use super::{build, indexes, names, teleport};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name::quoted;
 use crate::schema::diff;
 use crate::shape::{ColumnShape, TableShape};
 use crate::writer::destination::DestinationDatabase;
 use crate::writer::session::WriterSession;
 use crate::writer::target::DestinationTable;
-use crate::writer::{types, widen};
+use crate::writer::{add_columns, types};
 use crate::{catalog, name};
 
 /// Returns the statements that remove what keeps the columns `$2` of table `$1` from getting another type.
@@ -130,7 +130,7 @@ impl<'a> DestinationSurvey<'a> {
             self.findings
                 .extend(indexes::differences(session, &target, shape).await?);
         }
-        match widen::renamed(&target, shape, destination.fitted(&target.name).as_deref()) {
+        match add_columns::renamed(&target, shape, destination.fitted(&target.name).as_deref()) {
             Some(why) if next == UpcomingRowOrigin::Stream && !is_dry => {
                 tracing::warn!(
                     "driftless will reach a schema change that it cannot replicate: {why}"
@@ -138,7 +138,7 @@ impl<'a> DestinationSurvey<'a> {
                 return Ok(());
             }
             None if next != UpcomingRowOrigin::Load => {
-                let new = widen::additions(
+                let new = add_columns::additions(
                     destination,
                     &target,
                     shape,
@@ -147,7 +147,7 @@ impl<'a> DestinationSurvey<'a> {
                 if is_dry && !new.is_empty() {
                     return Ok(());
                 }
-                if widen::add_columns(session, destination, &target, shape, new).await? {
+                if add_columns::add_columns(session, destination, &target, shape, new).await? {
                     target = DestinationTable::find(session, &shape.schema, &shape.name)
                         .await?
                         .unwrap_or(target);
@@ -243,10 +243,11 @@ impl<'a> DestinationSurvey<'a> {
                 .filter(|_| lacks_key)
                 .unwrap_or_else(|| ALTER.to_owned()));
         };
-        if self.next == UpcomingRowOrigin::Resync && shape.columns.iter().any(widen::needs_objects)
+        if self.next == UpcomingRowOrigin::Resync
+            && shape.columns.iter().any(add_columns::needs_objects)
         {
             // The statements may name them.
-            widen::create_types(self.session, self.destination, shape).await?;
+            add_columns::create_types(self.session, self.destination, shape).await?;
         }
         let is_retyped = |one: &&ColumnShape| {
             shape

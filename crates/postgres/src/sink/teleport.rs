@@ -6,12 +6,12 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{CheckpointEntry, Position};
 
 use super::create;
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name::{literal, qualified};
 use crate::shape::{CreateTableScript, TableShape};
 use crate::writer::session::WriterSession;
 use crate::writer::target::DestinationTable;
-use crate::{audit, kvrow};
+use crate::{audit, kv_row};
 
 /// The version of Teleport's schema that driftless knows.
 const VERSION: i32 = 2;
@@ -58,7 +58,7 @@ fn handover(table: &str) -> String {
 /// Returns the definition from which `kv` is created.
 pub(super) fn kv(schema: &str) -> TableShape {
     with_script(
-        kvrow::shape(schema),
+        kv_row::shape(schema),
         "key bytea not null, value bytea not null, expires timestamptz, revision uuid not null",
     )
 }
@@ -141,7 +141,7 @@ pub(crate) async fn is_complete(session: &WriterSession) -> Result<bool> {
         DestinationTable::find(session, schema, "backend_version")
     );
     let Some(kv) = kv? else { return Ok(false) };
-    let mut misfits = kv.misfits(&kvrow::shape(schema), &[]);
+    let mut misfits = kv.misfits(&kv_row::shape(schema), &[]);
     if !kv.has_key(&["key"]) {
         misfits.push("has no unique index on key".into());
     }

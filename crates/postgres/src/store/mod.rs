@@ -42,7 +42,7 @@ use tokio_postgres::{Row, RowStream};
 use visible::wait_for_open_transactions;
 
 use crate::catalog::{self, CatalogPurpose, TableScope, UnsupportedTable};
-use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
 use crate::schema::script::TableScriptCache;
 use crate::shape::TableShape;
 use crate::{PostgresSource, fingerprint, sequence};

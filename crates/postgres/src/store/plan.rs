@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::super::rowcodec::{self, ColumnValue};
+use super::super::body::{self, ColumnValue};
 use super::super::shape::{ColumnShape, TableShape};
 use super::super::writer::arrays::{BufferPool, ColumnArray, EncodedParameter, RawValue};
 use super::super::writer::sql::ValueEncoding;
@@ -254,7 +254,7 @@ impl TableReadPlan {
             .map(|_| ColumnArray::new(&buffers))
             .collect();
         for key in keys {
-            let mut columns = rowcodec::key_columns(&self.shape, key);
+            let mut columns = body::key_columns(&self.shape, key);
             for array in &mut arrays {
                 let column = columns
                     .next()
@@ -313,7 +313,7 @@ impl TableReadPlan {
         for index in count..2 * count {
             let column = field(index)
                 .ok_or_else(|| Error::corrupt("cannot scan a table: a key column is null"))?;
-            rowcodec::push_bytes(&mut entry.key, column);
+            body::push_bytes(&mut entry.key, column);
         }
         Ok(entry)
     }
@@ -325,17 +325,17 @@ impl TableReadPlan {
         scratch: &mut RowBuffers,
     ) -> Result<()> {
         scratch.body.clear();
-        rowcodec::begin(&mut scratch.body, self.shape.columns.len());
+        body::begin(&mut scratch.body, self.shape.columns.len());
         for (index, column) in self.shape.columns.iter().enumerate() {
             let value = match field(index) {
                 None => ColumnValue::Null,
                 Some(bytes) if column.binary => ColumnValue::Binary(bytes),
                 Some(bytes) => ColumnValue::Text(bytes),
             };
-            rowcodec::push(&mut scratch.body, value);
+            body::push(&mut scratch.body, value);
         }
         scratch.key.clear();
-        rowcodec::key_of(&self.shape, &scratch.body, &mut scratch.key)
+        body::key_of(&self.shape, &scratch.body, &mut scratch.key)
     }
 }
 

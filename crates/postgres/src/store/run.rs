@@ -21,7 +21,7 @@ use super::plan::{KeyCursor, RowBuffers, TableReadPlan, field};
 use super::range::RangeBounds;
 use super::sessions::{SnapshotSession, SnapshotSessions};
 use super::{MAX_SKIPPED, PgStore};
-use crate::conn::{PostgresConnector, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, TypedQueries as _, translate};
 
 /// LIMIT: how long the server keeps the sorted keys of an idle scan. If a slow sink delays the next page for longer,
 /// the server sorts again. Servers before version 14 have no such limit. There an abandoned run stays until the next

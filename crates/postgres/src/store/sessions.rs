@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_postgres::Client;
 
-use crate::conn::{
+use crate::connect::{
     PooledSession, PostgresConnector, SessionSettings, TypedQueries as _, translate,
 };
 

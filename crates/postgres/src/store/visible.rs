@@ -6,7 +6,7 @@ use driftless_core::backoff::RetryBackoff;
 use driftless_core::error::Result;
 use driftless_core::telemetry::waits::WaitGuard;
 
-use crate::conn::{PostgresConnector, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, TypedQueries as _, translate};
 
 /// Waits until every transaction that is now open has ended.
 ///

@@ -16,7 +16,7 @@ use driftless_core::model::{
 
 use super::relations::{FollowedTable, RelationCache};
 use super::sequences::{SequenceReading, SinkSequences, integer};
-use crate::rowcodec::{self, ColumnValue, ColumnValueIter};
+use crate::body::{self, ColumnValue, ColumnValueIter};
 use crate::sequence;
 use crate::wire::Lsn;
 use crate::wire::pgoutput::{OldTuple, PgoutputMessage, TupleData};
@@ -307,7 +307,7 @@ fn encode_key(followed: &FollowedTable, tuple: TupleData<'_>, out: &mut Vec<u8>)
         ));
     }
     out.clear();
-    rowcodec::key_of(&followed.shape, tuple.body, out)
+    body::key_of(&followed.shape, tuple.body, out)
 }
 
 /// Writes the row `new` to `out`, and takes the values that it lacks from the row `older`. Unless `all` is set, fills
@@ -323,7 +323,7 @@ fn fill(
     let pairs =
         ColumnValueIter::expect(new.body, count)?.zip(ColumnValueIter::expect(older.body, count)?);
     out.clear();
-    rowcodec::begin(out, count);
+    body::begin(out, count);
     let mut has_omitted = false;
     for (index, (value, older)) in pairs.enumerate() {
         let (mut value, older) = (value?, older?);
@@ -331,7 +331,7 @@ fn fill(
             value = older;
         }
         has_omitted |= value == ColumnValue::Unchanged;
-        rowcodec::push(out, value);
+        body::push(out, value);
     }
     Ok(has_omitted)
 }

@@ -1,7 +1,7 @@
 //! Tests that messages become the expected batches.
 
 use super::*;
-use crate::kvrow;
+use crate::kv_row;
 use crate::shape::{ColumnShape, TableShape};
 use crate::stream::relations::FollowedTable;
 use crate::wire::pgoutput;
@@ -31,9 +31,9 @@ fn relations() -> RelationCache {
 /// A tuple in the stream's form: `~` null, `?` unchanged, else text.
 fn tuple(values: &[&str]) -> Vec<u8> {
     let mut out = Vec::new();
-    rowcodec::begin(&mut out, values.len());
+    body::begin(&mut out, values.len());
     for value in values {
-        rowcodec::push(
+        body::push(
             &mut out,
             match *value {
                 "~" => ColumnValue::Null,
@@ -373,8 +373,8 @@ fn impossible_message_is_corrupt_and_shows_no_value() {
 #[test]
 fn text_rows_of_kv_become_binary_rows() {
     let mut bench = Bench::from(&Position::Start);
-    let shape = kvrow::shape("public");
-    let text = Some(kvrow::KvColumnIndexes::of(&shape).unwrap());
+    let shape = kv_row::shape("public");
+    let text = Some(kv_row::KvColumnIndexes::of(&shape).unwrap());
     bench
         .relations
         .insert(TABLE, Some(FollowedTable::new(shape, text)));
@@ -402,7 +402,7 @@ fn text_rows_of_kv_become_binary_rows() {
             (ChangeOp::Delete, b"/b")
         ]
     );
-    let kv = kvrow::KvColumnIndexes::of(&kvrow::shape("public")).unwrap();
+    let kv = kv_row::KvColumnIndexes::of(&kv_row::shape("public")).unwrap();
     let (mut first, mut second) = (Vec::new(), Vec::new());
     let mut item = kv.to_item(batch.row(0).body).unwrap();
     assert_eq!(

@@ -11,7 +11,7 @@ use tokio_postgres::Client;
 use super::relations::TableDefinitionLookup;
 use crate::admin::{head, publication};
 use crate::catalog::{self, CatalogPurpose, FoundSequences, TableScope};
-use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
 use crate::schema::script::TableScriptCache;
 use crate::shape::TableShape;
 use crate::wire::Lsn;

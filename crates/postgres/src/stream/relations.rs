@@ -19,7 +19,7 @@ use hashbrown::HashMap;
 
 use super::sequences::{self, SerialColumn};
 use crate::catalog::{self, FoundSequences};
-use crate::kvrow::KvColumnIndexes;
+use crate::kv_row::KvColumnIndexes;
 use crate::name;
 use crate::shape::{ColumnShape, TableShape};
 use crate::wire::Lsn;

@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::relations::TableDefinitionLookup;
+use crate::body::ColumnValue;
 use crate::catalog::SequenceValue;
 use crate::name;
-use crate::rowcodec::ColumnValue;
 use crate::shape::TableShape;
 use crate::wire::Lsn;
 

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, DataLayout, PartitionId};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source};
 use parking_lot::Mutex;
 use tokio_postgres::Client;
@@ -22,10 +22,10 @@ use super::tail::PostgresTail;
 use super::watch::SlotMonitor;
 use crate::admin::check_settings::{ServerSettings, require_decoding};
 use crate::admin::head::{self, HeadTracker, ServerIdentity};
-use crate::admin::{TableName, prove, publication, slot, snapshot_position, waits_for};
+use crate::admin::{TableName, publication, resume_check, slot, snapshot_position, waits_for};
 use crate::catalog::{self, CatalogPurpose, TableScope};
-use crate::conn::feed::{FeedConnections, SpareConnections};
-use crate::conn::{
+use crate::connect::feed::{FeedConnections, SpareConnections};
+use crate::connect::{
     PooledSession, PostgresConnector, ReplicationConn, TypedQueries as _, translate,
 };
 use crate::options::PostgresOptions;
@@ -222,12 +222,12 @@ impl PostgresSource {
         if was_standby {
             refuse_promoted(&client).await?;
         }
-        let server = prove::ServerResumeState {
+        let server = resume_check::ServerResumeState {
             identity: &identity,
             flushed,
             ancestors: &ancestors,
         };
-        let start = prove::prove(&server, &name, state.as_ref(), from)?;
+        let start = resume_check::prove(&server, &name, state.as_ref(), from)?;
 
         if waits_for(
             facts.text("synchronous_standby_names"),

@@ -18,11 +18,11 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, RowStream};
 
 use crate::admin::check_settings::{ServerSettings, last_slot, require_decoding};
+use crate::body::{self, ColumnValue};
 use crate::catalog::{self, CatalogPurpose, TableScope};
-use crate::conn::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
+use crate::connect::{PostgresConnector, SessionSettings, TypedQueries as _, translate};
 use crate::name::{TableName, literal, qualified};
 use crate::options::PostgresOptions;
-use crate::rowcodec::{self, ColumnValue};
 use crate::shape::{ColumnShape, TableShape};
 use crate::wire::test_decoding::{self, DecodedChange, TextDatum, TextTuple};
 
@@ -253,7 +253,7 @@ impl SeenTable {
     /// Returns an empty key if the log lacks a part of it, as it does without a replica identity.
     fn key(&self, tuple: &TextTuple) -> Result<Vec<u8>> {
         let mut key = Vec::new();
-        if rowcodec::key_of(&self.shape, &self.body(tuple), &mut key).is_err() {
+        if body::key_of(&self.shape, &self.body(tuple), &mut key).is_err() {
             return Ok(Vec::new());
         }
         if !self.shape.flat_key {
@@ -266,16 +266,16 @@ impl SeenTable {
 
     fn body(&self, tuple: &TextTuple) -> Vec<u8> {
         let mut body = Vec::new();
-        rowcodec::begin(&mut body, self.shape.columns.len());
+        body::begin(&mut body, self.shape.columns.len());
 
         for column in &self.shape.columns {
             match datum(tuple, &column.name) {
-                None | Some(TextDatum::Null) => rowcodec::push(&mut body, ColumnValue::Null),
+                None | Some(TextDatum::Null) => body::push(&mut body, ColumnValue::Null),
                 Some(TextDatum::Text(text)) => {
-                    rowcodec::push(&mut body, ColumnValue::Text(text.as_bytes()))
+                    body::push(&mut body, ColumnValue::Text(text.as_bytes()))
                 }
                 Some(TextDatum::Unchanged) => {
-                    rowcodec::push(&mut body, ColumnValue::Text(unavailable(column).as_bytes()));
+                    body::push(&mut body, ColumnValue::Text(unavailable(column).as_bytes()));
                 }
             }
         }

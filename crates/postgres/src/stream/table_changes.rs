@@ -18,7 +18,7 @@ use tokio_postgres::Client;
 use crate::admin::publication::{self, PublicationState};
 use crate::admin::{TableName, quoted};
 use crate::catalog::{FoundTables, UnsupportedTable};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::fingerprint;
 use crate::shape::TableShape;
 

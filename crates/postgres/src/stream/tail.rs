@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream};
 use hashbrown::HashMap;
 use tokio::task::JoinHandle;

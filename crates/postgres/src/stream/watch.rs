@@ -34,7 +34,7 @@ use super::table_changes::{self, CatalogDifferences, TableStates};
 use crate::admin::slot::{self, SlotState, WalRetentionLevel};
 use crate::admin::{publication, snapshot_position};
 use crate::catalog::{self, CatalogPurpose, FoundTables, TableScope};
-use crate::conn::{PostgresConnector, SessionSettings};
+use crate::connect::{PostgresConnector, SessionSettings};
 use crate::options::PostgresOptions;
 use crate::wire::Lsn;
 

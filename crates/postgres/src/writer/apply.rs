@@ -19,7 +19,7 @@ use super::session::get;
 use super::sort::{SortedChanges, TableChangeGroup};
 use super::sql::{self, ValueEncoding};
 use super::target::TableBinding;
-use crate::rowcodec::{ColumnValue, ColumnValueIter, key_columns};
+use crate::body::{ColumnValue, ColumnValueIter, key_columns};
 
 /// A way to write rows. The writer tries the ways in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

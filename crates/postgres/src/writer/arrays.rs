@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
 use super::sql::ValueEncoding;
-use crate::rowcodec::ColumnValue;
+use crate::body::ColumnValue;
 
 /// Bytes of an array before its first element.
 const HEADER: usize = 20;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, SourceTable};
 
+use super::add_columns::{accept, widen};
 use super::destination::DestinationDatabase;
 use super::session::WriterSession;
 use super::target::{DestinationTable, TableBinding};
-use super::widen::{accept, widen};
 use crate::shape::TableShape;
-use crate::{kvrow, name};
+use crate::{kv_row, name};
 
 /// One session's cache of the destination's table definitions.
 #[derive(Default)]
@@ -104,7 +104,7 @@ impl TableBindingCache {
         }
         match (layout, TableShape::of(table)) {
             // A body from another backend is a row of `kv` as Teleport writes it.
-            (DataLayout::Cluster, Err(_)) => Ok(Arc::new(kvrow::shape(&session.schema))),
+            (DataLayout::Cluster, Err(_)) => Ok(Arc::new(kv_row::shape(&session.schema))),
             (_, shape) => shape,
         }
     }

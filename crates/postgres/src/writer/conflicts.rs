@@ -23,9 +23,9 @@ use super::session::get;
 use super::sort::{SortedChanges, TableChangeGroup};
 use super::sql;
 use super::target::TableBinding;
+use crate::body::{ColumnValue, ColumnValueIter, push_bytes};
 use crate::catalog::equality;
-use crate::conn::TypedQueries as _;
-use crate::rowcodec::{ColumnValue, ColumnValueIter, push_bytes};
+use crate::connect::TypedQueries as _;
 use crate::shape::TableShape;
 
 /// LIMIT: pairs of rows in one query to the source. The answer is held in memory.

@@ -10,7 +10,7 @@ use driftless_core::store::RowStore;
 use parking_lot::{Mutex, Once};
 use tokio_postgres::Client;
 
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::schema::SchemaSync;
 use crate::shape::TableShape;
 use crate::{PostgresConnector, PostgresOptions};

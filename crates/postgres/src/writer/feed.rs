@@ -22,8 +22,8 @@ use super::session::{WriterSession, start};
 use super::sort::SortedChanges;
 use super::sql::{self, FeedColumn, StatementInput, ValueEncoding};
 use super::target::TableBinding;
+use crate::body::ColumnValue;
 use crate::name::TableName;
-use crate::rowcodec::ColumnValue;
 
 /// LIMIT: bytes of rows in one statement's parameters. The server holds several copies of a parameter. With rows of 0.5
 /// KiB and two cores, arrays of 100 to 10 000 rows reached 140 000 to 190 000 upserts/s, and a temporary table 93 000.

@@ -16,7 +16,7 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use tokio_postgres::Client;
 
 use super::session::{get, unsigned};
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 
 /// LIMIT: how long to wait for the end of a terminated session. A session normally ends within milliseconds, unless its
 /// server process hangs in the kernel.

@@ -4,8 +4,8 @@
 
 use driftless_core::model::{ChangeSelection, shown};
 
+use crate::body::{ColumnValue, ColumnValueIter};
 use crate::name;
-use crate::rowcodec::{ColumnValue, ColumnValueIter};
 use crate::shape::{ColumnShape, TableShape, TableShapeCache};
 
 /// The OIDs of `json` and `xml`, whose binary form is their text.

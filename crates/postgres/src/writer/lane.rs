@@ -25,8 +25,8 @@ use super::session::{WriterSession, unsigned};
 use super::sort::SortedChanges;
 use super::target::refuse_unlogged;
 use super::{fence, sql, types};
-use crate::conn::TypedQueries;
-use crate::conn::translate;
+use crate::connect::TypedQueries;
+use crate::connect::translate;
 
 /// Whether a transaction is open with staged changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -490,7 +490,7 @@ impl PgLane {
             // The next session begins by creating the missing partition.
             TransactionFailure::Other(error)
                 if self.destination.schema().is_some()
-                    && crate::conn::errors::lacks_partition(&error) =>
+                    && crate::connect::errors::lacks_partition(&error) =>
             {
                 Err(TransactionFailure::Other(Error::new(
                     ErrorKind::StageLost,

@@ -12,12 +12,12 @@ use driftless_core::telemetry::waits::WaitGuard;
 
 use super::destination::DestinationDatabase;
 use super::session::WriterSession;
-use crate::conn::errors::LOCKED;
-use crate::conn::{self, TypedQueries as _, translate};
+use crate::connect::errors::LOCKED;
+use crate::connect::{self, TypedQueries as _, translate};
 
 /// LIMIT: how long readers of a table may wait behind a statement that needs an exclusive lock.
 pub(crate) const SET_SHORT_TIMEOUT: &str = "set lock_timeout = '1s'";
-/// Restores the lock timeout of [`conn::SessionSettings::WRITE`] after [`SET_SHORT_TIMEOUT`].
+/// Restores the lock timeout of [`connect::SessionSettings::WRITE`] after [`SET_SHORT_TIMEOUT`].
 pub(crate) const RESTORE_TIMEOUT: &str = "set lock_timeout = '60s'";
 /// LIMIT: how long a statement that only reads waits for a lock, before it fails.
 pub(crate) const SET_READ_TIMEOUT: &str = "set lock_timeout = '5s'";
@@ -93,7 +93,7 @@ const ATTEMPT: &str = "ask the destination which session holds a lock";
 async fn lock_holders(destination: &DestinationDatabase, table: &str) -> Result<Option<String>> {
     let client = destination
         .endpoint
-        .session(&conn::SessionSettings::ADMIN)
+        .session(&connect::SessionSettings::ADMIN)
         .await?;
     let holders = client
         .value(&format!("{TABLE_USERS} {NAMES}"), &[&table])
@@ -105,7 +105,7 @@ async fn lock_holders(destination: &DestinationDatabase, table: &str) -> Result<
 async fn describe_blocker(destination: &DestinationDatabase) -> Result<Option<String>> {
     let client = destination
         .endpoint
-        .session(&conn::SessionSettings::ADMIN)
+        .session(&connect::SessionSettings::ADMIN)
         .await?;
     let broken = |error| translate(&error, ATTEMPT);
     let holder: Option<String> = client

@@ -9,9 +9,10 @@
 //!   [`arrays`] their parameters.
 //! - [`session`] connects to the server, and [`target`] and [`bindings`] describe its tables. [`locks`] waits for
 //!   tables that other sessions use.
-//! - [`conflicts`] decides between conflicting rows. [`widen`] adds new columns of the source's tables, and [`types`]
+//! - [`conflicts`] decides between conflicting rows. [`add_columns`] adds new columns of the source's tables, and [`types`]
 //!   adds new enum labels and attributes of composite types.
 
+pub(crate) mod add_columns;
 pub(crate) mod apply;
 pub(crate) mod arrays;
 pub(crate) mod bindings;
@@ -29,7 +30,6 @@ pub(crate) mod sort;
 pub(crate) mod sql;
 pub(crate) mod target;
 pub(crate) mod types;
-pub(crate) mod widen;
 
 use std::sync::Arc;
 

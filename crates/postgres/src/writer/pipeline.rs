@@ -11,7 +11,7 @@ use super::invalid_text::describe_invalid_text;
 use super::locks;
 use super::session::{PendingStatement, answer};
 use super::target::DestinationTable;
-use crate::conn::{translate, translate_of_rows};
+use crate::connect::{translate, translate_of_rows};
 use crate::name::quoted;
 
 /// The purpose of a statement.

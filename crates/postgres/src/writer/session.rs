@@ -14,13 +14,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use driftless_core::control;
+use driftless_core::control_record;
 use driftless_core::error::{Error, Result};
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Statement};
 
 use super::destination::DestinationDatabase;
-use crate::conn::{self, TypedQueries as _, translate};
+use crate::connect::{self, TypedQueries as _, translate};
 use crate::shape::TableShape;
 
 /// Settings that every role may change.
@@ -104,7 +104,7 @@ impl WriterSession {
     pub(crate) async fn open(destination: &DestinationDatabase) -> Result<Self> {
         let client = destination
             .endpoint
-            .borrow_as(conn::SessionSettings::WRITE)
+            .borrow_as(connect::SessionSettings::WRITE)
             .await?
             .keep();
         let broken = |error| translate(&error, "set up a session at the destination");
@@ -202,7 +202,7 @@ pub(crate) async fn refuse_standby(client: &Client) -> Result<()> {
     {
         true => Err(Error::transient(
             "cannot open the destination: its server is a standby; promote it, or connect to its primary",
-        ).with_code(control::STANDBY)),
+        ).with_code(control_record::STANDBY)),
         false => Ok(()),
     }
 }

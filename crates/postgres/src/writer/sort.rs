@@ -14,7 +14,7 @@ use super::bindings::TableBindingCache;
 use super::destination::DestinationDatabase;
 use super::session::WriterSession;
 use super::target::TableBinding;
-use crate::rowcodec::{ColumnValue, ColumnValueIter, begin, push};
+use crate::body::{ColumnValue, ColumnValueIter, begin, push};
 
 /// A commit's changes to one version of a table's definition. The lists hold indexes into the commit's changes.
 pub(crate) struct TableChangeGroup {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::SourceTable;
 
+use super::add_columns;
 use super::destination::DestinationDatabase;
 use super::session::{WriterSession, get};
 use super::sql::{FeedColumn, ValueEncoding};
-use super::widen;
 use crate::catalog::equality;
-use crate::conn::{QueryParameters, TypedQueries as _, translate};
+use crate::connect::{QueryParameters, TypedQueries as _, translate};
 use crate::name;
 use crate::name::{qualified, quoted};
 use crate::shape::{ColumnShape, TableShape};
@@ -297,7 +297,7 @@ pub(crate) struct TableBinding {
     /// Whether an upsert skips existing rows that are already equal.
     pub skip_equal: bool,
     /// The columns that the source's table has gained since the definition `shape`. Rows in that old definition lack
-    /// these columns, so each entry also has the value to write: see [`widen::backfills`].
+    /// these columns, so each entry also has the value to write: see [`add_columns::backfills`].
     pub backfills: Vec<(String, String)>,
 }
 
@@ -314,8 +314,9 @@ impl TableBinding {
         skip_equal: bool,
         latest: Option<&TableShape>,
     ) -> Result<Self> {
-        let backfills =
-            latest.map_or_else(Vec::new, |latest| widen::backfills(&target, &shape, latest));
+        let backfills = latest.map_or_else(Vec::new, |latest| {
+            add_columns::backfills(&target, &shape, latest)
+        });
         target.fit(&shape, &backfills)?;
         let index = |column: &ColumnShape| {
             target

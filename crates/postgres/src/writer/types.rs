@@ -11,7 +11,7 @@ use driftless_core::model::ChangeSelection;
 
 use super::destination::DestinationDatabase;
 use super::session::WriterSession;
-use crate::conn::{TypedQueries as _, translate};
+use crate::connect::{TypedQueries as _, translate};
 use crate::name::{collate, literal, qualified, quoted};
 use crate::shape::{TableShape, UserTypeKind};
 

@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::Checkpoint;
 use driftless_core::source::Source as _;
-use driftless_postgres::admin::{TableName, head, prove, publication, slot, snapshot_position};
+use driftless_postgres::admin::{
+    TableName, head, publication, resume_check, slot, snapshot_position,
+};
 use driftless_postgres::wire::lsn::Lsn;
 use driftless_postgres::{
     PostgresConnector, PostgresOptions, PostgresSource, ReplicationConn, SessionSettings,
 };
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::until::{PATIENCE, until};
 use tokio_postgres::Client;
 
@@ -25,8 +27,8 @@ struct OneTableDatabase {
 
 impl OneTableDatabase {
     fn new(hint: &str) -> Self {
-        let database = pg::primary().database(hint);
-        let options = pg_options(database.clone(), pg::primary().url(&database));
+        let database = postgres::primary().database(hint);
+        let options = pg_options(database.clone(), postgres::primary().url(&database));
         let endpoint = PostgresConnector::new(&options).unwrap();
         let this = Self {
             database,
@@ -38,7 +40,7 @@ impl OneTableDatabase {
     }
 
     fn psql(&self, sql: &str) -> String {
-        pg::primary().psql(&self.database, sql)
+        postgres::primary().psql(&self.database, sql)
     }
 
     fn slot(&self, column: &str) -> String {
@@ -66,13 +68,13 @@ impl OneTableDatabase {
         );
         let identity = head::identify(&mut conn).await.unwrap();
         let ancestors = head::ancestors(&mut conn, identity.timeline).await.unwrap();
-        let server = prove::ServerResumeState {
+        let server = resume_check::ServerResumeState {
             identity: &identity,
             flushed: head::flushed(&client).await.unwrap(),
             ancestors: &ancestors,
         };
         let state = slot::inspect(&client, &self.options.slot()).await.unwrap();
-        prove::prove(&server, &self.options.slot(), state.as_ref(), from)
+        resume_check::prove(&server, &self.options.slot(), state.as_ref(), from)
     }
 }
 
@@ -82,7 +84,7 @@ impl Drop for OneTableDatabase {
             "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = '{}' and not active",
             self.options.slot()
         );
-        drop(pg::primary().try_psql("postgres", &sql));
+        drop(postgres::primary().try_psql("postgres", &sql));
     }
 }
 
@@ -157,7 +159,7 @@ async fn a_pin_waits_only_for_transactions_that_were_already_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_transaction_on_a_quiet_server_does_not_move_the_head() {
     // A separate server, because each transaction on a server moves its head, whatever the database.
-    let server = pg::PostgresServer::start("quiet", &["autovacuum=off"]);
+    let server = postgres::PostgresServer::start("quiet", &["autovacuum=off"]);
     let database = server.database("quiet");
     server.psql(&database, "create table a (id int primary key, v text)");
     let options = pg_options(database.clone(), server.url(&database));
@@ -207,7 +209,7 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
         .unwrap()
         .get(0);
     let (client, mut conn) = (f.client().await, f.endpoint.replication().await.unwrap());
-    let lines = driftless_testkit::log::CapturedLog::default();
+    let lines = driftless_testkit::log_capture::CapturedLog::default();
     let made = lines.during(async {
         let create = slot::create(
             &mut conn,
@@ -320,7 +322,7 @@ async fn a_recreated_or_missing_slot_is_a_gap() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slot_that_lost_its_log_is_replaced_by_the_next_pin() {
-    let server = pg::PostgresServer::start(
+    let server = postgres::PostgresServer::start(
         "small-wal",
         &[
             "max_slot_wal_keep_size=1MB",
@@ -456,7 +458,7 @@ async fn printed_statements_create_what_driftless_may_not() {
     ));
     let conn_string = format!(
         "host=127.0.0.1 port={} dbname={} user={role} password=planted-weak",
-        pg::primary().port,
+        postgres::primary().port,
         f.database
     );
     let weak = pg_options(f.options.pipeline.clone(), conn_string);
@@ -487,7 +489,7 @@ async fn printed_statements_create_what_driftless_may_not() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_failover_only_positions_before_the_fork_are_valid() {
-    let server = pg::PostgresServer::start("failover", &[]);
+    let server = postgres::PostgresServer::start("failover", &[]);
     let options = pg_options("failover", server.url("postgres"));
     let f = OneTableDatabase {
         database: "postgres".into(),
@@ -568,6 +570,7 @@ async fn take_position(
     tables: &[TableName],
     followed: bool,
 ) -> driftless_core::error::Result<snapshot_position::SnapshotPosition> {
-    let mut connections = driftless_postgres::conn::feed::FeedConnections::open(endpoint).await?;
+    let mut connections =
+        driftless_postgres::connect::feed::FeedConnections::open(endpoint).await?;
     snapshot_position::snapshot_position(&mut connections, options, tables, followed).await
 }

@@ -5,7 +5,7 @@ use driftless_core::source::Source;
 use driftless_postgres::PostgresOptions;
 use driftless_postgres::admin::check;
 use driftless_postgres::stream::PostgresSource;
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 
 use crate::pg_options;
 
@@ -13,7 +13,7 @@ fn errors(findings: &[CheckFinding]) -> Vec<&CheckFinding> {
     for finding in findings {
         let text = format!("{finding:?}");
         assert!(
-            !text.contains("planted") && !text.contains(pg::PASSWORD),
+            !text.contains("planted") && !text.contains(postgres::PASSWORD),
             "{text}"
         );
     }
@@ -30,7 +30,7 @@ fn has(findings: &[CheckFinding], level: FindingSeverity, words: &str) -> bool {
 }
 
 fn raw(database: &str, user: &str, password: &str) -> PostgresOptions {
-    let port = pg::primary().port;
+    let port = postgres::primary().port;
     let conn_string =
         format!("host=127.0.0.1 port={port} dbname={database} user={user} password={password}");
     PostgresOptions {
@@ -42,9 +42,9 @@ fn raw(database: &str, user: &str, password: &str) -> PostgresOptions {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_correct_source_has_no_errors() {
-    let database = pg::primary().database("check_fine");
-    pg::primary().psql(&database, "create table a (id int primary key)");
-    let findings = check::source(&raw(&database, "postgres", pg::PASSWORD)).await;
+    let database = postgres::primary().database("check_fine");
+    postgres::primary().psql(&database, "create table a (id int primary key)");
+    let findings = check::source(&raw(&database, "postgres", postgres::PASSWORD)).await;
     assert!(errors(&findings).is_empty(), "{findings:?}");
     assert!(
         has(
@@ -59,17 +59,17 @@ async fn a_correct_source_has_no_errors() {
         "{findings:?}"
     );
     assert_eq!(
-        pg::primary().psql(&database, "select count(*) from pg_publication"),
+        postgres::primary().psql(&database, "select count(*) from pg_publication"),
         "0"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("check_gone");
     server.psql(&database, "create table a (id int primary key)");
-    let options = raw(&database, "postgres", pg::PASSWORD);
+    let options = raw(&database, "postgres", postgres::PASSWORD);
     let source = PostgresSource::new(&options).unwrap();
     source.snapshot_position().await.unwrap();
     let findings = check::source(&options).await;
@@ -107,10 +107,10 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_refuses_a_slot_of_another_database_as_run_does() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let (database, other) = (server.database("check_slot"), server.database("check_slot"));
     server.psql(&database, "create table a (id int primary key)");
-    let options = raw(&database, "postgres", pg::PASSWORD);
+    let options = raw(&database, "postgres", postgres::PASSWORD);
     let slot = options.slot();
     server.psql(
         &other,
@@ -141,7 +141,7 @@ async fn check_refuses_a_slot_of_another_database_as_run_does() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("check_weak");
     let role = format!("{database}_role");
     server.psql(
@@ -208,7 +208,7 @@ async fn every_missing_permission_is_found_and_its_statement_repairs_it() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn missing_write_permissions_at_the_destination_are_found() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("check_dst");
     let role = format!("{database}_role");
     server.psql(
@@ -281,7 +281,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
             ),
         "{findings:?}"
     );
-    let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
+    let findings = check::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
     assert!(
         errors(&findings).is_empty() && !has(&findings, FindingSeverity::Warning, "triggers"),
         "{findings:?}"
@@ -292,7 +292,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
          create trigger audit before insert on a for each row execute function f(); alter table a enable always trigger audit; \
          create rule log as on delete to a do also notify a; alter table a enable replica rule log",
     );
-    let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
+    let findings = check::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
     let acting: Vec<&CheckFinding> = findings
         .iter()
         .filter(|finding| finding.what.contains("may change them"))
@@ -301,7 +301,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
     for finding in acting {
         server.psql(&database, finding.advice.split_once(';').unwrap().0);
     }
-    let findings = check::destination(&raw(&database, "postgres", pg::PASSWORD)).await;
+    let findings = check::destination(&raw(&database, "postgres", postgres::PASSWORD)).await;
     assert!(
         has(
             &findings,
@@ -319,7 +319,7 @@ async fn missing_write_permissions_at_the_destination_are_found() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn a_server_log_that_would_show_rows_is_found() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("check_log");
     let role = format!("{database}_role");
     server.psql(

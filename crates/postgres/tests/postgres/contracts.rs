@@ -7,7 +7,7 @@ use driftless_postgres::catalog::{CatalogPurpose, TableScope};
 use driftless_postgres::store::PgStore;
 use driftless_postgres::{PgSink, PostgresConnector, PostgresSource};
 use driftless_testkit::conformance::{ConformanceRig, SourceWrite};
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::postgres::{self, PostgresServer};
 
 use crate::pg_options;
 
@@ -56,7 +56,7 @@ fn writes(all: &[SourceWrite]) -> String {
 }
 
 async fn rig() -> ConformanceRig {
-    let (source, sink) = (pg::primary(), pg::secondary());
+    let (source, sink) = (postgres::primary(), postgres::secondary());
     let (from, to) = (
         source.database("contracts_from"),
         sink.database("contracts_to"),

@@ -3,7 +3,7 @@
 
 mod admin;
 mod check;
-mod conn;
+mod connect;
 mod contracts;
 mod sink;
 mod store;

@@ -17,8 +17,8 @@ use driftless_postgres::catalog::{self, CatalogPurpose};
 use driftless_postgres::shape::{ColumnShape, TableConstraint, TableShape};
 use driftless_postgres::sink::PgSink;
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kvrow};
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_postgres::{PostgresConnector, PostgresOptions, PostgresSource, kv_row};
+use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::{PATIENCE, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -270,7 +270,7 @@ fn position(server: &PostgresServer, database: &str) -> String {
 
 /// Creates a database on the secondary server, with a table of two columns.
 fn plain_table() -> (&'static PostgresServer, String, Arc<SourceTable>) {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     server.psql(&database, "create table t (id int primary key, v text)");
     let table = text_table(server, &database, "t");
@@ -279,7 +279,7 @@ fn plain_table() -> (&'static PostgresServer, String, Arc<SourceTable>) {
 
 #[tokio::test]
 async fn inspect_creates_nothing_and_a_claim_writes_readable_records() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     let sink = raw_sink(server, &database);
     assert_eq!(
@@ -735,7 +735,7 @@ async fn a_claim_ends_an_owner_with_an_open_transaction() {
 
 #[tokio::test]
 async fn only_one_of_two_concurrent_first_claims_succeeds() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     let (one, two) = (raw_sink(server, &database), raw_sink(server, &database));
     let asked = claim(0, 1, None);
@@ -814,7 +814,7 @@ fn sink_of(
         );
     }
     let url = server.url(database).replace(
-        &format!("postgres:{}", pg::PASSWORD),
+        &format!("postgres:{}", postgres::PASSWORD),
         &format!("{role}:planted-role"),
     );
     let mut options = pg_options(PIPELINE, url);
@@ -957,7 +957,7 @@ async fn a_commit_applies_clears_deletes_patches_and_puts_in_order() {
 
 #[tokio::test]
 async fn unique_values_can_move_between_rows() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     server.psql(
         &database,
@@ -1019,7 +1019,7 @@ async fn unique_values_can_move_between_rows() {
 
 #[tokio::test]
 async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     server.psql(
         &database,
@@ -1077,7 +1077,7 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
 
 #[tokio::test]
 async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
-    let (source, server) = (pg::primary(), pg::secondary());
+    let (source, server) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("rivals"), server.database("rivals"));
     source.psql(
         &from,
@@ -1249,7 +1249,7 @@ async fn inserts_overwrite_existing_rows() {
 
 #[tokio::test]
 async fn columns_are_matched_by_name_and_generated_ones_are_skipped() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     server.psql(
         &database,
@@ -1291,7 +1291,7 @@ async fn columns_are_matched_by_name_and_generated_ones_are_skipped() {
 
 #[tokio::test]
 async fn a_mismatched_table_is_refused_with_all_its_problems() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     server.psql(
         &database,
@@ -1574,7 +1574,7 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
 
 #[tokio::test]
 async fn sequences_are_set_to_the_sources_values() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("sink");
     server.psql(
         &database,
@@ -1672,7 +1672,7 @@ const ALL_VALUES: &str = "\
 
 /// Copies the table of all types with bodies of one form. Both sides must print the same.
 async fn all_types(binary: bool, rows: usize) {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let (from, to) = (server.database("types"), server.database("types"));
     for database in [&from, &to] {
         server.psql(database, &ALL_TYPES.replace("mac_t", "macaddr"));
@@ -1780,7 +1780,7 @@ fn kv_row(key: &str, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
         revision: vec![],
     };
     let mut body = Vec::new();
-    kvrow::KvColumnIndexes::of(&kvrow::shape("public"))
+    kv_row::KvColumnIndexes::of(&kv_row::shape("public"))
         .unwrap()
         .from_item(key.as_bytes(), &item, &mut body);
     (key.as_bytes().to_vec(), body)
@@ -1788,7 +1788,7 @@ fn kv_row(key: &str, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
 
 #[tokio::test]
 async fn a_new_teleport_destination_has_teleports_own_schema() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let (ours, theirs) = (server.database("teleport"), server.database("teleport"));
     server.psql(
         &theirs,
@@ -1873,7 +1873,7 @@ async fn a_new_teleport_destination_has_teleports_own_schema() {
 
 #[tokio::test]
 async fn items_stay_out_of_a_server_log_that_shows_parameters() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("overheard");
     let role = format!("{database}_role");
     server.psql(
@@ -1885,12 +1885,12 @@ async fn items_stay_out_of_a_server_log_that_shows_parameters() {
     );
     let mut weak = options(server, &database, DataLayout::Cluster);
     weak.conn_string = weak.conn_string.replace(
-        &format!("postgres:{}@", pg::PASSWORD),
+        &format!("postgres:{}@", postgres::PASSWORD),
         &format!("{role}:planted-role@"),
     );
     let sink = PgSink::new(&weak).unwrap();
     let (_, mut writer) = claimed(&sink, None).await;
-    let table = kvrow::shape("public").table();
+    let table = kv_row::shape("public").table();
     let put = |key: &str, value: &[u8]| {
         let (key, body) = kv_row(key, value);
         ScriptedChange {
@@ -2137,7 +2137,7 @@ fn page(number: u64, all: Vec<ScriptedChange>) -> Arc<LaneCommit> {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn missing_tables_are_created_loaded_and_then_indexed() {
-    let (source, server) = (pg::primary(), pg::secondary());
+    let (source, server) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("made"), server.database("made"));
     source.psql(
         &from,
@@ -2216,7 +2216,7 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
 
 #[tokio::test]
 async fn tables_with_arrays_keep_separate_temporary_tables() {
-    let (source, server) = (pg::primary(), pg::secondary());
+    let (source, server) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("arrays"), server.database("arrays"));
     source.psql(
         &from,
@@ -2260,7 +2260,7 @@ async fn tables_with_arrays_keep_separate_temporary_tables() {
 
 #[tokio::test]
 async fn all_mismatched_tables_are_named_before_any_is_created() {
-    let (source, server) = (pg::primary(), pg::secondary());
+    let (source, server) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("misfit"), server.database("misfit"));
     source.psql(&from, "create table a (id int primary key, v text); create table b (id int primary key); create table c (id int primary key)");
     server.psql(
@@ -2290,7 +2290,7 @@ async fn keepalives(sink: &PgSink, epoch: u64) {
 
 #[tokio::test]
 async fn keepalives_and_claims_do_not_block_each_other() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("beat");
     let sink = raw_sink(server, &database);
     let (_, _older) = claimed(&sink, None).await;

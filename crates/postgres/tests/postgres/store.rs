@@ -12,8 +12,8 @@ use driftless_core::store::{RowStore, ScanRange};
 use driftless_postgres::catalog::{self, CatalogPurpose, TablePattern, TableScope};
 use driftless_postgres::shape::{ReplicaIdentity, TableShape};
 use driftless_postgres::store::PgStore;
-use driftless_postgres::{PgSink, PostgresConnector, kvrow, rowcodec};
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_postgres::{PgSink, PostgresConnector, body, kv_row};
+use driftless_testkit::postgres::{self, PostgresServer};
 use tokio_postgres::Client;
 
 use crate::pg_options;
@@ -128,7 +128,7 @@ alter table everything replica identity full;
 
 #[tokio::test]
 async fn a_table_recreated_from_its_shape_is_identical() {
-    let (source, sink) = (pg::primary(), pg::secondary());
+    let (source, sink) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("ddl_from"), sink.database("ddl_to"));
     source.psql(&from, RICH);
     let tables = recorded_tables(source, &from).await;
@@ -147,7 +147,7 @@ async fn a_table_recreated_from_its_shape_is_identical() {
 
 #[tokio::test]
 async fn values_of_older_rows_in_added_columns_are_read_until_a_rewrite() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("older");
     server.psql(
         &database,
@@ -188,7 +188,7 @@ async fn values_of_older_rows_in_added_columns_are_read_until_a_rewrite() {
 
 #[tokio::test]
 async fn a_new_kv_table_matches_teleports_own() {
-    let (source, sink) = (pg::primary(), pg::secondary());
+    let (source, sink) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("kv_from"), sink.database("kv_to"));
     source.psql(&from, TELEPORT);
     let writer = PgSink::new(&pg_options("s", sink.url(&to))).unwrap();
@@ -215,7 +215,7 @@ create table backend_version (version integer primary key check (version > 0), c
 
 #[tokio::test]
 async fn teleports_table_is_found_along_the_search_path() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("kv_path");
     let client = connect(server, &database).await;
     let find = async |need| catalog::find(&client, &TableScope::Teleport, need).await;
@@ -237,7 +237,7 @@ async fn teleports_table_is_found_along_the_search_path() {
         .unwrap();
     let found = find(CatalogPurpose::Tail).await.unwrap().all().unwrap();
     assert_eq!(found.len(), 1);
-    let (shape, expected) = (&found[0], kvrow::shape("teleport"));
+    let (shape, expected) = (&found[0], kv_row::shape("teleport"));
     assert_eq!(
         (&shape.schema, &shape.name, shape.flat_key, shape.binary),
         (&"teleport".into(), &"kv".into(), true, true)
@@ -265,7 +265,7 @@ async fn teleports_table_is_found_along_the_search_path() {
 
 #[tokio::test]
 async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("refused");
     server.psql(
         &database,
@@ -363,7 +363,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn the_binary_format_is_portable_except_for_object_ids() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("portable");
     server.psql(
         &database,
@@ -418,7 +418,7 @@ async fn the_binary_format_is_portable_except_for_object_ids() {
 
 #[tokio::test]
 async fn sequences_are_read_as_far_as_the_role_may() {
-    let source = pg::primary();
+    let source = postgres::primary();
     let from = source.database("seq_from");
     let tables = "create sequence shared increment -3;
          create table a (id bigserial primary key, i int generated always as identity, n int default nextval('shared'));
@@ -619,7 +619,7 @@ fn make_odd_keys(server: &PostgresServer, database: &str) {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn every_key_is_scanned_once_for_any_type_and_page_size() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("odd_keys");
     make_odd_keys(server, &database);
     for forced_text in [false, true] {
@@ -665,7 +665,7 @@ async fn every_key_is_scanned_once_for_any_type_and_page_size() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("ranges");
     server.psql(
         &database,
@@ -749,7 +749,7 @@ async fn ranges_contain_every_key_once_and_a_scan_resumes_at_any_key() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_page_stays_small_when_rows_are_unexpectedly_long() {
-    let server = pg::primary();
+    let server = postgres::primary();
     // The server has to sort the second type of key.
     for (key, id) in [
         ("int", "i"),
@@ -798,7 +798,7 @@ async fn wait(what: &str, mut there: impl FnMut() -> bool) {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_table_without_a_usable_index_is_not_read_for_each_page() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("sorted_once");
     server.psql(
         &database,
@@ -833,7 +833,7 @@ async fn a_table_without_a_usable_index_is_not_read_for_each_page() {
 
 #[tokio::test]
 async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("sorted_live");
     server.psql(
         &database,
@@ -915,7 +915,7 @@ async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
 
 #[tokio::test]
 async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("altered_meanwhile");
     server.psql(
         &database,
@@ -924,7 +924,7 @@ async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
     let store = raw_source(server, &database, &["public.t"]);
     let range = store.ranges(1).await.unwrap().remove(0);
     server.psql(&database, "alter table t rename v to w");
-    let failed = driftless_core::pages::PageReader::new(&store, &range, 1000)
+    let failed = driftless_core::page_reader::PageReader::new(&store, &range, 1000)
         .next()
         .await
         .map(drop);
@@ -935,7 +935,7 @@ async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
 
 #[tokio::test]
 async fn a_scan_that_continues_an_abandoned_one_sees_new_rows() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("sorted_anew");
     server.psql(
         &database,
@@ -960,7 +960,7 @@ async fn a_scan_that_continues_an_abandoned_one_sees_new_rows() {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("frozen");
     server.psql(
         &database,
@@ -1022,7 +1022,7 @@ async fn a_frozen_store_shows_one_snapshot_and_others_the_present() {
 
 #[tokio::test]
 async fn visible_waits_only_for_transactions_open_at_that_moment() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("visible");
     server.psql(&database, "create table t (id int primary key)");
     let store = Arc::new(raw_source(server, &database, &["public.t"]));
@@ -1122,7 +1122,7 @@ const TEXT_TYPES: &[(&str, &str)] = &[
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
-    let server = pg::primary();
+    let server = postgres::primary();
     for (binary, types) in [
         (true, TYPES.to_vec()),
         (false, [TYPES, TEXT_TYPES].concat()),
@@ -1200,7 +1200,7 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
 
 #[tokio::test]
 async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
-    let (source, sink) = (pg::primary(), pg::secondary());
+    let (source, sink) = (postgres::primary(), postgres::secondary());
     let (from, to) = (source.database("like_from"), sink.database("like_to"));
     let scope = || raw(&["public.*"]);
     let held = PgStore::raw_sink(&endpoint(sink, &to), &endpoint(source, &from), scope());
@@ -1244,12 +1244,12 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
     );
     for row in found.rows() {
         let original = &originals[&("public.t".to_owned(), row.key.to_vec())];
-        assert!(rowcodec::same((&shape, original), (&like, row.body)).unwrap());
+        assert!(body::same((&shape, original), (&like, row.body)).unwrap());
     }
     sink.psql(&to, "update t set v = '{y}' where id = 2");
     let changed = all(&held, 1, 100).await;
     let differ = |(key, body): (&_, &Vec<u8>)| {
-        !rowcodec::same((&shape, &originals[key]), (&like, body)).unwrap()
+        !body::same((&shape, &originals[key]), (&like, body)).unwrap()
     };
     assert_eq!(
         changed
@@ -1262,7 +1262,7 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
 
 #[tokio::test]
 async fn rows_read_with_a_newer_column_contain_it() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("later");
     server.psql(
         &database,
@@ -1286,13 +1286,13 @@ async fn rows_read_with_a_newer_column_contain_it() {
 
 #[tokio::test]
 async fn a_missing_teleport_table_at_the_sink_reads_as_empty() {
-    let server = pg::secondary();
+    let server = postgres::secondary();
     let database = server.database("kv_absent");
     let store = PgStore::teleport_sink(&endpoint(server, &database));
     assert!(store.ranges(4).await.unwrap().is_empty());
     let found = store
         .get(
-            &kvrow::shape("public").table(),
+            &kv_row::shape("public").table(),
             &[b"/a"],
             ChangeBatch::unpooled(),
         )

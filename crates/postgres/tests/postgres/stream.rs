@@ -3,24 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, DataLayout, PartitionId, Position, RowChange,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{ChangeStream, Source};
 use driftless_postgres::PostgresOptions;
-use driftless_postgres::rowcodec::{self, ColumnValue, ColumnValueIter};
+use driftless_postgres::body::{self, ColumnValue, ColumnValueIter};
 use driftless_postgres::shape::TableShape;
 use driftless_postgres::stream::PostgresSource;
-use driftless_testkit::pg::{self, PostgresServer};
+use driftless_testkit::postgres::{self, PostgresServer};
 use driftless_testkit::until::PATIENCE;
 
 use crate::pg_options;
 
 /// A server that streams transactions before their commit.
 fn streaming() -> &'static PostgresServer {
-    pg::own(
+    postgres::own(
         "streaming",
         &["logical_decoding_work_mem=64kB", "wal_sender_timeout=2s"],
     )
@@ -230,7 +230,7 @@ fn key(row: &RowChange<'_>, key: &[u8]) -> String {
         (bytes, 23) => i32::from_be_bytes(bytes.try_into().unwrap()).to_string(),
         (bytes, _) => String::from_utf8(bytes.to_vec()).unwrap(),
     };
-    rowcodec::key_columns(&shape, key)
+    body::key_columns(&shape, key)
         .zip(&shape.key)
         .map(column)
         .collect::<Vec<_>>()
@@ -265,7 +265,7 @@ fn line(row: &RowChange<'_>) -> String {
 #[ignore = "make test-long"]
 async fn a_stream_resumed_anywhere_continues_exactly_there() {
     let mut stream = StreamFixture::begin(
-        pg::primary(),
+        postgres::primary(),
         "resume",
         "create table t (id int primary key, v text, w text)",
     )
@@ -340,7 +340,7 @@ async fn unchanged_long_values_are_omitted_unless_the_old_row_has_them() {
     let schema = "create table d (id int primary key, n int, big text); alter table d alter big set storage external; \
                   create table f (id int primary key, n int, big text); alter table f alter big set storage external; \
                   alter table f replica identity full";
-    let mut stream = StreamFixture::begin(pg::primary(), "toast", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "toast", schema).await;
     for table in ["d", "f"] {
         stream.sql(&format!(
             "insert into {table} values (1, 1, repeat('x', 9000)), (2, 2, repeat('y', 9000))"
@@ -373,7 +373,7 @@ async fn keys_are_those_of_the_replica_identity() {
                   alter table i replica identity using index i_code; \
                   create table p (b text, n int, a int, primary key (a, b)); \
                   create table f (n int, id int primary key); alter table f replica identity full";
-    let mut stream = StreamFixture::begin(pg::primary(), "identity", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "identity", schema).await;
     stream.sql(
         "insert into i values (1, 'one', 0); update i set id = 5; update i set code = 'five'; delete from i; \
          insert into p values ('b', 0, 1); update p set n = 1; update p set b = 'c'; delete from p; \
@@ -404,7 +404,7 @@ async fn keys_are_those_of_the_replica_identity() {
 async fn truncates_arrive_in_order_with_the_other_changes() {
     let schema =
         "create table a (id int primary key); create table b (id int primary key references a)";
-    let mut stream = StreamFixture::begin(pg::primary(), "truncate", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "truncate", schema).await;
     stream.sql(
         "begin; insert into a values (1); truncate a cascade; insert into a values (2); commit",
     );
@@ -423,7 +423,7 @@ async fn truncates_arrive_in_order_with_the_other_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sequences_of_replicated_tables_arrive() {
     let schema = "create table s (id int generated always as identity primary key); insert into s select from generate_series(1, 40)";
-    let mut stream = StreamFixture::begin(pg::primary(), "sequences", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "sequences", schema).await;
     let deadline = Instant::now() + PATIENCE;
     // The first reading happens beside the stream, so its place in the stream is not known.
     while !stream.seen.contains_key("public.s_id_seq") {
@@ -441,7 +441,7 @@ async fn sequences_of_replicated_tables_arrive() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_sequence_does_not_block_the_others() {
     let schema = "create table s (id int generated always as identity primary key); create table gone (id serial primary key)";
-    let mut stream = StreamFixture::begin(pg::primary(), "fewer", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "fewer", schema).await;
     // A new identity column would rewrite the table, which is a gap.
     stream.sql("drop table gone; alter table s add n int; create sequence s_n_seq owned by s.n");
     stream
@@ -465,7 +465,7 @@ async fn a_dropped_sequence_does_not_block_the_others() {
 async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
     let schema = "create table kv (key bytea not null primary key, value bytea not null, expires timestamptz, \
                   revision uuid not null); create table other (id int primary key)";
-    let mut stream = StreamFixture::closed(pg::primary(), "teleport", schema);
+    let mut stream = StreamFixture::closed(postgres::primary(), "teleport", schema);
     stream.options.layout = DataLayout::Cluster;
     stream.options.tables.clear();
     stream.source = PostgresSource::new(&stream.options).unwrap();
@@ -498,7 +498,7 @@ async fn teleport_rows_have_flat_keys_and_an_unnamed_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn types_with_a_server_specific_binary_form_arrive_as_text() {
     let schema = "create type mood as enum ('sad', 'fine'); create table e (id int primary key, m mood[], n numeric)";
-    let mut stream = StreamFixture::begin(pg::primary(), "text", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "text", schema).await;
     stream.sql("insert into e values (1, '{sad,fine}', 1.50)");
     let batch = loop {
         let tail = stream.tail.as_mut().unwrap();
@@ -529,7 +529,7 @@ async fn rows_of_partitions_arrive_under_the_root_tables_name() {
     let schema = "create table m (id int, day int, v text, primary key (id, day)) partition by range (day); \
                   create table m1 partition of m for values from (0) to (10); \
                   create table m2 partition of m for values from (10) to (20)";
-    let mut stream = StreamFixture::begin(pg::primary(), "partition", schema).await;
+    let mut stream = StreamFixture::begin(postgres::primary(), "partition", schema).await;
     stream.sql("insert into m values (1, 1, 'a'), (2, 15, 'b'); update m set day = 16 where id = 1; delete from m2 where id = 2");
     stream.catch_up().await;
     assert!(
@@ -546,7 +546,7 @@ async fn rows_of_partitions_arrive_under_the_root_tables_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
     let mut stream = StreamFixture::begin(
-        pg::primary(),
+        postgres::primary(),
         "ddl",
         "create table t (id int primary key, v text)",
     )
@@ -602,7 +602,7 @@ async fn a_changed_primary_key_is_a_gap() {
             "create table t (id int primary key, tenant int not null default 0);
              alter table t replica identity {identity}"
         );
-        let mut stream = StreamFixture::begin(pg::primary(), hint, &schema).await;
+        let mut stream = StreamFixture::begin(postgres::primary(), hint, &schema).await;
         if written {
             stream.sql("insert into t values (7, 1); update t set tenant = 2");
             stream.catch_up().await;
@@ -788,8 +788,12 @@ async fn concurrent_streamed_transactions_arrive_one_after_the_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
-    let mut stream =
-        StreamFixture::begin(pg::primary(), "idle", "create table t (id int primary key)").await;
+    let mut stream = StreamFixture::begin(
+        postgres::primary(),
+        "idle",
+        "create table t (id int primary key)",
+    )
+    .await;
     let before = stream.slot("confirmed_flush_lsn");
     stream.sql("insert into t values (1)");
     stream.catch_up().await;
@@ -857,8 +861,12 @@ async fn a_tail_that_is_not_read_for_long_keeps_its_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
-    let mut stream =
-        StreamFixture::begin(pg::primary(), "lost", "create table t (id int primary key)").await;
+    let mut stream = StreamFixture::begin(
+        postgres::primary(),
+        "lost",
+        "create table t (id int primary key)",
+    )
+    .await;
     stream.sql("insert into t values (1)");
     let at = stream.catch_up().await;
     stream.sql("select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name like '%lost%'");
@@ -881,7 +889,7 @@ async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
     let mut stream = StreamFixture::closed(
-        pg::primary(),
+        postgres::primary(),
         "large",
         "create table t (id int primary key, v text)",
     );
@@ -910,7 +918,7 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
 #[cfg(feature = "prove")]
 async fn a_commit_arrives_without_delay() {
     let mut stream = StreamFixture::begin(
-        pg::primary(),
+        postgres::primary(),
         "delay",
         "create table t (id int primary key)",
     )
@@ -937,7 +945,7 @@ async fn a_commit_arrives_without_delay() {
     }
     delays.sort_unstable();
     let text = format!("median {:?}, longest {:?}", delays[100], delays[198]);
-    driftless_testkit::scale::figure("3.13", "postgresql-delay", &text);
+    driftless_testkit::test_size::figure("3.13", "postgresql-delay", &text);
     // If a commit waited for anything, it would take 200 ms.
     assert!(delays[100] < Duration::from_millis(20), "{text}");
 }

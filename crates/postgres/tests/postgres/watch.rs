@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, ErrorKind};
 use driftless_core::model::{ChangeBatch, Checkpoint, DataLayout};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{ChangeStream, Source};
 use driftless_postgres::PostgresOptions;
 use driftless_postgres::stream::PostgresSource;
-use driftless_testkit::pg::{self, PostgresServer};
-use driftless_testkit::scale::figure;
+use driftless_testkit::postgres::{self, PostgresServer};
+use driftless_testkit::test_size::figure;
 use driftless_testkit::timing::timing;
 use driftless_testkit::until::PATIENCE;
 
@@ -184,14 +184,14 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
-    let server = pg::primary();
+    let server = postgres::primary();
     let database = server.database("foreign");
     let role = format!("reader_of_{database}");
     let sql = |text: &str| server.psql(&database, text);
     sql(&format!(
         "create role {role} login replication password '{0}'; grant create on database {database} to {role};
          create table ours (id int primary key); alter table ours owner to {role}",
-        pg::PASSWORD
+        postgres::PASSWORD
     ));
     let state = tempfile::tempdir().unwrap();
     let url = server

@@ -16,14 +16,14 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, PartitionId, Position, PositionStepping, SourceTable};
 
 use crate::clock::now;
-use crate::events::{
+use crate::event_table::{
     EventTablePage, {self},
 };
-use crate::log::{EventLogContinuity, EventLogPosition, GAP, LogState, SeenEnd, judge};
+use crate::file_watcher::{FileId, FileSignature};
+use crate::log_continuity::{EventLogContinuity, EventLogPosition, GAP, LogState, SeenEnd, judge};
 use crate::options::SqliteOptions;
 use crate::reader::{FileReader, ReadTransaction};
 use crate::source::{SourceHandle, partition};
-use crate::watch::{FileId, FileSignature};
 
 /// How often the tail sends its position again while the log is idle. The position contains the time at which the tail
 /// last saw the end of the log. After a restart, only a recent time proves that no event was missed.
@@ -109,7 +109,7 @@ impl EventLogFollower {
 
     fn judge(&self, view: &ReadTransaction<'_>) -> Result<(LogState, EventLogContinuity)> {
         let elapsed = self.looked.map(|at| at.elapsed().as_nanos().cast_signed());
-        let state = events::log_state(view, &self.cursor, now())?;
+        let state = event_table::log_state(view, &self.cursor, now())?;
         Ok((state, judge(&self.cursor, elapsed, &state)))
     }
 
@@ -278,7 +278,7 @@ impl EventLogFollower {
                 let (state, verdict) = self.judge(view)?;
                 let page = match verdict {
                     EventLogContinuity::Continues => {
-                        Some(events::page(view, &self.cursor, &state, self.fill)?)
+                        Some(event_table::page(view, &self.cursor, &state, self.fill)?)
                     }
                     _ => None,
                 };

@@ -13,21 +13,21 @@ mod tail;
 use std::sync::Arc;
 use std::time::Instant;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeObserver, ChangeStream, Source, TailSpectator};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::clock::now;
-use crate::events;
-use crate::log::{EventLogContinuity, EventLogPosition, SeenEnd, judge};
-use crate::open::locate_early;
+use crate::event_table;
+use crate::file_watcher::{FileId, FileSignature};
+use crate::log_continuity::{EventLogContinuity, EventLogPosition, SeenEnd, judge};
 use crate::options::{SqliteOptions, SqliteRole};
+use crate::path_check::locate_early;
 use crate::reader::{FileReader, blocking, no_table};
 use crate::source::follow::EventLogFollower;
 use crate::source::tail::SqliteTail;
-use crate::watch::{FileId, FileSignature};
 
 /// The state that a source shares with its tail.
 #[derive(Default)]
@@ -116,13 +116,17 @@ fn head(reader: &FileReader, shared: &SourceHandle) -> Result<Checkpoint> {
         let verdict = match &known_cursor {
             Some((cursor, looked)) => {
                 let elapsed = looked.map(|at| at.elapsed().as_nanos().cast_signed());
-                judge(cursor, elapsed, &events::log_state(view, cursor, wall)?)
+                judge(
+                    cursor,
+                    elapsed,
+                    &event_table::log_state(view, cursor, wall)?,
+                )
             }
             None => EventLogContinuity::Continues,
         };
         Ok((
             view.before.file,
-            events::last(view)?,
+            event_table::last(view)?,
             verdict,
             view.inside == *view.before && view.before.is_settled(),
         ))
@@ -162,13 +166,13 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
             return Err(no_table(reader));
         }
         // If the log is empty, the first event to come has the id 1.
-        let first = events::first(view)?.map_or(1, |event| event.id);
+        let first = event_table::first(view)?.map_or(1, |event| event.id);
         let seen = SeenEnd {
             at: wall,
             counter: view.inside.counter(),
             first: Some(first),
         };
-        Ok((view.before.file, seen, events::last(view)?))
+        Ok((view.before.file, seen, event_table::last(view)?))
     })?;
     let mut state = shared.lock();
     if std::mem::take(&mut state.lost) {
@@ -196,9 +200,12 @@ fn snapshot_position(reader: &FileReader, shared: &SourceHandle) -> Result<Check
 /// Returns the sign that the file is older than the checkpoint `reached`, if it shows one. Blocks.
 pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Option<&'static str>> {
     if let Some(counter) =
-        driftless_core::passes::stamp(reached).and_then(|stamp| stamp.parse().ok())
+        driftless_core::polling_source::stamp(reached).and_then(|stamp| stamp.parse().ok())
     {
-        return Ok(crate::log::set_back(counter, reader.signature()?.counter()));
+        return Ok(crate::log_continuity::set_back(
+            counter,
+            reader.signature()?.counter(),
+        ));
     }
     let newest = reached
         .iter()
@@ -208,9 +215,9 @@ pub(crate) fn rollback(reader: &FileReader, reached: &Checkpoint) -> Result<Opti
         return Ok(None);
     };
     reader.read("read the log", |view| {
-        Ok(crate::log::rollback(
+        Ok(crate::log_continuity::rollback(
             &cursor,
-            &events::log_state(view, &cursor, now())?,
+            &event_table::log_state(view, &cursor, now())?,
         ))
     })
 }

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use driftless_core::passes::{PolledStore, PollingInterval, PollingSource, StoreProbe};
+use driftless_core::polling_source::{PolledStore, PollingInterval, PollingSource, StoreProbe};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 

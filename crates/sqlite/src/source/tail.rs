@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crossbeam_channel::{Receiver, Sender};
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::mpsc;
 

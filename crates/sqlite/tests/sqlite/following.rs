@@ -4,9 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout};
 use std::time::Duration;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::ErrorKind;
 use driftless_core::model::{ChangeOp, Checkpoint, Position};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{ChangeStream, Source};
 use driftless_sqlite::SqliteSource;
 use driftless_testkit::until::PATIENCE;
@@ -177,7 +177,7 @@ fn a_log_emptied_after_idle_time_is_no_gap() {
 
 /// The same checkpoint, as if its last event were this much older. The end of the log was seen just now.
 fn aged(at: &Checkpoint, minutes: i128) -> Checkpoint {
-    use driftless_sqlite::log::EventLogPosition;
+    use driftless_sqlite::log_continuity::EventLogPosition;
     at.iter()
         .map(|(partition, position)| {
             let mut place = EventLogPosition::parse(position.boundary().unwrap()).unwrap();
@@ -599,7 +599,7 @@ fn half_of_all_changes_arrive_within_20_ms_and_hardly_delay_the_writer() {
     for journal in ["delete", "wal"] {
         let (late, held) = pick_up(journal, "0.02");
         let text = format!("{journal}: median {late:.1} ms; a commit waited at most {held:.1} ms");
-        driftless_testkit::scale::figure("3.11", "sqlite-delay", &text);
+        driftless_testkit::test_size::figure("3.11", "sqlite-delay", &text);
         assert!(late < 20.0 && held < 5.0, "{text}");
     }
 }
@@ -636,7 +636,7 @@ fn following_an_idle_source_costs_almost_no_cpu() {
                 .iter()
                 .filter_map(|(thread, used)| Some(after.get(thread)? - used));
             let share = used.fold(f64::MAX, f64::min) / span;
-            driftless_testkit::scale::figure(
+            driftless_testkit::test_size::figure(
                 "3.12",
                 "sqlite-idle",
                 format!("{journal}: {:.2} % of a core", share * 100.0),

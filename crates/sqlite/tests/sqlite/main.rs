@@ -147,7 +147,7 @@ fn vectors() -> Vec<(&'static str, BackendItem)> {
 
 fn put_sql(key: &str, item: &BackendItem, modified: i64) -> String {
     let expires = item.expires.map_or("null".to_owned(), |at| {
-        format!("'{}'", driftless_sqlite::time::format(at))
+        format!("'{}'", driftless_sqlite::time_format::format(at))
     });
     let hex: String = item
         .value

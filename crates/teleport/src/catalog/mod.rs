@@ -9,8 +9,8 @@ mod tests;
 
 use std::sync::LazyLock;
 
-use crate::filter::classes::{self, ItemClass};
-use crate::filter::prefixes::PrefixMap;
+use crate::filter::item_classes::{self, ItemClass};
+use crate::filter::prefix_map::PrefixMap;
 
 /// A row of the catalog.
 pub(crate) struct ResourceKind {
@@ -82,7 +82,7 @@ pub(crate) struct ResourceKey<'k> {
 
 pub(crate) const USERS: &str = "/web/users/";
 
-/// All kinds, by their prefixes. After a change of a class, raise [`crate::filter::classes::VERSION`].
+/// All kinds, by their prefixes. After a change of a class, raise [`crate::filter::item_classes::VERSION`].
 pub(crate) const KINDS: &[ResourceKind] = &[
     at(".flags/").class(ItemClass::Migrations),
     at("/access_graph_ssh_authorized_keys/").derived(),
@@ -610,7 +610,7 @@ static BY_PREFIX: LazyLock<PrefixMap<&ResourceKind>> = LazyLock::new(|| {
 
 /// Whether Teleport makes the item under `key` by itself. A node may have been registered by hand.
 pub(crate) fn is_derived(key: &[u8]) -> bool {
-    let is_transient = classes::of(key).is_some_and(|known| {
+    let is_transient = item_classes::of(key).is_some_and(|known| {
         matches!(
             known.class,
             ItemClass::Presence | ItemClass::Sessions | ItemClass::Logins | ItemClass::Migrations

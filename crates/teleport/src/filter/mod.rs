@@ -16,30 +16,30 @@
 //!
 //! All of this is pure, except [`transforms()`] and [`OneWayKeys`].
 
-pub mod classes;
 mod expression;
-pub mod fields;
-mod image;
-mod json;
-mod one_way;
-pub(crate) mod prefixes;
+pub mod item_classes;
+mod json_edit;
+pub(crate) mod prefix_map;
+mod pseudonymized_source;
 pub mod pseudonyms;
-mod ranges;
+mod range_merge;
 mod rename;
+mod row_filter;
 pub mod rules;
 mod transforms;
+pub mod unmatched_fields;
 
-use classes::ItemClass;
 use driftless_core::error::{Error, Result};
-use json::NotJson;
-pub use one_way::OneWayKeys;
-use prefixes::PrefixMap;
+use item_classes::ItemClass;
+use json_edit::NotJson;
+use prefix_map::PrefixMap;
+pub use pseudonymized_source::OneWayKeys;
 use pseudonyms::Pseudonymizer;
 use rename::PrefixRenamer;
 use rules::{FilterProfile, FilterRules, NEVER, ValueSubstitution};
 pub use transforms::transforms;
 
-use crate::vital::is_vital;
+use crate::vital_items::is_vital;
 
 /// The rules of a stream, prepared for fast decisions.
 #[derive(Debug)]
@@ -172,7 +172,7 @@ impl ItemFilter {
             return FilterDecision::Leave(ExclusionReason::Prefix);
         }
         if self.profile.is_some() || !self.drop.is_empty() {
-            let classified = classes::of(key);
+            let classified = item_classes::of(key);
             let kind_len = match classified {
                 Some(classified) => classified.len,
                 // Its first component.
@@ -273,7 +273,7 @@ impl ItemFilter {
         for MaskedField { path, json } in self.removed(key).into_iter().chain(fields) {
             let now = if masked { out.as_slice() } else { value };
             next.clear();
-            match json::set(now, path, json.as_deref(), &mut next) {
+            match json_edit::set(now, path, json.as_deref(), &mut next) {
                 Ok(true) => {
                     std::mem::swap(out, &mut next);
                     masked = true;
@@ -290,7 +290,7 @@ impl ItemFilter {
         let class = if self.removed.is_empty() {
             None
         } else {
-            classes::of(key)
+            item_classes::of(key)
         }?
         .class;
         self.removed

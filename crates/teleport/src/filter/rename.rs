@@ -6,7 +6,7 @@
 
 use driftless_core::error::{Error, Result};
 
-use super::prefixes::PrefixMap;
+use super::prefix_map::PrefixMap;
 use super::rules::RenameRule;
 
 /// Renames prefixes of keys. The longest matching prefix decides.

@@ -9,7 +9,7 @@ use std::fmt;
 
 use uuid::Uuid;
 
-use super::classes::{self, ItemClass};
+use super::item_classes::{self, ItemClass};
 use super::pseudonyms::Pseudonymizer;
 use crate::catalog::KINDS;
 
@@ -312,7 +312,7 @@ impl FilterRules {
         all.extend(self.include.iter().map(|prefix| format!("with {prefix:?}")));
         all.extend(self.drop.iter().map(|class| format!("no {}", class.name())));
         if !self.drop.is_empty() || self.profile.is_some() {
-            all.push(format!("classes {}", classes::VERSION));
+            all.push(format!("classes {}", item_classes::VERSION));
         }
         all.extend(
             self.pseudonyms

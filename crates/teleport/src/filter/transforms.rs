@@ -13,10 +13,10 @@ use driftless_core::telemetry;
 use driftless_core::transform::RowTransform;
 use parking_lot::Mutex;
 
-use super::fields::MissingFields;
-use super::image::{FAMILIES, FilterPass, RowFilter};
+use super::row_filter::{FAMILIES, FilterPass, RowFilter};
 use super::rules::FilterRules;
-use super::{ExclusionReason, FilterDecision, ItemFilter, ranges};
+use super::unmatched_fields::MissingFields;
+use super::{ExclusionReason, FilterDecision, ItemFilter, range_merge};
 
 /// Returns the transforms of one pipeline: for its source, and for its sink's store. `source` and `sink` read and
 /// change the bodies of the two backends.
@@ -130,7 +130,7 @@ impl RowTransform for SourceFilter {
             let names: Vec<String> = ranges.into_iter().map(|range| range.name).collect();
             let may_show =
                 |key: &[u8]| !matches!(self.image.filter.verdict(key), FilterDecision::Leave(_));
-            let Some(names) = ranges::hide_secret_bounds(&names, may_show) else {
+            let Some(names) = range_merge::hide_secret_bounds(&names, may_show) else {
                 return store.ranges(1).await;
             };
             let mut ranges = Vec::with_capacity(names.len());

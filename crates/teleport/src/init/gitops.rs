@@ -8,7 +8,7 @@ use driftless_core::yaml::{edit, tree};
 use serde_json::Value;
 
 use crate::init::helm;
-use crate::init::keys::OrderedSettings;
+use crate::init::ordered_settings::OrderedSettings;
 
 /// The keys with which a release takes values from elsewhere: Flux's first, then Argo CD's.
 const OTHER_SOURCES: [&str; 5] = [

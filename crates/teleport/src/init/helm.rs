@@ -5,7 +5,7 @@
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::tree::YamlValue;
 
-use crate::init::keys::OrderedSettings;
+use crate::init::ordered_settings::OrderedSettings;
 use crate::init::uri::encode;
 
 /// The settings for auto scaling, as pairs: the chart's key in `aws:`, and Teleport's key in `storage:`.

@@ -1,35 +1,35 @@
 //! Derives the configuration of driftless from a cluster's `teleport.yaml` or Helm values. It connects to nothing.
 //!
-//! Only this file reads files. `cluster` and `helm` find the stores of a cluster, `plan` gives each store a
-//! destination, and `text` writes the YAML. A password goes only into a file with mode 0600, never into a message.
+//! Only this file reads files. `cluster_stores` and `helm` find the stores of a cluster, `config_plan` gives each store a
+//! destination, and `config_text` writes the YAML. A password goes only into a file with mode 0600, never into a message.
 
-mod backup;
-pub(crate) mod cluster;
+mod backup_files;
+pub(crate) mod cluster_stores;
+mod config_plan;
+mod config_text;
 mod gitops;
 mod helm;
-pub(crate) mod keys;
-mod plan;
-mod region;
-mod restored;
-mod standby;
-pub(crate) mod store;
+pub(crate) mod ordered_settings;
+mod other_region;
+mod restored_config;
+mod standby_file;
+pub(crate) mod store_description;
 #[cfg(test)]
 mod tests;
-mod text;
 pub(crate) mod uri;
 mod uri_side;
 
 use std::path::{Path, PathBuf};
 
-use cluster::ClusterStores;
+use cluster_stores::ClusterStores;
+use config_plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline, StandbyLocation};
 use driftless_core::error::{Error, Result};
-use driftless_core::yaml::expand::read_text;
-use plan::{BackupOnlyPipeline, ConfigPlan, PlannedPipeline, StandbyLocation};
+use driftless_core::yaml::variable_expansion::read_text;
 
-pub use self::backup::BackupRequest;
-pub use self::restored::{RestoredStores, SavedConfig, below};
-pub use self::store::{ACTIVE_ACTIVE, NEW_TABLE};
-pub use self::text::{default_log_of, side_of};
+pub use self::backup_files::BackupRequest;
+pub use self::config_text::{default_log_of, side_of};
+pub use self::restored_config::{RestoredStores, SavedConfig, below};
+pub use self::store_description::{ACTIVE_ACTIVE, NEW_TABLE};
 pub use self::uri_side::UriSide;
 
 /// The format of a file that describes a cluster.
@@ -91,7 +91,7 @@ pub fn configuration(
         request.standby.map(destination).transpose()?,
     );
     let plan = ConfigPlan::new(&cluster, to.as_ref(), request)?;
-    if request.output.is_none() && text::has_password(&plan) {
+    if request.output.is_none() && config_text::has_password(&plan) {
         return Err(Error::config(
             "cannot print the configuration: it holds a password; add `-o FILE` to write a file that only you can read",
         ));
@@ -104,7 +104,7 @@ pub fn configuration(
     } else {
         Default::default()
     };
-    let mut written = text::write(&plan, request, enable_streams, files);
+    let mut written = config_text::write(&plan, request, enable_streams, files);
     written.warnings.extend(
         unread
             .iter()
@@ -122,19 +122,19 @@ pub fn configuration(
     if plan
         .pipelines
         .iter()
-        .all(|pipeline| pipeline.part != store::ClusterDataKind::State)
+        .all(|pipeline| pipeline.part != store_description::ClusterDataKind::State)
     {
         return Ok(written);
     }
     if let Some(own) = request.standby.map(Path::new).filter(|to| to.is_file()) {
         written.text +=
-            &text::standby(&std::path::absolute(own).unwrap_or_else(|_| own.to_owned()));
+            &config_text::standby(&std::path::absolute(own).unwrap_or_else(|_| own.to_owned()));
     } else if let Some(output) = request.output {
         let name = format!(
             "{}-standby.yaml",
             output.file_stem().unwrap_or_default().display()
         );
-        let (text, notes) = standby::write(
+        let (text, notes) = standby_file::write(
             &file.display().to_string(),
             &text,
             &cluster,
@@ -144,7 +144,7 @@ pub fn configuration(
         written
             .warnings
             .extend(notes.iter().map(|note| format!("{name}: {note}")));
-        written.text += &text::standby(Path::new(&name));
+        written.text += &config_text::standby(Path::new(&name));
         written.standby = Some((output.with_file_name(name), text));
     } else {
         written.warnings.push(
@@ -162,7 +162,7 @@ fn files(input: &Path, cluster: &ClusterStores) -> (Vec<PathBuf>, Vec<PathBuf>) 
         return Default::default();
     }
 
-    let mut all = backup::candidates(&cluster.config);
+    let mut all = backup_files::candidates(&cluster.config);
     all.extend(input.canonicalize());
     all.into_iter()
         .filter(|file| file.is_absolute() && file.is_file())
@@ -180,7 +180,7 @@ fn read(file: &Path, format: Option<ClusterFileFormat>) -> Result<(ClusterStores
 /// Reads `--standby`. The error does not repeat the value, because it may be a URI with a password.
 fn destination(to: &str) -> Result<StandbyLocation> {
     let path = Path::new(to);
-    if region::is_region(to) {
+    if other_region::is_region(to) {
         Ok(StandbyLocation::Region(to.to_owned()))
     } else if path.exists() && !path.is_dir() {
         Ok(StandbyLocation::Cluster(Box::new(read(path, None)?.0)))

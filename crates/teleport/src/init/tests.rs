@@ -1,10 +1,10 @@
 //! Tests of the whole way from a cluster's file to the text of its configuration.
 
 use driftless_core::yaml::ProcessEnvironment;
-use driftless_core::yaml::expand::expand;
 use driftless_core::yaml::tree::{self, YamlValue};
+use driftless_core::yaml::variable_expansion::expand;
 use driftless_core::yaml::write::map;
-use keys::OrderedSettings;
+use ordered_settings::OrderedSettings;
 
 use super::*;
 
@@ -57,7 +57,7 @@ fn try_init(cluster: &str, to: &str, options: &[(&str, &str)]) -> Result<InitOut
         to.as_ref(),
         &request,
     )?;
-    Ok(text::write(
+    Ok(config_text::write(
         &plan,
         &request,
         values("streams").next().is_some(),

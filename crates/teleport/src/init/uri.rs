@@ -6,7 +6,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::EventRetention;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use crate::init::keys::OrderedSettings;
+use crate::init::ordered_settings::OrderedSettings;
 
 /// A URI. It may hold a password.
 #[derive(Clone, Default)]

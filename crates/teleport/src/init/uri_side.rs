@@ -6,8 +6,8 @@ use driftless_core::model::DatasetKind;
 use driftless_core::yaml::tree::{YamlNode, YamlValue};
 use uuid::Uuid;
 
-use crate::init::store::StoreDescription;
-use crate::init::text::{side_keys, store_of};
+use crate::init::config_text::{side_keys, store_of};
+use crate::init::store_description::StoreDescription;
 use crate::init::uri::StoreUri;
 
 /// The parameters that tell apart two stores of one host and path. None is a secret.

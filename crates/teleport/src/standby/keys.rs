@@ -4,9 +4,9 @@
 use driftless_core::model::{CheckFinding, FindingSeverity};
 
 use super::StandbyReview;
-use crate::authority::{CertAuthority, KeyLocation};
 use crate::catalog::resource_at;
-use crate::vital::private_keys;
+use crate::cert_authority::{CertAuthority, KeyLocation};
+use crate::vital_items::private_keys;
 
 impl StandbyReview<'_> {
     /// Returns a finding about the authorities that the standby cannot use, or else about those that it may not.

@@ -9,9 +9,9 @@ use driftless_core::error::Result;
 use driftless_core::model::CheckFinding;
 use serde_json::Value;
 
-use crate::cluster::{ClusterSettings, ClusterSummary};
-use crate::init::cluster::ClusterStores;
-use crate::init::store::StoreDescription;
+use crate::cluster_summary::{ClusterSettings, ClusterSummary};
+use crate::init::cluster_stores::ClusterStores;
+use crate::init::store_description::StoreDescription;
 
 mod drill;
 mod iam;

@@ -6,7 +6,7 @@ use driftless_core::model::{CheckFinding, EventRetention};
 use serde_json::Value;
 
 use super::StandbyReview;
-use crate::init::cluster::{ClusterStores, YES};
+use crate::init::cluster_stores::{ClusterStores, YES};
 
 const AUTHENTICATION: &str = "/authentication/preference/general";
 const RECORDING: &str = "/cluster_configuration/session_recording";

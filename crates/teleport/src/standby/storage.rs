@@ -6,10 +6,12 @@ use driftless_core::model::{CheckFinding, EventRetention};
 use serde_json::Value;
 
 use super::StandbyReview;
-use crate::cluster::ClusterSettings;
-use crate::init::cluster::ClusterStores;
-use crate::init::keys::OrderedSettings;
-use crate::init::store::{ClusterDataKind, RETENTION, StoreDescription, dynamodb_retention};
+use crate::cluster_summary::ClusterSettings;
+use crate::init::cluster_stores::ClusterStores;
+use crate::init::ordered_settings::OrderedSettings;
+use crate::init::store_description::{
+    ClusterDataKind, RETENTION, StoreDescription, dynamodb_retention,
+};
 use crate::init::uri::{StoreUri, decode};
 
 /// The resource in which the auth server that started last has recorded the audit keys of its `storage:`.

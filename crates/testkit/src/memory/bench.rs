@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::Error;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, LaneClaim, LaneCommit, LaneRecord,
     PartitionId, PipelineId, PipelineRecord, Position, PositionStepping, SourceTable,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 use driftless_core::store::{RowStore, ScanRange};
 use hashbrown::HashMap;
 
+use crate::memory::database::{position_after, transaction};
 use crate::memory::faults::lock;
-use crate::memory::world::{position_after, transaction};
 
 /// A source that delivers a given number of puts over a fixed set of keys. The keys come in a fixed, scattered order.
 #[derive(Clone)]

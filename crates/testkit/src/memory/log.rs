@@ -9,7 +9,7 @@ use std::sync::Arc;
 use driftless_core::model::{ChangeOp, Position};
 
 use crate::memory::MemoryRowBody;
-use crate::memory::world::{
+use crate::memory::database::{
     LoggedChange, MemoryDatabaseState, RowVersion, TransactionWrite, position_after,
 };
 

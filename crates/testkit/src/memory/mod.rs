@@ -9,19 +9,21 @@
 pub mod bench;
 mod body;
 mod convert;
+mod database;
 mod faults;
 mod log;
 mod ranges;
 mod sink;
-mod sinkstore;
+mod sink_store;
 mod source;
 mod store;
 mod tail;
-mod world;
 mod writer;
 
 pub use body::MemoryRowBody;
 pub use convert::converter;
+pub use database::{
+    MemoryDatabase, MemoryDatabaseDump, RowHistories, RowVersion, TransactionWrite,
+};
 pub use faults::{CallOutcome, FaultPlan, FaultPoint, ScriptedFaults};
 pub use sink::{AppliedCommit, MemorySink, SinkBackup, SinkRows, WrittenRows};
-pub use world::{MemoryDatabase, MemoryDatabaseDump, RowHistories, RowVersion, TransactionWrite};

@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::task::Poll;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{Checkpoint, PartitionId, Position};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream, Source};
 
 use crate::memory::MemoryDatabase;
+use crate::memory::database::{MemoryDatabaseData, MemoryDatabaseState, transaction};
 use crate::memory::faults::{FaultPoint, pass};
 use crate::memory::tail::MemoryTail;
-use crate::memory::world::{MemoryDatabaseData, MemoryDatabaseState, transaction};
 
 impl Source for MemoryDatabase {
     fn head(&self) -> BoxedFuture<'_, Checkpoint> {

@@ -10,8 +10,8 @@ use driftless_core::model::{ChangeBatch, ChangeOp, Position, SourceTable};
 use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange};
 
+use crate::memory::database::{MemoryDatabaseState, at};
 use crate::memory::faults::{FaultPoint, pass};
-use crate::memory::world::{MemoryDatabaseState, at};
 use crate::memory::{MemoryDatabase, ranges};
 
 impl MemoryDatabase {

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::Poll;
 
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping};
-use driftless_core::pool::BatchPool;
 use driftless_core::source::{BoxedFuture, ChangeStream};
 
 use crate::memory::MemoryDatabase;
+use crate::memory::database::{MemoryDatabaseState, MemoryShard, position_after, transaction};
 use crate::memory::faults::{FaultPoint, pass};
 use crate::memory::source::lost;
-use crate::memory::world::{MemoryDatabaseState, MemoryShard, position_after, transaction};
 
 pub(super) struct MemoryTail {
     world: MemoryDatabase,

@@ -1,6 +1,6 @@
 //! Proofs of the claims about DynamoDB, checked from outside.
 
-mod long;
+mod fencing;
+mod long_snapshot;
 mod routes;
-mod seeds;
-mod two;
+mod stream_seeds;

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use driftless_testkit::boto::{DynamoServer, own};
 use driftless_testkit::etcd::{self, EtcdRelease};
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::items;
+use driftless_testkit::test_size::{figure, pick};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::super::kills::{KillsByPhase, killed};
-use super::super::sides::RouteSide;
+use super::super::crashes::{KillsByPhase, killed};
+use super::super::route_side::RouteSide;
 
 const PATIENCE: Duration = Duration::from_secs(300);
 
@@ -40,7 +40,7 @@ fn dynamodb_to_sqlite_and_back() {
 #[ignore = "make test-long"]
 fn dynamodb_to_postgresql_and_back() {
     route("postgresql", |_| {
-        RouteSide::pg(pg::primary(), "ddb_middle", None)
+        RouteSide::pg(postgres::primary(), "ddb_middle", None)
     });
 }
 

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use driftless_testkit::etcd::{self, EtcdRelease, EtcdServer, EtcdSetup, leader};
-use driftless_testkit::etcddb::{EtcdDb, EtcdDump, are_near, assert_near, lines};
+use driftless_testkit::etcd_backend::{EtcdDb, EtcdDump, are_near, assert_near, lines};
 use driftless_testkit::program::TestSite;
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{SqliteDb, items, now_us};
+use driftless_testkit::test_size::{figure, pick};
 use driftless_testkit::until::{PATIENCE, until};
 use etcd_client::{Client, PutOptions, TxnOp};
 

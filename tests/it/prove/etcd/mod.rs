@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+mod atomicity;
 mod chaos;
 #[cfg(feature = "prove")]
-mod expiry;
-mod quiet;
-mod whole;
+mod lease_expiry;
+mod quiet_prefix;
 
 /// Tells a thread to stop, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);

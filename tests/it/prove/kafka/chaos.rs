@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_testkit::boto::{self, BotoClient, DynamoDb};
 use driftless_testkit::kafka::{KafkaServer, PATIENCE, site, streams, until_applied};
-use driftless_testkit::pg;
+use driftless_testkit::postgres;
 use driftless_testkit::program::{RunningProgram, TestSite};
-use driftless_testkit::scale::{figure, full, pick};
 use driftless_testkit::teleport::{PgDb, SqliteDb, assert_same, now_us};
+use driftless_testkit::test_size::{figure, full, pick};
 use serde_json::json;
 
 const KEYS: usize = 400;
@@ -207,7 +207,7 @@ fn disturb(
 #[ignore = "make test-long"]
 fn killed_and_frozen_appliers_apply_each_change_once() {
     let (broker, folder) = (KafkaServer::start(), tempfile::tempdir().unwrap());
-    let source = PgDb::create(pg::primary(), "chaos", &[]);
+    let source = PgDb::create(postgres::primary(), "chaos", &[]);
     source.run(&format!(
         "create sequence number; insert into kv (key, value, revision)
          select convert_to('/apps/' || n, 'UTF8'), '0', gen_random_uuid() from generate_series(0, {KEYS} - 1) n"
@@ -223,7 +223,12 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         broker.yaml("chaos", ""),
     );
     file.run(HISTORY);
-    let capture = site("chaos", &source.yaml_by(pg::primary().port), &topic, "");
+    let capture = site(
+        "chaos",
+        &source.yaml_by(postgres::primary().port),
+        &topic,
+        "",
+    );
     let mut capturing = capture.start("run", &[]);
     let mut groups = [
         ConsumerProcesses::start("table", &topic, &table.yaml(), 3),

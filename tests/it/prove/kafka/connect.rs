@@ -3,9 +3,9 @@
 use std::process::Stdio;
 
 use driftless_testkit::kafka::{self, PATIENCE, name, site};
-use driftless_testkit::scale::figure;
 use driftless_testkit::teleport::{BLANK, PgDb, items};
-use driftless_testkit::{pg, port};
+use driftless_testkit::test_size::figure;
+use driftless_testkit::{port, postgres};
 
 const TABLE: &str = "create table t (id int primary key, flag bool, big bigint, ratio float8, day date, at timestamptz,
     local timestamp, doc jsonb, name text, raw bytea, ref uuid)";
@@ -28,15 +28,15 @@ fn connector(topic: &str, sink: &PgDb, table: &str, key: &str) -> String {
 fn debeziums_jdbc_sink_gets_the_same_rows() {
     let (broker, folder) = (kafka::shared(), tempfile::tempdir().unwrap());
     let (cluster, tables) = (
-        PgDb::create(pg::primary(), "items", &items(5_000)),
-        PgDb::empty(pg::primary(), "rows"),
+        PgDb::create(postgres::primary(), "items", &items(5_000)),
+        PgDb::empty(postgres::primary(), "rows"),
     );
     let rows = "select n, n % 2 = 0, n * 10000000000, n / 7.0, date '1960-01-01' + n, now() + n * interval '1.5 s',
         timestamp '2026-01-01' + n * interval '1 ms', jsonb_build_object('n', n), nullif('näme \"' || n, 'näme \"3'),
         sha256(n::text::bytea), gen_random_uuid() from generate_series";
     tables.run(&format!("{TABLE}; insert into t {rows}(1, 5000) n"));
     let (sink, topics) = (
-        PgDb::empty(pg::secondary(), "connect"),
+        PgDb::empty(postgres::secondary(), "connect"),
         [name("items"), name("rows")],
     );
     sink.run(TABLE);
@@ -47,7 +47,7 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
     let captures = [
         site(
             &topics[0],
-            &cluster.yaml_by(pg::primary().port),
+            &cluster.yaml_by(postgres::primary().port),
             &broker.yaml(&topics[0], ", format: json_with_schema"),
             "",
         ),
@@ -110,7 +110,7 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
     ];
     for (query, answer) in &wanted {
         captures[0].wait(query, PATIENCE, || {
-            pg::secondary().try_psql(&sink.name, query).as_ref() == Ok(answer)
+            postgres::secondary().try_psql(&sink.name, query).as_ref() == Ok(answer)
         });
     }
     drop((connect.kill(), connect.wait()));

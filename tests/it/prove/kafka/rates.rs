@@ -4,17 +4,17 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use driftless::config::{self, Config};
+use driftless_core::batch_pool::BatchPool;
 use driftless_core::model::{
     ChangeBatch, ChangeOp, ChangeSelection, Checkpoint, CheckpointEntry, LaneClaim, LaneCommit,
     OwnerId, PipelineId, PipelineScope, Position,
 };
-use driftless_core::pool::BatchPool;
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::Source;
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
-use driftless_testkit::scale::{figure, pick};
 use driftless_testkit::teleport::{PgDb, items, uuid};
-use driftless_testkit::{pg, port};
+use driftless_testkit::test_size::{figure, pick};
+use driftless_testkit::{port, postgres};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::message::{BorrowedMessage, OwnedMessage};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
@@ -338,15 +338,15 @@ fn narrow_link(target: u16) -> u16 {
 #[test]
 fn three_processes_apply_faster_than_one() {
     let (source, rows) = (
-        PgDb::create(pg::primary(), "scale", &items(100)),
+        PgDb::create(postgres::primary(), "scale", &items(100)),
         pick(5_000, 100_000),
     );
-    let (topic, port) = (name("scale"), pg::secondary().port);
+    let (topic, port) = (name("scale"), postgres::secondary().port);
     let side = kafka::shared().yaml(&topic, ", partitions: 6");
-    let capture = site(&topic, &source.yaml_by(pg::primary().port), &side, "");
+    let capture = site(&topic, &source.yaml_by(postgres::primary().port), &side, "");
     let _capture = capture.start("run", &[]);
     let [one, three] = [1, 3].map(|count: usize| {
-        let (sink, group) = (PgDb::empty(pg::secondary(), "scale"), name("group"));
+        let (sink, group) = (PgDb::empty(postgres::secondary(), "scale"), name("group"));
         // Each process reaches the destination at another address, so their default groups would differ.
         let side = kafka::shared().yaml(&topic, &format!(", partitions: 6, group: {group}"));
         let sites: Vec<_> = (0..count)

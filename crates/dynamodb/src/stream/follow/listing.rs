@@ -5,9 +5,9 @@ use driftless_core::model::Position;
 use tokio::time::Instant;
 
 use super::{DynamoStreamFollower, FORGET_AFTER, LISTING_PAUSES, RELIST_AFTER, RELISTINGS};
-use crate::stream::api::{ShardListing, lost};
-use crate::stream::offset::ShardOffset;
-use crate::stream::open::{STALE, stream_arn};
+use crate::stream::client::{ShardListing, lost};
+use crate::stream::resume_check::{STALE, stream_arn};
+use crate::stream::shard_offset::ShardOffset;
 
 impl DynamoStreamFollower {
     /// Requests a listing of the shards if one is due.

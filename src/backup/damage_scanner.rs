@@ -1,0 +1,564 @@
+//! Passes the captured changes through the brake, before any of them is shipped. A trip holds nothing back: it goes
+//! into the manifest, and tells a restore where to stop. A restore from a backup judges nothing itself.
+
+use std::sync::Arc;
+
+use driftless_core::error::Result;
+use driftless_core::model::{
+    BrakeHold, ChangeBatch, DetectedDamage, HeldBacklog, ItemCensus, Position, UnixMicros,
+    commit_time,
+};
+use driftless_core::transform::RowTransform;
+use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake, WINDOW};
+use driftless_journal::backup::BrakeState;
+use driftless_journal::relay::blocking;
+use driftless_journal::{
+    JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome, snapshots,
+};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+
+use crate::config::AnyPipeline;
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::registry::damage_policy;
+
+/// LIMIT: further kinds of damage that a manifest names.
+const RECORDED_DAMAGES: usize = 16;
+
+/// What the brake has found in a journal, or in one snapshot.
+#[derive(Clone)]
+pub(super) struct DamageReport {
+    rules: BrakeRules,
+    /// The disasters in their order. The `since` of each is the time of its last change.
+    trips: Vec<BrakeHold>,
+    /// When each damage of the `trips` first went too far.
+    onsets: Vec<(Timestamp, DetectedDamage)>,
+    /// The last snapshot to which no changes lead.
+    first_sight: Option<ItemCensus>,
+    /// The newest state; `None` from a gap until the next snapshot.
+    newest: Option<ItemCensus>,
+}
+
+/// What an operator has accepted for a replica.
+#[derive(Default)]
+pub(crate) struct ReplicaConsent {
+    /// What the replica had when it last caught up with accepted changes.
+    pub given: Option<ItemCensus>,
+    /// Up to when its brake has let the changes pass. That alone is no consent: a first copy passes no brake, and a
+    /// replica that has lost the same items sees no damage.
+    pub applied: Option<Timestamp>,
+}
+
+impl ReplicaConsent {
+    pub(crate) fn given_at(&self) -> Option<Timestamp> {
+        self.given.as_ref().map(|given| given.at)
+    }
+}
+
+impl DamageReport {
+    /// Whether `consent` was given for the damage of `hold`, although that seems to end later: its gap was closed
+    /// later, or single deletions have added to an accepted purge. What was lost since must be no disaster itself.
+    pub(super) fn is_covered(&self, hold: &BrakeHold, consent: &ReplicaConsent) -> bool {
+        let Some(given) = &consent.given else {
+            return false;
+        };
+        let after_gap = self
+            .first_sight
+            .as_ref()
+            .filter(|seen| hold.since <= seen.at);
+        let began = hold.before.unwrap_or(hold.since);
+        let had_tripped = |damage: &DetectedDamage| {
+            self.onsets
+                .iter()
+                .any(|(at, known)| (began..=given.at).contains(at) && known.is_same_kind(damage))
+        };
+        let is_accepted = |damage: &DetectedDamage| match damage {
+            DetectedDamage::Deletions { class, deleted, of } => match given.classes.get(class) {
+                Some(had) => self
+                    .shrinkage(
+                        class,
+                        *had,
+                        of.saturating_sub(*deleted),
+                        self.newest.as_ref().unwrap_or(given),
+                    )
+                    .is_none(),
+                // The accepted changes may have emptied the class. Or the replica leaves it out, or it came later.
+                None => after_gap.is_some() || had_tripped(damage),
+            },
+            _ => after_gap.is_some_and(|seen| seen.vital >= given.vital),
+        };
+
+        began <= given.at && Some(hold.since) <= consent.applied && hold.named().all(is_accepted)
+    }
+
+    /// Returns the damage, if `class` must not go from `had` items to `left`, beside the `others`.
+    fn shrinkage(
+        &self,
+        class: &str,
+        had: u64,
+        left: u64,
+        others: &ItemCensus,
+    ) -> Option<DetectedDamage> {
+        let has_items = |name: &str| name != class && others.classes.get(name) > Some(&0);
+        self.rules
+            .judge(class, had.saturating_sub(left), had, has_items)
+    }
+
+    /// Returns up to when the changes are judged, if the journal has all up to `complete`.
+    pub(super) fn judged_until(&self, complete: Option<Timestamp>) -> Option<Timestamp> {
+        complete.max(Some(self.newest.as_ref()?.at))
+    }
+
+    /// Whether all that was read is judged. What a gap hides is not, until the next snapshot.
+    pub(super) fn is_settled(&self) -> bool {
+        self.newest.is_some()
+    }
+
+    /// Returns one hold for the disasters that went on after the time `passed`.
+    fn hold(&self, passed: Option<Timestamp>) -> Option<BrakeHold> {
+        self.trips
+            .iter()
+            .filter(|trip| Some(trip.since) > passed)
+            .cloned()
+            .reduce(merged)
+    }
+
+    /// Adds this verdict to the one in a manifest. The changes up to `passed` are accepted, and the journal has all up
+    /// to `complete`. Pure.
+    pub(super) fn record(
+        &self,
+        brake: &mut BrakeState,
+        passed: Option<Timestamp>,
+        complete: Option<Timestamp>,
+    ) {
+        let own = self.hold(passed);
+        // If a part of it is accepted, only the journal can date the rest.
+        let known = brake
+            .hold
+            .take()
+            .filter(|known| own.is_none() || known.gap_in.is_some() || known.before >= passed);
+        let unseen = brake
+            .census
+            .as_ref()
+            .and_then(|baseline| self.loss_since(baseline));
+        brake.hold = [known, unseen, own]
+            .into_iter()
+            .flatten()
+            .filter(|hold| Some(hold.since) > passed)
+            .reduce(merged);
+
+        let Some(mut newest) = self.newest.clone() else {
+            return;
+        };
+        newest.at = newest.at.max(complete.unwrap_or(newest.at));
+        if complete.is_some()
+            || brake
+                .census
+                .as_ref()
+                .is_none_or(|known| known.at < newest.at)
+        {
+            brake.census = Some(newest.bounded());
+        }
+    }
+
+    /// Judges what happened between an earlier writer's `baseline` and this one's first sight of the source.
+    fn loss_since(&self, baseline: &ItemCensus) -> Option<BrakeHold> {
+        let seen = self
+            .first_sight
+            .as_ref()
+            .filter(|seen| baseline.at < seen.at)?;
+
+        let mut damages = Vec::new();
+        if seen.vital < baseline.vital {
+            damages.push(DetectedDamage::Source(
+                "has lost the cluster's name or private keys".to_owned(),
+            ));
+        }
+        for (class, had) in &baseline.classes {
+            let left = seen.classes.get(class).copied().unwrap_or(0);
+            damages.extend(self.shrinkage(class, *had, left, seen));
+        }
+        dated(damages, Some(baseline.at), seen.at)
+    }
+}
+
+fn dated(
+    mut damages: Vec<DetectedDamage>,
+    before: Option<Timestamp>,
+    since: Timestamp,
+) -> Option<BrakeHold> {
+    damages.truncate(RECORDED_DAMAGES);
+    Some(BrakeHold {
+        before,
+        ..BrakeHold::naming(damages, since)?
+    })
+}
+
+/// Returns one hold that names the damage of both, from the earlier beginning to the later end.
+pub(super) fn merged(first: BrakeHold, next: BrakeHold) -> BrakeHold {
+    let mut all = HeldBacklog::default();
+    first
+        .named()
+        .chain(next.named())
+        .for_each(|damage| all.note(damage.clone()));
+
+    let before = first.before.into_iter().chain(next.before).min();
+    let hold =
+        dated(all.damages, before, first.since.max(next.since)).expect("a hold names some damage");
+    BrakeHold {
+        gap_in: first.gap_in.or(next.gap_in),
+        ..hold
+    }
+}
+
+/// Returns the rules for the changes that `pipeline` captures.
+pub(crate) fn rules_of(pipeline: &AnyPipeline, threshold: BrakeThreshold) -> Result<BrakeRules> {
+    let policy = damage_policy(&*pipeline.src, &pipeline.brake_kinds)?;
+    Ok(BrakeRules { policy, threshold })
+}
+
+/// Returns the armed brake of an empty source.
+fn armed_brake(rules: &BrakeRules) -> DamageBrake {
+    let mut brake = DamageBrake::new(rules.clone());
+    brake.is_armed = true;
+    brake
+}
+
+/// Takes the census of a store while a snapshot reads it.
+pub(super) struct SnapshotCensus {
+    brake: Mutex<DamageBrake>,
+    rules: BrakeRules,
+}
+
+impl SnapshotCensus {
+    pub(super) fn new(rules: BrakeRules) -> Arc<Self> {
+        Arc::new(Self {
+            brake: Mutex::new(armed_brake(&rules)),
+            rules,
+        })
+    }
+
+    pub(super) fn verdict(&self, at: Timestamp) -> DamageReport {
+        let seen = Some(self.brake.lock().census(at));
+        DamageReport {
+            rules: self.rules.clone(),
+            trips: Vec::new(),
+            onsets: Vec::new(),
+            first_sight: seen.clone(),
+            newest: seen,
+        }
+    }
+}
+
+impl RowTransform for SnapshotCensus {
+    fn rows(&self, batch: &mut ChangeBatch) -> Result<()> {
+        let mut brake = self.brake.lock();
+        batch.rows().for_each(|row| brake.note(row, false));
+        Ok(())
+    }
+}
+
+/// Reads a journal, and notes each disaster in it. Blocks on the disk.
+pub(super) struct JournalDamageScanner {
+    disk: Arc<dyn JournalDisk>,
+    keys: JournalKeyring,
+    reader: JournalReader,
+    empty: DamageBrake,
+    /// The census up to the reader's place, or up to the last gap.
+    brake: DamageBrake,
+    /// The last time at which the source is known to have had that state.
+    judged_until: UnixMicros,
+    /// While the journal has a gap without a snapshot after it: the census of the snapshot under way, and what that
+    /// has not shown yet of `brake`.
+    resync: Option<[DamageBrake; 2]>,
+    verdict: DamageReport,
+}
+
+impl JournalDamageScanner {
+    /// Begins early enough to find every disaster that went on after the time `passed`.
+    pub(super) fn open(
+        disk: Arc<dyn JournalDisk>,
+        keys: JournalKeyring,
+        rules: BrakeRules,
+        passed: Option<Timestamp>,
+    ) -> Result<Self> {
+        let mut earlier = snapshots(&disk, &keys).unwrap_or_default();
+        earlier.retain(|snapshot| {
+            Some(snapshot.ended_at + WINDOW) < passed.map(Timestamp::as_microsecond)
+        });
+        let reader = match earlier
+            .last()
+            .map(|last| JournalReader::at_sequence(Arc::clone(&disk), keys.clone(), last.began))
+        {
+            Some(Ok(reader)) => reader,
+            _ => JournalReader::at_beginning(Arc::clone(&disk), keys.clone())?,
+        };
+
+        let empty = armed_brake(&rules);
+        Ok(Self {
+            disk,
+            keys,
+            reader,
+            brake: empty.clone(),
+            judged_until: 0,
+            resync: Some([empty.clone(), empty.clone()]),
+            empty,
+            verdict: DamageReport {
+                rules,
+                trips: Vec::new(),
+                onsets: Vec::new(),
+                first_sight: None,
+                newest: None,
+            },
+        })
+    }
+
+    /// Reads on, up to the frame `through`. Damage counts as a gap, if a snapshot follows it.
+    pub(super) fn read(&mut self, through: u64) -> Result<()> {
+        while let Err(error) = self.read_undamaged(through) {
+            let later = snapshots(&self.disk, &self.keys)?
+                .into_iter()
+                .filter(|snapshot| snapshot.began > self.reader.needs());
+            self.reader = later
+                .flat_map(|snapshot| {
+                    JournalReader::at_sequence(
+                        Arc::clone(&self.disk),
+                        self.keys.clone(),
+                        snapshot.began,
+                    )
+                })
+                .next()
+                .ok_or(error)?;
+            self.begin_resync();
+        }
+        Ok(())
+    }
+
+    /// Returns the first frame that is not judged.
+    pub(super) fn needs(&self) -> u64 {
+        self.reader.needs()
+    }
+
+    pub(super) fn verdict(&self) -> DamageReport {
+        let at = commit_time(self.judged_until).filter(|_| self.resync.is_none());
+        DamageReport {
+            newest: at.map(|at| self.brake.census(at)),
+            ..self.verdict.clone()
+        }
+    }
+
+    fn begin_resync(&mut self) {
+        self.resync = Some([self.empty.clone(), self.brake.clone()]);
+    }
+
+    fn read_undamaged(&mut self, through: u64) -> Result<()> {
+        let mut batch = ChangeBatch::unpooled();
+        loop {
+            if let Some(skipped) = self
+                .reader
+                .skip_heartbeats(through, |_| self.resync.is_none())
+            {
+                self.judged_until = self.judged_until.max(skipped.latest);
+            }
+
+            batch.clear();
+            match (
+                self.reader.next(&mut batch, 1 << 20, through)?,
+                &mut self.resync,
+            ) {
+                (ReadOutcome::End | ReadOutcome::Torn(_), _) => return Ok(()),
+                (ReadOutcome::Run, None) => self.judge(&batch),
+                (ReadOutcome::Run, Some([next, _])) => {
+                    batch.rows().for_each(|row| next.note(row, false))
+                }
+                (ReadOutcome::Page(_), Some([next, removed])) => batch.rows().for_each(|row| {
+                    next.note(row, false);
+                    removed.strike(row);
+                }),
+                (ReadOutcome::Note(JournalNote::Observed(until)), None) => {
+                    self.judged_until = self.judged_until.max(until)
+                }
+                (ReadOutcome::Note(JournalNote::Gap { .. }), _)
+                | (ReadOutcome::Note(JournalNote::Began { .. }), Some(_)) => self.begin_resync(),
+                (
+                    ReadOutcome::Note(JournalNote::Ended {
+                        whole: true, at, ..
+                    }),
+                    Some(_),
+                ) => self.judge_snapshot(at),
+                (ReadOutcome::Page(_) | ReadOutcome::Note(_), _) => {}
+            }
+        }
+    }
+
+    fn judge_snapshot(&mut self, ended: UnixMicros) {
+        let (Some([next, removed]), Some(at)) = (self.resync.take(), commit_time(ended)) else {
+            return;
+        };
+
+        let damages = self.brake.judge_resync(&removed);
+        self.verdict
+            .onsets
+            .extend(damages.iter().map(|damage| (at, damage.clone())));
+        self.verdict
+            .trips
+            .extend(dated(damages, commit_time(self.judged_until), at));
+        self.verdict.first_sight = Some(next.census(at));
+        self.brake = next;
+        self.brake.complete = Some(ended);
+        self.judged_until = ended;
+    }
+
+    fn judge(&mut self, batch: &ChangeBatch) {
+        let latest = batch.rows().map(|row| row.at).max().unwrap_or(0);
+        self.judged_until = self.judged_until.max(latest);
+
+        let mut judged = ChangeBatch::unpooled();
+        judged.copy_from(batch);
+        let Some(trip) = self.brake.judge(&mut judged, latest) else {
+            return;
+        };
+
+        // The brake has stopped at the first damage.
+        let mut all = HeldBacklog {
+            damages: trip.named().cloned().collect(),
+            ..HeldBacklog::default()
+        };
+        self.brake.survey(batch, &Position::Start, &mut all);
+
+        let trips = &mut self.verdict.trips;
+        let begun = trips
+            .pop_if(|last| last.before == trip.before && last.damage.is_same_kind(&trip.damage));
+        for damage in &all.damages {
+            if !begun
+                .iter()
+                .flat_map(BrakeHold::named)
+                .any(|known| known.is_same_kind(damage))
+            {
+                self.verdict.onsets.push((trip.since, damage.clone()));
+            }
+        }
+        trips.extend(
+            begun
+                .into_iter()
+                .chain(dated(all.damages, trip.before, trip.since))
+                .reduce(merged),
+        );
+    }
+}
+
+/// Returns one hold for all [`disasters`].
+pub(crate) async fn first_hold(
+    log: ReadOnlyJournal,
+    rules: BrakeRules,
+    passed: Option<Timestamp>,
+    consent: ReplicaConsent,
+) -> Result<Option<BrakeHold>> {
+    let found = disasters(log, rules, passed, consent).await?;
+    Ok(found.into_iter().reduce(merged))
+}
+
+/// Returns the disasters in `log` that went on after the time `passed`, and that `consent` does not cover.
+///
+/// # Errors
+/// If the journal cannot be read to its end, and shows none before that.
+pub(crate) async fn disasters(
+    ReadOnlyJournal { disk, keys, .. }: ReadOnlyJournal,
+    rules: BrakeRules,
+    passed: Option<Timestamp>,
+    consent: ReplicaConsent,
+) -> Result<Vec<BrakeHold>> {
+    let passed = passed.max(consent.given_at());
+    blocking("read the history", move || {
+        let through = JournalReader::settled(&*disk);
+        let mut judge = JournalDamageScanner::open(disk, keys, rules, passed)?;
+        let read = judge.read(through);
+
+        let mut found = judge.verdict.trips.clone();
+        found.retain(|trip| Some(trip.since) > passed && !judge.verdict.is_covered(trip, &consent));
+        if found.is_empty() {
+            read?;
+        }
+        Ok(found)
+    })
+    .await
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    struct EveryRow;
+
+    impl driftless_core::damage_policy::DamagePolicy for EveryRow {}
+
+    pub(in crate::backup) fn at(second: i64) -> Timestamp {
+        Timestamp::from_second(second).unwrap()
+    }
+
+    pub(in crate::backup) fn census(second: i64, roles: u64) -> ItemCensus {
+        ItemCensus {
+            at: at(second),
+            classes: [("roles".to_owned(), roles)].into(),
+            vital: 3,
+        }
+    }
+
+    pub(in crate::backup) fn sight(second: i64, roles: u64) -> DamageReport {
+        let seen = Some(census(second, roles));
+        DamageReport {
+            rules: BrakeRules {
+                policy: Arc::new(EveryRow),
+                threshold: BrakeThreshold::default(),
+            },
+            trips: Vec::new(),
+            onsets: Vec::new(),
+            first_sight: seen.clone(),
+            newest: seen,
+        }
+    }
+
+    #[test]
+    fn a_consent_that_counts_none_of_a_class_covers_only_what_had_tripped() {
+        let purge = DetectedDamage::Deletions {
+            class: "users".to_owned(),
+            deleted: 30,
+            of: 30,
+        };
+        let hold = dated(vec![purge.clone()], Some(at(20)), at(50)).unwrap();
+        let consent = ReplicaConsent {
+            given: Some(census(30, 100)),
+            applied: Some(at(60)),
+        };
+
+        for (onset, is_covered) in [(15, false), (25, true), (40, false)] {
+            let verdict = DamageReport {
+                onsets: vec![(at(onset), purge.clone())],
+                ..sight(10, 100)
+            };
+            assert_eq!(verdict.is_covered(&hold, &consent), is_covered, "{onset}");
+        }
+    }
+
+    #[test]
+    fn writers_that_share_only_the_manifest_find_a_purge_and_keep_its_date() {
+        let mut brake = BrakeState::default();
+        for (second, roles, passed, before) in [
+            (10, 100, None, None),
+            // A journal that another machine has outrun.
+            (5, 20, None, None),
+            (20, 90, None, None),
+            (30, 50, None, Some(20)),
+            (40, 10, None, Some(20)),
+            (50, 10, Some(30), Some(20)),
+            (60, 10, Some(40), None),
+        ] {
+            sight(second, roles).record(&mut brake, passed.map(at), None);
+            assert_eq!(
+                brake.hold.as_ref().and_then(|hold| hold.before),
+                before.map(at),
+                "{second}"
+            );
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Feeds the review of going back: with the earlier state, and with all that is known of later ones. `promote --at` and
+//! `restore` share it.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use driftless_core::endpoint::EndpointSettings;
+use driftless_core::error::{Error, Result};
+use driftless_core::model::{BackendItem, ChangeBatch, LaneClaim, OwnerId, UnixMicros};
+use driftless_core::page_reader::each_row;
+use driftless_core::timing::wall_clock;
+use driftless_journal::JournalReader;
+use driftless_journal::backup::DownloadedJournal;
+use driftless_journal::relay::blocking;
+use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
+use tracing::subscriber::{NoSubscriber, with_default};
+
+use crate::backup::read;
+use crate::commands::history::show::each_item;
+use crate::config::{Config, PipelineConfig};
+use crate::pipeline::lane_writer::LaneWriter;
+use crate::pipeline::open_pipeline::OpenPipeline;
+use crate::pipeline::replaced_items::UnrecordedItems;
+use crate::pipeline::source_readers::ReadOnlyJournal;
+use crate::pitr::journal::HistoryBound;
+use crate::registry::codec;
+
+/// A journal or a download, with the source in whose encoding it is.
+#[derive(Clone)]
+pub(crate) struct EncodedLog {
+    pub log: ReadOnlyJournal,
+    pub source: Arc<dyn EndpointSettings>,
+}
+
+impl EncodedLog {
+    pub(crate) fn of_download(download: Arc<DownloadedJournal>) -> Result<Self> {
+        Ok(Self {
+            source: read::source(&download.last.origin, None)?,
+            log: download.into(),
+        })
+    }
+}
+
+/// A review that is being made.
+#[derive(Default)]
+pub(crate) struct RewindReviewer {
+    rewind: RewindComparison,
+    /// The items of a shared destination that are neither in the earlier state nor among the later changes.
+    foreign: BTreeMap<Vec<u8>, BackendItem>,
+    /// The items of the site that going back would remove, and that no history has; `None` unless asked for.
+    pub unrecorded: Option<UnrecordedItems>,
+    /// The first error that has hidden something later.
+    unread: Option<Error>,
+}
+
+impl RewindReviewer {
+    /// Returns one that also finds [`Self::unrecorded`].
+    pub(crate) fn finding_unrecorded() -> Self {
+        Self {
+            unrecorded: Some(UnrecordedItems::default()),
+            ..Self::default()
+        }
+    }
+
+    /// Begins with the earlier state in `scratch`, and the later one at the destination of `site`.
+    pub(crate) async fn with_site(
+        mut self,
+        scratch: &OpenPipeline,
+        site: &OpenPipeline,
+        keeps_foreign: bool,
+    ) -> Result<Self> {
+        let mut earlier_keys = HashSet::new();
+        let [_, of_scratch] = scratch.codecs()?;
+        each_row(&*scratch.whole_sink, |row| {
+            earlier_keys.extend(keeps_foreign.then(|| row.key.to_vec()));
+            self.rewind.earlier(row, &**of_scratch, wall_clock());
+            if let Some(unrecorded) = &mut self.unrecorded {
+                unrecorded.note_earlier(row, &**of_scratch);
+            }
+        })
+        .await?;
+
+        let now = wall_clock();
+        let [_, of_site] = site.codecs()?;
+        each_row(&*site.sink.store, |row| {
+            self.rewind.later(row, &**of_site, now);
+            if let Some(unrecorded) = &mut self.unrecorded {
+                unrecorded.note_site(row, &**of_site, now);
+            }
+            if keeps_foreign
+                && !earlier_keys.contains(row.key)
+                && let Ok(item) = of_site.item(row)
+            {
+                self.foreign.insert(row.key.to_vec(), item);
+            }
+        })
+        .await?;
+        Ok(self)
+    }
+
+    /// Begins with the state that a history has `at` some moment.
+    pub(crate) async fn of_history(
+        EncodedLog { log, source }: EncodedLog,
+        at: HistoryBound,
+    ) -> Result<Self> {
+        let codec = codec(&*source)?;
+        quietly(move || {
+            let mut reviewer = Self::default();
+            each_item(
+                &log,
+                &*source,
+                Some(&at),
+                RewindComparison::concerns,
+                |row| reviewer.rewind.earlier(row, &*codec, wall_clock()),
+            )?;
+            Ok(reviewer)
+        })
+        .await
+    }
+
+    /// Adds what follows the time `at` in its own `history`, and then the `newest` history, which may be another one.
+    pub(crate) async fn with_later(
+        self,
+        history: EncodedLog,
+        at: UnixMicros,
+        newest: Option<Result<EncodedLog>>,
+    ) -> Result<Self> {
+        let folder = history.log.folder.clone();
+        let mut reviewer = self.with_changes(history, at).await?;
+        let Some(newest) = newest else {
+            return Ok(reviewer);
+        };
+
+        if let Some(other) = newest
+            .as_ref()
+            .ok()
+            .filter(|newest| newest.log.folder != folder)
+        {
+            reviewer = reviewer.with_changes(other.clone(), at).await?;
+        }
+        reviewer.with_end(newest).await
+    }
+
+    /// Adds the changes of a history after the time `at`.
+    async fn with_changes(
+        self,
+        EncodedLog { log, source }: EncodedLog,
+        at: UnixMicros,
+    ) -> Result<Self> {
+        let codec = codec(&*source)?;
+        let now = wall_clock();
+        let note = move |reviewer: &mut Self, batch: &ChangeBatch| {
+            for row in batch.rows().filter(|row| row.at > at) {
+                reviewer.foreign.remove(row.key);
+                if let Some(unrecorded) = &mut reviewer.unrecorded {
+                    unrecorded.note_later(row, &*codec);
+                }
+                reviewer.rewind.later(row, &*codec, now);
+            }
+        };
+
+        let open = move |disk, keys| JournalReader::at_time(disk, keys, at + 1);
+        let (mut reviewer, unread) = log.fold(open, |_| true, self, note).await?;
+        reviewer.unread = reviewer.unread.or(unread);
+        Ok(reviewer)
+    }
+
+    /// Adds the end of the `newest` history, if that could be opened.
+    async fn with_end(mut self, newest: Result<EncodedLog>) -> Result<Self> {
+        quietly(move || {
+            let read = newest.and_then(|EncodedLog { log, source }| {
+                let mut rows = ChangeBatch::unpooled();
+                each_item(&log, &*source, None, RewindComparison::concerns, |row| {
+                    rows.push_row(row)
+                })?;
+
+                let codec = codec(&*source)?;
+                self.rewind.begin_later_state();
+                rows.rows()
+                    .for_each(|row| self.rewind.later(row, &*codec, wall_clock()));
+                Ok(())
+            });
+            self.unread = self.unread.or(read.err());
+            Ok(self)
+        })
+        .await
+    }
+
+    /// Returns the review, and a warning if it has not seen everything.
+    pub(crate) fn decide(self, choices: RewindChoices) -> (RewindReview, Option<String>) {
+        let mut review = self.rewind.decide(choices);
+        review.kept = self.foreign.into_iter().chain(review.kept).collect();
+        (
+            review,
+            self.unread
+                .map(|why| format!("newer locks may be missing: {why}")),
+        )
+    }
+}
+
+/// Reads a history without the log lines that are meant for `show`.
+async fn quietly(
+    read: impl FnOnce() -> Result<RewindReviewer> + Send + 'static,
+) -> Result<RewindReviewer> {
+    blocking("read the history", || {
+        with_default(NoSubscriber::default(), read)
+    })
+    .await
+}
+
+/// Opens the scratch backend that `fill` has filled from a history, whose source may have no address.
+pub(crate) fn scratch_route(config: &Config, fill: &PipelineConfig) -> Result<OpenPipeline> {
+    let itself = PipelineConfig {
+        src: Arc::clone(&fill.dst),
+        ..fill.clone()
+    };
+    OpenPipeline::between(config, fill, config.open_source(&itself)?)
+}
+
+/// Writes the items that `review` keeps into the scratch backend.
+pub(crate) async fn add_kept(scratch: &OpenPipeline, review: &RewindReview) -> Result<()> {
+    let claim = LaneClaim {
+        pipeline: scratch.id.clone(),
+        lane: 0,
+        owner: OwnerId("review".into()),
+        scope: scratch.scope.clone(),
+        seen_epoch: None,
+        seen_commit: None,
+        foreign: true,
+    };
+    let mut lane = LaneWriter::claim(&*scratch.sink.sink, &claim).await?;
+    lane.put_items(&review.kept, &*scratch.codecs()?[1]).await
+}
