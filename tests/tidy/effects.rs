@@ -190,7 +190,7 @@ const SPAWNERS: &[(&str, &str)] = &[
     ),
     ("crates/sqlite/src/reader.rs", "reading a file blocks"),
     (
-        "crates/sqlite/src/source/tail.rs",
+        "crates/sqlite/src/stream/tail.rs",
         "a file is watched, which blocks",
     ),
     (
@@ -222,7 +222,7 @@ const SPAWNERS: &[(&str, &str)] = &[
         "the calls of librdkafka block",
     ),
     (
-        "crates/etcd/src/sink/writer.rs",
+        "crates/etcd/src/writer.rs",
         "repairs leases beside the commits",
     ),
     (

@@ -2,7 +2,7 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `endpoint::settings`, `options` | reads the configuration; the options of one side |
+//! | `settings`, `options` | reads the configuration; the options of one side |
 //! | `key_codec` | converts keys and values between a cluster's layout and the common form; pure |
 //! | `body` | the body of a row: value, expiry time, revision; pure |
 //! | `position` | the partition's name, and positions as text; pure |
@@ -17,7 +17,7 @@
 //! | `check` | checks a cluster before a pipeline uses it |
 //! | `ledger` | the stream records at a destination: keys, values; pure |
 //! | `sink` | the control side of a destination: claim, inspect, heartbeat, forget, one transaction each |
-//! | `sink::writer`, `transaction` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
+//! | `writer`, `transaction` | sends a lane's commits, one transaction each; converts changes into operations (pure) |
 //! | `lease_grants`, `lease_repair` | grants shared leases at a destination; corrects their expiry after an election |
 //! | `transaction_limits` | measures how much one transaction at a destination can hold |
 //!
@@ -42,6 +42,7 @@ mod position;
 mod range_split;
 mod read_rows;
 mod scratch;
+mod settings;
 pub mod sink;
 pub mod source;
 mod store;
@@ -50,14 +51,15 @@ mod tls;
 mod transaction;
 mod transaction_limits;
 mod version;
+mod writer;
 
 use std::sync::Arc;
 
 pub use connect::{EtcdCluster, RecentConnection};
 use driftless_core::endpoint::BackendRegistration;
 use driftless_core::model::BackendName;
-pub use endpoint::settings::EtcdSettings;
 pub use options::{EtcdOptions, EtcdRole};
+pub use settings::EtcdSettings;
 pub use sink::EtcdSink;
 pub use source::EtcdSource;
 pub use store::EtcdStore;
@@ -69,7 +71,7 @@ pub const BACKEND: BackendName = BackendName("etcd");
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
-    read: endpoint::settings::read,
+    read: settings::read,
     codec: |largest| Ok(Arc::new(convert::EtcdItemCodec(largest.clone()))),
     raw: Some(|largest| Arc::new(convert::RawEtcdConverter(largest.clone()))),
     events: None,

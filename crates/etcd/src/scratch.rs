@@ -9,7 +9,7 @@ use etcd_client::{DeleteOptions, GetOptions, Txn, TxnOp};
 use serde_json::Value;
 
 use crate::connect::RecentConnection;
-use crate::endpoint::settings::EtcdSettings;
+use crate::settings::EtcdSettings;
 use crate::{EtcdCluster, ledger};
 
 /// The keys of `storage:` with which an auth server logs in.

@@ -6,7 +6,7 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `endpoint::settings`, `endpoint` | reads the configuration; opens a side |
+//! | `settings`, `endpoint` | reads the configuration; opens a side |
 //! | `connect` | creates the clients of librdkafka, and translates their errors |
 //! | `topic_admin` | creates topics, and checks their settings |
 //! | `ledger` | the capture's state, and positions; pure |
@@ -15,7 +15,7 @@
 //! | `row_stamps` | proves that a partition has exactly the rows that the capture wrote |
 //! | `topic::reader`, `topic` | reads partitions up to an offset; reads the newest state |
 //! | `row_index`, `temporary_database`, `store` | the newest row of each key, in a temporary file, for copies and comparisons |
-//! | `sink`, `sink::writer` | the capture: claims the topic, and writes one transaction for each commit |
+//! | `sink`, `writer` | the capture: claims the topic, and writes one transaction for each commit |
 //! | `source`, `topic::group` | an applier: follows one partition; learns from the consumer group which partitions to follow |
 //!
 //! Decision 0025 says why it is built this way.
@@ -32,12 +32,15 @@ mod record_format;
 mod record_seal;
 mod row_index;
 mod row_stamps;
+mod settings;
 mod sink;
 mod source;
 mod store;
 mod temporary_database;
 mod topic;
 mod topic_admin;
+mod transactions;
+mod writer;
 
 use std::sync::Arc;
 
@@ -51,7 +54,7 @@ pub const BACKEND: BackendName = BackendName("kafka");
 pub const REGISTRATION: BackendRegistration = BackendRegistration {
     backend: BACKEND,
     aliases: &[],
-    read: endpoint::settings::read,
+    read: settings::read,
     codec: |_| Ok(Arc::new(convert::KafkaItemCodec)),
     // Raw bodies in a topic keep the encoding of the original source, so the converter of that backend applies.
     raw: None,

@@ -11,8 +11,8 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::store::RowStore;
 
 use crate::path_check::locate;
+use crate::polled_source;
 use crate::reader::{FileReader, blocking};
-use crate::source::polled;
 use crate::{SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, check};
 
 /// Opens the backend in `options.path` as a source: by its log, or with `events_off` by passes.

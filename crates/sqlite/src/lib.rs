@@ -20,6 +20,7 @@ mod ledger;
 pub mod log_continuity;
 mod options;
 mod path_check;
+mod polled_source;
 mod reader;
 mod row_buffer;
 mod schema;
@@ -27,6 +28,7 @@ mod settings;
 mod sink;
 mod source;
 mod store;
+mod stream;
 pub mod time_format;
 mod writer;
 

@@ -1,7 +1,5 @@
 //! Opens one side of a pipeline in etcd.
 
-pub(crate) mod settings;
-
 use std::sync::{Arc, OnceLock};
 
 use driftless_core::endpoint::{
@@ -12,9 +10,9 @@ use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{CheckFinding, Checkpoint};
 use driftless_core::source::BoxedFuture;
 
-use crate::endpoint::settings::EtcdSettings;
 use crate::errors::{EtcdErrorCause, cause};
 use crate::read_rows::KeyReader;
+use crate::settings::EtcdSettings;
 use crate::{EtcdCluster, EtcdOptions, EtcdRole, EtcdSink, EtcdSource, EtcdStore, check, position};
 
 pub(crate) fn source(

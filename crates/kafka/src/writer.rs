@@ -33,7 +33,7 @@ use crate::record_seal::RecordSealer;
 use crate::row_index::TopicSurvey;
 use crate::row_stamps::RowStampIndex;
 use crate::sink::KafkaSink;
-use crate::sink::transactions::{GROUP, TransactionalProducer};
+use crate::transactions::{GROUP, TransactionalProducer};
 use crate::{connect, convert, topic_admin};
 
 /// LIMIT: bytes that Kafka adds to a record: lengths, the names of headers, and the head of its batch.

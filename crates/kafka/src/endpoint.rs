@@ -1,7 +1,5 @@
 //! Opens a side of a pipeline that is a topic.
 
-pub(crate) mod settings;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +18,9 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::endpoint::settings::KafkaSettings;
 use crate::partition::PartitionHandle;
 use crate::row_index::TopicRowIndex;
+use crate::settings::KafkaSettings;
 use crate::sink::{
     CapturedSourceCatalog, KafkaSink, {self},
 };

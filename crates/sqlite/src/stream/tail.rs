@@ -15,7 +15,7 @@ use driftless_core::source::{BoxedFuture, ChangeStream};
 use tokio::sync::mpsc;
 
 use crate::source::SourceHandle;
-use crate::source::follow::EventLogFollower;
+use crate::stream::follow::EventLogFollower;
 
 /// Delivers the changes of a SQLite backend. A separate thread reads them from the file.
 pub(crate) struct SqliteTail {

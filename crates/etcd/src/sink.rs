@@ -5,8 +5,6 @@
 //! data and positions in one transaction; `super::ledger` describes the conditions of that transaction. If a source
 //! transaction is larger than the cluster accepts, several commits write it, each with its position.
 
-mod writer;
-
 use std::sync::Arc;
 
 use driftless_core::conditional_sink::{
@@ -32,8 +30,8 @@ use crate::ledger::{
     EtcdLaneRecord, EtcdLedgerFields, LaneNames, LedgerKeys, SLOTS, {self},
 };
 use crate::read_rows::ranges;
-use crate::sink::writer::EtcdLane;
 use crate::transaction_limits::{MeasuredLimits, limits};
+use crate::writer::EtcdLane;
 
 /// The control side of a destination: one prefix of a cluster.
 pub type EtcdSink = ConditionalSink<DestinationPrefix>;

@@ -3,9 +3,6 @@
 //! All captures of a topic have the same `transactional.id`. When a new producer takes this id, Kafka fences the
 //! previous producer: Kafka ends its open transaction, and refuses its later transactions.
 
-mod transactions;
-mod writer;
-
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,12 +25,12 @@ use crate::ledger::{
     CaptureState, PartitionPosition, RecordSerial, TableId, TopicOwner, {self},
 };
 use crate::row_index::{IndexedRowFile, TopicRowIndex};
-use crate::sink::transactions::TransactionalProducer;
-use crate::sink::writer::KafkaWriter;
 use crate::topic::{CaptureMetadata, KafkaTopic};
 use crate::topic_admin::{
     TopicAdmin, {self},
 };
+use crate::transactions::TransactionalProducer;
+use crate::writer::KafkaWriter;
 
 /// LIMIT: the most changes and bytes in one transaction. The limits are high, because each transaction waits for three
 /// round trips.

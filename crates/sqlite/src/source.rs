@@ -6,10 +6,6 @@
 //! emptied an idle log, and at the first pin after the tail has lost its position. A tail resumes from the newest
 //! generation in the checkpoint.
 
-mod follow;
-pub(crate) mod polled;
-mod tail;
-
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -26,8 +22,8 @@ use crate::log_continuity::{EventLogContinuity, EventLogPosition, SeenEnd, judge
 use crate::options::{SqliteOptions, SqliteRole};
 use crate::path_check::locate_early;
 use crate::reader::{FileReader, blocking, no_table};
-use crate::source::follow::EventLogFollower;
-use crate::source::tail::SqliteTail;
+use crate::stream::follow::EventLogFollower;
+use crate::stream::tail::SqliteTail;
 
 /// The state that a source shares with its tail.
 #[derive(Default)]
