@@ -86,7 +86,7 @@ impl CommittedPositions {
 }
 
 impl LaneCommits for DynamoLane {
-    type CommittedPositions = CommittedPositions;
+    type Positions = CommittedPositions;
 
     fn positions_after(
         &self,

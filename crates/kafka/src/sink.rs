@@ -59,7 +59,7 @@ impl CapturedSourceCatalog {
     pub(crate) fn id(&self, table: &Arc<SourceTable>) -> Result<TableId> {
         match self.layout {
             DataLayout::Cluster => Ok(0),
-            DataLayout::Raw => Ok(ledger::table_id(
+            DataLayout::Raw => Ok(table_id(
                 &table.name,
                 &self.columns.describe(table)?.signature,
             )),

@@ -29,7 +29,11 @@ pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
         role: SqliteRole::Source,
     });
     let endpoint = if options.events_off {
-        let source = Arc::new(polled::passes(place.clone(), options, Arc::clone(&store)));
+        let source = Arc::new(polled_source::passes(
+            place.clone(),
+            options,
+            Arc::clone(&store),
+        ));
         SourceEndpoint::new(
             place.clone(),
             source,

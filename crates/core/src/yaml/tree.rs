@@ -154,7 +154,7 @@ impl<'de> Deserialize<'de> for YamlValue {
 struct YamlTreeBuilder;
 
 impl<'de> Visitor<'de> for YamlTreeBuilder {
-    type YamlValue = YamlValue;
+    type Value = YamlValue;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")

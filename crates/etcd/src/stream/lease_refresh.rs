@@ -330,7 +330,7 @@ impl LeaseRefresher {
         let first = self.reader.keys.first(b"");
         match self.jobs.back_mut() {
             Some(LeaseRefreshJob::Walk(from, Some(only))) if *from == first => {
-                drop(only.insert(lease))
+                only.insert(lease);
             }
             _ => self
                 .jobs
