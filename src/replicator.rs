@@ -205,7 +205,7 @@ impl Replicator {
                 if view
                     .decide(LifecycleCommand::Follow(pipeline.destination()))
                     .await
-                    .is_err_and(|error| error.fault() == ErrorKind::Live)
+                    .is_err_and(|error| error.kind() == ErrorKind::Live)
                 {
                     job.copy(stop).await?;
                 }

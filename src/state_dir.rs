@@ -600,7 +600,7 @@ fn no_follow() -> OpenOptions {
 pub(crate) fn unusable(attempt: &str, path: &Path, error: std::io::Error) -> Error {
     let (what, kind) = (format!("cannot {attempt} {}", path.display()), error.kind());
     match Error::config(&what).because(error) {
-        passing if passing.fault().is_transient() => passing,
+        passing if passing.kind().is_transient() => passing,
         _ => Error::config(format!("{what}: {kind}; choose another `state_dir`")),
     }
 }

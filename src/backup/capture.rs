@@ -35,7 +35,7 @@ pub(crate) async fn run(
     let local = StateDir::new(&config.state_dir, &status.get().name);
     let phase = status.get().phase;
     let _ownership = match pipeline_builder::own(&local, status, &stop).await {
-        Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
+        Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
     status.update(|status| status.phase = phase);
@@ -109,7 +109,7 @@ async fn capture(
         };
 
         failures += 1;
-        let pause = match retry::of_attempt(error.fault(), failures, status.has_worked(), longest) {
+        let pause = match retry::of_attempt(error.kind(), failures, status.has_worked(), longest) {
             // Teleport may not have created its audit log yet, and no exit would restart this.
             ErrorReaction::Stop if is_member => longest,
             ErrorReaction::Stop => return Err(error.during(format!("capture {pipeline}"))),

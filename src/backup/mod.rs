@@ -293,7 +293,7 @@ async fn refuse_half_restored(config: &Config, pipeline: &AnyPipeline) -> Result
             "cannot back up {}: a restore has not finished there; run that `driftless restore` again",
             site.place
         ))),
-        Err(error) if error.fault().is_transient() => Err(error),
+        Err(error) if error.kind().is_transient() => Err(error),
         // A source that driftless may only read has no checkpoints.
         Ok(None) | Err(_) => Ok(()),
     }

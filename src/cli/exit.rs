@@ -37,7 +37,7 @@ impl From<ProgramExit> for std::process::ExitCode {
 
 impl From<&Error> for ProgramExit {
     fn from(error: &Error) -> Self {
-        match error.fault() {
+        match error.kind() {
             ErrorKind::Stopped => Self::Done,
             ErrorKind::Config | ErrorKind::Refused | ErrorKind::Live => Self::Usage,
             ErrorKind::Fenced => Self::Fenced,

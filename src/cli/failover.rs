@@ -507,7 +507,7 @@ pub(super) async fn gate(
                 printer.report("gate", &value, &message)?;
                 return Ok(ProgramExit::Failed);
             }
-            Err(error) if !options.wait || !error.fault().is_transient() => return Err(error),
+            Err(error) if !options.wait || !error.kind().is_transient() => return Err(error),
             Ok(gate::GateDecision::Closed { reason, .. }) | Err(reason) => {
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::info!(

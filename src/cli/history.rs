@@ -115,7 +115,7 @@ async fn list_ancestry(
         if query.overlaps(span.from, span.until) {
             match list_span(span, query.ending_with(span)).await {
                 Ok(()) => has_listed = true,
-                Err(error) if error.fault() == ErrorKind::Config && spans.len() > 1 => {
+                Err(error) if error.kind() == ErrorKind::Config && spans.len() > 1 => {
                     let why = &error.to_string();
                     print_entry(
                         &HistoryEntry::Gap {
@@ -174,7 +174,7 @@ async fn list_backup(
         )
         .await
         {
-            Err(error) if error.fault() == ErrorKind::Corrupt => return Err(error.with(REMEDY)),
+            Err(error) if error.kind() == ErrorKind::Corrupt => return Err(error.with(REMEDY)),
             download => download?,
         };
         let next = download.continues.filter(|next| Some(*next) > window.since);

@@ -272,7 +272,7 @@ impl StatusServer {
     /// reason.
     pub(crate) async fn bind(address: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind(address).await.map_err(|error| {
-            let (fault, why) = match error.kind() {
+            let (error_kind, why) = match error.kind() {
                 io::ErrorKind::AddrInUse => (
                     ErrorKind::Transient,
                     "the port is in use, perhaps by another driftless; set `listen` to a free one"
@@ -289,7 +289,7 @@ impl StatusServer {
                     .because(error);
                 }
             };
-            Error::new(fault, format!("cannot listen on {address}: {why}"))
+            Error::new(error_kind, format!("cannot listen on {address}: {why}"))
         })?;
         Ok(Self { listener })
     }
@@ -540,7 +540,7 @@ mod tests {
         let error = StatusServer::bind(first.address().unwrap())
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Transient);
+        assert_eq!(error.kind(), ErrorKind::Transient);
         assert!(error.to_string().contains("the port is in use"), "{error}");
     }
 }

@@ -253,7 +253,7 @@ impl FindingCollector {
             route.source.inspector.identity()
         );
         let is_silent =
-            !self.has_no_errors("src") && identity.is_err_and(|error| error.fault().is_transient());
+            !self.has_no_errors("src") && identity.is_err_and(|error| error.kind().is_transient());
         if is_silent {
             // Each further question would wait for it again.
             self.failed.push("src".to_owned());
@@ -498,7 +498,7 @@ impl FindingCollector {
     async fn check_live_cluster(&mut self, route: &OpenPipeline, record: Option<&PipelineRecord>) {
         let guard = route.guard();
         if let Err(error) = guard.before_claim(record).await
-            && error.fault() == ErrorKind::Live
+            && error.kind() == ErrorKind::Live
         {
             self.error("dst", &error);
         }

@@ -428,7 +428,7 @@ async fn complete_replicas(config: &Config, routes: &[OpenPipeline]) -> Result<(
 }
 
 fn with_rights(error: Error) -> Error {
-    if error.fault() == ErrorKind::Refused {
+    if error.kind() == ErrorKind::Refused {
         error
             .about("a failback needs the rights of the other direction")
             .with_remedy(
@@ -499,7 +499,7 @@ where
     let repeated = async {
         loop {
             match check().await {
-                Err(error) if error.fault().is_transient() && Instant::now() < deadline => {
+                Err(error) if error.kind().is_transient() && Instant::now() < deadline => {
                     tokio::time::sleep(route.timing.periods.tick).await;
                 }
                 checked => return checked,

@@ -83,7 +83,7 @@ mod tests {
         ] {
             let error = read(&Set(text)).unwrap_err();
             assert!(
-                error.fault() == ErrorKind::Config && error.to_string().contains(what),
+                error.kind() == ErrorKind::Config && error.to_string().contains(what),
                 "{error}"
             );
         }

@@ -78,7 +78,7 @@ async fn recognise(src: &UriSide) -> Result<DatasetKind> {
     let store = empty()?.open_source(&pipeline)?.store;
     let is_cluster = match store.tables().await {
         // Any other reason for a refusal shows again at the next request.
-        Err(error) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => false,
+        Err(error) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => false,
         Err(error) => return Err(error),
         // etcd has no tables, whose shape would tell.
         Ok(_) if backend.backend.0 == "etcd" => {

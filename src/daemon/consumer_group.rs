@@ -86,7 +86,7 @@ impl<'a> ConsumerGroupMember<'a> {
         let revoked = async { drop(self.assignment.wait_for(is_lost).await) };
         let (ended, _) = halt_on(revoked, halt, stream).await;
         match ended {
-            Err(error) if error.fault() == ErrorKind::Fenced => {
+            Err(error) if error.kind() == ErrorKind::Fenced => {
                 tracing::info!(
                     pipeline = self.status.get().name,
                     "another process has taken over this partition"

@@ -439,7 +439,7 @@ impl DaemonController {
 
     /// Returns the next plan, if a command is why the pipelines of `plan` have ended with `error`.
     async fn explain(&mut self, plan: &ControllerPlan, error: &Error) -> Option<ControllerPlan> {
-        if error.fault() == ErrorKind::Fenced {
+        if error.kind() == ErrorKind::Fenced {
             for (sites, one) in self.assigned(plan) {
                 if sites
                     .is_borrowed(one.direction.source.other())
@@ -451,7 +451,7 @@ impl DaemonController {
             }
         }
 
-        if error.fault() == ErrorKind::Config {
+        if error.kind() == ErrorKind::Config {
             for (sites, one) in self.clusters.iter().zip(&plan.assignments) {
                 if one.duty == ControllerDuty::Replicate
                     && one.direction.timeline != TimelineId::INITIAL

@@ -34,7 +34,7 @@ pub(crate) async fn wait_for_opposite(route: &OpenPipeline) -> Error {
     loop {
         tokio::time::sleep(route.timing.periods.opposite).await;
         match route.refuse_opposite(&place).await {
-            Err(error) if error.fault() == ErrorKind::Config => return error,
+            Err(error) if error.kind() == ErrorKind::Config => return error,
             _ => {}
         }
     }

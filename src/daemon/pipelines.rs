@@ -163,7 +163,7 @@ impl OpenJob {
 
             let is_replica_in_use = ended
                 .as_ref()
-                .is_err_and(|error| error.fault() == ErrorKind::Live);
+                .is_err_and(|error| error.kind() == ErrorKind::Live);
             let goes_on = || {
                 let has_peer = peers
                     .iter()
@@ -171,7 +171,7 @@ impl OpenJob {
                 !term.is_cancelled() && (has_peer || (has_backup && is_replica_in_use))
             };
             if let Err(error) = &ended
-                && error.fault() != ErrorKind::Fenced
+                && error.kind() != ErrorKind::Fenced
                 && has_history
                 && goes_on()
             {
@@ -501,7 +501,7 @@ impl OpenedPipelines {
                 stop_objects.cancel();
             }
             let Err(error) = result else { continue };
-            if matches!(error.fault(), ErrorKind::Fenced | ErrorKind::Live) {
+            if matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Live) {
                 // Each promotion ends pipelines so. The caller finds out whether this was one.
                 tracing::warn!(%error, "a pipeline has stopped");
             } else if !running.is_empty() && !stop_objects.is_cancelled() {
@@ -597,7 +597,7 @@ async fn run_pipeline(
     };
     let ownership = match pipeline_builder::own(&route.local, &status, &stops.term).await {
         Ok(ownership) => ownership,
-        Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
+        Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
         Err(error) => return Err(named(error)),
     };
     route.local.save_end_reason("");
@@ -783,15 +783,15 @@ async fn connect(route: &mut OpenPipeline, status: &StatusHandle) -> Result<()> 
                 .err()
                 .map(|error| StatusReason::Failed(error.to_string()));
         });
-        if !has_connected && matches!(&connected, Err(error) if error.fault() == ErrorKind::Refused)
+        if !has_connected && matches!(&connected, Err(error) if error.kind() == ErrorKind::Refused)
         {
             has_connected = Box::pin(has_backup_of_both_sides(route)).await;
         }
 
         let error = match connected {
             Err(error)
-                if error.fault().is_transient()
-                    || (has_connected && error.fault().is_recoverable()) =>
+                if error.kind().is_transient()
+                    || (has_connected && error.kind().is_recoverable()) =>
             {
                 error
             }

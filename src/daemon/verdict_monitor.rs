@@ -107,7 +107,7 @@ impl ProtectionMonitor {
         let notified = self.folder().state().notified;
         // A passive process, or a first start that is refused, has protected nothing.
         let has_protected = notified.is_some() || self.views().iter().any(|view| view.epoch > 0);
-        let is_relieved = matches!(error.fault(), ErrorKind::Fenced | ErrorKind::Stopped);
+        let is_relieved = matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Stopped);
         let is_news =
             has_protected && !is_relieved && notified != Some(ProtectionLevel::Unprotected);
         if self.written.notify.url.is_none() || !is_news {

@@ -161,7 +161,7 @@ impl WebhookNotifier {
             let Err(error) = self.post(notice).await else {
                 return true;
             };
-            if error.fault() != ErrorKind::Transient {
+            if error.kind() != ErrorKind::Transient {
                 tracing::error!(%error, "a notification is lost");
                 return false;
             }
@@ -207,21 +207,21 @@ impl WebhookNotifier {
             request(client, &address.current().text).send().await
         };
 
-        let (fault, why) = match answer.await.map(|answer| answer.status()) {
+        let (error_kind, why) = match answer.await.map(|answer| answer.status()) {
             Ok(status) if status.is_success() => return Ok(()),
-            Ok(status) => (fault_of(status), format!("it answers {status}")),
+            Ok(status) => (error_kind_of(status), format!("it answers {status}")),
             Err(error) => (ErrorKind::Transient, root_cause(&error.without_url())),
         };
         counter!(names::NOTIFY_FAILURES, "target" => key).increment(1);
         Err(Error::new(
-            fault,
+            error_kind,
             format!("cannot send to `notify.{key}`: {why}"),
         ))
     }
 }
 
 /// Only a refusal of this very message is final. A revoked address may be replaced in its file, and then works again.
-fn fault_of(status: StatusCode) -> ErrorKind {
+fn error_kind_of(status: StatusCode) -> ErrorKind {
     match status {
         StatusCode::BAD_REQUEST
         | StatusCode::PAYLOAD_TOO_LARGE

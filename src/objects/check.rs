@@ -136,7 +136,7 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<CheckFinding>> {
     if let Some(name) = tally.missing.names.first()
         && let Some(object) = find(&*copier.source, name).await?
         && let Err(error) = copier.source.open(&object, object.size.min(1)).await
-        && !error.fault().is_transient()
+        && !error.kind().is_transient()
     {
         return Err(error);
     }

@@ -78,7 +78,7 @@ pub(crate) async fn run(
     stops: StopSignals,
 ) -> Result<()> {
     let _ownership = match pipeline_builder::own(&route.local, &route.status, &stops.term).await {
-        Err(error) if error.fault() == ErrorKind::Stopped => return Ok(()),
+        Err(error) if error.kind() == ErrorKind::Stopped => return Ok(()),
         owned => owned?,
     };
     route.local.save_end_reason("");
@@ -144,8 +144,8 @@ async fn connect(route: &ObjectRoute) -> Result<()> {
     loop {
         match waiting("the source and the destination to answer", route.connect()).await {
             Err(error)
-                if error.fault().is_transient()
-                    || (route.has_same_sides() && error.fault().is_recoverable()) =>
+                if error.kind().is_transient()
+                    || (route.has_same_sides() && error.kind().is_recoverable()) =>
             {
                 failures += 1;
                 pause_after(route, &error, failures, route.timing.periods.retry).await;

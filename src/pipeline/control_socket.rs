@@ -197,7 +197,7 @@ pub(crate) async fn status(local: &StateDir, timeout: Duration) -> Result<LocalP
         Ok(Ok(Some(view))) => serde_json::from_value(view)
             .map(LocalProcessState::Answers)
             .map_err(|_| other_version(local)),
-        Ok(Err(error)) if !error.fault().is_transient() => Err(error),
+        Ok(Err(error)) if !error.kind().is_transient() => Err(error),
         Ok(Ok(None) | Err(_)) => Ok(LocalProcessState::Absent),
     }
 }

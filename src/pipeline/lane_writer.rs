@@ -90,7 +90,7 @@ impl LaneWriter {
         });
         for attempt in 1..ATTEMPTS {
             match self.writer.commit(Arc::clone(&commit)).await {
-                Err(error) if error.fault().is_transient() => {
+                Err(error) if error.kind().is_transient() => {
                     tokio::time::sleep(retry::pause(attempt, LONGEST_PAUSE)).await
                 }
                 committed => return committed,

@@ -494,7 +494,7 @@ impl OpenPipeline {
         self.keep_lanes().await?;
         let source = match self.source.inspector.identity().await {
             Ok(source) => source,
-            Err(error) if matches!(error.fault(), ErrorKind::Transient | ErrorKind::Refused) => {
+            Err(error) if matches!(error.kind(), ErrorKind::Transient | ErrorKind::Refused) => {
                 return self
                     .sink
                     .sink

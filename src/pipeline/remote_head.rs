@@ -31,7 +31,7 @@ async fn ask(local: &StateDir) -> Result<Option<Value>> {
         .await
         {
             // The process went away; another one may have started.
-            Err(error) if error.fault() == ErrorKind::Transient => sleep(PAUSE).await,
+            Err(error) if error.kind() == ErrorKind::Transient => sleep(PAUSE).await,
             answer => return answer,
         }
     }

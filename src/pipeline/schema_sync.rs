@@ -42,7 +42,7 @@ pub(crate) async fn align(
         tables.retain(|table| current.contains(table) && !stale.contains_key(&table.name));
     }
     match database.align(&tables, how).await {
-        Err(error) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => {
+        Err(error) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => {
             Ok(vec![CheckFinding::of_error(&error)])
         }
         found => found,

@@ -380,7 +380,7 @@ mod tests {
             assert_eq!(at(&named.to_string()).unwrap(), named);
         }
         for wrong in ["", "yesterday", "2026-04-31", "42", "@1#x"] {
-            assert_eq!(at(wrong).unwrap_err().fault(), ErrorKind::Config, "{wrong}");
+            assert_eq!(at(wrong).unwrap_err().kind(), ErrorKind::Config, "{wrong}");
         }
     }
 }

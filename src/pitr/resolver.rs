@@ -216,7 +216,7 @@ impl BackupHistory {
 
         let parent = spans.next_back().and_then(|parent| parent.timeline);
         match (self.last_good_point(span, newest).await, parent) {
-            (Err(error), Some(parent)) if error.fault() == ErrorKind::Corrupt => {
+            (Err(error), Some(parent)) if error.kind() == ErrorKind::Corrupt => {
                 let name = self.timelines.name(parent);
                 Err(error.with_remedy("For the timeline before, add", format!("--timeline {name}")))
             }

@@ -247,7 +247,7 @@ pub(crate) async fn fence(
             sink.inspect(id).await
         };
         match claimed.await {
-            Err(error) if error.fault() == ErrorKind::Fenced => tokio::time::sleep(POLL).await,
+            Err(error) if error.kind() == ErrorKind::Fenced => tokio::time::sleep(POLL).await,
             result => return result,
         }
     }
@@ -273,7 +273,7 @@ pub(crate) async fn release(
         let Some(record) = record else { break };
         failpoint::reach("promote-releasing");
         match destination.sink.forget(id, &record).await {
-            Err(error) if error.fault() == ErrorKind::Fenced => {}
+            Err(error) if error.kind() == ErrorKind::Fenced => {}
             forgotten => break forgotten?,
         }
     }

@@ -90,7 +90,7 @@ impl SiteAnswer {
     };
 
     fn of_error(error: &Error) -> Self {
-        let is_final = matches!(error.fault(), ErrorKind::Refused | ErrorKind::Config)
+        let is_final = matches!(error.kind(), ErrorKind::Refused | ErrorKind::Config)
             || error.code() == Some(control_record::STANDBY);
         Self {
             reading: if is_final {
@@ -98,7 +98,7 @@ impl SiteAnswer {
             } else {
                 SiteReading::Unreachable
             },
-            failure: Some((error.fault(), error.to_string())),
+            failure: Some((error.kind(), error.to_string())),
             ..Self::UNASKED
         }
     }
@@ -500,9 +500,9 @@ impl ClusterView {
     /// Returns the error that shows `refusal`. For a site that has failed, that is its own error.
     pub(crate) fn error(&self, refusal: &Refusal) -> Error {
         if let Refusal::Unreachable(site) = refusal
-            && let Some((fault, message)) = &self.answers[*site].failure
+            && let Some((error_kind, message)) = &self.answers[*site].failure
         {
-            return Error::new(*fault, message.clone());
+            return Error::new(*error_kind, message.clone());
         }
         refusal.to_error(&self.sites.pair, &self.sites.selector)
     }

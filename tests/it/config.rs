@@ -38,7 +38,7 @@ impl ExpansionEnvironment for FakeEnvironment {
 
 fn parse(text: &str) -> Result<Config, String> {
     config::parse("clone.yaml", text, &FakeEnvironment).map_err(|error| {
-        assert_eq!(error.fault(), driftless_core::error::ErrorKind::Config);
+        assert_eq!(error.kind(), driftless_core::error::ErrorKind::Config);
         error.to_string()
     })
 }

@@ -83,7 +83,7 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
                 .map(drop)
         })
     };
-    assert_eq!(promote(false).unwrap_err().fault(), ErrorKind::Config);
+    assert_eq!(promote(false).unwrap_err().kind(), ErrorKind::Config);
     promote(true).unwrap();
     assert_eq!(state(), PipelineState::Promoted);
     assert!(matches!(

@@ -152,8 +152,8 @@ impl CommandObjection {
     }
 
     /// Returns the error of a command that this ends.
-    pub fn into_error(self, fault: ErrorKind) -> Error {
-        let mut error = Error::new(fault, self.what);
+    pub fn into_error(self, kind: ErrorKind) -> Error {
+        let mut error = Error::new(kind, self.what);
         error.0.remedies = self.remedies;
         error
     }
@@ -180,7 +180,7 @@ impl fmt::Display for CommandObjection {
 }
 
 struct ErrorDetails {
-    fault: ErrorKind,
+    kind: ErrorKind,
     what: String,
     code: Option<String>,
     tables: Vec<String>,
@@ -189,10 +189,10 @@ struct ErrorDetails {
 }
 
 impl Error {
-    /// Creates an error that asks for the reaction `fault`. `what` is one lowercase sentence without a full stop.
-    pub fn new(fault: ErrorKind, what: impl Into<String>) -> Self {
+    /// Creates an error that asks for the reaction `kind`. `what` is one lowercase sentence without a full stop.
+    pub fn new(kind: ErrorKind, what: impl Into<String>) -> Self {
         Self(Box::new(ErrorDetails {
-            fault,
+            kind,
             what: what.into(),
             code: None,
             tables: Vec::new(),
@@ -256,10 +256,10 @@ impl Error {
         let mut chain = std::iter::successors(Some(&*cause as &dyn std::error::Error), |error| {
             error.source()
         });
-        if matches!(self.0.fault, ErrorKind::Config | ErrorKind::Refused)
+        if matches!(self.0.kind, ErrorKind::Config | ErrorKind::Refused)
             && chain.any(|error| error.downcast_ref().is_some_and(is_shortage))
         {
-            self.0.fault = ErrorKind::Transient;
+            self.0.kind = ErrorKind::Transient;
         }
         self.0.cause = Some(cause);
         self
@@ -282,7 +282,7 @@ impl Error {
 
     /// Returns the tables that are at fault; empty if the error may concern all.
     pub fn tables(&self) -> &[String] {
-        match self.0.fault {
+        match self.0.kind {
             ErrorKind::PositionLost
             | ErrorKind::Rejected
             | ErrorKind::Corrupt
@@ -296,8 +296,8 @@ impl Error {
     /// changing driftless' configuration.
     #[must_use]
     pub fn blame_server(mut self) -> Self {
-        if self.0.fault == ErrorKind::Config {
-            self.0.fault = ErrorKind::Refused;
+        if self.0.kind == ErrorKind::Config {
+            self.0.kind = ErrorKind::Refused;
         }
         self
     }
@@ -335,8 +335,8 @@ impl Error {
     }
 
     /// Returns how to react to the error.
-    pub fn fault(&self) -> ErrorKind {
-        self.0.fault
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
     }
 
     /// Returns the code that the server gave, such as a SQLSTATE.
@@ -363,7 +363,7 @@ impl fmt::Display for Error {
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {self}", self.0.fault)
+        write!(f, "{:?}: {self}", self.0.kind)
     }
 }
 

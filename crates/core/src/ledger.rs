@@ -318,7 +318,7 @@ mod tests {
         for (lane, seen_epoch, seen_commit, state, expected) in cases {
             let refused = admit(&claim(lane, 2, seen_epoch, seen_commit), state)
                 .err()
-                .map(|error| error.fault());
+                .map(|error| error.kind());
             assert_eq!(
                 refused, expected,
                 "{lane} {seen_epoch:?} {seen_commit:?} {state:?}"
@@ -396,7 +396,7 @@ mod tests {
         assert_eq!(
             LaneTakeover::of(&claim(0, 1, Some(1), None), "", Some(&other), false)
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Config
         );
     }
@@ -426,7 +426,7 @@ mod tests {
                 "{pipeline} {foreign} {writers:?}"
             );
             if let (Some(error), Some(neighbour)) = (refused, neighbour) {
-                assert_eq!(error.fault(), ErrorKind::Config);
+                assert_eq!(error.kind(), ErrorKind::Config);
                 assert!(
                     error
                         .to_string()
@@ -470,7 +470,7 @@ mod tests {
             record.checkpoints()
         );
         let no_lanes = expected.replace(r#""lanes":2"#, r#""lanes":0"#);
-        for (json, fault) in [
+        for (json, error_kind) in [
             (r#"{"format":1}"#, ErrorKind::Config),
             ("{}", ErrorKind::Corrupt),
             (&no_lanes, ErrorKind::Corrupt),
@@ -478,8 +478,8 @@ mod tests {
             assert_eq!(
                 PipelineRecord::from_manifest(json.as_bytes())
                     .unwrap_err()
-                    .fault(),
-                fault,
+                    .kind(),
+                error_kind,
                 "{json}"
             );
         }
@@ -516,7 +516,7 @@ mod tests {
         for (record, number, sent) in [(6, 5, 5), (9, 5, 8), (3, 5, 5), (0, 2, 2), (u64::MAX, 5, 8)]
         {
             assert_eq!(
-                CommitState::of(record, number, sent).unwrap_err().fault(),
+                CommitState::of(record, number, sent).unwrap_err().kind(),
                 ErrorKind::Bug,
                 "{record} {number} {sent}"
             );

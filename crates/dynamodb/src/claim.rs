@@ -210,7 +210,7 @@ async fn write(
     attempt: &str,
     actions: Vec<TransactWriteItem>,
 ) -> Result<bool> {
-    let is_throttled = |error: &Error| matches!(error.fault(), ErrorKind::Throttled(_));
+    let is_throttled = |error: &Error| matches!(error.kind(), ErrorKind::Throttled(_));
     CONFLICTS
         .retry(
             || write_once(access, attempt, actions.clone()),
@@ -250,7 +250,7 @@ async fn write_once(
                 .map_or(Ok(false), |cause| Err(of_cause(attempt, cause)))
         }
         Err(error) if cause(&error) == DynamoErrorCause::Conflict => Ok(false),
-        Err(error) => Err(access.fault(attempt, &error)),
+        Err(error) => Err(access.translate_error(attempt, &error)),
     }
 }
 
@@ -313,7 +313,7 @@ pub(crate) async fn keepalive(
     match answer {
         Ok(_) => Ok(()),
         Err(error) if cause(&error) == DynamoErrorCause::ConditionFailed => Ok(()),
-        Err(error) => Err(access.fault(
+        Err(error) => Err(access.translate_error(
             &format!("send a keepalive for lane {number} of pipeline {pipeline}"),
             &error,
         )),
@@ -383,7 +383,7 @@ impl ControlStore for TableClient {
                     .map(|item| ledger::text(&item, ledger::JSON))
                     .transpose(),
                 Err(error) if cause(&error) == DynamoErrorCause::Missing => Ok(None),
-                Err(error) => Err(self.fault("read the control record", &error)),
+                Err(error) => Err(self.translate_error("read the control record", &error)),
             }
         })
     }
@@ -416,7 +416,7 @@ impl ControlStore for TableClient {
                     Err(error) if cause(&error) == DynamoErrorCause::Canceled => {
                         Ok((self.load().await?.as_deref() != seen).then_some(false))
                     }
-                    Err(error) => Err(self.fault("write the control record", &error)),
+                    Err(error) => Err(self.translate_error("write the control record", &error)),
                 }
             };
             let written = CONFLICTS

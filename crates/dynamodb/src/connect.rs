@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::errors::{ApiError, DynamoErrorCause, cause, fault};
+use crate::errors::{ApiError, DynamoErrorCause, cause, translate_error};
 use crate::options::DynamoOptions;
 use crate::rate_limit::RateLimit;
 use crate::request_address::LastAddress;
@@ -174,7 +174,7 @@ impl TableClient {
     }
 
     /// Translates an error of the AWS client. `attempt` says what was being done.
-    pub fn fault<E: ApiError>(&self, attempt: &str, error: &SdkError<E>) -> Error {
+    pub fn translate_error<E: ApiError>(&self, attempt: &str, error: &SdkError<E>) -> Error {
         self.translate(&self.at(attempt), error)
     }
 
@@ -185,7 +185,7 @@ impl TableClient {
         at: &str,
         error: &SdkError<E, R>,
     ) -> Error {
-        let translated = fault(at, error);
+        let translated = translate_error(at, error);
         let is_replaced = cause(error) == DynamoErrorCause::BadCredentials
             && self.0.has_succeeded.get().is_some();
         self.note_refusal(cause(error));
@@ -276,7 +276,7 @@ impl TableClient {
     {
         self.try_send(request)
             .await?
-            .map_err(|error| self.fault(attempt, &error))
+            .map_err(|error| self.translate_error(attempt, &error))
     }
 
     /// Sends a request that is safe to repeat, and retries after a transient error. Unlike [`TableClient::send`], returns

@@ -295,7 +295,7 @@ async fn make(
     if let Err(error) = access.try_send(create).await?
         && cause(&error) != DynamoErrorCause::InUse
     {
-        return Err(access.fault(&format!("create table {name}"), &error));
+        return Err(access.translate_error(&format!("create table {name}"), &error));
     }
     wait(access, name).await
 }
@@ -340,7 +340,9 @@ async fn enable_expiry(access: &TableClient, shape: &DynamoTableShape) -> Result
         Ok(_) => Ok(()),
         // An earlier try succeeded, but its answer was lost.
         Err(_) if is_set().await? => Ok(()),
-        Err(error) => Err(access.fault(&format!("set the expiry of table {name}"), &error)),
+        Err(error) => {
+            Err(access.translate_error(&format!("set the expiry of table {name}"), &error))
+        }
     }
 }
 
@@ -360,7 +362,7 @@ async fn enable_backups(access: &TableClient) -> Result<()> {
     change_new_table(access, set)
         .await?
         .map(drop)
-        .map_err(|error| access.fault(&attempt, &error))
+        .map_err(|error| access.translate_error(&attempt, &error))
 }
 
 /// Sends a change of a table's settings. A table that has just become active refuses those for a while.

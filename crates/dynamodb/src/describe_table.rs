@@ -59,7 +59,7 @@ pub(crate) async fn describe(access: &TableClient, name: &str) -> Result<Option<
             Ok(Some(found))
         }
         Err(error) if cause(&error) == DynamoErrorCause::Missing => Ok(None),
-        Err(error) => Err(access.fault(&attempt, &error)),
+        Err(error) => Err(access.translate_error(&attempt, &error)),
     }
 }
 
@@ -356,7 +356,7 @@ mod tests {
         ] {
             let error = read(&table().table_status(status).build()).unwrap_err();
             assert!(
-                error.fault() == driftless_core::error::ErrorKind::Refused
+                error.kind() == driftless_core::error::ErrorKind::Refused
                     && error.to_string().contains(said),
                 "{error}"
             );

@@ -207,7 +207,7 @@ impl IndexMismatch {
 }
 
 /// Translates an error of the AWS client. `attempt` says what was being done.
-pub(crate) fn fault<E: ApiError, R: Debug + 'static>(
+pub(crate) fn translate_error<E: ApiError, R: Debug + 'static>(
     attempt: &str,
     error: &SdkError<E, R>,
 ) -> Error {
@@ -226,7 +226,7 @@ pub(crate) fn fault<E: ApiError, R: Debug + 'static>(
 
 /// Builds the error for `cause`, for callers that have no error of the AWS client. `attempt` says what was being done.
 pub(crate) fn of_cause(attempt: &str, cause: DynamoErrorCause) -> Error {
-    let (fault, what) = match cause {
+    let (error_kind, what) = match cause {
         DynamoErrorCause::Missing => (
             ErrorKind::Refused,
             "the table does not exist; check `table_name`, `region` and the account",
@@ -293,7 +293,7 @@ pub(crate) fn of_cause(attempt: &str, cause: DynamoErrorCause) -> Error {
         }
     };
 
-    let error = Error::new(fault, format!("cannot {attempt}: {what}"));
+    let error = Error::new(error_kind, format!("cannot {attempt}: {what}"));
     match cause {
         DynamoErrorCause::Denied => error.with_remedy(
             "See the policy that it needs",
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_code_has_its_cause_and_fault() {
+    fn each_error_code_has_its_cause_and_error_kind() {
         use DynamoErrorCause::*;
         for (code, message, wanted, reaction) in [
             (
@@ -457,7 +457,11 @@ mod tests {
         ] {
             let error = said(code, message);
             assert_eq!(cause(&error), wanted, "{code}");
-            assert_eq!(fault("do something", &error).fault(), reaction, "{code}");
+            assert_eq!(
+                translate_error("do something", &error).kind(),
+                reaction,
+                "{code}"
+            );
         }
     }
 
@@ -467,13 +471,15 @@ mod tests {
             "AccessDeniedException",
             "User: arn:x is not authorized to perform: dynamodb:Scan",
         );
-        assert!(format!("{:#}", fault("scan", &denied)).ends_with("perform: dynamodb:Scan"));
+        assert!(
+            format!("{:#}", translate_error("scan", &denied)).ends_with("perform: dynamodb:Scan")
+        );
         for code in [
             "ValidationException",
             "InternalServerError",
             "ResourceNotFoundException",
         ] {
-            let told = fault(
+            let told = translate_error(
                 "scan",
                 &said(code, "cannot be converted to a numeric value: planted"),
             )
@@ -494,20 +500,20 @@ mod tests {
         );
         // At startup, missing credentials are an operator's mistake, unless their provider does not answer.
         let told = |error| of_credentials("find credentials", "there are none", &error);
-        assert_eq!(told(missing()).fault(), ErrorKind::Refused);
+        assert_eq!(told(missing()).kind(), ErrorKind::Refused);
         let people = "ProfileFile provider could not be built: This behavior requires following cargo feature(s) enabled: credentials-login.  ";
         let people = told(CredentialsError::invalid_configuration(people));
         assert!(
-            people.fault() == ErrorKind::Config && people.to_string().contains("`aws login`"),
+            people.kind() == ErrorKind::Config && people.to_string().contains("`aws login`"),
             "{people}"
         );
         assert!(!told(missing()).to_string().contains("planted"));
         let away = SdkError::<Said, ()>::dispatch_failure(ConnectorError::io("planted".into()));
         assert_eq!(
-            told(CredentialsError::provider_error(away)).fault(),
+            told(CredentialsError::provider_error(away)).kind(),
             ErrorKind::Transient
         );
         let refused = CredentialsError::provider_error(said("AccessDenied", "planted"));
-        assert_eq!(told(refused).fault(), ErrorKind::Refused);
+        assert_eq!(told(refused).kind(), ErrorKind::Refused);
     }
 }

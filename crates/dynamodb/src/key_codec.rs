@@ -255,7 +255,7 @@ mod tests {
         let long = [&b"/tokens/static/planted/"[..], &[b'x'; 1010]].concat();
         for key in [&b""[..], b"/tokens/static/planted/\xff", &long] {
             let said = DynamoKeyCodec::Teleport.attributes(key).unwrap_err();
-            assert_eq!(said.fault(), driftless_core::error::ErrorKind::Rejected);
+            assert_eq!(said.kind(), driftless_core::error::ErrorKind::Rejected);
             assert!(!said.to_string().contains("planted"), "{said}");
         }
         assert!(DynamoKeyCodec::Teleport.attributes(&[b'/'; 1016]).is_ok());

@@ -248,7 +248,7 @@ impl TableProbe<'_> {
         match cause(&error) {
             DynamoErrorCause::Denied => Err(self
                 .access
-                .fault(&format!("use table {}", self.name), &error)),
+                .translate_error(&format!("use table {}", self.name), &error)),
             cause => Ok(matches!(
                 cause,
                 DynamoErrorCause::Missing

@@ -52,7 +52,7 @@ pub(crate) async fn read(
                 )));
             }
             Err(error) if cause(&error) == DynamoErrorCause::Missing => return Ok(None),
-            Err(error) => return Err(access.fault(&attempt, &error)),
+            Err(error) => return Err(access.translate_error(&attempt, &error)),
         };
         items.extend(answer.items.unwrap_or_default());
         start = answer.last_evaluated_key;
@@ -96,7 +96,7 @@ pub(crate) async fn lane(
         |answer| matches!(answer, Ok(Err(error)) if cause(error) == DynamoErrorCause::Canceled),
     );
     let answer = answer.await?.map_err(|error| {
-        access.fault(
+        access.translate_error(
             &format!("read lane {number} of pipeline {pipeline}"),
             &error,
         )

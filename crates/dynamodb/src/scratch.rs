@@ -126,7 +126,7 @@ impl ScratchSpace for TableClient {
                 if let Err(error) = answer.await?
                     && cause(&error) != DynamoErrorCause::Missing
                 {
-                    return Err(self.fault(&format!("delete table {table}"), &error));
+                    return Err(self.translate_error(&format!("delete table {table}"), &error));
                 }
             }
             Ok(())

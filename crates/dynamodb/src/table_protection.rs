@@ -46,7 +46,7 @@ impl TableProtection {
             {
                 None
             }
-            Err(error) => return Err(access.fault("read the continuous backups", &error)),
+            Err(error) => return Err(access.translate_error("read the continuous backups", &error)),
         };
         let status = backups.and_then(|all| {
             all.point_in_time_recovery_description?

@@ -313,7 +313,7 @@ mod tests {
             row(None, &vec![b'x'; LARGEST]),
         )])
         .unwrap_err();
-        assert_eq!(said.fault(), driftless_core::error::ErrorKind::Rejected);
+        assert_eq!(said.kind(), driftless_core::error::ErrorKind::Rejected);
         let said = said.to_string();
         assert!(
             said.contains("/tokens/… #") && said.contains("401 KiB") && !said.contains("planted"),
@@ -347,7 +347,7 @@ mod tests {
         assert_eq!(refused(&all, "t", &wanted(None)), Some(3));
         assert_eq!(refused(&all[..2], "t", &wanted(None)), None);
         let said = index_mismatch("item #1", Some(&wanted(None)));
-        assert_eq!(said.fault(), driftless_core::error::ErrorKind::Rejected);
+        assert_eq!(said.kind(), driftless_core::error::ErrorKind::Rejected);
         assert!(
             said.to_string()
                 .contains("item #1: index by-g does not accept its value of `g`"),

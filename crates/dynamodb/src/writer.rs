@@ -323,12 +323,12 @@ impl DynamoLane {
                     .throttled(Instant::now(), self.access.write_units());
             }
             if !is_transient(found) && found != DynamoErrorCause::Canceled {
-                return Err(self.access.fault(ATTEMPT, &error));
+                return Err(self.access.translate_error(ATTEMPT, &error));
             }
             // If the transaction was canceled, `found` is the reason, which says more than `error`.
             let of_found = || of_cause(&self.access.at(ATTEMPT), found);
             Ok(Err(if found == cause(&error) {
-                self.access.fault(ATTEMPT, &error)
+                self.access.translate_error(ATTEMPT, &error)
             } else {
                 of_found()
             }))

@@ -86,11 +86,11 @@ impl<'a> ClaimedLanes<'a> {
         while let Some(ended) = self.lanes.next().await {
             let own = ended
                 .err()
-                .filter(|error| error.fault() != ErrorKind::Stopped);
+                .filter(|error| error.kind() != ErrorKind::Stopped);
             first = first.or(own);
         }
         match (result, first) {
-            (Err(error), Some(first)) if error.fault() == ErrorKind::Stopped => Err(first),
+            (Err(error), Some(first)) if error.kind() == ErrorKind::Stopped => Err(first),
             (result, _) => result,
         }
     }
@@ -453,7 +453,7 @@ impl<'a> ClaimedLanes<'a> {
     /// still receiving or writing changes, returns `Ok(None)` instead.
     pub(crate) fn unless_busy<T>(&self, answer: Result<T>) -> Result<Option<T>> {
         match answer {
-            Err(error) if error.fault().is_recoverable() && self.is_busy() => Ok(None),
+            Err(error) if error.kind().is_recoverable() && self.is_busy() => Ok(None),
             answer => answer.map(Some),
         }
     }

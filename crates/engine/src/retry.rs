@@ -26,8 +26,8 @@ pub fn pause(attempt: u32, longest: Duration) -> Duration {
 
 /// Returns the reaction to an error of one commit in a lane. `attempt` is the number of earlier retries of this commit.
 /// `longest` caps the pause.
-pub(crate) fn of_commit(fault: ErrorKind, attempt: u32, longest: Duration) -> ErrorReaction {
-    match fault {
+pub(crate) fn of_commit(error_kind: ErrorKind, attempt: u32, longest: Duration) -> ErrorReaction {
+    match error_kind {
         ErrorKind::Transient => ErrorReaction::Retry(pause(attempt, longest)),
         ErrorKind::Throttled(wait) => ErrorReaction::Retry(wait.max(pause(attempt, longest))),
         ErrorKind::StageLost => ErrorReaction::Restart(Duration::ZERO),
@@ -39,12 +39,12 @@ pub(crate) fn of_commit(fault: ErrorKind, attempt: u32, longest: Duration) -> Er
 /// progress. `has_worked` is true if the stream has ever written changes to its sink, even in an earlier process.
 /// `longest` caps the pause.
 pub fn of_attempt(
-    fault: ErrorKind,
+    error_kind: ErrorKind,
     attempt: u32,
     has_worked: bool,
     longest: Duration,
 ) -> ErrorReaction {
-    match fault {
+    match error_kind {
         ErrorKind::Transient | ErrorKind::StageLost => {
             ErrorReaction::Restart(pause(attempt, longest))
         }
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn permanent_faults_stop_and_a_lost_position_resyncs() {
-        for fault in [
+        for error_kind in [
             ErrorKind::Fenced,
             ErrorKind::Corrupt,
             ErrorKind::Rejected,
@@ -93,8 +93,11 @@ mod tests {
             ErrorKind::Bug,
             ErrorKind::Stopped,
         ] {
-            assert_eq!(of_attempt(fault, 0, true, LONGEST), ErrorReaction::Stop);
-            assert_eq!(of_commit(fault, 0, LONGEST), ErrorReaction::Stop);
+            assert_eq!(
+                of_attempt(error_kind, 0, true, LONGEST),
+                ErrorReaction::Stop
+            );
+            assert_eq!(of_commit(error_kind, 0, LONGEST), ErrorReaction::Stop);
         }
         assert_eq!(
             of_attempt(ErrorKind::PositionLost, 0, false, LONGEST),

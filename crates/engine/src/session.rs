@@ -100,7 +100,7 @@ pub(crate) async fn run(
             *tripped = Some(hold);
             claimed.drain().await
         }
-        Err(error) if error.fault() == ErrorKind::Stopped && pipeline.is_stopping() => {
+        Err(error) if error.kind() == ErrorKind::Stopped && pipeline.is_stopping() => {
             wind_down(&mut claimed, tail.take()).await
         }
         Err(error) => Err(error),
@@ -128,7 +128,7 @@ pub(crate) async fn run(
         } else {
             error
         };
-        *gap = match error.fault() {
+        *gap = match error.kind() {
             ErrorKind::PositionLost => Some(SuspectedGap {
                 at,
                 why: error.to_string(),
@@ -150,7 +150,7 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
     let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
     let has_worked = pipeline.status.has_worked() || !claimed.dispatcher.routed().tail().is_empty();
     let ErrorReaction::Restart(pause) =
-        retry::of_attempt(error.fault(), failures, has_worked, timing.periods.retry)
+        retry::of_attempt(error.kind(), failures, has_worked, timing.periods.retry)
     else {
         return Err(error);
     };
@@ -160,7 +160,7 @@ async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) ->
     let is_away = async {
         tokio::select! {
             biased;
-            head = pipeline.source.head() => head.is_err_and(|error| error.fault().is_recoverable()),
+            head = pipeline.source.head() => head.is_err_and(|error| error.kind().is_recoverable()),
             () = pipeline.clock.sleep(timing.limits.answer) => true,
         }
     };
@@ -234,7 +234,7 @@ async fn run_phases(
     let mut tables = match waiting(TABLES, pipeline.source_store.tables()).await {
         // Continue without the source: a journal may hold more changes. The sink already has the tables, with all their
         // keys.
-        Err(error) if error.fault().is_recoverable() && was_consistent => Vec::new(),
+        Err(error) if error.kind().is_recoverable() && was_consistent => Vec::new(),
         tables => stale_tables::without(pipeline, tables?),
     };
     if was_consistent && !claimed.foreign {
@@ -372,7 +372,7 @@ async fn open_tail(
     {
         match Box::pin(stale_tables::refuse_wiped(claimed.pipeline)).await {
             // A journal may hold more changes of the other tables.
-            Err(error) if error.fault().is_recoverable() => {}
+            Err(error) if error.kind().is_recoverable() => {}
             checked => checked?,
         }
         claimed.dispatcher.edit_checkpoint(&[], &stale)?;
@@ -436,7 +436,7 @@ pub(crate) async fn run_once(
         .await;
     if result
         .as_ref()
-        .is_err_and(|error| error.fault() == ErrorKind::Stopped)
+        .is_err_and(|error| error.kind() == ErrorKind::Stopped)
         && pipeline.is_stopping()
     {
         result = claimed.drain().await.and(result);

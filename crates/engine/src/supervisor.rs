@@ -32,8 +32,8 @@ impl EnginePipeline {
         };
         let result = of_pipeline(self.settings.id.as_str().into(), work).await;
         let result = match result {
-            Err(error) if error.fault() == ErrorKind::Stopped && self.is_stopping() => Ok(()),
-            Err(error) if error.fault() == ErrorKind::Stopped => Err(unexpected_stop()),
+            Err(error) if error.kind() == ErrorKind::Stopped && self.is_stopping() => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Stopped => Err(unexpected_stop()),
             result => result,
         };
         let status = self.status.update(|status| {
@@ -72,15 +72,15 @@ impl EnginePipeline {
             };
             let error = match result {
                 Ok(copied) => return Ok(Some(copied)),
-                Err(error) if error.fault() == ErrorKind::Stopped && self.is_stopping() => {
+                Err(error) if error.kind() == ErrorKind::Stopped && self.is_stopping() => {
                     return Ok(None);
                 }
-                Err(error) if error.fault() == ErrorKind::Stopped => return Err(unexpected_stop()),
+                Err(error) if error.kind() == ErrorKind::Stopped => return Err(unexpected_stop()),
                 Err(error) => error,
             };
             failures += 1;
             match retry::of_attempt(
-                error.fault(),
+                error.kind(),
                 failures,
                 false,
                 self.settings.timing.periods.retry,
@@ -177,13 +177,10 @@ impl EnginePipeline {
             let Err(error) = result.map_err(|error| self.transient_if_race_lost(error)) else {
                 return Ok(());
             };
-            if self.is_stopping() && error.fault() != ErrorKind::Bug {
+            if self.is_stopping() && error.kind() != ErrorKind::Bug {
                 // Report a clean stop if the pipeline would have retried after this error.
-                let would_retry = error.fault().is_recoverable()
-                    || matches!(
-                        error.fault(),
-                        ErrorKind::StageLost | ErrorKind::PositionLost
-                    );
+                let would_retry = error.kind().is_recoverable()
+                    || matches!(error.kind(), ErrorKind::StageLost | ErrorKind::PositionLost);
                 return Err(if would_retry { Error::stopped() } else { error });
             }
             failures = if made_progress { 0 } else { failures + 1 };
@@ -191,7 +188,7 @@ impl EnginePipeline {
             let has_worked =
                 self.status.has_worked() || !self.status.get().frontier.tail().is_empty();
             let reaction = retry::of_attempt(
-                error.fault(),
+                error.kind(),
                 failures,
                 has_worked,
                 self.settings.timing.periods.retry,
@@ -278,7 +275,7 @@ impl EnginePipeline {
             () = self.clock.sleep(self.settings.timing.limits.answer) => Ok(()),
         };
         refused.or_else(|error| {
-            if error.fault() == ErrorKind::Config {
+            if error.kind() == ErrorKind::Config {
                 Err(error)
             } else {
                 Ok(())
@@ -290,7 +287,7 @@ impl EnginePipeline {
     /// the race to claim the pipeline. A passive process then stays a passive process, and a takeover tries again.
     fn transient_if_race_lost(&self, error: Error) -> Error {
         let owned = self.status.get().epoch > 0;
-        if error.fault() != ErrorKind::Fenced || owned {
+        if error.kind() != ErrorKind::Fenced || owned {
             return error;
         }
         Error::transient("cannot take over the pipeline: another process claimed it first")

@@ -212,7 +212,7 @@ async fn history(reader: &KeyReader) -> Result<Option<u64>> {
         match reader.probe_revision(ATTEMPT, next).await? {
             Ok(()) => readable = next,
             Err(error) if cause(&error) == EtcdErrorCause::Compacted => compacted = next,
-            Err(error) => return Err(reader.cluster.fault(ATTEMPT, &error)),
+            Err(error) => return Err(reader.cluster.translate_error(ATTEMPT, &error)),
         }
     }
     tokio::time::sleep(SAMPLE_TIME).await;

@@ -145,7 +145,7 @@ impl BackendInspector for EtcdInspector {
             let live = self.cluster.live().await?;
             let number = match self.cluster.current_id().await {
                 // The user may not read the prefix. A later request reports that with a clearer error.
-                Err(error) if error.fault() == ErrorKind::Refused => live.cluster,
+                Err(error) if error.kind() == ErrorKind::Refused => live.cluster,
                 number => number?,
             };
             let prefix = if self.apart {
@@ -198,7 +198,7 @@ impl BackendInspector for EtcdInspector {
                 _ if reached.names(&position::partition(cluster)) => return Ok(None),
                 Err(error) if cause(&error) == EtcdErrorCause::Compacted => return Ok(None),
                 Err(error) if cause(&error) != EtcdErrorCause::Future => {
-                    return Err(self.cluster.fault(ATTEMPT, &error));
+                    return Err(self.cluster.translate_error(ATTEMPT, &error));
                 }
                 _ => {}
             }

@@ -150,9 +150,9 @@ pub(crate) fn is_cut_off(error: &(dyn StdError + 'static)) -> bool {
 }
 
 /// Converts an error of etcd's client library to an [`Error`]. `attempt`: what driftless tried to do.
-pub(crate) fn fault(attempt: &str, error: &ClientError) -> Error {
+pub(crate) fn translate_error(attempt: &str, error: &ClientError) -> Error {
     let cause = cause(error);
-    let (fault, what) = match cause {
+    let (error_kind, what) = match cause {
         EtcdErrorCause::Compacted => (
             ErrorKind::PositionLost,
             "the cluster has already compacted the requested revision",
@@ -211,7 +211,7 @@ pub(crate) fn fault(attempt: &str, error: &ClientError) -> Error {
         ),
         EtcdErrorCause::Misused => (ErrorKind::Bug, "etcd does not accept such a request"),
     };
-    let translated = Error::new(fault, format!("cannot {attempt}: {what}"));
+    let translated = Error::new(error_kind, format!("cannot {attempt}: {what}"));
     match safe_text(error) {
         Some(said) => translated.because(said),
         None => translated,
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn each_server_error_has_its_cause_and_fault() {
+    fn each_server_error_has_its_cause_and_error_kind() {
         use EtcdErrorCause::*;
         for (code, text, wanted, reaction) in [
             (
@@ -366,18 +366,22 @@ mod tests {
         ] {
             let error = status(code, text);
             assert_eq!(cause(&error), wanted, "{text}");
-            assert_eq!(fault("do something", &error).fault(), reaction, "{text}");
+            assert_eq!(
+                translate_error("do something", &error).kind(),
+                reaction,
+                "{text}"
+            );
         }
         let busy = status(Code::ResourceExhausted, "etcdserver: too many requests");
         assert!(matches!(
-            fault("do something", &busy).fault(),
+            translate_error("do something", &busy).kind(),
             ErrorKind::Throttled(_)
         ));
     }
 
     #[test]
     fn only_messages_without_secrets_are_shown() {
-        let said = fault(
+        let said = translate_error(
             "scan",
             &status(Code::PermissionDenied, "etcdserver: permission denied"),
         )
@@ -392,7 +396,11 @@ mod tests {
             ClientError::InvalidArgs("planted-1".into()),
             ClientError::WatchError("planted-1".into()),
         ] {
-            assert!(!fault("scan", &error).to_string().contains("planted"));
+            assert!(
+                !translate_error("scan", &error)
+                    .to_string()
+                    .contains("planted")
+            );
         }
     }
 
@@ -403,8 +411,8 @@ mod tests {
         let status = Status::from_error(Box::new(wrapped));
         let error = ClientError::GRpcStatus(status);
         assert_eq!(cause(&error), EtcdErrorCause::Certificate);
-        let said = fault("connect", &error);
-        assert_eq!(said.fault(), ErrorKind::Refused);
+        let said = translate_error("connect", &error);
+        assert_eq!(said.kind(), ErrorKind::Refused);
         assert!(said.to_string().contains("UnknownIssuer"), "{said}");
         let late = std::io::Error::new(
             std::io::ErrorKind::InvalidData,
@@ -413,7 +421,7 @@ mod tests {
         let late = ClientError::GRpcStatus(Status::from_error(Box::new(late)));
         assert_eq!(cause(&late), EtcdErrorCause::Certificate);
         assert!(
-            fault("connect", &late)
+            translate_error("connect", &late)
                 .to_string()
                 .contains("CertificateRequired")
         );

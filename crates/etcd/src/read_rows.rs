@@ -374,7 +374,7 @@ impl KeyReader {
             (EtcdErrorCause::Compacted, Some(revision)) => Error::transient(format!(
                 "cannot {attempt}: the cluster compacted revision {revision} during the read; retrying with a newer one"
             )),
-            _ => self.cluster.fault(attempt, error),
+            _ => self.cluster.translate_error(attempt, error),
         }
     }
 

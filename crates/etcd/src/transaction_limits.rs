@@ -229,7 +229,7 @@ async fn accepts_ops(cluster: &EtcdCluster, count: usize) -> Result<bool> {
         {
             Ok(false)
         }
-        Err(error) => Err(cluster.fault(ATTEMPT, &error)),
+        Err(error) => Err(cluster.translate_error(ATTEMPT, &error)),
     }
 }
 

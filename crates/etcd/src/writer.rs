@@ -122,7 +122,7 @@ impl EtcdLane {
                      did not fit into one"
                 ),
                 Ok(other) => return Ok(Some(other)),
-                Err(error) => return Err(prefix.cluster.fault(ATTEMPT, &error)),
+                Err(error) => return Err(prefix.cluster.translate_error(ATTEMPT, &error)),
             }
         }
         folded.operations(&leases, apart, &mut ops)?;
@@ -238,7 +238,7 @@ impl EtcdLane {
 
     /// Returns the error for a transaction that the cluster refused. If it was too large, also lowers the limits.
     fn refused(&self, commit: &LaneCommit, error: &ClientError, txn_size: TxnSize) -> Error {
-        let translated = self.prefix.cluster.fault(ATTEMPT, error);
+        let translated = self.prefix.cluster.translate_error(ATTEMPT, error);
         match cause(error) {
             cause @ (EtcdErrorCause::TooManyOps | EtcdErrorCause::RequestTooLarge)
                 if commit.changes.len() > 1 =>

@@ -328,12 +328,12 @@ mod tests {
         std::fs::write(&path, "one\n").unwrap();
         assert_eq!(fill_after("one\n").unwrap(), 1);
         assert_eq!(
-            fill_after("two\n").unwrap_err().fault(),
+            fill_after("two\n").unwrap_err().kind(),
             ErrorKind::PositionLost
         );
 
         let rewritten =
             log_folder::list(root).unwrap().files[0].read(root, |_| std::fs::write(&path, "six\n"));
-        assert_eq!(rewritten.unwrap_err().fault(), ErrorKind::Transient);
+        assert_eq!(rewritten.unwrap_err().kind(), ErrorKind::Transient);
     }
 }

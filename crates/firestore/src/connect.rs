@@ -283,10 +283,10 @@ impl CollectionClient {
         let answer = tokio::time::timeout(self.options().timing.limits.request, answer).await;
         answer
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("")))
-            .map_err(|status| self.fault(attempt, &status))
+            .map_err(|status| self.translate_error(attempt, &status))
     }
 
-    pub(crate) fn fault(&self, attempt: &str, status: &Status) -> Error {
+    pub(crate) fn translate_error(&self, attempt: &str, status: &Status) -> Error {
         let FirestoreOptions {
             project, database, ..
         } = self.options();

@@ -165,9 +165,9 @@ impl RunningListener {
                     ..
                 } if *end >= time => return Ok(*end),
                 StepLog {
-                    failure: Some((fault, what)),
+                    failure: Some((error_kind, what)),
                     ..
-                } => return Err(Error::new(*fault, what)),
+                } => return Err(Error::new(*error_kind, what)),
                 _ => {}
             }
             log.changed().await.expect("the series has the sender");
@@ -206,11 +206,11 @@ impl ListenFollower {
                 0
             };
             if let Err(error) = ended {
-                let may_pass = error.fault().is_transient() || error.fault() == ErrorKind::Refused;
+                let may_pass = error.kind().is_transient() || error.kind() == ErrorKind::Refused;
                 // The service ends healthy streams, too.
                 if failures > 0 || !may_pass {
                     self.log
-                        .send_modify(|log| log.failure = Some((error.fault(), error.to_string())));
+                        .send_modify(|log| log.failure = Some((error.kind(), error.to_string())));
                 }
                 if !may_pass {
                     return;
@@ -266,7 +266,7 @@ impl ListenFollower {
                 }
             };
             let Some(message) = answer
-                .map_err(|status| self.client.fault(ATTEMPT, &status))?
+                .map_err(|status| self.client.translate_error(ATTEMPT, &status))?
                 .response_type
             else {
                 continue;
@@ -277,7 +277,9 @@ impl ListenFollower {
                 ListenerAction::Wait => due = due.map(|_| Instant::now() + limit),
                 ListenerAction::StartOver => return Ok(()),
                 ListenerAction::Removed(code) => {
-                    return Err(self.client.fault(ATTEMPT, &Status::new(code.into(), "")));
+                    return Err(self
+                        .client
+                        .translate_error(ATTEMPT, &Status::new(code.into(), "")));
                 }
                 ListenerAction::Confirm(point) if Some(point.time) < least => break,
                 ListenerAction::Confirm(point) if !self.is_true(&point).await? => {

@@ -161,7 +161,7 @@ mod tests {
     /// `plan`.
     fn new(batch: &ChangeBatch, reached: Position) -> String {
         match BatchPiece::after(batch, &reached) {
-            Err(error) => format!("{:?}", error.fault()),
+            Err(error) => format!("{:?}", error.kind()),
             Ok(None) => "nothing".to_owned(),
             Ok(Some(piece)) => {
                 let mut out = vec![piece.base.to_string()];
@@ -277,7 +277,7 @@ mod tests {
             &Position::at("5"),
         )
         .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::PositionLost);
+        assert_eq!(error.kind(), ErrorKind::PositionLost);
         assert!(
             error
                 .to_string()

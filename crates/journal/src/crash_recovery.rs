@@ -74,7 +74,7 @@ pub(crate) fn recover(
             }
             // Cut only once at the same offset: if damage is still there, another cut will not remove it.
             Err((error, end))
-                if error.fault() == ErrorKind::Corrupt
+                if error.kind() == ErrorKind::Corrupt
                     && options.on_damage == OnDamage::Cut
                     && last_cut.replace(end) != Some(end) =>
             {

@@ -57,7 +57,7 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
             writer.append(&one(1), 0).unwrap();
             faulty.fail(true);
         }
-        assert_eq!(writer.commit().unwrap_err().fault(), ErrorKind::Config);
+        assert_eq!(writer.commit().unwrap_err().kind(), ErrorKind::Config);
         drop(writer);
         if !marked {
             DurableOffset::remove(&faulty).unwrap();
@@ -66,7 +66,7 @@ fn unsynced_data_is_synced_before_it_counts_as_durable() {
         let refused = JournalWriter::open(disk(&faulty), options(1 << 20, None))
             .err()
             .unwrap();
-        assert_eq!(refused.fault(), ErrorKind::Config, "{refused}");
+        assert_eq!(refused.kind(), ErrorKind::Config, "{refused}");
         faulty.fail(false);
         let (writer, found) = JournalWriter::open(disk(&faulty), options(1 << 20, None)).unwrap();
         assert_eq!((writer.durable(), found.last), (2, 2));
@@ -133,7 +133,7 @@ fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
         }
         let (read, end) = rest(JournalReader::at_beginning(disk(&faulty), keys(Some(8))).unwrap());
         assert_eq!(
-            (read.len(), end.unwrap_err().fault()),
+            (read.len(), end.unwrap_err().kind()),
             (plain as usize, ErrorKind::Corrupt)
         );
         assert_eq!(
@@ -164,7 +164,7 @@ fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
             JournalWriter::open(disk(&faulty), cut())
                 .err()
                 .unwrap()
-                .fault(),
+                .kind(),
             ErrorKind::Transient
         );
         faulty.room(None);

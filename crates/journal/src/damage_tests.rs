@@ -26,13 +26,13 @@ fn cut_in_durable_data_is_damage_while_the_mark_exists() {
             assert_eq!(read, wrote[..read.len()], "cut at {length}");
             let error = end.unwrap_err();
             assert!(
-                error.fault() == ErrorKind::Corrupt && error.to_string().contains(&name),
+                error.kind() == ErrorKind::Corrupt && error.to_string().contains(&name),
                 "cut at {length}: {error}"
             );
             let refused = JournalWriter::open(disk(&faulty), options(1 << 20, current))
                 .err()
                 .unwrap();
-            assert_eq!(refused.fault(), ErrorKind::Corrupt, "cut at {length}");
+            assert_eq!(refused.kind(), ErrorKind::Corrupt, "cut at {length}");
         }
     }
 }
@@ -134,7 +134,7 @@ fn later_frame_reveals_a_flipped_bit_without_the_mark() {
         assert_eq!(read, wrote[..read.len()], "byte {at}");
         match end {
             Err(error) => assert!(
-                at < frames[5] && error.fault() == ErrorKind::Corrupt,
+                at < frames[5] && error.kind() == ErrorKind::Corrupt,
                 "byte {at}: {error}"
             ),
             Ok(end) => assert!(
@@ -310,7 +310,7 @@ fn missing_or_shortened_middle_segment_is_detected() {
     for length in 0..whole.len() {
         faulty.put(&name, whole[..length].to_vec());
         assert_eq!(
-            all(&faulty).1.unwrap_err().fault(),
+            all(&faulty).1.unwrap_err().kind(),
             ErrorKind::Corrupt,
             "cut at {length}"
         );
@@ -366,7 +366,7 @@ fn missing_newest_segments_are_detected() {
     let mut firsts = segments(&faulty).unwrap();
     while let Some(first) = firsts.pop() {
         faulty.remove(&segment_name(first)).unwrap();
-        assert_eq!(all(&faulty).1.unwrap_err().fault(), ErrorKind::Corrupt);
+        assert_eq!(all(&faulty).1.unwrap_err().kind(), ErrorKind::Corrupt);
         let refused = JournalWriter::open(disk(&faulty), options(500, None))
             .err()
             .unwrap();
@@ -415,7 +415,7 @@ fn damaged_end_is_cut_off_only_on_request() {
             JournalWriter::open(disk(&copy), options(500, None))
                 .err()
                 .unwrap()
-                .fault(),
+                .kind(),
             ErrorKind::Corrupt,
             "byte {at}"
         );
@@ -453,14 +453,14 @@ fn full_disk_pauses_writing_without_loss() {
         let sequence = loop {
             match writer.append(&batch, 0) {
                 Ok(sequence) => break sequence,
-                Err(error) => assert_eq!(error.fault(), ErrorKind::Transient, "{error}"),
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Transient, "{error}"),
             }
             faulty.room(None);
         };
         wrote.push(seen(&batch));
         for _ in 0..3 {
             if let Err(error) = writer.commit() {
-                assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+                assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
                 assert!(error.to_string().contains("no room"), "{error}");
                 assert!(
                     writer.back().group.is_some() && writer.durable() < sequence,
@@ -521,14 +521,14 @@ fn failed_fsync_or_write_ends_the_writer() {
         } else {
             faulty.break_writes(true)
         }
-        assert_eq!(writer.commit().unwrap_err().fault(), ErrorKind::Config);
+        assert_eq!(writer.commit().unwrap_err().kind(), ErrorKind::Config);
         faulty.fail(false);
         faulty.break_writes(false);
         let syncs = faulty.syncs();
-        assert_eq!(writer.commit().unwrap_err().fault(), ErrorKind::Config);
+        assert_eq!(writer.commit().unwrap_err().kind(), ErrorKind::Config);
         let error = writer.append(&one(2), 0).unwrap_err();
         assert!(
-            error.fault() == ErrorKind::Config && error.to_string().contains("restart driftless"),
+            error.kind() == ErrorKind::Config && error.to_string().contains("restart driftless"),
             "{error}"
         );
         assert_eq!(
@@ -632,7 +632,7 @@ proptest! {
         prop_assert!(list(&disk(&faulty)).is_ok());
         let on_damage = if cut { OnDamage::Cut } else { OnDamage::Refuse };
         let opened = JournalWriter::open(disk(&faulty), JournalOptions { on_damage, ..options(1 << 20, None) });
-        prop_assert!(opened.is_ok() || opened.is_err_and(|error| error.fault() != ErrorKind::Bug));
+        prop_assert!(opened.is_ok() || opened.is_err_and(|error| error.kind() != ErrorKind::Bug));
     }
 }
 

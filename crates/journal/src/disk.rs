@@ -191,12 +191,12 @@ pub(crate) fn free(path: &Path) -> Option<u64> {
 
 /// Converts the I/O error of `attempt`. If the folder was removed, the next process creates it again.
 pub(crate) fn failed(attempt: impl std::fmt::Display, error: io::Error) -> Error {
-    let fault = if error.kind() == io::ErrorKind::NotFound {
+    let error_kind = if error.kind() == io::ErrorKind::NotFound {
         ErrorKind::NeedsRestart
     } else {
         ErrorKind::Config
     };
-    Error::new(fault, format!("cannot {attempt}")).because(error)
+    Error::new(error_kind, format!("cannot {attempt}")).because(error)
 }
 
 /// Replaces the contents of the small file `name` atomically and durably.

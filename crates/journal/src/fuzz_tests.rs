@@ -440,7 +440,7 @@ fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, d
     let options = || options(history.segment_bytes, history.key, 4711);
     let handle: Arc<dyn JournalDisk> = Arc::new(disk.clone());
     if let Err(error) = JournalWriter::open(Arc::clone(&handle), options()) {
-        assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
     }
     let cut = JournalOptions {
         on_damage: OnDamage::Cut,
@@ -478,7 +478,7 @@ fn reopen(history: &History, disk: &FaultyDisk, starts: &BTreeMap<u64, usize>, d
             );
         }
         Err(error) => {
-            assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
+            assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
             assert!(history.wrote[start..].starts_with(&given));
         }
     }

@@ -162,11 +162,11 @@ pub(crate) fn verify_through(
         match end {
             Ok(ReadOutcome::Torn(_)) => found.torn = true,
             Ok(_) => {}
-            Err(error) if matches!(error.fault(), ErrorKind::Corrupt | ErrorKind::PositionLost) => {
+            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::PositionLost) => {
                 let all = segments(&**disk)?;
                 // If all remaining segments begin later, retention has removed this one. That is no damage.
                 let removed = all.first().is_some_and(|first| *first > at);
-                if !removed && error.fault() == ErrorKind::Corrupt {
+                if !removed && error.kind() == ErrorKind::Corrupt {
                     found.damage.push(error.to_string());
                 }
                 // Continue with the next segment that exists.

@@ -247,7 +247,7 @@ impl JournalReader {
         }
         let fetched = self.step(batch, fill, through);
         if let Err(error) = &fetched
-            && error.fault() == ErrorKind::Corrupt
+            && error.kind() == ErrorKind::Corrupt
             && !self.is_idle()
         {
             self.sticky_error = Some(error.to_string());

@@ -295,7 +295,7 @@ mod tests {
         .unwrap();
         assert_eq!(ReaderCursor::of(&disk, "r").unwrap().unwrap().sequence, 9);
         assert_eq!(
-            cursor("other").write(&disk).unwrap_err().fault(),
+            cursor("other").write(&disk).unwrap_err().kind(),
             ErrorKind::Transient
         );
         assert_eq!(ReaderCursor::all(&disk).unwrap().len(), 1);
@@ -306,7 +306,7 @@ mod tests {
         let disk = FaultyDisk::default();
         for name in [String::new(), "x".repeat(241), "/".repeat(81)] {
             assert_eq!(
-                cursor(&name).write(&disk).unwrap_err().fault(),
+                cursor(&name).write(&disk).unwrap_err().kind(),
                 ErrorKind::Config
             );
         }

@@ -129,7 +129,7 @@ fn segment_removed_before_it_is_opened_is_a_lost_position() {
     let error = reader
         .next(&mut ChangeBatch::unpooled(), usize::MAX, u64::MAX)
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn reader_is_outrun_only_if_allowed_and_recorded_first() {
         JournalReader::at_sequence(disk(&faulty), keys(None), 4)
             .err()
             .unwrap()
-            .fault(),
+            .kind(),
         ErrorKind::PositionLost
     );
     // A reader that was outrun no longer keeps segments from being removed, and is not reported again.
@@ -255,10 +255,10 @@ fn active_reader_gets_an_error_when_it_is_outrun() {
         .unwrap();
     let error = next().unwrap_err();
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("retention"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("retention"),
         "{error}"
     );
-    assert_eq!(next().unwrap_err().fault(), ErrorKind::PositionLost);
+    assert_eq!(next().unwrap_err().kind(), ErrorKind::PositionLost);
 }
 
 #[test]

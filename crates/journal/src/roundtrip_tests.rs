@@ -289,10 +289,7 @@ fn changes_after_a_gap_are_refused_until_it_is_noted() {
     let writer = open(&faulty, options(1 << 20, None));
     writer.append(&one(0), 0).unwrap();
     let error = writer.append(&one(8), 0).unwrap_err();
-    assert_eq!(
-        error.fault(),
-        driftless_core::error::ErrorKind::PositionLost
-    );
+    assert_eq!(error.kind(), driftless_core::error::ErrorKind::PositionLost);
     writer.gap(&[partition()], "why", 5).unwrap();
     writer.append(&one(8), 0).unwrap();
     writer.commit().unwrap();
@@ -319,7 +316,7 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
     let ahead: Checkpoint = [(partition(), place(10))].into_iter().collect();
     let early = writer.end_snapshot(snapshot, &ahead, true, 12).unwrap_err();
     assert_eq!(
-        early.fault(),
+        early.kind(),
         driftless_core::error::ErrorKind::Transient,
         "a snapshot must not end before the journal has all changes that its pages may contain"
     );

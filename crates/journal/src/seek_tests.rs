@@ -11,7 +11,7 @@ use crate::tests::*;
 use crate::*;
 
 fn lost(result: Result<JournalReader, Error>) {
-    assert_eq!(result.err().unwrap().fault(), ErrorKind::PositionLost);
+    assert_eq!(result.err().unwrap().kind(), ErrorKind::PositionLost);
 }
 
 fn at(partition: &str, position: Position) -> Checkpoint {
@@ -332,7 +332,7 @@ fn reader_never_crosses_a_gap_silently() {
             .position(|run| run[0].starts_with("a @00000007"));
         match end {
             Err(error) => assert_eq!(
-                (error.fault(), crossed),
+                (error.kind(), crossed),
                 (ErrorKind::PositionLost, None),
                 "{before}"
             ),
@@ -384,7 +384,7 @@ fn gap_before_a_new_partition_is_reported() {
                 let crossed = given.iter().position(|run| run[0].starts_with("z"));
                 assert!(told.unwrap() < crossed.unwrap(), "{given:?}");
             }
-            Err(error) => assert_eq!(error.fault(), ErrorKind::PositionLost),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::PositionLost),
         }
     }
 }
@@ -494,7 +494,7 @@ fn seek_resumes_without_reading_earlier_segments() {
         JournalReader::at_checkpoint(disk(&faulty), keys(None), &from)
             .err()
             .unwrap()
-            .fault(),
+            .kind(),
         ErrorKind::Corrupt
     );
 }

@@ -83,9 +83,9 @@ impl SegmentWriter {
     /// Transient, when the disk is full: nothing is lost, call again. Config, when the disk failed: this writer can
     /// write nothing more.
     pub(crate) fn write(&mut self) -> Result<Option<u64>> {
-        if let Some(fault) = self.dead {
+        if let Some(error_kind) = self.dead {
             return Err(Error::new(
-                fault,
+                error_kind,
                 "cannot write to the journal: its disk failed earlier; check the disk, then restart driftless",
             ));
         }
@@ -102,7 +102,7 @@ impl SegmentWriter {
                 .because(error),
                 WriteFailure::Broken(error) => {
                     let may_pass = is_shortage(&error) || error.kind() == io::ErrorKind::NotFound;
-                    let fault = *self.dead.insert(if may_pass {
+                    let error_kind = *self.dead.insert(if may_pass {
                         ErrorKind::NeedsRestart
                     } else {
                         ErrorKind::Config
@@ -112,7 +112,8 @@ impl SegmentWriter {
                     } else {
                         ": its disk failed; check the disk, then restart driftless"
                     };
-                    Error::new(fault, format!("cannot write to the journal{advice}")).because(error)
+                    Error::new(error_kind, format!("cannot write to the journal{advice}"))
+                        .because(error)
                 }
             });
         }

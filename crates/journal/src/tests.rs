@@ -305,7 +305,7 @@ fn append_is_refused_when_too_much_is_waiting() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), ErrorKind::Transient);
+    assert_eq!(error.kind(), ErrorKind::Transient);
     assert!((5..40).contains(&number), "{number}");
     assert_eq!(
         writer.reached().get(&partition()),
@@ -380,10 +380,7 @@ fn change_after_the_end_of_its_partition_is_refused() {
     batch.resume_at(Position::End);
     let table = batch.table(&Arc::default());
     batch.push(ChangeOp::Put, false, table, b"k", b"", 0);
-    assert_eq!(
-        writer.append(&batch, 0).unwrap_err().fault(),
-        ErrorKind::Bug
-    );
+    assert_eq!(writer.append(&batch, 0).unwrap_err().kind(), ErrorKind::Bug);
     assert_eq!(writer.reached(), Checkpoint::default());
 }
 
@@ -397,7 +394,7 @@ fn other_lineage_missing_key_and_other_format_are_refused() {
         lineage: "state pg/8/1/s".into(),
         ..options(1, None)
     });
-    assert_eq!(other.fault(), ErrorKind::Config);
+    assert_eq!(other.kind(), ErrorKind::Config);
     assert!(
         other
             .to_string()
@@ -421,7 +418,7 @@ fn other_lineage_missing_key_and_other_format_are_refused() {
     faulty.put(&segment_name(1), bytes);
     let version = refused(options(1, None));
     assert!(
-        version.fault() == ErrorKind::Config && version.to_string().contains("format 2"),
+        version.kind() == ErrorKind::Config && version.to_string().contains("format 2"),
         "{version}"
     );
 }
@@ -487,7 +484,7 @@ fn new_key_starts_a_segment_and_old_ones_stay_readable() {
             .unwrap();
     let (read, end) = rest(reader);
     assert_eq!(
-        (read.len(), end.unwrap_err().fault()),
+        (read.len(), end.unwrap_err().kind()),
         (1, ErrorKind::Config),
         "the second segment needs key 7"
     );
@@ -768,7 +765,7 @@ fn folder_is_private_and_has_one_writer() {
     };
     let folder: Arc<dyn JournalDisk> = Arc::new(LocalDisk::own(&path).unwrap());
     let second = LocalDisk::own(&path).err().unwrap();
-    assert_eq!(second.fault(), ErrorKind::Config);
+    assert_eq!(second.kind(), ErrorKind::Config);
     assert!(
         second.to_string().contains("another process writes there"),
         "{second}"
@@ -800,7 +797,7 @@ fn folder_is_private_and_has_one_writer() {
     allow(&path, 0o750);
     let error = LocalDisk::own(&path).err().unwrap();
     assert!(
-        error.fault() == ErrorKind::Config && error.to_string().contains("chmod 700"),
+        error.kind() == ErrorKind::Config && error.to_string().contains("chmod 700"),
         "{error}"
     );
     assert_eq!(

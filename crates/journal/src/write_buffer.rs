@@ -127,15 +127,15 @@ impl WriteBuffer {
     }
 
     /// Makes every later call that would write fail, with the reason `why`.
-    pub(crate) fn die(&mut self, fault: ErrorKind, why: &'static str) {
-        self.dead = Some((fault, why));
+    pub(crate) fn die(&mut self, error_kind: ErrorKind, why: &'static str) {
+        self.dead = Some((error_kind, why));
     }
 
     /// Fails if an earlier error has stopped this writer: see [`WriteBuffer::die`].
     pub(crate) fn require_alive(&self) -> Result<()> {
-        self.dead.map_or(Ok(()), |(fault, why)| {
+        self.dead.map_or(Ok(()), |(error_kind, why)| {
             Err(Error::new(
-                fault,
+                error_kind,
                 format!("cannot write to the journal: {why}"),
             ))
         })

@@ -285,9 +285,9 @@ impl JournalWriter {
 
     fn write(&self, back: &mut SegmentWriter) -> Result<()> {
         let written = back.write();
-        if let Some(fault) = back.dead {
+        if let Some(error_kind) = back.dead {
             self.front().die(
-                fault,
+                error_kind,
                 "its disk failed earlier; check the disk, then restart driftless",
             );
         }

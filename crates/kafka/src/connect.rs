@@ -126,7 +126,7 @@ impl<T> ClientCallbacks<T> {
     }
 
     /// Translates the error of a call. If the call only timed out, uses the last error event, which names the cause.
-    pub(crate) fn fault(&self, attempt: &str, error: &KafkaError) -> Error {
+    pub(crate) fn translate_error(&self, attempt: &str, error: &KafkaError) -> Error {
         let is_vague = matches!(
             code(error),
             Code::OperationTimedOut

@@ -124,7 +124,7 @@ impl CaptureState {
     /// Decodes the value of the record [`STATE`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
         let state: Self = versioned_document::decode(bytes).map_err(|error| {
-            if error.fault() == ErrorKind::Corrupt {
+            if error.kind() == ErrorKind::Corrupt {
                 broken()
             } else {
                 error

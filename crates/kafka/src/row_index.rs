@@ -17,7 +17,7 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use crate::ledger::{CaptureState, PartitionPosition, RecordSerial, TableId};
 use crate::record_format::RecordHeader;
 use crate::row_stamps::RowStampIndex;
-use crate::temporary_database::{self, fault};
+use crate::temporary_database::{self, translate_error};
 use crate::topic::reader::{
     PartitionOffset, PartitionReader, {self},
 };
@@ -210,13 +210,13 @@ impl IndexedRowFile {
                 ends.fold(cluster.offsets(name, partition)?.1, i64::max),
             ));
         }
-        let (mut scratch, transaction) = (Vec::new(), file.transaction().map_err(fault)?);
+        let (mut scratch, transaction) = (Vec::new(), file.transaction().map_err(error_kind)?);
         let mut put = transaction
             .prepare("insert or replace into rows values (?1, ?2, ?3, ?4)")
-            .map_err(fault)?;
+            .map_err(error_kind)?;
         let mut delete = transaction
             .prepare("delete from rows where name = ?1 and key = ?2")
-            .map_err(fault)?;
+            .map_err(error_kind)?;
         let (mut seal, mut plain) = (
             metadata.state.as_ref().map(|state| topic.seal(state)),
             Vec::new(),
@@ -260,10 +260,10 @@ impl IndexedRowFile {
                 ]),
                 None => delete.execute(params![table.name, header.key]),
             };
-            done.map(drop).map_err(fault)
+            done.map(drop).map_err(error_kind)
         })?;
         drop((put, delete));
-        transaction.commit().map(|()| targets).map_err(fault)
+        transaction.commit().map(|()| targets).map_err(error_kind)
     }
 
     /// Returns false if the census shows that `partition` has other rows than the capture wrote. The rows may be newer
@@ -294,11 +294,11 @@ impl IndexedRowFile {
         let mut query = self
             .file
             .prepare_cached("select id, body from rows where name = ?1 and key = ?2")
-            .map_err(fault)?;
+            .map_err(error_kind)?;
         let found = query.query_row(params![name, key], |row| {
             Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
         });
-        let Some((id, body)) = found.optional().map_err(fault)? else {
+        let Some((id, body)) = found.optional().map_err(error_kind)? else {
             return Ok(None);
         };
         Ok(Some((id, self.topic.table(&mut self.metadata, id)?, body)))
@@ -317,7 +317,7 @@ impl IndexedRowFile {
             .map(|after| [after, &[0]].concat())
             .unwrap_or_default();
         let text = "select key, id, body from rows where name = ?1 and key >= ?2 order by key";
-        let mut query = self.file.prepare_cached(text).map_err(fault)?;
+        let mut query = self.file.prepare_cached(text).map_err(error_kind)?;
         let read = |row: &rusqlite::Row<'_>| {
             Ok((
                 row.get::<_, Vec<u8>>(0)?,
@@ -325,8 +325,11 @@ impl IndexedRowFile {
                 row.get(2)?,
             ))
         };
-        for row in query.query_map(params![name, from], read).map_err(fault)? {
-            let (key, id, body) = row.map_err(fault)?;
+        for row in query
+            .query_map(params![name, from], read)
+            .map_err(error_kind)?
+        {
+            let (key, id, body) = row.map_err(error_kind)?;
             if !each(&key, (id, self.topic.table(&mut self.metadata, id)?, body))? {
                 return Ok(false);
             }

@@ -14,7 +14,7 @@ use rusqlite::{Connection, OptionalExtension as _, Params, params};
 use crate::ledger::{RecordSerial, TableId};
 use crate::record_format::{RecordEffect, RecordHeader};
 use crate::record_seal::{RecordAddress, TopicKeys};
-use crate::temporary_database::{self, fault};
+use crate::temporary_database::{self, translate_error};
 
 /// The transaction stays open, because only this connection reads the file.
 const SCHEMA: &str =
@@ -47,7 +47,7 @@ impl RowStampIndex {
             .prepare_cached(statement)
             .and_then(|mut it| it.execute(values))
             .map(drop)
-            .map_err(fault)
+            .map_err(error_kind)
     }
 
     /// Notes the next record of the capture. Returns the digest of its partition after it.
@@ -61,11 +61,11 @@ impl RowStampIndex {
         let mut query = self
             .file
             .prepare_cached("select stamp from census where address = ?1")
-            .map_err(fault)?;
+            .map_err(error_kind)?;
         let mut change: i64 = query
             .query_row([address], |row| row.get(0))
             .optional()
-            .map_err(fault)?
+            .map_err(error_kind)?
             .unwrap_or(0);
         if matches!(
             header.effect,
@@ -114,6 +114,6 @@ impl RowStampIndex {
         let found = self.file.query_row(statement, [], |row| {
             Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
         });
-        found.optional().map_err(fault)
+        found.optional().map_err(error_kind)
     }
 }

@@ -40,9 +40,9 @@ pub(crate) fn create(folder: &Path, schema: &str) -> Result<Connection> {
             .map(|()| file)
     });
     std::fs::remove_file(&path).map_err(failed)?;
-    file.map_err(fault)
+    file.map_err(error_kind)
 }
 
-pub(crate) fn fault(error: rusqlite::Error) -> Error {
+pub(crate) fn translate_error(error: rusqlite::Error) -> Error {
     Error::transient("cannot index the topic in a temporary file under `state_dir`").because(error)
 }

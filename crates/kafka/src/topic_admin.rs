@@ -52,11 +52,11 @@ impl<'t> TopicAdmin<'t> {
         })
     }
 
-    fn fault(&self, verb: &str, name: &str, error: &KafkaError) -> Error {
+    fn translate_error(&self, verb: &str, name: &str, error: &KafkaError) -> Error {
         self.client
             .inner()
             .context()
-            .fault(&self.topic.cluster.attempt(verb, name), error)
+            .translate_error(&self.topic.cluster.attempt(verb, name), error)
     }
 
     /// Reads the settings of the topic `name`; `None` if it does not exist.
@@ -69,7 +69,7 @@ impl<'t> TopicAdmin<'t> {
             self.client
                 .describe_configs(&[ResourceSpecifier::Topic(name)], &options),
         );
-        let answer = answer.map_err(|error| self.fault("describe", name, &error))?;
+        let answer = answer.map_err(|error| self.translate_error("describe", name, &error))?;
         let setting = |key| answer.first()?.as_ref().ok()?.get(key)?.value.clone();
         match setting("cleanup.policy")
             .zip(setting("max.message.bytes").and_then(|bytes| bytes.parse().ok()))
@@ -168,7 +168,7 @@ impl<'t> TopicAdmin<'t> {
             .runtime
             .block_on(self.client.create_topics([&new], &options));
         match answer
-            .map_err(|error| self.fault("create", name, &error))?
+            .map_err(|error| self.translate_error("create", name, &error))?
             .pop()
         {
             Some(Err((_, code))) if code != Code::TopicAlreadyExists => {

@@ -106,7 +106,7 @@ impl TransactionalProducer {
         begun
             .producer
             .init_transactions(topic.timing().limits.request)
-            .map_err(|error| begun.fault(&error))?;
+            .map_err(|error| begun.translate_error(&error))?;
         let metadata = topic.read()?;
         // The clock keeps the epoch rising even if the state topic has lost its newest records.
         begun.serial.epoch = jiff::Timestamp::now()
@@ -121,11 +121,11 @@ impl TransactionalProducer {
         self.serial.epoch
     }
 
-    fn fault(&self, error: &KafkaError) -> Error {
+    fn translate_error(&self, error: &KafkaError) -> Error {
         self.producer.poll(POLL_INTERVAL);
         self.producer
             .context()
-            .fault(&self.topic.attempt("write to"), error)
+            .translate_error(&self.topic.attempt("write to"), error)
     }
 
     /// Writes `state` in a transaction of its own.
@@ -138,7 +138,7 @@ impl TransactionalProducer {
     pub(crate) fn open(&self) -> Result<()> {
         self.producer
             .begin_transaction()
-            .map_err(|error| self.fault(&error))
+            .map_err(|error| self.translate_error(&error))
     }
 
     /// Tries to abort the open transaction.
@@ -157,9 +157,9 @@ impl TransactionalProducer {
                 // The queue gets room when Kafka answers, or when its records time out.
                 Err((KafkaError::MessageProduction(Code::QueueFull), again)) => record = again,
                 Err((error, _)) => {
-                    // Unlock before `fault` polls the producer: the delivery callback takes the same lock.
+                    // Unlock before `error_kind` polls the producer: the delivery callback takes the same lock.
                     let first = self.producer.context().data.lock().1.take();
-                    return Err(self.fault(&first.unwrap_or(error)));
+                    return Err(self.translate_error(&first.unwrap_or(error)));
                 }
             }
             self.take_answers();
@@ -203,7 +203,7 @@ impl TransactionalProducer {
             self.take_answers();
         }
         let (ends, failed) = std::mem::take(&mut *self.producer.context().data.lock());
-        failed.map_or(Ok(ends), |error| Err(self.fault(&error)))
+        failed.map_or(Ok(ends), |error| Err(self.translate_error(&error)))
     }
 
     /// Adds `state` to the open transaction, and commits it.
@@ -212,6 +212,6 @@ impl TransactionalProducer {
         self.flush()?;
         self.producer
             .commit_transaction(self.topic.timing().limits.request)
-            .map_err(|error| self.fault(&error))
+            .map_err(|error| self.translate_error(&error))
     }
 }

@@ -78,14 +78,14 @@ impl TopicLane {
             return Err(Error::new(ErrorKind::StageLost, why));
         }
         self.write(commit).map_err(|error| {
-            if error.fault() == ErrorKind::Rejected {
+            if error.kind() == ErrorKind::Rejected {
                 // End the transaction now. While it is open, consumers wait for it.
                 self.transactions.abort();
             }
             self.restart = Some(error.to_string());
             // Kafka also fences a producer whose transaction has timed out. The next session finds out whether another
             // process has claimed the stream.
-            if error.fault().is_transient() {
+            if error.kind().is_transient() {
                 Error::new(ErrorKind::StageLost, error.to_string())
             } else {
                 error

@@ -115,7 +115,7 @@ impl Refusal {
     /// Returns the error for an operator whose file has the sites `pair`. `options` follows each
     /// advised command, and is empty or begins with a space.
     pub fn to_error(&self, pair: &SitePair, options: &str) -> Error {
-        let fault = match self {
+        let error_kind = match self {
             Self::Unreachable(_) => ErrorKind::Transient,
             Self::SplitBrain
             | Self::MovedAway(_)
@@ -126,7 +126,7 @@ impl Refusal {
             _ => ErrorKind::Config,
         };
 
-        let mut error = Error::new(fault, self.fact(pair));
+        let mut error = Error::new(error_kind, self.fact(pair));
         for advice in self.advice() {
             error = error.with_remedy(advice.purpose(), format!("{advice}{options}"));
         }

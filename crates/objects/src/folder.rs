@@ -81,7 +81,7 @@ impl FolderStore {
             let done = tokio::task::spawn_blocking(move || work(&folder, &name)).await;
             done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
                 .map_err(|error| {
-                    let (fault, advice) = match error.kind() {
+                    let (error_kind, advice) = match error.kind() {
                         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
                             (ErrorKind::Refused, "; check `uri`")
                         }
@@ -96,7 +96,8 @@ impl FolderStore {
                         error.kind(),
                         io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory
                     );
-                    let error = Error::new(fault, format!("cannot {attempt}: {error}{advice}"));
+                    let error =
+                        Error::new(error_kind, format!("cannot {attempt}: {error}{advice}"));
                     if is_conflict {
                         error.with_code(CONFLICT)
                     } else {

@@ -161,7 +161,7 @@ impl ObjectCopier {
                 ObjectVerdict::LeftOut(ObjectSkipReason::Archived)
             }
             // Not remembered: an operator who has granted the permission is waiting.
-            Err(TransferFailure::Source(error)) if error.fault() == ErrorKind::Refused => {
+            Err(TransferFailure::Source(error)) if error.kind() == ErrorKind::Refused => {
                 return Ok(ObjectVerdict::LeftOut(ObjectSkipReason::Denied));
             }
             Err(TransferFailure::Sink(error)) if has(&error, CONFLICT) => {

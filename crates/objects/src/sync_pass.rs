@@ -143,7 +143,7 @@ pub async fn pass(
                 if let Err(error) = &verdict && failures.objects.is_multiple_of(MAX_FAILURES) {
                     let exist = tokio::try_join!(source.exists(), sink.exists())?;
                     if exist != (true, true) || failures.bytes > MAX_FAILED_BYTES {
-                        return Err(Error::new(error.fault(), error.to_string()));
+                        return Err(Error::new(error.kind(), error.to_string()));
                     }
                 }
                 tally.add(&object, verdict);

@@ -190,7 +190,7 @@ impl ObjectCopier {
                 self.source.read(object, range.clone()),
                 self.sink.read(copy, range)
             ) {
-                Err(error) if error.fault() == ErrorKind::Refused => {
+                Err(error) if error.kind() == ErrorKind::Refused => {
                     return Ok(ObjectVerdict::Uncompared);
                 }
                 Ok((ours, theirs)) if ours != theirs => return Ok(ObjectVerdict::Different),
@@ -241,7 +241,7 @@ impl ObjectCopier {
         let (upload, mut done) = self.resume(object, &attributes, &record).await?;
         let completed = match self.put_parts(object, &upload, &record, &mut done).await {
             // The next attempt continues after the recorded parts.
-            Err(error) if error.fault() != ErrorKind::PositionLost => return Err(error.into()),
+            Err(error) if error.kind() != ErrorKind::PositionLost => return Err(error.into()),
             Err(error) => Err(error),
             Ok(()) => {
                 self.sink

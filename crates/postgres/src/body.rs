@@ -484,14 +484,12 @@ mod tests {
             assert_eq!(
                 key(&shape, &body(&[ColumnValue::Null, value]))
                     .unwrap_err()
-                    .fault(),
+                    .kind(),
                 ErrorKind::Corrupt
             );
         }
         assert_eq!(
-            key(&shape, &body(&[ColumnValue::Null]))
-                .unwrap_err()
-                .fault(),
+            key(&shape, &body(&[ColumnValue::Null])).unwrap_err().kind(),
             ErrorKind::Corrupt
         );
     }
@@ -543,9 +541,7 @@ mod tests {
             body(&[ColumnValue::Binary(b"1")]),
         );
         assert_eq!(
-            same((&shape, &text), (&shape, &binary))
-                .unwrap_err()
-                .fault(),
+            same((&shape, &text), (&shape, &binary)).unwrap_err().kind(),
             ErrorKind::Corrupt
         );
         assert!(same((&shape, &text), (&shape, &text)).unwrap());

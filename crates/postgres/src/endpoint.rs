@@ -447,7 +447,7 @@ impl PostgresInspector {
         let second = if self.options.manage_publication {
             match admin::publication::drop(&client, &publication).await {
                 // This is only a note, because a publication does not keep WAL.
-                Err(error) if error.fault() == ErrorKind::Refused => {
+                Err(error) if error.kind() == ErrorKind::Refused => {
                     CheckFinding::new(FindingSeverity::Note, error.to_string(), statement)
                 }
                 dropped => outcome(&what, dropped?),

@@ -528,7 +528,7 @@ mod tests {
         let mut other = shape("public");
         other.columns[3].type_oid = 25;
         let error = KvColumnIndexes::of(&other).unwrap_err();
-        assert_eq!(error.fault(), driftless_core::error::ErrorKind::Config);
+        assert_eq!(error.kind(), driftless_core::error::ErrorKind::Config);
         assert!(error.to_string().contains("revision"), "{error}");
     }
 

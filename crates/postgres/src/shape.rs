@@ -495,7 +495,7 @@ mod tests {
         ] {
             let error = TableShape::decode(text.as_bytes()).unwrap_err();
             assert_eq!(
-                error.fault(),
+                error.kind(),
                 driftless_core::error::ErrorKind::Corrupt,
                 "{error}"
             );

@@ -13,7 +13,7 @@ use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
 
 use crate::clock::now;
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::options::{JournalMode, SqliteOptions, SqliteRole, SynchronousMode};
 use crate::path_check::locate;
 use crate::reader::FileReader;
@@ -40,7 +40,7 @@ fn check_source(options: &SqliteOptions, found: &mut Vec<CheckFinding>) -> Resul
     };
     let wall = now();
     let (has_kv, has_events, events, newest) = reader.read(ATTEMPT, |view| {
-        let failed = |error| fault(ATTEMPT, error);
+        let failed = |error| translate_error(ATTEMPT, error);
         let number = |sql: &str| {
             view.connection
                 .query_row(sql, [], |row| row.get::<_, i64>(0))
@@ -79,7 +79,7 @@ fn check_source(options: &SqliteOptions, found: &mut Vec<CheckFinding>) -> Resul
             let count = view
                 .connection
                 .query_row("select count(*) from kv", [], |row| row.get(0));
-            count.map_err(|error| fault(ATTEMPT, error))
+            count.map_err(|error| translate_error(ATTEMPT, error))
         })?;
         if usize::try_from(items).is_ok_and(|items| items > MAX_ITEMS) {
             let what = format!(
@@ -128,7 +128,7 @@ pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
             }
             verdict => verdict
                 .map(|verdict| verdict != "ok")
-                .map_err(|error| fault(ATTEMPT, error)),
+                .map_err(|error| translate_error(ATTEMPT, error)),
         }
     })
 }

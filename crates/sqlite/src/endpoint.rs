@@ -103,7 +103,7 @@ impl BackendInspector for SqliteSide {
         let reader = self.reader();
         Box::pin(blocking(move || match check::is_damaged(&reader) {
             Ok(false) => Ok(None),
-            Err(error) if error.fault() != ErrorKind::Corrupt => Err(error),
+            Err(error) if error.kind() != ErrorKind::Corrupt => Err(error),
             Ok(true) | Err(_) => Ok(Some("its file fails `pragma integrity_check`".to_owned())),
         }))
     }

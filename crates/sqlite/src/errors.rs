@@ -9,8 +9,8 @@ use rusqlite::ErrorCode;
 const READONLY_ROLLBACK: i32 = 776;
 
 /// Converts an error of SQLite to an [`Error`]. `attempt`: what driftless tried to do.
-pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
-    let (fault, why) = match error.sqlite_error_code() {
+pub(crate) fn translate_error(attempt: &str, error: rusqlite::Error) -> Error {
+    let (error_kind, why) = match error.sqlite_error_code() {
         _ if error.sqlite_extended_error_code() == Some(READONLY_ROLLBACK) => (
             ErrorKind::Transient,
             "the writer of this file died in the middle of a transaction and left its journal; to roll it back, start \
@@ -53,5 +53,5 @@ pub(crate) fn fault(attempt: &str, error: rusqlite::Error) -> Error {
             "the file's tables probably differ from those that Teleport creates",
         ),
     };
-    Error::new(fault, format!("cannot {attempt}: {why}")).because(error)
+    Error::new(error_kind, format!("cannot {attempt}: {why}")).because(error)
 }

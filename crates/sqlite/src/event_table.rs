@@ -10,7 +10,7 @@ use driftless_core::model::UnixMicros;
 use rusqlite::Params;
 use rusqlite::types::ValueRef;
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::log_continuity::{EventLogPosition, EventLogRow, LogState};
 use crate::reader::ReadTransaction;
 use crate::row_buffer::{RowBuffer, TextKey};
@@ -51,8 +51,8 @@ pub(crate) fn log_state(
         Ok(has_table(view.connection, "driftless_lane")?
             && is_true("select exists (select 1 from driftless_lane)")?)
     };
-    let counts =
-        !view.inside.is_wal() && !is_written_by_us().map_err(|error| fault(ATTEMPT, error))?;
+    let counts = !view.inside.is_wal()
+        && !is_written_by_us().map_err(|error| translate_error(ATTEMPT, error))?;
     let control_commits = || match cursor
         .seen
         .filter(|seen| counts && seen.counter != view.inside.counter())
@@ -76,7 +76,7 @@ pub(crate) fn log_state(
         next: next.map(|event| event.id),
         counter: view.inside.counter(),
         counts,
-        control_commits: control_commits().map_err(|error| fault(ATTEMPT, error))?,
+        control_commits: control_commits().map_err(|error| translate_error(ATTEMPT, error))?,
         now,
     })
 }
@@ -118,7 +118,7 @@ pub(crate) fn page(
     state: &LogState,
     fill: usize,
 ) -> Result<EventTablePage> {
-    let failed = |error| fault(ATTEMPT, error);
+    let failed = |error| translate_error(ATTEMPT, error);
     let sql = format!(
         "select key, modified, expires, value, {} from kv where key = ?1",
         view.revision
@@ -175,14 +175,14 @@ fn event(
     sql: &str,
     values: impl Params,
 ) -> Result<Option<EventLogRow>> {
-    let failed = |error| fault(ATTEMPT, error);
+    let failed = |error| translate_error(ATTEMPT, error);
     let mut statement = view.connection.prepare_cached(sql).map_err(failed)?;
     let mut rows = statement.query(values).map_err(failed)?;
     rows.next().map_err(failed)?.map(decode).transpose()
 }
 
 fn decode(row: &rusqlite::Row<'_>) -> Result<EventLogRow> {
-    let failed = |error| fault(ATTEMPT, error);
+    let failed = |error| translate_error(ATTEMPT, error);
     let id: i64 = row.get(0).map_err(failed)?;
     let broken = || {
         Error::corrupt(format!(

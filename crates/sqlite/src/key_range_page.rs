@@ -4,7 +4,7 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::Position;
 use driftless_core::store::{ScanRange, bounds};
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::reader::ReadTransaction;
 use crate::row_buffer::{RowBuffer, TextKey};
 
@@ -49,7 +49,7 @@ impl KeyRangePage {
             "select key, modified, expires, value, {} from kv where {low} and {high} order by key",
             view.revision
         );
-        let failed = |error| fault(ATTEMPT, error);
+        let failed = |error| translate_error(ATTEMPT, error);
         let mut statement = view.connection.prepare_cached(&sql).map_err(failed)?;
         let mut found = statement
             .query((TextKey(bound), TextKey(&self.to)))

@@ -13,7 +13,7 @@ use driftless_core::model::{
 };
 use rusqlite::{Connection, OptionalExtension, Params, params};
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 
 /// Reads the record of a pipeline, if there is one.
 pub(crate) fn inspect(
@@ -25,7 +25,7 @@ pub(crate) fn inspect(
     let manifest = connection
         .query_row(sql, [pipeline.as_str()], |row| row.get::<_, String>(0))
         .optional();
-    let Some(manifest) = manifest.map_err(|error| fault(&attempt, error))? else {
+    let Some(manifest) = manifest.map_err(|error| translate_error(&attempt, error))? else {
         return Ok(None);
     };
     let mut record = PipelineRecord::from_manifest(manifest.as_bytes())
@@ -53,7 +53,7 @@ pub(crate) fn claim(connection: &Connection, claim: &LaneClaim) -> Result<LaneRe
     // An operator may have deleted a damaged manifest, and left its lanes.
     if resets || inspect(connection, &claim.pipeline)?.is_none() {
         crate::schema::delete_lanes(connection, pipeline)
-            .map_err(|error| fault(&attempt, error))?;
+            .map_err(|error| translate_error(&attempt, error))?;
     }
     execute(
         connection,
@@ -103,7 +103,7 @@ pub(crate) fn admit(
             .query_map([claim.pipeline.as_str()], |row| row.get(0))?
             .collect()
     });
-    let others: Vec<String> = others.map_err(|error| fault(attempt, error))?;
+    let others: Vec<String> = others.map_err(|error| translate_error(attempt, error))?;
     ledger::refuse_neighbours(claim, "the destination", others)?;
     LaneTakeover::of(
         claim,
@@ -228,7 +228,7 @@ pub(crate) fn execute(
     let changed = connection
         .prepare_cached(sql)
         .and_then(|mut statement| statement.execute(values));
-    changed.map_err(|error| fault(attempt, error))
+    changed.map_err(|error| translate_error(attempt, error))
 }
 
 /// Reads the epoch and the commit number of a lane, without its checkpoint.
@@ -237,7 +237,7 @@ fn lane(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Result<Opt
         return Ok(None);
     }
     let failed = |error| {
-        fault(
+        translate_error(
             &format!("read the record of lane {lane} of pipeline {pipeline}"),
             error,
         )
@@ -259,7 +259,7 @@ fn lane(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Result<Opt
 
 fn checkpoint(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Result<Checkpoint> {
     let attempt = format!("read the checkpoint of lane {lane} of pipeline {pipeline}");
-    let failed = |error| fault(&attempt, error);
+    let failed = |error| translate_error(&attempt, error);
     let mut statement = connection
         .prepare_cached("select partition, position from driftless_checkpoint where pipeline = ?1 and lane = ?2")
         .map_err(failed)?;

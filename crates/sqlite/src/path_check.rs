@@ -10,7 +10,7 @@ use std::{fs, thread};
 use driftless_core::error::{Error, ErrorKind, Result};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::file_watcher::FileChangeWatcher;
 use crate::options::{SqliteOptions, SqliteRole};
 use crate::reader::{FileReader, uri};
@@ -52,7 +52,7 @@ pub(crate) fn locate_early(
     role: SqliteRole,
 ) -> Result<Option<FileReader>> {
     match locate(options, role) {
-        Err(error) if error.fault() == ErrorKind::Refused => Ok(None),
+        Err(error) if error.kind() == ErrorKind::Refused => Ok(None),
         located => located,
     }
 }
@@ -91,7 +91,7 @@ fn check_path(path: &Path) -> Result<()> {
 
 /// Opens a connection for writing. The file must exist.
 pub(crate) fn connect(options: &SqliteOptions, attempt: &str) -> Result<Connection> {
-    let failed = |error| fault(attempt, error);
+    let failed = |error| translate_error(attempt, error);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
         | OpenFlags::SQLITE_OPEN_URI
         | OpenFlags::SQLITE_OPEN_NO_MUTEX;

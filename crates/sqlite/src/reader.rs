@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::{Connection, OpenFlags};
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::file_watcher::{FileChangeWatcher, FileId, FileSignature, beside};
 
 /// LIMIT: how many idle connections the reader keeps open. That is enough for a scan and a few lookups at once.
@@ -128,7 +128,7 @@ impl FileReader {
             let retry = before.is_wal()
                 && result
                     .as_ref()
-                    .is_err_and(|error| error.fault() == ErrorKind::Transient);
+                    .is_err_and(|error| error.kind() == ErrorKind::Transient);
             if !retry || begun.elapsed() >= self.busy {
                 return result;
             }
@@ -158,7 +158,7 @@ impl FileReader {
             && result
                 .as_ref()
                 .err()
-                .is_none_or(|error| error.fault() != ErrorKind::Transient)
+                .is_none_or(|error| error.kind() != ErrorKind::Transient)
         {
             let mut state = self.state.lock();
             if state.kept.len() < KEPT {
@@ -181,7 +181,8 @@ impl FileReader {
                 return Ok(connection);
             }
         }
-        self.open(open_mode).map_err(|error| fault(attempt, error))
+        self.open(open_mode)
+            .map_err(|error| translate_error(attempt, error))
     }
 
     fn open(&self, open_mode: &OpenMode) -> rusqlite::Result<Connection> {
@@ -263,7 +264,7 @@ impl FileReader {
         attempt: &str,
         f: &mut impl FnMut(&ReadTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
-        let failed = |error| fault(attempt, error);
+        let failed = |error| translate_error(attempt, error);
         // The transaction only reads: dropping it rolls back and releases every lock.
         let transaction = connection.unchecked_transaction().map_err(failed)?;
         // The first statement takes the lock. So the signature that is read next describes committed data.

@@ -7,7 +7,7 @@ use rusqlite::ToSql;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
 use crate::body::SqliteRowBody;
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::time_format;
 
 struct RowBufferEntry {
@@ -27,7 +27,10 @@ pub(crate) struct RowBuffer {
 impl RowBuffer {
     /// Adds a row that `select key, modified, expires, value, revision` has returned.
     pub(crate) fn add(&mut self, attempt: &str, row: &rusqlite::Row<'_>) -> Result<()> {
-        let cell = |index| row.get_ref(index).map_err(|error| fault(attempt, error));
+        let cell = |index| {
+            row.get_ref(index)
+                .map_err(|error| translate_error(attempt, error))
+        };
         let ValueRef::Text(key) = cell(0)? else {
             return Err(Error::corrupt(format!(
                 "cannot {attempt}: a key of table kv is not text"

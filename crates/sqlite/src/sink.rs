@@ -25,7 +25,7 @@ use driftless_core::sink::{CommitLimits, Sink, SinkWriter};
 use driftless_core::source::BoxedFuture;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::options::{JournalMode, SqliteOptions, SqliteRole};
 use crate::path_check::{connect, locate, locate_early};
 use crate::reader::blocking;
@@ -74,7 +74,7 @@ impl Sink for SqliteSink {
             reader.read(
                 "read the record of a pipeline",
                 |view| match schema::has_ours(view.connection)
-                    .map_err(|error| fault("look for driftless' tables", error))?
+                    .map_err(|error| translate_error("look for driftless' tables", error))?
                 {
                     true => ledger::inspect(view.connection, &pipeline),
                     false => Ok(None),
@@ -109,7 +109,7 @@ impl Sink for SqliteSink {
             };
             reader.read(&attempt, |view| {
                 if schema::has_ours(view.connection)
-                    .map_err(|error| fault("look for driftless' tables", error))?
+                    .map_err(|error| translate_error("look for driftless' tables", error))?
                 {
                     ledger::admit(view.connection, &claim, &attempt)?;
                 }
@@ -139,7 +139,7 @@ impl ControlStore for SqliteSink {
                 return Ok(None);
             };
             reader.read(ATTEMPT, |view| {
-                control_record(view.connection).map_err(|error| fault(ATTEMPT, error))
+                control_record(view.connection).map_err(|error| translate_error(ATTEMPT, error))
             })
         }))
     }
@@ -157,7 +157,7 @@ impl ControlStore for SqliteSink {
             new.to_owned(),
         );
         Box::pin(blocking(move || {
-            let failed = |error| fault(WRITE_CONTROL, error);
+            let failed = |error| translate_error(WRITE_CONTROL, error);
             let reader = locate(&options, SqliteRole::Sink)?;
             make_file(&options)?;
             let mut connection = connect(&options, WRITE_CONTROL)?;
@@ -194,7 +194,7 @@ impl ControlStore for SqliteSink {
             let write = "begin immediate; create table driftless_probe (unused); rollback";
             connect(&options, WRITE_CONTROL)?
                 .execute_batch(write)
-                .map_err(|error| fault(WRITE_CONTROL, error))
+                .map_err(|error| translate_error(WRITE_CONTROL, error))
         }))
     }
 }
@@ -219,7 +219,7 @@ fn forget(options: &SqliteOptions, pipeline: &PipelineId, seen: &PipelineRecord)
         return Ok(());
     }
     let attempt = format!("forget pipeline {pipeline}");
-    let failed = |error| fault(&attempt, error);
+    let failed = |error| translate_error(&attempt, error);
     let mut connection = connect(options, &attempt)?;
     let transaction = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
@@ -242,7 +242,7 @@ fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord,
     let transaction = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
         .map_err(|error| {
-            fault(
+            translate_error(
                 &format!(
                     "take the write lock of {} to {attempt}",
                     options.file().display()
@@ -251,14 +251,14 @@ fn claim_lane(options: &SqliteOptions, claim: &LaneClaim) -> Result<(LaneRecord,
             )
         })?;
     let made = schema::create(&transaction)
-        .map_err(|error| fault(&format!("create the tables to {attempt}"), error))?;
+        .map_err(|error| translate_error(&format!("create the tables to {attempt}"), error))?;
     if made {
         ledger::mark_replaced(&transaction)?;
     }
     let taken = ledger::claim(&transaction, claim)?;
     transaction
         .commit()
-        .map_err(|error| fault(attempt, error))?;
+        .map_err(|error| translate_error(attempt, error))?;
     Ok((taken, connection))
 }
 

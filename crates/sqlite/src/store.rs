@@ -12,7 +12,7 @@ use driftless_core::source::BoxedFuture;
 use driftless_core::store::{RowStore, ScanRange, between};
 use rusqlite::types::ValueRef;
 
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::key_range_page::{KeyRangePage, bounds_of};
 use crate::options::{SqliteOptions, SqliteRole};
 use crate::path_check::{locate, locate_early};
@@ -170,7 +170,7 @@ impl RowStore for SqliteStore {
 
 fn get(view: &ReadTransaction<'_>, keys: &[Vec<u8>]) -> Result<RowBuffer> {
     const ATTEMPT: &str = "read rows of table kv";
-    let failed = |error| fault(ATTEMPT, error);
+    let failed = |error| translate_error(ATTEMPT, error);
     let sql = format!(
         "select key, modified, expires, value, {} from kv where key = ?1",
         view.revision
@@ -189,7 +189,7 @@ fn get(view: &ReadTransaction<'_>, keys: &[Vec<u8>]) -> Result<RowBuffer> {
 /// Returns the keys that divide the table into `count` parts of about the same number of rows. Samples rows by rowid,
 /// so that a large table is not read as a whole while its writer waits.
 fn cuts(view: &ReadTransaction<'_>, count: usize) -> Result<Vec<Vec<u8>>> {
-    let failed = |error| fault("cut table kv into ranges", error);
+    let failed = |error| translate_error("cut table kv into ranges", error);
     let parts = i64::try_from(count.max(1)).unwrap_or(i64::MAX).min(1024); // LIMIT: more ranges than this have no use.
     let mut ends = view
         .connection

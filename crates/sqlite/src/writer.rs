@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 
 use crate::body::SqliteRowBody;
 use crate::clock::now;
-use crate::errors::fault;
+use crate::errors::translate_error;
 use crate::file_watcher::{FileId, file_id};
 use crate::options::SqliteOptions;
 use crate::path_check::connect;
@@ -186,7 +186,7 @@ impl WriterThread {
             }
             Err(error) => {
                 let error = self.undo(staged, error);
-                if error.fault() == ErrorKind::Transient {
+                if error.kind() == ErrorKind::Transient {
                     self.failed_commit = Some(commit.number);
                 }
                 Err(error)
@@ -241,7 +241,7 @@ impl WriterThread {
         {
             self.connection = None;
         }
-        if staged && error.fault() == ErrorKind::Transient {
+        if staged && error.kind() == ErrorKind::Transient {
             return Error::new(ErrorKind::StageLost, "cannot keep a transaction open")
                 .because(error);
         }
@@ -287,14 +287,14 @@ impl WriterThread {
         );
         self.connected()?
             .execute_batch(sql)
-            .map_err(|error| fault(&attempt, error))
+            .map_err(|error| translate_error(&attempt, error))
     }
 
     fn apply(&self, changes: &ChangeSelection) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
-        let failed = |error| fault("write changes", error);
+        let failed = |error| translate_error("write changes", error);
         let connection = self.connected()?;
         let now = now();
         let created = time_format::format(now);

@@ -136,7 +136,7 @@ impl ConformanceRig {
             match self.source.tail(from, pool).await {
                 Ok(tail) => return tail,
                 Err(error)
-                    if error.fault() == ErrorKind::Transient
+                    if error.kind() == ErrorKind::Transient
                         && std::time::Instant::now() < patience =>
                 {
                     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -419,7 +419,7 @@ pub async fn another_lineage_is_a_gap(rig: ConformanceRig) {
         .await
         .map(drop)
         .unwrap_err();
-    assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
+    assert_eq!(lost.kind(), ErrorKind::PositionLost, "{lost}");
 }
 
 pub async fn scan_sees_every_key_once(rig: ConformanceRig) {
@@ -653,7 +653,7 @@ pub async fn a_commit_out_of_turn_is_refused(rig: ConformanceRig) {
     let a = rig.row("/a").await;
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
     let refused = writer.commit(commit(2, &[&a], at(2))).await.unwrap_err();
-    assert_eq!(refused.fault(), ErrorKind::Bug, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Bug, "{refused}");
     assert!(rig.sink_rows().await.is_empty());
     assert_eq!(rig.record().await.lanes[0].number, 0);
 }
@@ -669,12 +669,12 @@ pub async fn older_epoch_is_fenced(rig: ConformanceRig) {
         (2, 1, at(1))
     );
     let fenced = old.commit(commit(2, &[&a], at(2))).await.unwrap_err();
-    assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
+    assert_eq!(fenced.kind(), ErrorKind::Fenced, "{fenced}");
     assert!(rig.sink_rows().await.is_empty());
     new.commit(commit(2, &[&a], at(5))).await.unwrap();
     let twin = old.commit(commit(2, &[], at(9))).await.unwrap_err();
     assert_eq!(
-        twin.fault(),
+        twin.kind(),
         ErrorKind::Fenced,
         "a commit number is valid only in its own epoch: {twin}"
     );
@@ -686,7 +686,7 @@ pub async fn a_claim_must_name_the_current_epoch(rig: ConformanceRig) {
     for stale in [None, Some(0), Some(2)] {
         let refused = rig.claim(1, 0, stale).await.map(drop).unwrap_err();
         assert_eq!(
-            refused.fault(),
+            refused.kind(),
             ErrorKind::Fenced,
             "seen {stale:?}: {refused}"
         );
@@ -824,7 +824,7 @@ pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Conforman
             .await
             .map(drop)
             .unwrap_err();
-        assert_eq!(refused.fault(), ErrorKind::Transient, "{refused}");
+        assert_eq!(refused.kind(), ErrorKind::Transient, "{refused}");
     } else {
         assert_ne!(
             keepalive(taken.epoch).await.activity(),
@@ -894,7 +894,7 @@ pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: ConformanceRi
     };
     writer.commit(commit(1, &[], at(1))).await.unwrap();
     let refused = rig.sink.claim(&claim).await.map(drop).unwrap_err();
-    assert_eq!(refused.fault(), ErrorKind::Transient, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Transient, "{refused}");
     assert_eq!(rig.record().await.lanes[0].epoch, taken.epoch);
     writer
         .commit(commit(2, &[], at(2)))
@@ -957,7 +957,7 @@ pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Confor
             );
             for writer in &mut old {
                 let refused = writer.commit(commit(2, &[&gone], at(9))).await.unwrap_err();
-                assert_eq!(refused.fault(), ErrorKind::Fenced, "{refused}");
+                assert_eq!(refused.kind(), ErrorKind::Fenced, "{refused}");
             }
             new.push(writer);
         }
@@ -1003,7 +1003,7 @@ pub async fn a_forgotten_pipeline_leaves_its_data_and_nothing_else(rig: Conforma
     let (_, mut writer) = rig.claim(1, 0, Some(1)).await.unwrap();
     let refused = rig.sink.forget(&rig.pipeline, &old).await.unwrap_err();
     assert_eq!(
-        refused.fault(),
+        refused.kind(),
         ErrorKind::Fenced,
         "another process has claimed the pipeline since: {refused}"
     );
@@ -1057,7 +1057,7 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Conform
         let (won, lost): (Vec<_>, Vec<_>) = taken.iter().partition(|(_, taken)| taken.is_ok());
         assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
         let (winner, error) = (&won[0].0.pipeline, lost[0].1.as_ref().unwrap_err());
-        assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Config, "{error}");
         assert!(
             error.to_string().contains(&format!("pipeline {winner}")),
             "{error}"

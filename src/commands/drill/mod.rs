@@ -596,7 +596,7 @@ impl RunningAuthServer {
                 {
                     return Ok(None);
                 }
-                Err(error) if !error.fault().is_transient() => return Err(error),
+                Err(error) if !error.kind().is_transient() => return Err(error),
                 // The server may have locked its database.
                 _ => {}
             }

@@ -271,7 +271,7 @@ async fn new_server(route: &OpenPipeline, receipt: &PromotionReceipt) -> Result<
     loop {
         let servers = match guard.sink_servers().await {
             // A starting server may lock its backend.
-            Err(error) if error.fault().is_transient() => BTreeMap::new(),
+            Err(error) if error.kind().is_transient() => BTreeMap::new(),
             servers => servers?,
         };
         if let Some((server, _)) = servers.into_iter().find(|server| is_new(server, receipt)) {
@@ -304,7 +304,7 @@ async fn wait_for_change_feed(route: &OpenPipeline, patience: Duration) -> Resul
                 }
             }
             // The remedy may be a restart of the backend.
-            Err(error) if error.fault().is_transient() => {}
+            Err(error) if error.kind().is_transient() => {}
             Ok(None) | Err(_) => return answer,
         }
         tokio::time::sleep(route.timing.periods.tick).await;

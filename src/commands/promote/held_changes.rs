@@ -240,7 +240,7 @@ impl PromotionCandidate {
             .await;
             // Every frame up to that time was just restored, so damage lies after it.
             self.hold = found.or_else(|error| {
-                if error.fault() == ErrorKind::Corrupt {
+                if error.kind() == ErrorKind::Corrupt {
                     Ok(None)
                 } else {
                     Err(error)
@@ -496,7 +496,7 @@ async fn running_cluster(route: &OpenPipeline) -> Result<Option<Error>> {
 
     // A write meets any other error again.
     let refusal = guard.before_claim(record.as_ref()).await.err();
-    Ok(refusal.filter(|error| error.fault() == ErrorKind::Live))
+    Ok(refusal.filter(|error| error.kind() == ErrorKind::Live))
 }
 
 /// Restores the state for `--at`. Returns the obstacle if the replica must do as it is, although the brake has
@@ -539,7 +539,7 @@ pub(super) async fn earlier_state(
             .about("the replica is set back in part")
             .with_remedy("Or copy the source again", "driftless resume"));
     }
-    if error.fault().is_transient() || hold.accepted.is_some() {
+    if error.kind().is_transient() || hold.accepted.is_some() {
         return Err(error);
     }
     let hold = Box::pin(resume::review(config, &route, hold, false))

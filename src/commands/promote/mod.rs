@@ -909,7 +909,7 @@ async fn other_writer(route: &OpenPipeline) -> Result<Option<CommandObjection>> 
         foreign: false,
     };
     let refused = match route.sink.sink.preflight(&claim, &[], false).await {
-        Err(error) if error.fault() == ErrorKind::Config => Some(error.to_string()),
+        Err(error) if error.kind() == ErrorKind::Config => Some(error.to_string()),
         found => found?
             .into_iter()
             .find(|finding| finding.level == FindingSeverity::Error)

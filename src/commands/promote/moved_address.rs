@@ -74,7 +74,7 @@ impl MoveGuard {
                     Ok(Ok(login)) if login.has_moved => Err(Error::transient(format!(
                         "{place} has restarted, or its name has moved; nothing was promoted"
                     ))),
-                    Ok(Err(error)) if !error.fault().is_transient() => {
+                    Ok(Err(error)) if !error.kind().is_transient() => {
                         Err(error.during(format!("confirm that the name of {place} has not moved")))
                     }
                     _ => Ok(()),

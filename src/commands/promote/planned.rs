@@ -103,7 +103,7 @@ async fn keep_comparing(config: &Config, running: &[(&OpenPipeline, &StatusHandl
         let begun = Instant::now();
         for (route, _) in running.iter().filter(|(route, _)| route.is_cluster()) {
             if let Err(error) = compare(config, &route.pipeline).await
-                && error.fault() == ErrorKind::Config
+                && error.kind() == ErrorKind::Config
             {
                 return error;
             }

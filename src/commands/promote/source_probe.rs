@@ -156,9 +156,9 @@ async fn ask(
         () = late => Ok(()),
     };
     if let Err(error) = examined {
-        found.has_refused = error.fault() == ErrorKind::Refused;
+        found.has_refused = error.kind() == ErrorKind::Refused;
         found.set(
-            if error.fault() == ErrorKind::Corrupt {
+            if error.kind() == ErrorKind::Corrupt {
                 SourceHealth::Damaged
             } else {
                 SourceHealth::Silent

@@ -305,7 +305,7 @@ impl<'c> PastRun<'c> {
         if let Some(wrong) = past.last_error() {
             return wrong.during(self.attempt());
         }
-        if error.fault() != ErrorKind::Corrupt || self.verb != "replay" {
+        if error.kind() != ErrorKind::Corrupt || self.verb != "replay" {
             return error.during(self.attempt());
         }
         Error::corrupt(format!(
@@ -364,7 +364,7 @@ pub(crate) fn seek(
     match find_point(disk, keys, &bound.resolve(disk, keys)?, through) {
         // The journal does not know what happened before it was created.
         Ok(found) if found.latest.is_none() && is_before_journal()? => Ok(None),
-        Err(error) if error.fault() == ErrorKind::PositionLost => Ok(None),
+        Err(error) if error.kind() == ErrorKind::PositionLost => Ok(None),
         found => found.map(Some),
     }
 }

@@ -62,12 +62,12 @@ async fn a_rotated_password_is_read_from_its_file() {
         .unwrap();
     let endpoint = PostgresConnector::new(options).unwrap();
     assert_eq!(
-        endpoint.replication().await.err().unwrap().fault(),
+        endpoint.replication().await.err().unwrap().kind(),
         ErrorKind::Refused
     );
     let error = endpoint.session(&SessionSettings::ADMIN).await.unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Refused && !error.to_string().contains("planted"),
+        error.kind() == ErrorKind::Refused && !error.to_string().contains("planted"),
         "{error}"
     );
     std::fs::write(&file, postgres::PASSWORD).unwrap();

@@ -28,7 +28,7 @@ pub struct CheckFinding {
     /// How to fix it; empty if no advice is known.
     pub advice: String,
     /// The kind of the error from which it was made, if it was.
-    pub fault: Option<ErrorKind>,
+    pub error_kind: Option<ErrorKind>,
 }
 
 /// Data that a comparison of rows does not check, such as a table that is not copied or a generated column.
@@ -63,7 +63,7 @@ impl CheckFinding {
             level,
             what: what.into(),
             advice: advice.into(),
-            fault: None,
+            error_kind: None,
         }
     }
 
@@ -90,7 +90,7 @@ impl CheckFinding {
     /// Creates a finding from an error whose own message says how to fix it.
     pub fn of_error(error: &Error) -> Self {
         Self {
-            fault: Some(error.fault()),
+            error_kind: Some(error.kind()),
             ..Self::error(error.to_string(), "")
         }
     }
@@ -101,6 +101,6 @@ impl CheckFinding {
             "" => self.what.clone(),
             advice => format!("{}; {advice}", self.what),
         };
-        Error::new(self.fault.unwrap_or(ErrorKind::Config), message)
+        Error::new(self.error_kind.unwrap_or(ErrorKind::Config), message)
     }
 }

@@ -331,7 +331,7 @@ impl Source for PollingSource {
                 let batch = scanner.next().await;
                 if batch
                     .as_ref()
-                    .is_err_and(|error| error.fault() == ErrorKind::PositionLost)
+                    .is_err_and(|error| error.kind() == ErrorKind::PositionLost)
                 {
                     scanner
                         .source

@@ -306,7 +306,7 @@ impl StreamsClient {
 
 impl ReadError {
     fn of(error: Error) -> Self {
-        if error.fault().is_transient() {
+        if error.kind().is_transient() {
             Self::Transient(error)
         } else {
             Self::Permanent(error)
@@ -363,7 +363,7 @@ mod tests {
             panic!("the error must be `Permanent`, because a retry does not help")
         };
         assert!(
-            error.fault() == ErrorKind::Config && error.to_string().contains("`streams_endpoint`"),
+            error.kind() == ErrorKind::Config && error.to_string().contains("`streams_endpoint`"),
             "{error}"
         );
     }

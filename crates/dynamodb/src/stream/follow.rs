@@ -182,7 +182,7 @@ impl DynamoStreamFollower {
     /// Reads until an error occurs or the tail is gone. Sends the error to the tail.
     pub(super) async fn run(mut self) {
         let Err(error) = self.follow().await;
-        if error.fault() != ErrorKind::Stopped {
+        if error.kind() != ErrorKind::Stopped {
             drop(self.filler.out.send(Err(error)).await);
         }
     }

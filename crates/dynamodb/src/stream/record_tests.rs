@@ -242,7 +242,7 @@ fn invalid_record_is_corrupt_and_not_shown() {
             table,
         )
         .unwrap_err();
-        assert_eq!(error.fault(), driftless_core::error::ErrorKind::Corrupt);
+        assert_eq!(error.kind(), driftless_core::error::ErrorKind::Corrupt);
         assert!(
             !error.to_string().to_lowercase().contains("planted"),
             "{error}"

@@ -388,7 +388,7 @@ mod tests {
             PartitionId::new("etcd/1"),
         ] {
             assert_eq!(
-                known(&of(other, Position::Start), ARN).unwrap_err().fault(),
+                known(&of(other, Position::Start), ARN).unwrap_err().kind(),
                 ErrorKind::PositionLost
             );
         }
@@ -401,7 +401,7 @@ mod tests {
         assert_eq!(
             refuse_if_trimmed(&begin, 1_001 + DAY - SLACK)
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::PositionLost
         );
         assert!(

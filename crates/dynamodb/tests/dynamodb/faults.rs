@@ -180,7 +180,7 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
         .await
         .unwrap();
     let fenced = writer.commit(fourth).await.unwrap_err();
-    assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
+    assert_eq!(fenced.kind(), ErrorKind::Fenced, "{fenced}");
     assert_eq!(
         history(server, &table).await.last().unwrap(),
         "REMOVE teleport/k"

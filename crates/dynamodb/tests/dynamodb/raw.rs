@@ -31,7 +31,7 @@ async fn commit_limits_shrink_after_the_table_was_created() {
     drop(sink.claim(&claim("fitting", None)).await.unwrap());
     let before = sink.limits();
     let again = sink.prepare(&tables, true).await.unwrap_err();
-    assert_eq!(again.fault(), ErrorKind::Transient, "{again}");
+    assert_eq!(again.kind(), ErrorKind::Transient, "{again}");
     // After a new claim, `prepare` succeeds.
     drop(sink.claim(&claim("fitting", Some(1))).await.unwrap());
     let after = sink.limits();

@@ -137,7 +137,7 @@ impl TestStreamReader {
     async fn fails(&mut self) -> (ErrorKind, String) {
         loop {
             if let Err(error) = self.step().await {
-                return (error.fault(), error.to_string());
+                return (error.kind(), error.to_string());
             }
         }
     }
@@ -179,7 +179,7 @@ async fn lost(source: &SimulatedDynamo, ledger: Checkpoint) -> String {
     )
     .await;
     let error = again.map(drop).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     error.to_string()
 }
 
@@ -668,7 +668,7 @@ async fn redpanda_4529_a_checkpoint_of_an_earlier_stream_is_a_gap() {
     source.service.advance(5);
     update(true);
     let error = reading.again(&source).await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     assert!(
         error.to_string().contains("turned off and on again"),
         "{error}"

@@ -82,7 +82,7 @@ async fn every_update_is_copied_as_the_whole_item() {
         // The first call creates the table and then fails, because the table takes only smaller commits than
         // announced before.
         assert_eq!(
-            sink.prepare(&tables, true).await.unwrap_err().fault(),
+            sink.prepare(&tables, true).await.unwrap_err().kind(),
             ErrorKind::Transient
         );
         sink.prepare(&tables, true).await.unwrap();

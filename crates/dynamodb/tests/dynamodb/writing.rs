@@ -133,7 +133,7 @@ async fn a_clear_deletes_only_teleports_items() {
         .commit(commit(2, &[(ChangeOp::Clear, "", vec![])]))
         .await
         .unwrap_err();
-    assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
+    assert_eq!(fenced.kind(), ErrorKind::Fenced, "{fenced}");
     assert_eq!(paths(&table).await.len(), 2);
 }
 
@@ -240,7 +240,7 @@ async fn an_oversized_item_is_refused_with_its_whole_commit() {
         (ChangeOp::Put, "/b/c/planted", row(&[7; 420_000], None)),
     ];
     let refused = writer.commit(commit(1, &rows)).await.unwrap_err();
-    assert_eq!(refused.fault(), ErrorKind::Rejected, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Rejected, "{refused}");
     assert!(
         refused.to_string().contains("/b/… #") && !refused.to_string().contains("planted"),
         "{refused}"
@@ -254,7 +254,7 @@ async fn a_table_belongs_to_one_pipeline_and_a_pipeline_to_one_table() {
     let one = sink(&table);
     one.claim(&claim("one", None)).await.unwrap();
     let refused = one.claim(&claim("two", None)).await.map(drop).unwrap_err();
-    assert_eq!(refused.fault(), ErrorKind::Config, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Config, "{refused}");
     assert!(
         refused.to_string().contains("belongs to pipeline one"),
         "{refused}"
@@ -324,7 +324,7 @@ async fn only_one_of_two_concurrent_new_pipelines_gets_the_table() {
         );
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
         assert!(
-            lost.fault() == ErrorKind::Config && lost.to_string().contains("belongs to pipeline"),
+            lost.kind() == ErrorKind::Config && lost.to_string().contains("belongs to pipeline"),
             "{lost}"
         );
     }
@@ -370,7 +370,7 @@ async fn only_one_of_two_concurrent_claims_succeeds() {
         let won = taken.iter().filter(|taken| taken.is_ok()).count();
         assert_eq!(won, 1, "{taken:?}");
         let lost = taken.iter().find_map(|taken| taken.as_ref().err()).unwrap();
-        assert_eq!(lost.fault(), ErrorKind::Fenced, "{lost}");
+        assert_eq!(lost.kind(), ErrorKind::Fenced, "{lost}");
         let record = first
             .inspect(&PipelineId::new("raced"))
             .await

@@ -183,7 +183,7 @@ pub async fn verify(sides: &ComparedStores, show: usize) -> Result<ComparisonRes
         )
         .await
         {
-            Err(error) if error.fault() == ErrorKind::Refused => {
+            Err(error) if error.kind() == ErrorKind::Refused => {
                 refused.push((&range.table.name, error))
             }
             compared => compared?

@@ -58,7 +58,7 @@ impl GuardMonitor {
             self.check = None;
             self.due = self.clock.now() + self.every;
             match checked {
-                Err(error) if error.fault() == ErrorKind::Live => return error,
+                Err(error) if error.kind() == ErrorKind::Live => return error,
                 // No alarm: a destination that does not answer accepts no writes either.
                 Err(_) | Ok(()) => {}
             }

@@ -333,7 +333,7 @@ impl LaneRunner {
                 return Ok(());
             };
             let ErrorReaction::Retry(pause) =
-                retry::of_commit(error.fault(), attempt, self.timing.periods.retry)
+                retry::of_commit(error.kind(), attempt, self.timing.periods.retry)
             else {
                 return Err(error);
             };

@@ -77,7 +77,7 @@ fn missing_changes_between_shares_stop_the_lane() {
     let error = lane
         .next(Duration::ZERO, 0)
         .expect_err("the changes up to position 3 are missing");
-    assert_eq!(error.fault(), driftless_core::error::ErrorKind::Bug);
+    assert_eq!(error.kind(), driftless_core::error::ErrorKind::Bug);
 }
 
 /// Returns a lane that continues from the position `place` of partition `p`.

@@ -252,14 +252,12 @@ mod tests {
         );
         let error = missing_entries(&lanes, &tables(&["1", "2", "3"])).unwrap_err();
         assert!(
-            error.fault() == ErrorKind::PositionLost && error.to_string().contains("public.t3"),
+            error.kind() == ErrorKind::PositionLost && error.to_string().contains("public.t3"),
             "{error}"
         );
         let anew = vec![(String::new(), stamp("9", ""))];
         assert_eq!(
-            missing_entries(&[began(&["1"])], &anew)
-                .unwrap_err()
-                .fault(),
+            missing_entries(&[began(&["1"])], &anew).unwrap_err().kind(),
             ErrorKind::PositionLost
         );
     }
@@ -301,7 +299,7 @@ mod tests {
             [(CheckpointEntry::Table("1").id(), Position::at("ab"))]
         );
         assert_eq!(
-            missing_entries(&lanes, &of("b")).unwrap_err().fault(),
+            missing_entries(&lanes, &of("b")).unwrap_err().kind(),
             ErrorKind::PositionLost
         );
     }

@@ -157,8 +157,8 @@ pub(crate) async fn run(
             // Write the received changes into the sink before the session ends. A source that is gone cannot send them
             // again. If a person must alter the sink's tables, these changes would not fit afterwards.
             Err(error)
-                if error.fault().is_recoverable()
-                    || error.fault() == ErrorKind::Config
+                if error.kind().is_recoverable()
+                    || error.kind() == ErrorKind::Config
                     || !error.tables().is_empty() =>
             {
                 return drain_and_fail(claimed, tasks, error).await;
@@ -356,7 +356,7 @@ impl<'p> SideTasks<'p> {
                 self.building = None;
                 // If the sink cannot build its keys and indexes now, the next start tries again.
                 built.or_else(|error| {
-                    if error.fault().is_transient() {
+                    if error.kind().is_transient() {
                         Ok(())
                     } else {
                         Err(error)
@@ -439,7 +439,7 @@ async fn request_head(pipeline: &EnginePipeline) -> Result<Checkpoint> {
     let head = pipeline.source.head().await;
     if head
         .as_ref()
-        .is_err_and(|error| error.fault().is_recoverable())
+        .is_err_and(|error| error.kind().is_recoverable())
     {
         pipeline
             .clock
@@ -546,7 +546,7 @@ fn finish_resync(
                 tally
                     .as_ref()
                     .copied()
-                    .map_err(|error| Error::new(error.fault(), error.to_string())),
+                    .map_err(|error| Error::new(error.kind(), error.to_string())),
             ),
         );
     }

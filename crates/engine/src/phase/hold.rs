@@ -196,7 +196,7 @@ async fn keep_capturing(
         pipeline
             .status
             .update(|status| status.reason = Some(StatusReason::Failed(error.to_string())));
-        if error.fault() == ErrorKind::PositionLost {
+        if error.kind() == ErrorKind::PositionLost {
             // Remember it: a source that went back in time soon accepts the position again.
             gap_in = Some(session_plan::generation(lanes));
             edit(pipeline, epochs, |known| {

@@ -120,7 +120,7 @@ pub(crate) fn isolate(claimed: &ClaimedLanes<'_>, error: Error) -> Error {
         return error;
     }
     // Other errors have advice for an operator, who may not be needed.
-    let is_lost = error.fault() == ErrorKind::PositionLost;
+    let is_lost = error.kind() == ErrorKind::PositionLost;
     let why = if is_lost {
         error.to_string()
     } else {
@@ -266,7 +266,7 @@ pub(crate) async fn refit(
             .collect();
         let refitted = match refuse_untrusted(pipeline).await {
             Ok(()) => try_refit(pipeline, names.clone(), brake.as_ref()).await,
-            Err(error) if error.fault().is_recoverable() => Err(error),
+            Err(error) if error.kind().is_recoverable() => Err(error),
             Err(error) => return Err(error),
         };
         match refitted {
@@ -282,7 +282,7 @@ pub(crate) async fn refit(
                 return Ok(refitted);
             }
             // A migration may still hold its locks.
-            Err(error) if error.fault().is_transient() && !is_overdue(pipeline, &names) => {
+            Err(error) if error.kind().is_transient() && !is_overdue(pipeline, &names) => {
                 pipeline.clock.sleep(periods.tick).await;
             }
             Err(error) => names.iter().for_each(|name| stop(pipeline, name, &error)),
@@ -356,7 +356,7 @@ async fn try_refit(
                 entries.merge(&stamp);
                 fitting.push(table);
             }
-            Err(error) if error.fault().is_transient() => return Err(error),
+            Err(error) if error.kind().is_transient() => return Err(error),
             Err(error) => {
                 stop(pipeline, &table.name, &error);
                 names.remove(&table.name);

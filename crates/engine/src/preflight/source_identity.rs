@@ -178,7 +178,7 @@ pub(crate) async fn lost_cluster(
         }
     };
     match found.await {
-        Err(error) if error.fault().is_recoverable() => Ok(None),
+        Err(error) if error.kind().is_recoverable() => Ok(None),
         found => found,
     }
 }

@@ -454,8 +454,8 @@ impl SimRun {
             match result {
                 Ok(()) if told => {}
                 Ok(()) => return Err(format!("process {pid} has ended, but was not told to stop")),
-                Err(error) if error.fault() == ErrorKind::Fenced && self.next_pid > 2 => {}
-                Err(error) if error.fault() == ErrorKind::Live && self.safeguards.is_some() => {}
+                Err(error) if error.kind() == ErrorKind::Fenced && self.next_pid > 2 => {}
+                Err(error) if error.kind() == ErrorKind::Live && self.safeguards.is_some() => {}
                 Err(error) => return Err(format!("process {pid} gave up: {error:?}")),
             }
         }

@@ -121,7 +121,7 @@ impl LeaseExpiryReader {
     ) -> Result<HashMap<i64, LeaseEnd>> {
         let should_retry = |ends: &Result<_>| {
             ends.as_ref()
-                .is_err_and(|error| error.fault() == ErrorKind::Transient)
+                .is_err_and(|error| error.kind() == ErrorKind::Transient)
         };
         RetryBackoff::new(RETRY_PAUSE, RETRY_PAUSE)
             .within(limit)

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use crate::connect::lease::LeaseCache;
-use crate::errors::{EtcdErrorCause, NO_TLS, cause, fault, is_cut_off, timed_out};
+use crate::errors::{EtcdErrorCause, NO_TLS, cause, is_cut_off, timed_out, translate_error};
 use crate::key_codec::EtcdKeyCodec;
 use crate::options::EtcdOptions;
 use crate::tls;
@@ -309,7 +309,7 @@ impl EtcdCluster {
     {
         self.try_ask(attempt, request)
             .await?
-            .map_err(|error| self.fault(attempt, &error))
+            .map_err(|error| self.translate_error(attempt, &error))
     }
 
     /// Runs a conditional transaction once, without a retry. Returns `None` if its conditions did not hold.
@@ -317,12 +317,12 @@ impl EtcdCluster {
         let answer = self
             .once(attempt, |live| live.txn(txn))
             .await?
-            .map_err(|error| self.fault(attempt, &error))?;
+            .map_err(|error| self.translate_error(attempt, &error))?;
         Ok(answer.succeeded().then_some(answer))
     }
 
     /// Converts an error of the client library to an [`Error`] that names the connected member.
-    pub fn fault(&self, attempt: &str, error: &ClientError) -> Error {
+    pub fn translate_error(&self, attempt: &str, error: &ClientError) -> Error {
         let at = self.state().live.as_ref().map(|live| live.at(attempt));
         self.translate(at.as_deref().unwrap_or(attempt), error)
     }
@@ -336,7 +336,7 @@ impl EtcdCluster {
                  `password_file` again at the next attempt"
             ));
         }
-        fault(attempt, error)
+        translate_error(attempt, error)
     }
 
     /// Sends a request that is safe to repeat, and tries the next peer if one does not answer. Returns connection
@@ -425,7 +425,7 @@ impl EtcdCluster {
             Ok(Err(error)) => {
                 let may_lack_tls =
                     endpoint.uri().scheme_str() == Some("https") && is_cut_off(&error);
-                let failure = fault(&attempt, &ClientError::TransportError(error));
+                let failure = translate_error(&attempt, &ClientError::TransportError(error));
                 return Err(if may_lack_tls {
                     failure.with(NO_TLS)
                 } else {
@@ -531,7 +531,7 @@ impl EtcdCluster {
 /// Chooses which error to report when two peers have failed. Prefers a permanent error. But if any peer has ever
 /// `answered`, a retry may help: then prefers a transient error, and adds the permanent error as its cause.
 fn choose_error(one: Error, other: Error, answered: bool) -> Error {
-    match (one.fault().is_transient(), other.fault().is_transient()) {
+    match (one.kind().is_transient(), other.kind().is_transient()) {
         (true, false) if answered => one.because(other),
         (false, true) if answered => other.because(one),
         (true, false) => other,

@@ -310,7 +310,7 @@ impl WatchFollower {
     }
 
     async fn lost(&mut self, error: Error) -> Result<()> {
-        match error.fault() {
+        match error.kind() {
             // An expired login looks like `Config` or `Refused`; the next watch logs in again.
             ErrorKind::Transient
             | ErrorKind::Throttled(_)
@@ -342,7 +342,7 @@ impl WatchFollower {
             .within(self.timing().limits.rewatch());
         let should_retry = |link: &Result<_>| {
             link.as_ref()
-                .is_err_and(|error| error.fault() == ErrorKind::Transient)
+                .is_err_and(|error| error.kind() == ErrorKind::Transient)
                 && !out.is_closed()
         };
         let link = backoff

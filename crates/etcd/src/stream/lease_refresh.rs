@@ -261,7 +261,7 @@ impl LeaseRefresher {
                 Ok(Some(RefreshedRows { rows, ends }))
             }
             // The job stays in the queue, and is tried again after a pause.
-            Err(error) if error.fault().is_transient() => {
+            Err(error) if error.kind().is_transient() => {
                 self.paused_until = Some(now + RETRY_PAUSE);
                 Ok(None)
             }
@@ -283,15 +283,15 @@ impl LeaseRefresher {
             Ok(info) => info,
             // The user may not read some of the lease's keys, or there are too many for one answer.
             Err(error)
-                if matches!(error.fault(), ErrorKind::Refused | ErrorKind::Rejected) && listed =>
+                if matches!(error.kind(), ErrorKind::Refused | ErrorKind::Rejected) && listed =>
             {
                 self.unlistable.insert(lease);
                 self.due.failed(lease, now);
                 return Ok(());
             }
-            Err(error) if error.fault().is_recoverable() => {
+            Err(error) if error.kind().is_recoverable() => {
                 self.due.failed(lease, now);
-                return if error.fault() == ErrorKind::Refused {
+                return if error.kind() == ErrorKind::Refused {
                     Err(error)
                 } else {
                     Ok(())

@@ -268,7 +268,7 @@ mod tests {
         );
         assert_eq!(given(&assembler.take(answer(&[5, 6], false)).unwrap()), [6]);
         assert_eq!(
-            assembler.take(answer(&[8, 7], false)).unwrap_err().fault(),
+            assembler.take(answer(&[8, 7], false)).unwrap_err().kind(),
             driftless_core::error::ErrorKind::Transient
         );
     }
@@ -286,7 +286,7 @@ mod tests {
             [8, 8, 8, 9]
         );
         assert_eq!(
-            assembler.take(answer(&[11], false)).unwrap_err().fault(),
+            assembler.take(answer(&[11], false)).unwrap_err().kind(),
             driftless_core::error::ErrorKind::Transient
         );
         assert_eq!(

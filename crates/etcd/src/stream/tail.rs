@@ -113,7 +113,7 @@ mod tests {
             (7, 8 + MAX_LAG, "accept no writes"),
         ] {
             let error = check_lag(revision, newest).unwrap_err();
-            assert_eq!(error.fault(), ErrorKind::PositionLost);
+            assert_eq!(error.kind(), ErrorKind::PositionLost);
             assert!(error.to_string().contains(why), "{error}");
         }
     }
@@ -135,7 +135,7 @@ mod tests {
             position::position(7)
         );
         assert_eq!(
-            resume_position(&stand(&other), &ours).unwrap_err().fault(),
+            resume_position(&stand(&other), &ours).unwrap_err().kind(),
             ErrorKind::PositionLost
         );
         assert_eq!(

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::ATTEMPT;
 use super::revision_assembler::{RevisionAssembler, WatchUpdate};
 use crate::connect::{MAX_ANSWER, MemberConnection};
-use crate::errors::{EtcdErrorCause, cause, fault, timed_out};
+use crate::errors::{EtcdErrorCause, cause, timed_out, translate_error};
 use crate::read_rows::KeyReader;
 
 pub(super) struct WatchConnection {
@@ -133,7 +133,7 @@ impl WatchConnection {
             {
                 return Ok(Err("etcdserver: permission denied".into()));
             }
-            Err(error) => return Err(reader.cluster.fault(ATTEMPT, &error)),
+            Err(error) => return Err(reader.cluster.translate_error(ATTEMPT, &error)),
         };
         let (requests, answers) = made.split();
         let in_order = live.version.progress_is_in_order() && !all_keys;
@@ -195,7 +195,7 @@ impl WatchConnection {
                 "cannot {}: the member ended the watch",
                 self.live.at(ATTEMPT)
             ))),
-            Err(error) => Err(fault(&self.live.at(ATTEMPT), &error)),
+            Err(error) => Err(translate_error(&self.live.at(ATTEMPT), &error)),
         }
     }
 }
@@ -239,7 +239,7 @@ async fn check_history(reader: &KeyReader, cursor: i64) -> Result<()> {
         EtcdErrorCause::Future => format!(
             "has not reached the replica's revision {cursor}: it was restored from a backup"
         ),
-        _ => return Err(reader.cluster.fault(ATTEMPT, &error)),
+        _ => return Err(reader.cluster.translate_error(ATTEMPT, &error)),
     };
     Err(Error::position_lost(format!(
         "cannot {ATTEMPT}: the cluster {why}"

@@ -87,7 +87,7 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
         assert_eq!(get(&reads, &[b"/k"]).await.len(), 1);
 
         let error = refused(&with(&wrong, "/app/")).await;
-        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(
             error.to_string().contains("refuses username or password"),
             "{error}"
@@ -96,12 +96,12 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
         let error = driftless_core::store::RowStore::tables(&anonymous)
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(error.to_string().contains("requires a login"), "{error}");
         let error = driftless_core::store::RowStore::tables(&store(&with(&right, "/other/")))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(
             error
                 .to_string()
@@ -160,7 +160,7 @@ async fn a_changed_password_is_read_again_from_the_file() {
     as_root(&["user", "grant-role", "reader", "reader"]);
     let error = source.head().await.unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Transient
+        error.kind() == ErrorKind::Transient
             && error.to_string().contains("reads `password_file` again"),
         "{error}"
     );
@@ -233,9 +233,9 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
             let error = refused(&options).await;
             // A server that refuses our certificate may close the connection before it reports the reason.
             let cut_short =
-                options.authorities == ours.authorities && error.fault() == ErrorKind::Transient;
+                options.authorities == ours.authorities && error.kind() == ErrorKind::Transient;
             assert!(
-                cut_short || error.fault() == ErrorKind::Refused,
+                cut_short || error.kind() == ErrorKind::Refused,
                 "{name}: {error}"
             );
             assert!(
@@ -266,7 +266,7 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
             ..ours.clone()
         })
         .await;
-        assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     }
 }
 
@@ -289,7 +289,7 @@ async fn a_self_signed_certificate_can_be_its_own_authority() {
     EtcdCluster::new(&with(&own)).unwrap().live().await.unwrap();
     let error = refused(&with(&other)).await;
     assert!(
-        error.fault() == ErrorKind::Refused
+        error.kind() == ErrorKind::Refused
             && error.to_string().contains("a certificate is refused"),
         "{error}"
     );
@@ -393,7 +393,7 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
     let error = driftless_core::store::RowStore::tables(&reads)
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     second.set(NetworkFault::Fair);
     assert_eq!(get(&reads, &[b"k"]).await.len(), 1);
 }
@@ -446,7 +446,7 @@ async fn reads_continue_on_another_member_after_a_kill() {
     let error = driftless_core::store::RowStore::tables(&reads)
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     members[0].spawn();
     members[0].wait_ready();
     members[2].put("/app/k", "3");
@@ -467,7 +467,7 @@ async fn peers_of_two_clusters_are_an_error() {
     cluster.forget(&live);
     // The right peer has answered before and is only unreachable now.
     let error = cluster.live().await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     assert!(error.to_string().contains("two clusters"), "{error}");
     way.set(NetworkFault::Fair);
     cluster.live().await.unwrap();
@@ -490,7 +490,7 @@ async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
     one.lead_to(old.port);
     other.lead_to(old.port);
     let error = cluster.live().await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     assert_ne!(cluster.live().await.unwrap().cluster, first.cluster);
 }
 
@@ -513,14 +513,14 @@ async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
     way.set(NetworkFault::Cut);
     cluster.forget(&live);
     let error = cluster.live().await.map(drop).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     assert!(
         error.to_string().contains("a certificate is refused"),
         "{error}"
     );
     let error = refused(&peers).await;
     assert_eq!(
-        error.fault(),
+        error.kind(),
         ErrorKind::Refused,
         "if no peer has answered yet, an operator must act: {error}"
     );

@@ -288,7 +288,7 @@ async fn a_snapshot_is_consistent_until_it_is_compacted() {
             .map(drop)
             .unwrap_err();
         assert_eq!(
-            lost.fault(),
+            lost.kind(),
             ErrorKind::Transient,
             "a lost snapshot must be an error: {lost}"
         );
@@ -407,7 +407,7 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
                     );
                     answers += 1;
                 }
-                Err(error) => assert_eq!(error.fault(), ErrorKind::Transient, "{error}"),
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Transient, "{error}"),
             }
         }
         leader.spawn();
@@ -443,7 +443,7 @@ async fn an_empty_prefix_is_an_error_in_teleports_layout() {
     for server in etcd::each_version() {
         let empty = etcd::prefix("empty");
         let error = store(&options(server, &empty)).begin().await.unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(error.to_string().contains("there are none"), "{error}");
         store(&raw(server, &empty)).begin().await.unwrap();
         server.put(&format!("{empty}/k"), &base64(b"v"));

@@ -175,7 +175,7 @@ async fn commits_use_the_servers_limits_and_never_exceed_them() {
                 .await
                 .unwrap_err();
             assert_eq!(
-                told.fault(),
+                told.kind(),
                 ErrorKind::StageLost,
                 "the next attempt leaves the item out: {told}"
             );
@@ -207,12 +207,12 @@ async fn lower_server_limits_after_a_restart_give_smaller_commits() {
     let told = loop {
         match writer.commit(commit(1, &puts(&full))).await {
             // The old connection fails once.
-            Err(error) if error.fault() == ErrorKind::Transient => {}
+            Err(error) if error.kind() == ErrorKind::Transient => {}
             told => break told.unwrap_err(),
         }
     };
     assert_eq!(
-        told.fault(),
+        told.kind(),
         ErrorKind::StageLost,
         "the lane restarts at its checkpoint: {told}"
     );
@@ -405,7 +405,7 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
         let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&next)).await {
             assert!(
-                error.fault() == ErrorKind::Transient && std::time::Instant::now() < deadline,
+                error.kind() == ErrorKind::Transient && std::time::Instant::now() < deadline,
                 "{error}"
             );
         }
@@ -507,7 +507,7 @@ async fn a_recreated_pipeline_fences_the_owner_of_the_forgotten_one() {
             .commit(commit(1, &[(ChangeOp::Put, "/a", b"old", None)]))
             .await
             .unwrap_err();
-        assert_eq!(fenced.fault(), ErrorKind::Fenced, "{fenced}");
+        assert_eq!(fenced.kind(), ErrorKind::Fenced, "{fenced}");
         new.commit(commit(1, &[(ChangeOp::Put, "/a", b"new", None)]))
             .await
             .unwrap();
@@ -543,7 +543,7 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
             Ok(()) => assert!(!taken, "{prefix} {layout}"),
             Err(error) => {
                 assert!(
-                    taken && error.fault() == ErrorKind::Config,
+                    taken && error.kind() == ErrorKind::Config,
                     "{prefix} {layout}: {error}"
                 );
                 assert!(
@@ -553,7 +553,7 @@ async fn two_pipelines_cannot_write_to_the_same_keys() {
             }
         }
     }
-    assert_eq!(refused(&rig, Some(7)).await.fault(), ErrorKind::Fenced);
+    assert_eq!(refused(&rig, Some(7)).await.kind(), ErrorKind::Fenced);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -577,7 +577,7 @@ async fn a_commit_with_a_lost_response_lands_once() {
         for (answer, commit) in answers.into_iter().zip([first, second]) {
             let mut answer = answer;
             while let Err(error) = answer {
-                assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+                assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
                 answer = writer.commit(Arc::clone(&commit)).await;
             }
         }
@@ -611,13 +611,13 @@ async fn a_full_cluster_is_a_temporary_error_with_advice() {
     let (mut number, told) = (1, loop_until_refused(&mut writer, &large).await);
     number += told.0;
     let told = told.1;
-    assert_eq!(told.fault(), ErrorKind::Transient, "{told}");
+    assert_eq!(told.kind(), ErrorKind::Transient, "{told}");
     for word in ["quota", "defragment", "alarm disarm"] {
         assert!(told.to_string().contains(word), "{told}");
     }
     let last = commit(number, &[(ChangeOp::Put, "/large", &large, None)]);
     assert_eq!(
-        writer.commit(Arc::clone(&last)).await.unwrap_err().fault(),
+        writer.commit(Arc::clone(&last)).await.unwrap_err().kind(),
         ErrorKind::Transient
     );
     server.compact();
@@ -655,7 +655,7 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
         });
         let denied = refused(&rig, None).await;
         assert!(
-            denied.fault() == ErrorKind::Refused && denied.to_string().contains("/driftless/"),
+            denied.kind() == ErrorKind::Refused && denied.to_string().contains("/driftless/"),
             "{denied}"
         );
         let root = format!("root:{}", etcd::PASSWORD);
@@ -688,7 +688,7 @@ async fn a_user_needs_access_to_the_prefix_and_to_our_records() {
         );
         let deadline = std::time::Instant::now() + PATIENCE;
         while let Err(error) = writer.commit(Arc::clone(&second)).await {
-            assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+            assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
             assert!(std::time::Instant::now() < deadline, "{error}");
         }
         let found = server.ctl(&["--user", &root, "get", "--prefix", "/roles/", "--keys-only"]);

@@ -324,7 +324,7 @@ impl BackupRepository {
             .boxed();
         while let Some(names) = inventories.next().await {
             let names = match names {
-                Err(error) if error.fault() == ErrorKind::Corrupt => {
+                Err(error) if error.kind() == ErrorKind::Corrupt => {
                     tracing::warn!("ignoring an object: {error}");
                     continue;
                 }
@@ -417,7 +417,7 @@ impl BackupRepository {
                 for version in object.candidates(layout) {
                     let _reserved = budget.reserve(version.size).await;
                     match self.restore_object(&object.name, version, to).await {
-                        Err(error) if error.fault() == ErrorKind::Corrupt => {
+                        Err(error) if error.kind() == ErrorKind::Corrupt => {
                             damage = error.to_string()
                         }
                         restored => return restored.map(|()| None),

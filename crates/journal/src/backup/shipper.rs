@@ -368,7 +368,7 @@ impl JournalShipper {
         })
         .await;
         if pages.as_ref().is_err_and(|error| {
-            matches!(error.fault(), ErrorKind::Corrupt | ErrorKind::PositionLost)
+            matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::PositionLost)
         }) {
             self.damaged = Some(snapshot.began);
         }

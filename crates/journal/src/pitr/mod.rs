@@ -116,7 +116,7 @@ impl ReplaySource {
         let last_error = self.0.last_error.lock();
         last_error
             .as_ref()
-            .map(|(fault, text)| Error::new(*fault, text.clone()))
+            .map(|(error_kind, text)| Error::new(*error_kind, text.clone()))
     }
 }
 
@@ -131,14 +131,14 @@ impl PastState {
     /// Remembers `error`, and returns it for the pipeline. Turns PositionLost into Corrupt, so that the pipeline does
     /// not resync. A resync compares the destination with the source's current state, and a replay has none.
     fn record_error(&self, error: Error) -> Error {
-        let fault = if error.fault() == ErrorKind::PositionLost {
+        let error_kind = if error.kind() == ErrorKind::PositionLost {
             ErrorKind::Corrupt
         } else {
-            error.fault()
+            error.kind()
         };
         let text = error.to_string();
-        *self.last_error.lock() = Some((fault, text.clone()));
-        Error::new(fault, text)
+        *self.last_error.lock() = Some((error_kind, text.clone()));
+        Error::new(error_kind, text)
     }
 }
 

@@ -189,7 +189,7 @@ pub struct SpanSummary {
 /// damaged.
 pub fn survey(span: &ReplaySpan) -> Result<SpanSummary> {
     match read(span) {
-        Err(error) if error.fault() == ErrorKind::PositionLost => {
+        Err(error) if error.kind() == ErrorKind::PositionLost => {
             Err(gap_after(span)?.unwrap_or(error))
         }
         found => found,

@@ -174,7 +174,7 @@ fn time_is_refused_if_changes_have_no_times() {
     write(&open(&faulty, options(400, None)), 0, &[(5, 1), (0, 1)], 1);
     let refused =
         find_point(&disk(&faulty), &keys(None), &RecoveryTarget::Time(6), ALL).unwrap_err();
-    assert_eq!(refused.fault(), ErrorKind::Config, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Config, "{refused}");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn replay_across_a_gap_or_damage_is_refused() {
     );
     write(&writer, 10, &[(11, 1), (12, 1)], 1);
     let error = survey(&span(&faulty, at(spot(0)), at(spot(12)))).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost);
+    assert_eq!(error.kind(), ErrorKind::PositionLost);
     assert!(
         error.to_string().contains("2026-04-01T12:10:30Z"),
         "{error}"
@@ -241,7 +241,7 @@ fn replay_across_a_gap_or_damage_is_refused() {
     file.read(end, &mut byte).unwrap();
     file.write(end, &[byte[0] ^ 4]).unwrap();
     let error = survey(&span(&faulty, at(spot(0)), at(spot(3)))).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
 }
 
 /// After the gap, the source's history begins anew under another name, as SQLite's does.
@@ -281,7 +281,7 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
             ALL,
         )
         .unwrap_err();
-        assert_eq!(refused.fault(), ErrorKind::Config);
+        assert_eq!(refused.kind(), ErrorKind::Config);
         assert!(
             refused.to_string().contains("captured nothing between"),
             "{refused}"
@@ -329,7 +329,7 @@ fn replay_does_not_join_two_histories_of_a_source() {
             ..before.clone()
         })
         .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::PositionLost);
+        assert_eq!(error.kind(), ErrorKind::PositionLost);
     }
     let behind = find_point(&disk(&faulty), &keys(None), &RecoveryTarget::Time(2), ALL).unwrap();
     assert_eq!(behind.at, at(spot(5)));

@@ -130,7 +130,7 @@ fn leaves_as_much(free: u64, taken: u64, more: u64) -> bool {
 /// Turns the error of a full disk into `None`.
 fn unless_full<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if error.fault() == ErrorKind::Transient => Ok(None),
+        Err(error) if error.kind() == ErrorKind::Transient => Ok(None),
         result => result.map(Some),
     }
 }
@@ -281,7 +281,7 @@ impl JournalAppender {
             // If this position cannot be saved, the journal keeps more than necessary, which does no harm. If the disk
             // has failed, the next write of a frame reports it.
             if let Err(error) = self.save_cursor(name, *sequence, now)
-                && error.fault() != ErrorKind::Transient
+                && error.kind() != ErrorKind::Transient
             {
                 tracing::warn!(
                     pipeline = name,
@@ -392,7 +392,7 @@ impl JournalAppender {
     /// error fails only this step, and the outer error ends the appender.
     fn step(&mut self, step: &SnapshotStep) -> Result<Result<u64>> {
         match self.try_step(step) {
-            Err(error) if error.fault() == ErrorKind::Transient => {
+            Err(error) if error.kind() == ErrorKind::Transient => {
                 self.flush().map(|()| self.try_step(step))
             }
             done => Ok(done),
@@ -485,7 +485,7 @@ impl JournalAppender {
         }
         loop {
             match self.writer.append(batch, (self.now)()) {
-                Err(error) if error.fault() == ErrorKind::Transient => self.flush_some()?,
+                Err(error) if error.kind() == ErrorKind::Transient => self.flush_some()?,
                 result => return result.map(drop),
             }
         }
@@ -511,7 +511,7 @@ impl JournalAppender {
     /// Handles the error of a write. If the disk is full, retries until everything is durable or the capture is
     /// stopped.
     fn wait_for_room(&mut self, mut error: Error) -> Result<()> {
-        while error.fault() == ErrorKind::Transient {
+        while error.kind() == ErrorKind::Transient {
             if self.hub.is_stopped() {
                 return Err(error);
             }

@@ -18,7 +18,7 @@ use crate::JournalSnapshot;
 
 /// Returns a copy of `error` with the same fault, text and tables, so that several followers can fail with it.
 pub(super) fn copy_of(error: &Error) -> Error {
-    Error::new(error.fault(), error.to_string()).in_tables(error.tables())
+    Error::new(error.kind(), error.to_string()).in_tables(error.tables())
 }
 
 /// Records whether the appender has written a change that invalidates the current snapshot.

@@ -35,7 +35,7 @@ impl JournalRelay {
     fn was_lost(&self) -> bool {
         let ended = self.last_hub().as_ref().and_then(|hub| hub.ended());
         ended.is_some_and(|error| {
-            error.fault() == ErrorKind::PositionLost && !self.left_out.isolates(&error)
+            error.kind() == ErrorKind::PositionLost && !self.left_out.isolates(&error)
         })
     }
 
@@ -73,12 +73,12 @@ impl JournalRelay {
             };
             match joined {
                 Ok(tail) => return self.continue_capture(writer, snapshot, tail).await,
-                Err(error) if error.fault() == ErrorKind::PositionLost => {
+                Err(error) if error.kind() == ErrorKind::PositionLost => {
                     gap = Some(error.to_string())
                 }
                 // Begin anyway: the destination gets what the journal holds, even if the source never answers again.
                 Err(error)
-                    if error.fault().is_recoverable()
+                    if error.kind().is_recoverable()
                         && matches!(requester, CaptureRequester::Follower(..)) =>
                 {
                     return self.begin(writer, snapshot, Box::new(FailedTail(error)));
@@ -184,7 +184,7 @@ impl JournalRelay {
             return Ok(None);
         };
         match self.follow(&kept).await {
-            Err(error) if error.fault() == ErrorKind::PositionLost => Ok(None),
+            Err(error) if error.kind() == ErrorKind::PositionLost => Ok(None),
             tail => tail.map(|tail| Some((kept, tail))),
         }
     }

@@ -177,7 +177,7 @@ async fn new_sink_can_connect_on_a_full_disk() {
     let mut new = loop {
         match relay.source("new").tail(&at(300), &pool()).await {
             Ok(new) => break new,
-            Err(error) => assert_eq!(error.fault(), ErrorKind::Transient, "{error}"),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Transient, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     };

@@ -220,7 +220,7 @@ impl JournalFollower {
         // needs the frame, the search fails.
         if fetched
             .as_ref()
-            .is_err_and(|error| error.fault() == ErrorKind::PositionLost)
+            .is_err_and(|error| error.kind() == ErrorKind::PositionLost)
         {
             self.resume_point = None;
             self.opening = Some(self.start_seek());
@@ -320,7 +320,7 @@ fn opened(ended: Result<Result<Box<FollowerCatchUp>>, JoinError>) -> Result<Box<
 /// Turns damage in the journal into a lost position, as if the source had forgotten the changes. The pipeline then
 /// reports a gap and resyncs.
 fn damage_as_gap(error: Error) -> Error {
-    if error.fault() != ErrorKind::Corrupt {
+    if error.kind() != ErrorKind::Corrupt {
         return error;
     }
     tracing::error!(

@@ -310,7 +310,7 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
         .await
         .map(drop)
         .unwrap_err();
-    assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
+    assert_eq!(lost.kind(), ErrorKind::PositionLost, "{lost}");
     assert_eq!(of_disk(), before, "the journal keeps its data");
     relayed.stop().await.unwrap();
     let relayed = relay(&source, &disk);
@@ -321,7 +321,7 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
         .await
         .map(drop)
         .unwrap_err();
-    assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
+    assert_eq!(lost.kind(), ErrorKind::PositionLost, "{lost}");
     assert_eq!(
         of_disk(),
         before,

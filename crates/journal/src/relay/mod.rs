@@ -287,7 +287,7 @@ impl JournalRelay {
             return Ok(());
         };
         match self.finish(ended).await {
-            Err(error) if error.fault() == ErrorKind::Transient => {
+            Err(error) if error.kind() == ErrorKind::Transient => {
                 tracing::warn!(
                     %error,
                     "stopped while the journal's disk was full; the next start reads the missing changes again"
@@ -339,8 +339,8 @@ impl JournalRelay {
 
     /// Opens the journal for writing. Also returns the newest snapshot in it with no gap after it.
     async fn open(&self) -> Result<(JournalWriter, Option<JournalSnapshot>)> {
-        if let Some((fault, why)) = self.broken.get() {
-            return Err(Error::new(*fault, why.clone()));
+        if let Some((error_kind, why)) = self.broken.get() {
+            return Err(Error::new(*error_kind, why.clone()));
         }
         let (disk, options, keys) = (
             self.disk()?,
@@ -572,10 +572,10 @@ impl JournalRelay {
             observer.note_closed(&writer.reached());
         }
         if let Err(error) = &ended
-            && matches!(error.fault(), ErrorKind::Config | ErrorKind::NeedsRestart)
+            && matches!(error.kind(), ErrorKind::Config | ErrorKind::NeedsRestart)
         {
             self.broken
-                .get_or_init(|| (error.fault(), error.to_string()));
+                .get_or_init(|| (error.kind(), error.to_string()));
         }
         ended.map(drop)
     }

@@ -13,7 +13,7 @@ use super::JournalRelay;
 use super::capture_hub::CaptureHub;
 
 fn is_retryable(error: &Error) -> bool {
-    error.fault().is_recoverable() || error.fault() == ErrorKind::StageLost
+    error.kind().is_recoverable() || error.kind() == ErrorKind::StageLost
 }
 
 /// Whenever the capture fails, logs why and starts another one. Returns when the relay is stopped, when another caller
@@ -44,7 +44,7 @@ pub(super) async fn watch(
                 );
                 return;
             }
-            if text != last_logged && error.fault() != ErrorKind::StageLost {
+            if text != last_logged && error.kind() != ErrorKind::StageLost {
                 tracing::warn!(
                     journal = name,
                     error = text,

@@ -476,7 +476,7 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
     match a.tail(&at(20), &pool()).await {
         Ok(tail) => drop(tail),
         Err(error) => assert!(
-            error.fault() == ErrorKind::Transient && reached.load(SeqCst),
+            error.kind() == ErrorKind::Transient && reached.load(SeqCst),
             "{error}"
         ),
     }

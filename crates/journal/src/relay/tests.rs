@@ -265,13 +265,13 @@ pub(super) async fn until(what: &str, mut is: impl FnMut() -> bool) {
         .unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
-pub(super) async fn fault(tail: &mut dyn ChangeStream) -> ErrorKind {
+pub(super) async fn error_kind(tail: &mut dyn ChangeStream) -> ErrorKind {
     loop {
         if let Err(error) = tokio::time::timeout(LONG, tail.next())
             .await
             .expect("the tail returns a batch or an error")
         {
-            return error.fault();
+            return error.kind();
         }
     }
 }
@@ -288,7 +288,7 @@ pub(super) async fn stream(
 /// Returns why the stream `name` cannot follow `relay` after the change `from`.
 async fn refused(relay: &Arc<JournalRelay>, name: &str, from: u64) -> ErrorKind {
     let opened = relay.source(name).tail(&at(from), &pool()).await.map(drop);
-    opened.expect_err("the stream must not open").fault()
+    opened.expect_err("the stream must not open").kind()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -479,10 +479,10 @@ async fn failed_capture_ends_its_followers_and_restarts_on_demand() {
     source.write(3);
     take(a.as_mut(), 0, 3).await;
     source.with(|state| state.failing = true);
-    assert_eq!(fault(a.as_mut()).await, ErrorKind::Transient);
+    assert_eq!(error_kind(a.as_mut()).await, ErrorKind::Transient);
     // The follower first gets the changes from before the failure.
     take(b.as_mut(), 0, 3).await;
-    assert_eq!(fault(b.as_mut()).await, ErrorKind::Transient);
+    assert_eq!(error_kind(b.as_mut()).await, ErrorKind::Transient);
     source.with(|state| state.failing = false);
     source.write(2);
     let mut a = stream(&relay, "a", 3).await;
@@ -545,7 +545,7 @@ async fn failed_fsync_ends_the_stream_without_a_retry() {
     take(a.as_mut(), 0, 1).await;
     disk.fail(true);
     source.write(1);
-    assert_eq!(fault(a.as_mut()).await, ErrorKind::Config);
+    assert_eq!(error_kind(a.as_mut()).await, ErrorKind::Config);
     assert!(source.with(|state| state.released) <= 1);
     // Only a new process can find out what the disk holds.
     disk.fail(false);

@@ -120,7 +120,7 @@ impl GroupConsumer {
         let consumer = options.connection.consumer(&name, PROPERTIES, context)?;
         consumer
             .subscribe(&[&options.topic])
-            .map_err(|error| consumer.context().fault(&attempt, &error))?;
+            .map_err(|error| consumer.context().translate_error(&attempt, &error))?;
         let (member, topic) = (Arc::clone(&group), options.topic.clone());
         drop(connect::blocking(move || {
             member.serve(&consumer, &topic);
@@ -142,7 +142,9 @@ impl GroupConsumer {
             if let Some(Err(error)) = consumer.poll(Duration::from_millis(100))
                 && connect::is_refusal(connect::code(&error))
             {
-                let why = context.fault(&context.data.attempt, &error).to_string();
+                let why = context
+                    .translate_error(&context.data.attempt, &error)
+                    .to_string();
                 self.assign(|_, old| {
                     matches!(old, PartitionAssignment::Unknown(_))
                         .then(|| PartitionAssignment::Unknown(why.clone()))

@@ -88,7 +88,11 @@ impl BrokerClient {
         if answer.is_ok() {
             probe.context().forget();
         }
-        answer.map_err(|error| probe.context().fault(&self.attempt("reach", topic), &error))
+        answer.map_err(|error| {
+            probe
+                .context()
+                .translate_error(&self.attempt("reach", topic), &error)
+        })
     }
 
     /// Returns the number of brokers, and the number of partitions of `topic` if it exists.
@@ -332,13 +336,13 @@ impl KafkaTopic {
                     reading.reader = None;
                     (
                         Instant::now() + ERROR_TTL,
-                        Some((error.fault(), error.to_string())),
+                        Some((error.kind(), error.to_string())),
                     )
                 }
             });
         }
         match &reading.last {
-            Some((_, Some((fault, what)))) => Err(Error::new(*fault, what)),
+            Some((_, Some((error_kind, what)))) => Err(Error::new(*error_kind, what)),
             _ => Ok(reading.metadata.clone()),
         }
     }
@@ -475,7 +479,7 @@ mod tests {
             broker.request_errors(ListOffsets, &[NOT_LEADER]);
             match cluster.offsets("topic", 0) {
                 Ok(offsets) => assert_eq!(offsets, (0, 1)),
-                Err(error) => assert_eq!(error.fault(), ErrorKind::Transient),
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Transient),
             }
         }
     }

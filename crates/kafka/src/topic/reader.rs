@@ -107,7 +107,7 @@ impl PartitionReader {
         consumer.assign(&list).map_err(|error| {
             consumer
                 .context()
-                .fault(&cluster.attempt("read", topic), &error)
+                .translate_error(&cluster.attempt("read", topic), &error)
         })?;
         let (cluster, topic) = (Arc::clone(cluster), topic.to_owned());
         Ok(Self {
@@ -180,7 +180,7 @@ impl PartitionReader {
                 return Err(self
                     .consumer
                     .context()
-                    .fault(&self.cluster.attempt("read", &self.topic), &error));
+                    .translate_error(&self.cluster.attempt("read", &self.topic), &error));
             }
             // The client retries after all other errors.
             Some(Err(_)) | None => {}

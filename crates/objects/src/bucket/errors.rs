@@ -18,7 +18,7 @@ const STATUS: &str = "status code: ";
 /// Translates an error of `object_store`. `attempt` is a verb phrase, such as `read s3://bucket/a`.
 pub(super) fn translated(attempt: &str, error: &object_store::Error) -> Error {
     if let Some(ours) = find_cause::<Error>(error) {
-        return Error::new(ours.fault(), format!("cannot {attempt}: {ours}"));
+        return Error::new(ours.kind(), format!("cannot {attempt}: {ours}"));
     }
     let cause = chain(error)
         .last()
@@ -46,7 +46,7 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
     let code = code.unwrap_or_default();
     const DENIED: &str =
         "a permission is missing, or the bucket has another owner than `expected_bucket_owner`";
-    let (fault, what) = match (status, code) {
+    let (error_kind, what) = match (status, code) {
         (_, NO_BUCKET | "ContainerNotFound") => {
             return Error::refused("the bucket does not exist; check `uri`")
                 .during(attempt)
@@ -99,7 +99,7 @@ pub(super) fn from_response(attempt: &str, status: u16, body: &str) -> Error {
     }
 
     let sentence = format!("cannot {attempt}: {what} ({})", response.trim_end());
-    let error = Error::new(fault, sentence).with_code(code);
+    let error = Error::new(error_kind, sentence).with_code(code);
     if what == DENIED {
         return error.with_remedy("For AWS, see the policy", "driftless check --print-iam");
     }
@@ -121,7 +121,7 @@ mod tests {
                 source: said.into(),
             },
         );
-        assert_eq!(error.fault(), ErrorKind::Refused);
+        assert_eq!(error.kind(), ErrorKind::Refused);
         let expected = "cannot read a: the store refuses the credentials; check them (HTTP 403 SignatureDoesNotMatch)";
         assert_eq!(error.to_string(), expected);
     }

@@ -117,7 +117,7 @@ impl S3Extensions {
                 Ok(document) => all += &document,
                 Err(error) if error.code() == Some("AccessDenied") => denials.push(error),
                 Err(error)
-                    if error.fault().is_transient() && (self.is_aws || error.code().is_none()) =>
+                    if error.kind().is_transient() && (self.is_aws || error.code().is_none()) =>
                 {
                     return Err(error);
                 }

@@ -87,7 +87,7 @@ impl BucketHttpClient {
             .retry(send, |answer| {
                 answer
                     .as_ref()
-                    .is_err_and(|error| error.fault().is_transient())
+                    .is_err_and(|error| error.kind().is_transient())
             })
             .await
     }

@@ -279,7 +279,7 @@ impl S3Extensions {
             .send_once(&format!("write to {name}"), &request)
             .await
             .err()?;
-        (refusal.fault() == ErrorKind::Config || refusal.code() == Some("AccessDenied"))
+        (refusal.kind() == ErrorKind::Config || refusal.code() == Some("AccessDenied"))
             .then(|| CheckFinding::of_error(&refusal))
     }
 

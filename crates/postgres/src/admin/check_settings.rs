@@ -256,13 +256,13 @@ pub(crate) fn require_decoding(facts: &ServerSettings) -> Result<()> {
     };
     // Another program may free a slot at any time.
     let is_full = facts.slots >= facts.number("max_replication_slots");
-    let fault = if is_full {
+    let error_kind = if is_full {
         ErrorKind::Transient
     } else {
         ErrorKind::Refused
     };
     Err(Error::new(
-        fault,
+        error_kind,
         format!(
             "cannot follow PostgreSQL: {}; {}",
             finding.what, finding.advice

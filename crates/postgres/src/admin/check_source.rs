@@ -28,7 +28,7 @@ pub(crate) async fn replication_right(
             error.to_string(),
             "connect directly to the server, not through a connection pooler",
         ),
-        Err(error) if error.fault() == ErrorKind::Refused => CheckFinding::error(
+        Err(error) if error.kind() == ErrorKind::Refused => CheckFinding::error(
             format!("role {role} cannot open a replication connection: {error}"),
             fix,
         ),
@@ -63,7 +63,7 @@ pub(crate) async fn slot(
         snapshot_position::refuse_foreign(&state, &name, &endpoint.info().dbname, endpoint);
     let mut findings = vec![match (refusal, state.why_unreadable()) {
         // Never advise to drop this slot: another pipeline may use it, or this pipeline may still need it.
-        (Err(error), _) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => {
+        (Err(error), _) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => {
             CheckFinding::of_error(&error)
         }
         (_, Some(why)) => CheckFinding::warning(

@@ -506,7 +506,7 @@ mod tests {
             ..PublicationState::default()
         };
         assert_eq!(
-            plan("p", Some(&all), &tables(&["a"])).unwrap_err().fault(),
+            plan("p", Some(&all), &tables(&["a"])).unwrap_err().kind(),
             ErrorKind::Config
         );
         assert!(plan("p", None, &tables(&[])).is_err());

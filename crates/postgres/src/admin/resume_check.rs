@@ -253,7 +253,7 @@ mod tests {
                 Ok(at) => assert!(case.resumes && at == Lsn(case.from), "{}", case.what),
                 Err(error) => {
                     assert!(!case.resumes, "{}: {error}", case.what);
-                    assert_eq!(error.fault(), ErrorKind::PositionLost, "{}", case.what);
+                    assert_eq!(error.kind(), ErrorKind::PositionLost, "{}", case.what);
                 }
             }
         }
@@ -272,7 +272,7 @@ mod tests {
                 .into_iter()
                 .collect();
             let error = prove(&server, "s", Some(&slot(80)), &from).unwrap_err();
-            assert_eq!(error.fault(), ErrorKind::PositionLost, "{other}");
+            assert_eq!(error.kind(), ErrorKind::PositionLost, "{other}");
         }
     }
 
@@ -290,7 +290,7 @@ mod tests {
         assert_eq!(
             prove(&server, "s", Some(&slot(80)), &from)
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Corrupt
         );
     }

@@ -368,7 +368,7 @@ mod tests {
     fn unusable_slot_is_refused() {
         use driftless_core::error::ErrorKind;
         assert!(ours().usable_by("s", "driftless s").is_ok());
-        for (slot, fault) in [
+        for (slot, error_kind) in [
             (
                 SlotState {
                     plugin: None,
@@ -413,8 +413,8 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                slot.usable_by("s", "driftless s").unwrap_err().fault(),
-                fault,
+                slot.usable_by("s", "driftless s").unwrap_err().kind(),
+                error_kind,
                 "{slot:?}"
             );
         }

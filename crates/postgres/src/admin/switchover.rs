@@ -67,7 +67,7 @@ impl ServerWatch {
         let client = match endpoint.session(&SessionSettings::ADMIN).await {
             Ok(client) => client,
             // A pooler that has moved without the change feed is refused.
-            Err(error) if error.fault() == ErrorKind::Refused && endpoint.has_own_change_feed() => {
+            Err(error) if error.kind() == ErrorKind::Refused && endpoint.has_own_change_feed() => {
                 return match endpoint.identify_server().await {
                     Ok(()) if has_moved() => Ok(report(None)),
                     _ => Err(error),

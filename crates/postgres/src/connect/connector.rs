@@ -265,7 +265,7 @@ impl PostgresConnector {
         let verdict = Box::pin(self.require_session_mode(&client)).await;
         verdict.map_err(|error| {
             let error = match &self.0.feed {
-                Some(_) if error.fault() == ErrorKind::Refused => Error::refused(
+                Some(_) if error.kind() == ErrorKind::Refused => Error::refused(
                     "its connection pooler leads to another server or database than `change_feed_conn_string`; \
                      let both lead to the one that the auth servers use",
                 ),
@@ -626,14 +626,14 @@ fn combine_errors(mut failures: Vec<Error>) -> Error {
     if failures.len() == 1 {
         return failures.remove(0);
     }
-    let fault = if failures.iter().all(|e| e.fault().is_transient()) {
+    let error_kind = if failures.iter().all(|e| e.kind().is_transient()) {
         ErrorKind::Transient
     } else {
         ErrorKind::Refused
     };
     let all: Vec<_> = failures.iter().map(ToString::to_string).collect();
     Error::new(
-        fault,
+        error_kind,
         format!(
             "cannot connect to any of the PostgreSQL servers: {}",
             all.join("; ")

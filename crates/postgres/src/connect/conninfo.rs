@@ -680,7 +680,7 @@ mod tests {
             "ssl_max_protocol_version=TLSv1.1",
         ] {
             assert_eq!(
-                parse_in(text, &[("USER", "me")]).unwrap_err().fault(),
+                parse_in(text, &[("USER", "me")]).unwrap_err().kind(),
                 driftless_core::error::ErrorKind::Config,
                 "{text}"
             );

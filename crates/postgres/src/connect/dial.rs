@@ -119,7 +119,7 @@ pub(crate) async fn open(
     let tls =
         tls.handshake(stream, name)
             .await
-            .map_err(|error| match (encryption, error.fault()) {
+            .map_err(|error| match (encryption, error.kind()) {
                 (TlsAttempt::TlsIfOffered, _) => ConnectFailure::EncryptionRefused(error),
                 (_, ErrorKind::Transient) if direct => {
                     ConnectFailure::Unreachable(Error::transient(format!(

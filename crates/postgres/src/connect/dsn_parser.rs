@@ -444,7 +444,7 @@ mod tests {
         ] {
             let error = read(text).unwrap_err();
             assert!(!error.to_string().contains("planted"), "{error}");
-            assert_eq!(error.fault(), driftless_core::error::ErrorKind::Config);
+            assert_eq!(error.kind(), driftless_core::error::ErrorKind::Config);
         }
     }
 

@@ -79,11 +79,11 @@ impl SafeErrorFields {
     }
 
     /// Returns the error's fault, which says how to react.
-    pub fn fault(&self) -> ErrorKind {
+    pub fn kind(&self) -> ErrorKind {
         if self.lacks_partition() {
             ErrorKind::Refused
         } else {
-            fault_of(&self.code)
+            error_kind_of(&self.code)
         }
     }
 
@@ -97,7 +97,7 @@ impl SafeErrorFields {
     /// Returns the error for the user. `attempt` says what failed, such as "read the catalog".
     pub fn during(&self, attempt: impl std::fmt::Display) -> Error {
         let sentence = format!("cannot {attempt}: {}", self.sentence());
-        let error = Error::new(self.fault(), sentence).with_code(&self.code);
+        let error = Error::new(self.kind(), sentence).with_code(&self.code);
 
         match self.code.as_str() {
             _ if self.message.is_empty() => error,
@@ -138,7 +138,7 @@ impl SafeErrorFields {
 }
 
 /// Returns the fault of the SQLSTATE `code`, which says how to react.
-fn fault_of(code: &str) -> ErrorKind {
+fn error_kind_of(code: &str) -> ErrorKind {
     match code {
         // driftless sent invalid SQL, or used a transaction that had already failed.
         "42601" | "25P02" => ErrorKind::Bug,
@@ -190,7 +190,7 @@ fn advice(code: &str, routine: &str) -> Option<&'static str> {
 
 /// Whether `error` says that a table has no partition for a row.
 pub(crate) fn lacks_partition(error: &Error) -> bool {
-    error.fault() == ErrorKind::Refused && error.code() == Some(SqlState::CHECK_VIOLATION.code())
+    error.kind() == ErrorKind::Refused && error.code() == Some(SqlState::CHECK_VIOLATION.code())
 }
 
 /// Translates an error of the driver. `attempt` says what failed, such as "read the catalog".
@@ -261,8 +261,8 @@ mod tests {
     }
 
     #[test]
-    fn each_sqlstate_has_its_fault() {
-        for (codes, fault) in [
+    fn each_sqlstate_has_its_error_kind() {
+        for (codes, error_kind) in [
             (
                 &[
                     "57P01", "57P02", "57P03", "53300", "40001", "40P01", "08006", "55006", "25006",
@@ -284,14 +284,14 @@ mod tests {
             (&["XX001"][..], ErrorKind::Corrupt),
         ] {
             for code in codes {
-                assert_eq!(fault_of(code), fault, "{code}");
+                assert_eq!(error_kind_of(code), error_kind, "{code}");
             }
         }
     }
 
     #[test]
     fn missing_partition_differs_from_other_check_violations() {
-        for (about, fault) in [
+        for (about, error_kind) in [
             (&["schema", "table"][..], ErrorKind::Refused),
             (&["schema", "table", "constraint"][..], ErrorKind::Rejected),
             (&[][..], ErrorKind::Rejected),
@@ -301,7 +301,7 @@ mod tests {
                 about,
                 ..refusal("23514")
             };
-            assert_eq!(error.fault(), fault, "{error:?}");
+            assert_eq!(error.kind(), error_kind, "{error:?}");
         }
     }
 

@@ -54,7 +54,7 @@ pub(crate) trait LoginHandshake: Sync {
 fn refused(error: Error) -> ConnectFailure {
     match error.code() {
         Some("28000") => ConnectFailure::EncryptionRefused(error),
-        _ if error.fault() == ErrorKind::Transient => ConnectFailure::Unreachable(error),
+        _ if error.kind() == ErrorKind::Transient => ConnectFailure::Unreachable(error),
         _ => ConnectFailure::Final(error),
     }
 }

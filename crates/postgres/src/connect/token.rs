@@ -235,7 +235,7 @@ mod tests {
         }
         let missing = env(&[&identity[..], &[("AZURE_FEDERATED_TOKEN_FILE", "/none")]].concat());
         assert_eq!(
-            azure(&missing, &read).err().unwrap().fault(),
+            azure(&missing, &read).err().unwrap().kind(),
             ErrorKind::Config
         );
     }
@@ -293,7 +293,7 @@ mod tests {
             &format!("http://{host}"),
         )]);
         let error = fetch(AuthMode::Azure, &env).await.unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Config);
+        assert_eq!(error.kind(), ErrorKind::Config);
         assert!(
             error.to_string().contains("400") && !error.to_string().contains("planted"),
             "{error}"

@@ -55,13 +55,13 @@ async fn output(command: &mut Command) -> Result<String> {
         .lines()
         .find(|line| line.contains("error: "))
         .map_or_else(|| output.status.to_string(), str::to_owned);
-    let fault = if why.contains("permission denied") {
+    let error_kind = if why.contains("permission denied") {
         ErrorKind::Refused
     } else {
         ErrorKind::Transient
     };
     Err(Error::new(
-        fault,
+        error_kind,
         format!("cannot read the schema: {why}; correct that"),
     ))
 }

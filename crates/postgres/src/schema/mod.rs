@@ -272,7 +272,7 @@ impl SchemaSync {
                     .get(&session.client, &all.sink, &is_replicated, &self.patterns)
             )
         )
-        .map_err(|error| Error::new(error.fault(), format!("{error}, or {MANUAL}")))?;
+        .map_err(|error| Error::new(error.kind(), format!("{error}, or {MANUAL}")))?;
         client.give_back();
         Ok(SchemaDumps {
             source,

@@ -49,7 +49,7 @@ impl TableScriptCache {
             failure = Box::pin(self.refresh(client, shapes)).await.err();
             if failure
                 .as_ref()
-                .is_none_or(|error| !error.fault().is_transient())
+                .is_none_or(|error| !error.kind().is_transient())
             {
                 break;
             }

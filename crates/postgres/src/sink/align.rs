@@ -65,7 +65,7 @@ pub(crate) async fn align(
     let mut note = |result: Result<bool>| match result {
         Err(error)
             if matches!(
-                error.fault(),
+                error.kind(),
                 ErrorKind::Config | ErrorKind::Refused | ErrorKind::PositionLost
             ) =>
         {

@@ -110,7 +110,7 @@ pub(crate) async fn dry_run(
             };
             match made {
                 Ok(()) => session.client.send("release driftless"),
-                Err(error) if error.fault().is_transient() => return Err(error),
+                Err(error) if error.kind().is_transient() => return Err(error),
                 Err(error) => {
                     run(session, "rollback to driftless", &attempt).await?;
                     let lacks_privilege =

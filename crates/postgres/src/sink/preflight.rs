@@ -27,7 +27,7 @@ pub async fn preflight(
     // Only a claim cares whether the owner has restarted in the meantime.
     if let Err(error) =
         super::claim::decide(&session, destination.layout, claim, known.as_ref()).await
-        && error.fault() != ErrorKind::Fenced
+        && error.kind() != ErrorKind::Fenced
     {
         refused.push(CheckFinding::of_error(&error));
     }

@@ -86,8 +86,7 @@ impl<'a> DestinationSurvey<'a> {
             };
             match checked {
                 Err(error)
-                    if is_dry
-                        && matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) =>
+                    if is_dry && matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) =>
                 {
                     this.findings.push(CheckFinding::of_error(&error))
                 }

@@ -349,7 +349,7 @@ fn impossible_message_is_corrupt_and_shows_no_value() {
         let error = bench.send(&bytes).unwrap_err();
         let text = error.to_string();
         assert_eq!(
-            error.fault(),
+            error.kind(),
             driftless_core::error::ErrorKind::Corrupt,
             "{text}"
         );

@@ -249,7 +249,7 @@ impl ReplicationLink {
             let mut notified = std::pin::pin!(self.for_aborted.notified());
             notified.as_mut().enable();
             if let Some(why) = &self.state().abort_reason {
-                return Error::new(why.fault(), why.to_string()).in_tables(why.tables());
+                return Error::new(why.kind(), why.to_string()).in_tables(why.tables());
             }
             notified.await;
         }

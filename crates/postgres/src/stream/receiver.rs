@@ -429,7 +429,7 @@ fn interrupted(why: &str) -> Error {
 /// Converts the server's error about a stream into an error whose [`ErrorKind`] tells the engine how to react. Appendix A
 /// of PostgreSQL's manual lists the codes.
 fn refused(error: &ErrorResponseFields) -> Error {
-    let (fault, advice) = match error.code.as_str() {
+    let (error_kind, advice) = match error.code.as_str() {
         // WAL was removed, or the slot or the publication was dropped. A resync creates them, or reports the statement.
         "58P01" | "42704" => (ErrorKind::PositionLost, ""),
         // The slot is invalid or in use, or the server cannot decode. The catalog tells which, at the next attempt.
@@ -445,7 +445,7 @@ fn refused(error: &ErrorResponseFields) -> Error {
         _ => (ErrorKind::Transient, ""),
     };
     Error::new(
-        fault,
+        error_kind,
         format!(
             "the server says: {} (SQLSTATE {}){advice}",
             error.message, error.code

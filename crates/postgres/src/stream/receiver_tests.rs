@@ -55,46 +55,46 @@ fn status_interval_is_well_below_the_server_timeout() {
 
 #[test]
 fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
-    let fault = |code: &str, message: &str| {
+    let error_kind = |code: &str, message: &str| {
         refused(&ErrorResponseFields {
             code: code.into(),
             message: message.into(),
         })
-        .fault()
+        .kind()
     };
     assert_eq!(
-        fault("42704", "replication slot \"x\" does not exist"),
+        translate_error("42704", "replication slot \"x\" does not exist"),
         ErrorKind::PositionLost
     );
     assert_eq!(
-        fault(
+        translate_error(
             "55000",
             "can no longer get changes from replication slot \"x\""
         ),
         ErrorKind::Transient
     );
     assert_eq!(
-        fault(
+        translate_error(
             "58P01",
             "requested WAL segment 0001 has already been removed"
         ),
         ErrorKind::PositionLost
     );
     assert_eq!(
-        fault("42704", "publication \"x\" does not exist"),
+        translate_error("42704", "publication \"x\" does not exist"),
         ErrorKind::PositionLost,
         "the next pin creates the publication"
     );
     assert_eq!(
-        fault("42704", "Publikation »x« existiert nicht"),
+        translate_error("42704", "Publikation »x« existiert nicht"),
         ErrorKind::PositionLost
     );
     assert_eq!(
-        fault("55006", "replication slot \"x\" is active for PID 7"),
+        translate_error("55006", "replication slot \"x\" is active for PID 7"),
         ErrorKind::Transient
     );
     assert_eq!(
-        fault(
+        translate_error(
             "57P01",
             "terminating connection due to administrator command"
         ),
@@ -210,7 +210,7 @@ async fn silent_server_is_given_up_after_twice_its_timeout() {
     let DisconnectReason::Failed(error) = end(&link).await else {
         panic!("the stream must end with an error")
     };
-    assert_eq!(error.fault(), ErrorKind::Transient);
+    assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(error.to_string().contains("silent for 1.2 s"), "{error}");
     assert!(
         silent.elapsed() >= Duration::from_millis(1200),
@@ -236,7 +236,7 @@ async fn earlier_frames_are_delivered_before_an_error() {
         (b"d\0\0\0\x05?", ErrorKind::Corrupt, "broken frame"),
         (b"d\0\0\0\x00", ErrorKind::Corrupt, "impossible length"),
     ];
-    for (bytes, fault, text) in ends {
+    for (bytes, error_kind, text) in ends {
         let (mut server, link) = begun(Duration::from_secs(60)).await;
         server
             .write_all(&[&data(1, b"change"), bytes].concat())
@@ -252,8 +252,8 @@ async fn earlier_frames_are_delivered_before_an_error() {
             }
         };
         assert_eq!(
-            (failed.fault(), taken),
-            (fault, data(1, b"change").len()),
+            (failed.kind(), taken),
+            (error_kind, data(1, b"change").len()),
             "{failed}"
         );
         assert!(failed.to_string().contains(text), "{failed}");

@@ -229,7 +229,7 @@ impl RelationCache {
             // The source has already dropped the table. The stream will reach that change later.
             Ok(None) if same => return Ok(()),
             // The table has already lost its key at the source, so leave it out now.
-            Err(error) if error.fault() == ErrorKind::Config => {
+            Err(error) if error.kind() == ErrorKind::Config => {
                 return self
                     .leave_out(relation.oid, definitions)
                     .await
@@ -307,7 +307,7 @@ impl RelationCache {
 /// Returns the name that the table `oid` has now; `None` if it no longer exists or can no longer be replicated.
 async fn current_name(oid: u32, definitions: &dyn TableDefinitionLookup) -> Result<Option<String>> {
     match definitions.shape(oid).await {
-        Err(error) if error.fault() == ErrorKind::Config => Ok(None),
+        Err(error) if error.kind() == ErrorKind::Config => Ok(None),
         now => Ok(now?.map(|now| now.full_name())),
     }
 }

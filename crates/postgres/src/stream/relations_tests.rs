@@ -182,7 +182,7 @@ async fn other_changes_are_a_gap_of_their_table() {
         describe(&mut relations, &before, &now).await.unwrap();
         let error = describe(&mut relations, &after, &now).await.unwrap_err();
         assert_eq!(
-            (error.fault(), error.tables()),
+            (error.kind(), error.tables()),
             (ErrorKind::PositionLost, &["public.t".to_owned()][..])
         );
         describe(
@@ -243,7 +243,7 @@ async fn renaming_a_followed_table_is_a_gap() {
     let error = describe(&mut relations, &newer, &Catalog(u, t))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     assert!(
         error
             .to_string()
@@ -264,7 +264,7 @@ async fn column_missing_from_the_description_is_a_gap() {
         let error = describe(&mut relations, &relation("public", "t", b'd', after), &now)
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+        assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     }
 }
 
@@ -307,7 +307,7 @@ async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
             .await
             .unwrap_err(),
     ] {
-        assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+        assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
         assert!(
             error
                 .to_string()
@@ -335,7 +335,7 @@ async fn changes_logged_under_an_older_key_are_a_gap() {
         )
         .await;
         assert_eq!(
-            error.unwrap_err().fault(),
+            error.unwrap_err().kind(),
             ErrorKind::PositionLost,
             "{place} and {now}"
         );

@@ -616,7 +616,7 @@ mod tests {
         }
         .compare(&known);
         assert_eq!(
-            refuse(&lost.unreplicable).unwrap_err().fault(),
+            refuse(&lost.unreplicable).unwrap_err().kind(),
             driftless_core::error::ErrorKind::Refused,
             "a replicated table that has lost its key must be refused"
         );

@@ -371,7 +371,7 @@ impl SlotWatchState {
         let link = self.link.lock().clone();
         let found = match catalog::find(client, &self.scope, CatalogPurpose::Tail).await {
             // The followed tables no longer exist. Report that: otherwise the source would merely look idle.
-            Err(error) if matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused) => {
+            Err(error) if matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused) => {
                 self.set_problem(Some(error.to_string()));
                 return Ok(());
             }
@@ -444,7 +444,7 @@ impl SlotWatchState {
         for _ in 0..DROP_RETRIES.0 {
             dropped = slot::drop(client, &slot).await;
             match &dropped {
-                Err(error) if error.fault() == ErrorKind::Transient && !client.is_closed() => {
+                Err(error) if error.kind() == ErrorKind::Transient && !client.is_closed() => {
                     tokio::time::sleep(DROP_RETRIES.1).await;
                 }
                 _ => break,
@@ -465,10 +465,10 @@ impl SlotWatchState {
         Ok(())
     }
 
-    fn end(&self, fault: ErrorKind, why: &str) {
+    fn end(&self, error_kind: ErrorKind, why: &str) {
         let link = self.link.lock().clone();
         if let Some(link) = link {
-            link.abort(Error::new(fault, why));
+            link.abort(Error::new(error_kind, why));
         }
     }
 

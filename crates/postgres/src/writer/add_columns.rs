@@ -156,7 +156,7 @@ pub(crate) async fn create_types(
                 format!("create what table {:?} needs", shape.full_name()),
             )
         }) {
-            Err(error) if !error.fault().is_transient() => {
+            Err(error) if !error.kind().is_transient() => {
                 tracing::warn!(%error, "the destination refused a part of the schema")
             }
             created => created?,

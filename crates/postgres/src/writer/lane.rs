@@ -284,7 +284,7 @@ impl PgLane {
             // After any other error the transaction is useless.
             self.session = None;
             self.staged = StagingState::Nothing;
-            return Err(if failure.fault() == ErrorKind::Transient {
+            return Err(if failure.kind() == ErrorKind::Transient {
                 self.stage_lost().because(failure)
             } else {
                 failure

@@ -171,7 +171,7 @@ pub(super) fn unique_removal(target: &DestinationTable, schema: &str, name: &str
 
 impl From<Error> for TransactionFailure {
     fn from(error: Error) -> Self {
-        match error.fault() {
+        match error.kind() {
             ErrorKind::Transient if locks::is_locked(&error) => Self::Locked(error, None),
             ErrorKind::Transient => Self::Lost(error),
             _ => Self::Other(error),

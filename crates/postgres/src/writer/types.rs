@@ -90,7 +90,7 @@ pub(crate) async fn extend(session: &WriterSession, shape: &TableShape) -> Resul
                     "cannot {attempt} lacks a label or an attribute that this role may not add; run `{statement}` \
                          there as the type's owner"
                 );
-                return Err(if error.fault() == ErrorKind::Refused {
+                return Err(if error.kind() == ErrorKind::Refused {
                     Error::refused(by_hand)
                 } else {
                     error

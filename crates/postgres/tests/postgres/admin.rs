@@ -255,13 +255,13 @@ async fn a_foreign_or_busy_slot_is_refused() {
     ));
     let error = f.snapshot_position().await.unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Refused && error.to_string().contains("test_decoding"),
+        error.kind() == ErrorKind::Refused && error.to_string().contains("test_decoding"),
         "{error}"
     );
     f.psql(&format!("select pg_drop_replication_slot('{name}')"));
     f.snapshot_position().await.unwrap();
     // First a reader with another application name, then one with ours.
-    for (stream, fault) in [
+    for (stream, error_kind) in [
         ("another", ErrorKind::Refused),
         (f.options.pipeline.as_str(), ErrorKind::Transient),
     ] {
@@ -273,7 +273,7 @@ async fn a_foreign_or_busy_slot_is_refused() {
             .unwrap();
         start(&mut reader, &f.options).await;
         let error = f.snapshot_position().await.unwrap_err();
-        assert_eq!(error.fault(), fault, "{error}");
+        assert_eq!(error.kind(), error_kind, "{error}");
         assert!(error.to_string().contains("reads the slot"), "{error}");
         drop(reader);
         let deadline = Instant::now() + PATIENCE;
@@ -312,11 +312,11 @@ async fn a_recreated_or_missing_slot_is_a_gap() {
     let client = f.client().await;
     slot::drop(&client, &f.options.slot()).await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     f.psql("insert into a select g, 'x' from generate_series(10, 20) g");
     f.snapshot_position().await.unwrap();
     let error = f.prove(&checkpoint).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     assert!(error.to_string().contains("created again"), "{error}");
 }
 
@@ -402,7 +402,7 @@ async fn a_publication_has_the_wanted_tables_and_never_breaks_an_update() {
             .await
             .unwrap_err();
         assert!(
-            error.fault() == ErrorKind::Config && error.to_string().contains(bad),
+            error.kind() == ErrorKind::Config && error.to_string().contains(bad),
             "{error}"
         );
         assert_eq!(published(), "a,b", "a refused change must be rolled back");
@@ -436,7 +436,7 @@ async fn printed_statements_create_what_driftless_may_not() {
     let error = publication::ensure(&client, &name, &tables, false)
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Config);
+    assert_eq!(error.kind(), ErrorKind::Config);
     let unmanaged = PostgresOptions {
         manage_slot: false,
         manage_publication: false,
@@ -538,7 +538,7 @@ async fn after_a_failover_only_positions_before_the_fork_are_valid() {
         .await
         .unwrap_err();
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("timeline 1"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("timeline 1"),
         "{error}"
     );
     let ahead = snapshot_position::SnapshotPosition {

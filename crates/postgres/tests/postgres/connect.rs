@@ -45,7 +45,7 @@ async fn connect(endpoint: &PostgresConnector) -> Result<ReportedConnection, Err
     let (mut wire, session) = match (wire, session) {
         (Ok(wire), Ok(session)) => (wire, session),
         (Err(wire), Err(session)) => {
-            assert_eq!(wire.fault(), session.fault(), "{wire} / {session}");
+            assert_eq!(wire.kind(), session.kind(), "{wire} / {session}");
             for error in [&wire, &session] {
                 assert!(!error.to_string().contains("planted"), "{error}");
             }
@@ -160,7 +160,7 @@ async fn each_sslmode_encrypts_and_verifies_as_libpq_says() {
                 assert_eq!(seen.application, "driftless it's a test");
             }
             (None, Err(error)) => {
-                assert_eq!(error.fault(), ErrorKind::Refused, "{user} {more}: {error}")
+                assert_eq!(error.kind(), ErrorKind::Refused, "{user} {more}: {error}")
             }
             (expected, seen) => panic!("{user} {more}: expected {expected:?}, saw {seen:?}"),
         }
@@ -171,7 +171,7 @@ async fn each_sslmode_encrypts_and_verifies_as_libpq_says() {
 async fn a_remote_server_is_verified_by_default() {
     let port = postgres::primary().port;
     let error = connect(&endpoint(&elsewhere(port, ""))).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Refused);
+    assert_eq!(error.kind(), ErrorKind::Refused);
     let said = error.to_string();
     assert!(
         said.contains("has no TLS") && said.contains("set sslmode explicitly"),
@@ -193,7 +193,7 @@ async fn a_remote_server_is_verified_by_default() {
 
     let (port, certs) = (secure().pg.port, secure().certs.display());
     let error = connect(&endpoint(&elsewhere(port, ""))).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Refused);
+    assert_eq!(error.kind(), ErrorKind::Refused);
     assert!(
         error
             .to_string()
@@ -305,7 +305,7 @@ async fn each_login_method_works_and_a_wrong_password_is_reported() {
         let error = connect(&endpoint(&secured(user, "password=planted-wrong")))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Refused);
+        assert_eq!(error.kind(), ErrorKind::Refused);
         assert!(
             error
                 .to_string()
@@ -340,7 +340,7 @@ async fn a_client_certificate_logs_in_without_a_password() {
         let error = connect(&endpoint(&secured("cert_user", &more)))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Refused, "{more}: {error}");
+        assert_eq!(error.kind(), ErrorKind::Refused, "{more}: {error}");
     }
 }
 
@@ -355,7 +355,7 @@ async fn an_unreachable_server_is_named_and_the_next_one_is_tried() {
     let error = connect(&endpoint(&format!("host=127.0.0.1 port={free} {user}")))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient);
+    assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(
         error.to_string().contains(&format!("127.0.0.1:{free}")),
         "{error}"
@@ -363,7 +363,7 @@ async fn an_unreachable_server_is_named_and_the_next_one_is_tried() {
     let error = connect(&endpoint(&format!("host=no-such-host.invalid {user}")))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient);
+    assert_eq!(error.kind(), ErrorKind::Transient);
     assert!(
         error.to_string().contains("no-such-host.invalid"),
         "{error}"

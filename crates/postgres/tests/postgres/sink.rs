@@ -345,7 +345,7 @@ async fn a_commit_lands_once_and_together_with_its_checkpoint() {
         .commit(commit(3, vec![delete(&table, "1")]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Bug, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Bug, "{error}");
     writer
         .commit(commit(
             2,
@@ -467,16 +467,16 @@ async fn the_server_itself_refuses_a_duplicate_commit() {
         .commit(commit(3, vec![put(&table, &[Some("1"), Some("lost")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Bug, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Bug, "{error}");
     let refused = error_of_a_new_session(&mut writer, server, &database, &table).await;
-    assert_eq!(refused.fault(), ErrorKind::Bug, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Bug, "{refused}");
     assert_eq!(server.psql(&database, "select v from t"), "a");
 
     // The server has fewer commits than it has confirmed, so it has lost some. The pipeline continues from
     // what the server has.
     server.psql(&database, "update driftless.lane set number = 0");
     let refused = error_of_a_new_session(&mut writer, server, &database, &table).await;
-    assert_eq!(refused.fault(), ErrorKind::StageLost, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::StageLost, "{refused}");
     assert_eq!(server.psql(&database, "select v from t"), "a");
 }
 
@@ -494,7 +494,7 @@ async fn a_failed_commit_leaves_neither_rows_nor_a_checkpoint() {
         put(&table, &[Some("2"), Some("planted-value-in-a-row")]),
     ];
     let error = writer.commit(commit(1, bad)).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Rejected, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
     assert!(
         error.to_string().contains("short") && !error.to_string().contains("planted"),
         "{error}"
@@ -557,8 +557,8 @@ async fn commits_sent_after_a_refused_one_do_not_land() {
     let (_, mut writer) = claimed(&sink, None).await;
     let first = writer.commit(commit(1, vec![put(&table, &[Some("1"), Some("too long")])]));
     let second = writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]));
-    assert_eq!(first.await.unwrap_err().fault(), ErrorKind::Rejected);
-    assert_eq!(second.await.unwrap_err().fault(), ErrorKind::Transient);
+    assert_eq!(first.await.unwrap_err().kind(), ErrorKind::Rejected);
+    assert_eq!(second.await.unwrap_err().kind(), ErrorKind::Transient);
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
     assert_eq!(position(server, &database), "0");
     writer
@@ -587,7 +587,7 @@ async fn a_partly_sent_commit_does_not_land_with_the_next_one() {
         vec![put(&table, &[Some("1"), Some("half")]), broken],
     ));
     let second = writer.commit(commit(2, vec![put(&table, &[Some("2"), Some("b")])]));
-    assert_eq!(first.await.unwrap_err().fault(), ErrorKind::Corrupt);
+    assert_eq!(first.await.unwrap_err().kind(), ErrorKind::Corrupt);
     assert!(second.await.is_err());
     assert_eq!(server.psql(&database, "select count(*) from t"), "0");
     assert_eq!(position(server, &database), "0");
@@ -679,7 +679,7 @@ async fn an_older_epoch_is_fenced_and_a_stale_claim_is_refused() {
         .unwrap();
 
     let error = sink.claim(&claim(0, 1, None)).await.err().unwrap();
-    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Fenced, "{error}");
     old.commit(commit(2, vec![put(&table, &[Some("1"), Some("still")])]))
         .await
         .unwrap();
@@ -694,7 +694,7 @@ async fn an_older_epoch_is_fenced_and_a_stale_claim_is_refused() {
         .commit(commit(3, vec![put(&table, &[Some("1"), Some("zombie")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Fenced, "{error}");
     let owner = "select count(*) from pg_stat_activity join driftless.lane on backend_pid = pid";
     assert_eq!(
         server.psql(&database, owner),
@@ -729,7 +729,7 @@ async fn a_claim_ends_an_owner_with_an_open_transaction() {
         .await
         .unwrap();
     let error = old.commit(commit(1, vec![])).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Fenced, "{error}");
     assert_eq!(server.psql(&database, "select v from t"), "new");
 }
 
@@ -745,12 +745,12 @@ async fn only_one_of_two_concurrent_first_claims_succeeds() {
     // Both may have created the records at the same moment. The server refuses one of them, and it claims again.
     if lost
         .as_ref()
-        .is_err_and(|error| error.fault() == ErrorKind::Transient)
+        .is_err_and(|error| error.kind() == ErrorKind::Transient)
     {
         lost = one.claim(&asked).await;
     }
     assert_eq!(
-        lost.err().map(|error| error.fault()),
+        lost.err().map(|error| error.kind()),
         Some(ErrorKind::Fenced)
     );
 }
@@ -763,7 +763,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     let mut other = claim(0, 1, Some(1));
     other.scope.layout = "another".into();
     let error = sink.claim(&other).await.err().unwrap();
-    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     server.psql(
         &database,
         "update driftless.pipeline set manifest = json_build_object('format', 0)",
@@ -772,7 +772,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
         sink.inspect(&PipelineId::new(PIPELINE))
             .await
             .unwrap_err()
-            .fault(),
+            .kind(),
         ErrorKind::Config
     );
     server.psql(
@@ -781,7 +781,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
     );
     let error = sink.inspect(&PipelineId::new(PIPELINE)).await.unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Config && error.to_string().contains("format 9"),
+        error.kind() == ErrorKind::Config && error.to_string().contains("format 9"),
         "{error}"
     );
     assert_eq!(
@@ -789,7 +789,7 @@ async fn a_changed_layout_and_an_unknown_format_are_refused() {
             .await
             .err()
             .unwrap()
-            .fault(),
+            .kind(),
         ErrorKind::Config
     );
 }
@@ -888,7 +888,7 @@ async fn a_second_role_can_take_over_after_the_statements_of_check() {
         .commit(commit(2, vec![put(&table, &[Some("1"), Some("late")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Fenced, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Fenced, "{error}");
     assert_eq!(server.psql(&database, "select v from t"), "two");
 }
 
@@ -905,7 +905,7 @@ async fn a_destination_that_lost_commits_restarts_the_lane() {
     // As after the promotion of a replica that was behind.
     server.psql(&database, "update driftless.lane set number = 1");
     let error = error_of_a_new_session(&mut writer, server, &database, &table).await;
-    assert_eq!(error.fault(), ErrorKind::StageLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::StageLost, "{error}");
 }
 
 #[tokio::test]
@@ -950,7 +950,7 @@ async fn a_commit_applies_clears_deletes_patches_and_puts_in_order() {
     for (from, id) in [(None, "77"), (Some("77"), "78")] {
         let lost = vec![patch(&wide, &[Some(id), Some("\0"), Some("5")], from)];
         let error = writer.commit(commit(3, lost)).await.unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Corrupt, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
     }
     assert_eq!(position(server, &database), "2 pg/1/1/slot@00000002");
 }
@@ -1047,7 +1047,7 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
             .commit(commit(number, vec![put(table, &[Some("2"), Some("mail")])]))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Rejected, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Rejected, "{error}");
         assert!(
             error.to_string().contains("u_email_key")
                 && error.to_string().contains("drop constraint if exists"),
@@ -1137,7 +1137,7 @@ async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
         .await
         .unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Rejected && error.to_string().contains("only_here"),
+        error.kind() == ErrorKind::Rejected && error.to_string().contains("only_here"),
         "{error}"
     );
     assert_eq!(
@@ -1209,7 +1209,7 @@ async fn staged_changes_are_invisible_until_the_commit() {
         .commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::StageLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::StageLost, "{error}");
     assert_eq!(server.psql(&database, "select count(*) from t"), "1999");
     writer
         .commit(commit(2, vec![put(&table, &[Some("5"), Some("y")])]))
@@ -1308,7 +1308,7 @@ async fn a_mismatched_table_is_refused_with_all_its_problems() {
         .commit(commit(1, vec![put(&table, &[Some("1"), None, None])]))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     for wrong in ["\"id\"", "\"a\"", "\"c\""] {
         assert!(error.to_string().contains(wrong), "{error}");
     }
@@ -1374,7 +1374,7 @@ async fn a_column_added_at_the_source_is_added_at_the_destination() {
         .await;
     let error = error.unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Config && error.to_string().contains("verify --repair"),
+        error.kind() == ErrorKind::Config && error.to_string().contains("verify --repair"),
         "{error}"
     );
     sink.prepare(&[table], false).await.unwrap();
@@ -1423,7 +1423,7 @@ async fn an_error_for_a_missing_column_contains_its_statement() {
         vec![put(&wider.table(), &[Some("1"), Some("a"), Some("b")])],
     );
     let error = writer.commit(Arc::clone(&one)).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Refused, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
     server.psql(&database, error.to_string().split('`').nth(1).unwrap());
     writer.commit(one).await.unwrap();
     assert_eq!(server.psql(&database, "select * from t"), "1|a|b");
@@ -1441,7 +1441,7 @@ async fn a_truncate_blocked_by_a_reader_fails_and_names_the_reader() {
     let reader = locked(server, &database, "t in access share mode").await;
     let one = commit(2, vec![clear(&table), put(&table, &[Some("2"), Some("b")])]);
     let error = writer.commit(Arc::clone(&one)).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     let pid = server.psql(
         &database,
         "select pid from pg_locks where relation = 't'::regclass",
@@ -1474,12 +1474,12 @@ async fn a_new_session_refuses_a_table_that_became_unlogged() {
     let error = loop {
         // No row for the table arrives, so no other check would notice.
         match writer.commit(commit(2, vec![])).await {
-            Err(error) if error.fault() == ErrorKind::Transient => {}
+            Err(error) if error.kind() == ErrorKind::Transient => {}
             ended => break ended.unwrap_err(),
         }
     };
     assert!(
-        error.fault() == ErrorKind::Config && error.to_string().contains("set logged"),
+        error.kind() == ErrorKind::Config && error.to_string().contains("set logged"),
         "{error}"
     );
     server.psql(&database, "alter table t set logged");
@@ -1539,7 +1539,7 @@ async fn a_renamed_column_is_not_added_and_extra_columns_are_ignored() {
         ))
         .await
         .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     for name in ["\"public.t\"", "\"u\"", "\"v\""] {
         assert!(error.to_string().contains(name), "{error}");
     }
@@ -1983,7 +1983,7 @@ async fn a_server_killed_during_commits_gets_each_of_them_once() {
             match sent.await {
                 Ok(()) => break,
                 Err(error) => {
-                    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+                    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
                     lost += 1;
                     server.wait_ready();
                     sent = writer.commit(Arc::clone(&one));
@@ -2075,7 +2075,7 @@ async fn a_hanging_commit_is_ended_before_it_is_sent_again() {
     }
     cut.send_modify(|count| *count += 1);
     let error = sent.await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
 
     let again = writer.commit(Arc::clone(&one));
     let gone = format!("select count(*) from pg_stat_activity where pid = {old}");
@@ -2271,7 +2271,7 @@ async fn all_mismatched_tables_are_named_before_any_is_created() {
     let sink = raw_sink(server, &to);
     let (_, _writer) = claimed(&sink, None).await;
     let error = sink.prepare(&tables, true).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     assert!(
         error.to_string().contains("\"v\"") && error.to_string().contains("\"public.b\""),
         "{error}"

@@ -220,7 +220,7 @@ async fn teleports_table_is_found_along_the_search_path() {
     let client = connect(server, &database).await;
     let find = async |need| catalog::find(&client, &TableScope::Teleport, need).await;
     let error = find(CatalogPurpose::Tail).await.unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Refused);
+    assert_eq!(error.kind(), ErrorKind::Refused);
     assert!(error.to_string().contains("no Teleport backend"), "{error}");
 
     server.psql(
@@ -315,7 +315,7 @@ async fn all_tables_that_cannot_be_replicated_are_refused_at_once() {
         )
     );
     let error = found.all().unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Config);
+    assert_eq!(error.kind(), ErrorKind::Config);
     for words in [
         "public.keyless",
         "public.deferred",
@@ -928,7 +928,7 @@ async fn a_table_that_is_altered_during_a_read_can_be_read_again() {
         .next()
         .await
         .map(drop);
-    assert_eq!(failed.unwrap_err().fault(), ErrorKind::Transient);
+    assert_eq!(failed.unwrap_err().kind(), ErrorKind::Transient);
     let range = store.range(&range.name).await.unwrap();
     assert_eq!(page(&store, &range, &Position::Start, 1000).await.len(), 1);
 }

@@ -569,7 +569,7 @@ async fn an_added_column_is_followed_and_a_renamed_one_stops_the_stream() {
         }
     };
     assert_eq!(
-        (error.fault(), error.tables()),
+        (error.kind(), error.tables()),
         (ErrorKind::PositionLost, &["public.t".to_owned()][..])
     );
     assert!(error.to_string().contains("\"v\""), "{error}");
@@ -615,7 +615,7 @@ async fn a_changed_primary_key_is_a_gap() {
                 Err(error) => break error,
             }
         };
-        assert_eq!(error.fault(), ErrorKind::PositionLost, "{hint}: {error}");
+        assert_eq!(error.kind(), ErrorKind::PositionLost, "{hint}: {error}");
         assert_eq!(error.tables(), ["public.t"]);
         assert!(
             !stream.said().iter().any(|line| line.ends_with("[7|3]")),
@@ -830,7 +830,7 @@ async fn only_released_positions_are_confirmed_and_an_idle_slot_advances() {
     // An older position is no longer available, but the newest one is.
     let pinned = stream.pinned.clone();
     assert_eq!(
-        stream.reopen(&pinned).await.unwrap_err().fault(),
+        stream.reopen(&pinned).await.unwrap_err().kind(),
         ErrorKind::PositionLost
     );
     stream.reopen(&upto).await.unwrap();
@@ -876,7 +876,7 @@ async fn a_lost_connection_is_temporary_and_the_next_tail_continues() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     stream.sql("insert into t values (2)");
     stream.reopen(&stream.checkpoint(&at)).await.unwrap();
     stream.catch_up().await;
@@ -905,7 +905,7 @@ async fn a_row_above_the_memory_limit_stops_with_table_and_size() {
             Err(error) => break error,
         }
     };
-    assert_eq!(error.fault(), ErrorKind::Rejected);
+    assert_eq!(error.kind(), ErrorKind::Rejected);
     let text = error.to_string();
     assert!(
         text.contains("\"public.t\"") && text.contains("3145") && text.contains("memory"),

@@ -134,7 +134,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     };
     let ended = written.elapsed();
     assert_eq!(site.pool.free(), 0, "the tail was waiting for a credit");
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     assert!(
         error
             .to_string()
@@ -164,7 +164,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
     // The stream cannot continue where it was, but it can start at a new pin.
     drop((tail, held));
     let again = site.source.tail(&pinned, &site.pool).await.err().unwrap();
-    assert_eq!(again.fault(), ErrorKind::PositionLost, "{again}");
+    assert_eq!(again.kind(), ErrorKind::PositionLost, "{again}");
     let pinned = site.source.snapshot_position().await.unwrap();
     let mut tail = site.source.tail(&pinned, &site.pool).await.unwrap();
     assert!(tail.next().await.is_ok());
@@ -221,7 +221,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .await
         .err()
         .expect("the new table needs a new pin");
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     assert!(
         error.to_string().contains("beside") && !error.to_string().contains("theirs"),
         "{error}"
@@ -253,7 +253,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .await
         .err()
         .expect("the rows of this table were never copied");
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     assert!(
         error.to_string().contains("theirs") && source.problem().is_none(),
         "{error}"
@@ -269,7 +269,7 @@ async fn an_unpublishable_table_is_reported_and_copied_after_a_manual_fix() {
         .await
         .err()
         .expect("the new table needs a new pin");
-    assert_eq!(error.fault(), ErrorKind::PositionLost, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PositionLost, "{error}");
     source.snapshot_position().await.unwrap();
     assert_eq!(
         sql("select count(*) from pg_publication_tables where tablename = 'later'"),
@@ -329,7 +329,7 @@ async fn a_server_can_shut_down_while_the_sink_is_down() {
             break error;
         }
     };
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     drop(tail);
     site.server.spawn(SETTINGS);
     site.server.wait_ready();
@@ -442,13 +442,13 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
     site.sql(&format!("drop table kv; {KV}"));
     let error = ended(tail.as_mut()).await;
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("kv"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("kv"),
         "{error}"
     );
     drop(tail);
     let error = site.refused(&pinned).await;
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("kv"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("kv"),
         "{error}"
     );
     // A new process, which does not know the earlier state, must not continue either.
@@ -459,7 +459,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
         .err()
         .expect("a restart must not hide the gap");
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("kv"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("kv"),
         "{error}"
     );
 
@@ -476,7 +476,7 @@ async fn a_table_dropped_from_the_publication_is_a_gap() {
     site.sql(&format!("drop publication {publication}"));
     let error = site.refused(&pinned).await;
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("publication"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("publication"),
         "{error}"
     );
     let pinned = site.source.resync_position().await.unwrap();
@@ -490,13 +490,13 @@ async fn an_unmanaged_publication_error_contains_a_working_statement() {
     let pinned = site.source.snapshot_position().await.unwrap();
     let site = site.with(|options| options.manage_publication = false);
     site.sql(&format!("drop publication {}", site.options.publication()));
-    assert_eq!(site.refused(&pinned).await.fault(), ErrorKind::PositionLost);
+    assert_eq!(site.refused(&pinned).await.kind(), ErrorKind::PositionLost);
     let error = site
         .source
         .resync_position()
         .await
         .expect_err("driftless must not create an unmanaged publication");
-    assert_eq!(error.fault(), ErrorKind::Config, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Config, "{error}");
     let text = error.to_string();
     site.sql(
         text.split_once("run: ")
@@ -510,7 +510,7 @@ async fn an_unmanaged_publication_error_contains_a_working_statement() {
         "alter publication {} drop table t",
         site.options.publication()
     ));
-    assert_eq!(site.refused(&pinned).await.fault(), ErrorKind::PositionLost);
+    assert_eq!(site.refused(&pinned).await.kind(), ErrorKind::PositionLost);
     let error = site
         .source
         .resync_position()
@@ -548,7 +548,7 @@ async fn a_new_table_waits_for_open_transactions_and_the_stream_does_not() {
     client.batch_execute("commit").await.unwrap();
     let error = ended(tail.as_mut()).await;
     assert!(
-        error.fault() == ErrorKind::PositionLost && error.to_string().contains("later"),
+        error.kind() == ErrorKind::PositionLost && error.to_string().contains("later"),
         "{error}"
     );
 }
@@ -620,7 +620,7 @@ async fn partitions_that_come_or_go_with_rows_are_a_gap_and_others_are_not() {
     ] {
         statements.iter().for_each(|sql| drop(site.sql(sql)));
         let error = site.refused(&pinned).await;
-        assert_eq!(error.fault(), ErrorKind::PositionLost, "{what}: {error}");
+        assert_eq!(error.kind(), ErrorKind::PositionLost, "{what}: {error}");
         assert!(
             error
                 .to_string()

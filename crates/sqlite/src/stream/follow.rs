@@ -241,7 +241,7 @@ impl EventLogFollower {
                 Ok(true) => return Ok(Some(batch)),
                 Ok(false) => failing_since = None,
                 // A writer is in the middle of its commit, or the file is being replaced.
-                Err(error) if error.fault() == ErrorKind::Transient => {
+                Err(error) if error.kind() == ErrorKind::Transient => {
                     if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
                         return Err(error);
                     }

@@ -65,11 +65,11 @@ impl DeliveredChanges {
     }
 
     /// Reads until an error, and returns its fault.
-    async fn fault(&mut self) -> ErrorKind {
+    async fn error_kind(&mut self) -> ErrorKind {
         let read = async {
             loop {
                 if let Err(error) = self.one().await {
-                    return error.fault();
+                    return error.kind();
                 }
             }
         };
@@ -231,7 +231,7 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
                     .replace("commit;", "")
                     + ";"
             ));
-            assert_eq!(followed.fault().await, ErrorKind::PositionLost, "{what}");
+            assert_eq!(followed.kind().await, ErrorKind::PositionLost, "{what}");
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             let lost = restarted
                 .tail(&followed.at, &pool)
@@ -239,7 +239,7 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
                 .map(drop)
                 .unwrap_err();
             assert_eq!(
-                lost.fault(),
+                lost.kind(),
                 ErrorKind::PositionLost,
                 "{what}, after a restart: {lost}"
             );
@@ -281,7 +281,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
                 followed.reach(&source.head().await.unwrap()).await;
             }
             backend.sql("insert into kv (key, modified, value) values ('/by/hand', 1, 'v')");
-            assert_eq!(followed.fault().await, ErrorKind::PositionLost);
+            assert_eq!(followed.kind().await, ErrorKind::PositionLost);
             // No replicator ran while the file was edited.
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             assert_eq!(
@@ -290,7 +290,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
                     .await
                     .map(drop)
                     .unwrap_err()
-                    .fault(),
+                    .kind(),
                 ErrorKind::PositionLost
             );
         });
@@ -317,7 +317,7 @@ fn a_replaced_or_restored_file_is_a_gap() {
                 if in_place { "cp" } else { "mv" },
                 &[&backup, &backend.file()],
             );
-            assert_eq!(followed.fault().await, ErrorKind::PositionLost);
+            assert_eq!(followed.kind().await, ErrorKind::PositionLost);
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             assert_eq!(
                 restarted
@@ -325,7 +325,7 @@ fn a_replaced_or_restored_file_is_a_gap() {
                     .await
                     .map(drop)
                     .unwrap_err()
-                    .fault(),
+                    .kind(),
                 ErrorKind::PositionLost
             );
         });
@@ -794,7 +794,7 @@ fn a_backend_without_events_is_followed_by_difference() {
             .await
             .map(drop)
             .unwrap_err();
-        assert_eq!(lost.fault(), ErrorKind::PositionLost, "{lost}");
+        assert_eq!(lost.kind(), ErrorKind::PositionLost, "{lost}");
         let snapshot_position = restarted.snapshot_position().await.unwrap();
         assert_ne!(names(&snapshot_position), names(&followed.at));
         let mut resynced = DeliveredChanges::from(&*restarted, snapshot_position, &pool).await;
@@ -889,7 +889,7 @@ fn a_file_missing_for_a_moment_costs_no_change_and_no_gap() {
         let at = followed.at.clone();
         followed.one().await.unwrap();
         assert_eq!(
-            followed.one().await.unwrap_err().fault(),
+            followed.one().await.unwrap_err().kind(),
             ErrorKind::Transient
         );
         std::fs::rename(&aside, &file).unwrap();

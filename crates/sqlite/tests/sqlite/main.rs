@@ -413,7 +413,7 @@ fn a_commit_is_atomic_and_idempotent_and_its_checkpoint_never_goes_back() {
                     .commit(commit(4, &[(PUT, "/a", b"4")], "40"))
                     .await
                     .unwrap_err()
-                    .fault(),
+                    .kind(),
                 ErrorKind::Bug
             );
             // A position below the recorded one does not replace it.
@@ -518,25 +518,25 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
         old.commit(commit(1, &[(PUT, "/k", b"old")], "10"))
             .await
             .unwrap();
-        let fault = |claim: LaneClaim| {
+        let error_kind = |claim: LaneClaim| {
             let sink = &sink;
-            async move { sink.claim(&claim).await.err().map(|error| error.fault()) }
+            async move { sink.claim(&claim).await.err().map(|error| error.kind()) }
         };
         assert_eq!(
-            fault(claim_of("s", 0, 1, None)).await,
+            error_kind(claim_of("s", 0, 1, None)).await,
             Some(ErrorKind::Fenced)
         );
         assert_eq!(
-            fault(claim_of("s", 0, 1, Some(7))).await,
+            error_kind(claim_of("s", 0, 1, Some(7))).await,
             Some(ErrorKind::Fenced)
         );
         assert_eq!(
-            fault(claim_of("other", 0, 1, None)).await,
+            error_kind(claim_of("other", 0, 1, None)).await,
             Some(ErrorKind::Config)
         );
         let mut layout = claim_of("s", 0, 1, Some(1));
         layout.scope.layout = "sqlite raw".into();
-        assert_eq!(fault(layout).await, Some(ErrorKind::Config));
+        assert_eq!(error_kind(layout).await, Some(ErrorKind::Config));
         // An owner with an open transaction blocks the claim for at most the busy timeout. The error names that lock.
         old.stage(&Arc::new(changes(&[(PUT, "/k", b"zombie")])))
             .await
@@ -546,7 +546,7 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
             .await
             .err()
             .unwrap();
-        assert_eq!(refused.fault(), ErrorKind::Transient);
+        assert_eq!(refused.kind(), ErrorKind::Transient);
         assert!(
             refused
                 .to_string()
@@ -560,14 +560,14 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
             old.commit(commit(3, &[(PUT, "/k", b"late")], "30"))
                 .await
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Fenced
         );
         assert_eq!(
             old.stage(&Arc::new(changes(&[(PUT, "/k", b"late")])))
                 .await
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Fenced
         );
         new.commit(commit(3, &[(PUT, "/k", b"new")], "30"))
@@ -595,7 +595,7 @@ fn the_writer_of_a_removed_pipeline_is_fenced() {
                 .commit(commit(2, &[], "20"))
                 .await
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Fenced
         );
     });
@@ -625,7 +625,7 @@ fn a_record_beyond_everything_that_was_sent_is_an_error() {
             .commit(commit(3, &[(PUT, "/k", b"3")], "30"))
             .await
             .unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Bug, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Bug, "{error}");
         assert_eq!(backend.sql("select value from kv"), "1");
     });
 }
@@ -643,8 +643,8 @@ fn commits_to_a_locked_file_fail_temporarily_and_in_order() {
         let lock = SqliteLockHolder::by_another_process(&backend.file(), "begin immediate");
         let one = writer.commit(commit(1, &[(PUT, "/k", b"1")], "10"));
         let two = writer.commit(commit(2, &[(PUT, "/k", b"2")], "20"));
-        assert_eq!(one.await.unwrap_err().fault(), ErrorKind::Transient);
-        assert_eq!(two.await.unwrap_err().fault(), ErrorKind::Transient);
+        assert_eq!(one.await.unwrap_err().kind(), ErrorKind::Transient);
+        assert_eq!(two.await.unwrap_err().kind(), ErrorKind::Transient);
         drop(lock);
         writer
             .commit(commit(1, &[(PUT, "/k", b"1")], "10"))
@@ -677,7 +677,7 @@ fn a_change_of_the_journal_mode_waits_for_the_lock() {
         .map(drop)
         .unwrap_err();
     assert!(
-        error.fault() == ErrorKind::Transient && begun.elapsed() >= busy_timeout,
+        error.kind() == ErrorKind::Transient && begun.elapsed() >= busy_timeout,
         "{error}"
     );
 }
@@ -689,7 +689,7 @@ fn a_half_written_commit_is_rolled_back_only_in_a_destination() {
     leave_hot_journal(&backend.file());
     let before = listing(&backend.dir);
     let error = runtime().block_on(backend.store().ranges(1)).unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::Transient, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Transient, "{error}");
     assert!(
         error
             .to_string()
@@ -733,7 +733,7 @@ fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
                 .commit(commit(3, &[(PUT, "/k", b"3")], "30"))
                 .await
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Bug
         );
         std::fs::remove_file(backend.file()).unwrap();
@@ -742,7 +742,7 @@ fn a_replaced_destination_file_is_noticed_by_the_next_commit() {
                 .commit(commit(3, &[], "30"))
                 .await
                 .unwrap_err()
-                .fault(),
+                .kind(),
             ErrorKind::Transient
         );
         assert!(!backend.file().exists());
@@ -809,13 +809,13 @@ fn a_wrong_path_is_one_clear_error_and_creates_nothing() {
         };
         let error = runtime().block_on(read).unwrap_err();
         assert!(
-            matches!(error.fault(), ErrorKind::Config | ErrorKind::Refused),
+            matches!(error.kind(), ErrorKind::Config | ErrorKind::Refused),
             "{error}"
         );
         assert!(error.to_string().contains(&says), "{error}");
     }
     let error = SqliteSink::open(&SqliteOptions::new(&data)).err().unwrap();
-    assert_eq!(error.fault(), ErrorKind::Config);
+    assert_eq!(error.kind(), ErrorKind::Config);
     let empty = keep.path().join("empty");
     std::fs::create_dir(&empty).unwrap();
     std::fs::write(empty.join("sqlite.db"), "").unwrap();

@@ -165,7 +165,7 @@ mod tests {
     fn colliding_key_is_refused_without_showing_it() {
         let renaming = renaming(&[("/a/", "/b/")]);
         let error = image(&renaming, "/b/secret").unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Config);
+        assert_eq!(error.kind(), ErrorKind::Config);
         assert!(
             error.to_string().contains("\"/b/\"") && !error.to_string().contains("secret"),
             "{error}"

@@ -163,7 +163,7 @@ fn possible_key_collision_stops_the_stream() {
     });
     for op in [ChangeOp::Put, ChangeOp::Delete] {
         let error = of(&image, true, (op, "/b/k", "/b/k|n|v", None)).unwrap_err();
-        assert_eq!(error.fault(), ErrorKind::Config);
+        assert_eq!(error.kind(), ErrorKind::Config);
     }
 }
 
@@ -198,7 +198,7 @@ fn presence_row_that_gains_an_expiry_is_deleted() {
     assert_eq!(
         of(true, ChangeOp::Patch, "/nodes/x|?|v")
             .unwrap_err()
-            .fault(),
+            .kind(),
         ErrorKind::Rejected
     );
 }
@@ -228,7 +228,7 @@ fn puts_and_patches_are_masked_or_removed() {
     assert_eq!(
         of(true, ChangeOp::Patch, "/json/k", "?")
             .unwrap_err()
-            .fault(),
+            .kind(),
         ErrorKind::Rejected
     );
     assert_eq!(
@@ -255,7 +255,7 @@ fn patch_that_moves_a_row_across_a_rule_is_refused() {
         ..FilterRules::default()
     });
     let of = |key, from| {
-        of(&image, true, (ChangeOp::Patch, key, "k|n|?", Some(from))).map_err(|error| error.fault())
+        of(&image, true, (ChangeOp::Patch, key, "k|n|?", Some(from))).map_err(|error| error.kind())
     };
     for (key, from) in [("/k", "/out/k"), ("/k", "/json/k"), ("/fixed/k", "/k")] {
         assert_eq!(of(key, from), Err(ErrorKind::Rejected), "{key} from {from}");
@@ -280,7 +280,7 @@ fn clear_of_a_filtered_source_is_a_gap() {
         clear,
     )
     .unwrap_err();
-    assert_eq!(error.fault(), ErrorKind::PositionLost);
+    assert_eq!(error.kind(), ErrorKind::PositionLost);
 }
 
 #[test]
