@@ -72,11 +72,10 @@ fn postgresql(
     }: &CounterTable,
 ) {
     let settings = ["fsync=on", "shared_buffers=256MB"];
-    let (source, sink) = (
-        PostgresServer::start("delay-source", &settings),
-        PostgresServer::start("delay-sink", &settings),
-    );
-    let (from, to) = (source.database("delay"), sink.database("delay"));
+    let source = PostgresServer::start("delay-source", &settings);
+    let sink = PostgresServer::start("delay-sink", &settings);
+    let from = source.database("delay");
+    let to = sink.database("delay");
     source.psql(&from, create);
     let site = TestSite::new(
         "delay",
@@ -91,7 +90,8 @@ fn postgresql(
     site.until_caught_up(PATIENCE);
     let stop = Arc::new(AtomicBool::new(false));
     let reader = {
-        let (url, stop) = (sink.url(&to), Arc::clone(&stop));
+        let url = sink.url(&to);
+        let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
             on_runtime(async {
                 let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls)
@@ -146,7 +146,8 @@ fn postgresql(
 
 fn sqlite(seconds: u64) {
     let folder = tempfile::tempdir().unwrap();
-    let (from, to) = (folder.path().join("src"), folder.path().join("dst"));
+    let from = folder.path().join("src");
+    let to = folder.path().join("dst");
     let database = driftless_testkit::teleport::SqliteDb::create(&from, &[]);
     database.run("pragma journal_mode=wal;");
     let side = |path: &std::path::Path| {
@@ -163,7 +164,8 @@ fn sqlite(seconds: u64) {
     site.until_caught_up(PATIENCE);
     let stop = Arc::new(AtomicBool::new(false));
     let reader = {
-        let (file, stop) = (to.join("sqlite.db"), Arc::clone(&stop));
+        let file = to.join("sqlite.db");
+        let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
             let connection = rusqlite::Connection::open_with_flags(
                 file,

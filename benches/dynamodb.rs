@@ -70,13 +70,16 @@ fn value(n: usize) -> Vec<u8> {
 }
 
 fn write(items: usize, repeat: usize) {
-    let (few, all) = (filled(100), filled(items));
+    let few = filled(100);
+    let all = filled(items);
     let mut written = PairedRates::default();
     for _ in 0..repeat {
-        let (server, table) = (warm(&few), name("bare"));
+        let server = warm(&few);
+        let table = name("bare");
         let by_hand = by_hand(server, &table, items);
         finish(server, &table, items);
-        let (server, table) = (warm(&few), name("ours"));
+        let server = warm(&few);
+        let table = name("ours");
         written.push(
             items as f64 / by_hand,
             items as f64 / by_driftless(&all, server, &table),
@@ -217,7 +220,8 @@ fn by_driftless(source: &PgDb, server: &'static DynamoServer, table: &str) -> f6
 
 fn read(items: usize, repeat: usize) {
     let folder = tempfile::tempdir().unwrap();
-    let (mut read, mut copied) = (PairedRates::default(), PairedRates::default());
+    let mut read = PairedRates::default();
+    let mut copied = PairedRates::default();
     let source = DynamoDb::create_at(fresh(), "read", &driftless_testkit::teleport::items(20));
     let stream = json!({"StreamEnabled": true, "StreamViewType": "NEW_IMAGE"});
     source.server.call(
@@ -276,7 +280,8 @@ impl PairedRates {
             all.sort_by(f64::total_cmp);
             (at(&all, 0.5), all[0], all[all.len() - 1])
         };
-        let ((bare, ..), (own, ..)) = (median(|pair| pair.0), median(|pair| pair.1));
+        let (bare, ..) = median(|pair| pair.0);
+        let (own, ..) = median(|pair| pair.1);
         let (ratio, least, most) = median(|pair| pair.1 / pair.0);
         format!(
             "{bare:.0} {unit}, {ours} {own:.0}, ratio {ratio:.2} ({least:.2} to {most:.2} of {})",
@@ -325,7 +330,8 @@ impl StoppedFollower {
 
     /// Continues until this many items are visible, and returns the rate per second.
     fn go_on(self, items: usize) -> f64 {
-        let (mut meter, begun) = (VisibleRateMeter::default(), Instant::now());
+        let mut meter = VisibleRateMeter::default();
+        let begun = Instant::now();
         let running = self.site.start("run", &[]);
         // The items arrive in the order of their keys.
         let seen = || {
@@ -384,7 +390,8 @@ impl StoppedCapture {
     fn go_on(self, items: usize) -> f64 {
         let mut reader =
             JournalReader::at_beginning(Arc::clone(&self.disk), JournalKeyring::default()).unwrap();
-        let (mut meter, begun) = (VisibleRateMeter::default(), Instant::now());
+        let mut meter = VisibleRateMeter::default();
+        let begun = Instant::now();
         let running = self.site.capture();
         let mut seen = 0;
         while seen < items {
@@ -431,10 +438,8 @@ impl BareCopier {
                 .into_iter()
                 .filter_map(|record| record.dynamodb?.new_image)
             {
-                let (key, value) = (
-                    image["FullPath"].as_s().unwrap(),
-                    image["Value"].as_b().unwrap(),
-                );
+                let key = image["FullPath"].as_s().unwrap();
+                let value = image["Value"].as_b().unwrap();
                 put.execute((key, value.as_ref())).unwrap();
             }
         }
@@ -467,7 +472,8 @@ fn read_by_hand(
             .unwrap()
             .stream_description
             .unwrap();
-        let (mut seen, mut meter) = (0, VisibleRateMeter::default());
+        let mut seen = 0;
+        let mut meter = VisibleRateMeter::default();
         for shard in described.shards() {
             let iterator = client
                 .get_shard_iterator()

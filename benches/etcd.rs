@@ -157,7 +157,8 @@ impl EtcdPair {
     /// Fails unless the destination has what the source has.
     fn compare(&self, from: &str, to: &str) {
         on_runtime(async {
-            let (ours, theirs) = (all(&self.source, from).await, all(&self.sink, to).await);
+            let ours = all(&self.source, from).await;
+            let theirs = all(&self.sink, to).await;
             assert!(
                 ours == theirs,
                 "{from} has {} keys, {to} {}",
@@ -213,9 +214,11 @@ fn first_copy(servers: &EtcdPair, keys: u64, repeat: u64) {
 }
 
 fn burst(servers: &EtcdPair, count: u64, repeat: u64) {
-    let (mut times, mut taken) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
+    let mut times = [Vec::new(), Vec::new()];
+    let mut taken = [Vec::new(), Vec::new()];
     for (peer, name) in in_turns("burst", repeat) {
-        let (from, to) = (format!("/{name}/"), format!("/follow-{name}/"));
+        let from = format!("/{name}/");
+        let to = format!("/follow-{name}/");
         let follower = servers.follow(peer, &from, &to);
         let begun = Instant::now();
         let written = on_runtime(async {
@@ -241,7 +244,8 @@ fn burst(servers: &EtcdPair, count: u64, repeat: u64) {
 fn backlog(servers: &EtcdPair, count: u64, repeat: u64) {
     let mut times = [Vec::new(), Vec::new()];
     for (peer, name) in in_turns("backlog", repeat) {
-        let (from, to) = (format!("/{name}/"), format!("/follow-{name}/"));
+        let from = format!("/{name}/");
+        let to = format!("/follow-{name}/");
         let follower = servers.follow(peer, &from, &to);
         follower.signal("STOP");
         on_runtime(puts(&servers.source, &from, count));
@@ -283,11 +287,13 @@ fn send(pid: u32, signal: &str) {
 }
 
 fn delay(servers: &EtcdPair, peer: usize, seconds: u64) {
-    let (from, to) = (format!("/delay-{peer}/"), format!("/delayed-{peer}/"));
+    let from = format!("/delay-{peer}/");
+    let to = format!("/delayed-{peer}/");
     let follower = servers.follow(peer, &from, &to);
     let count = seconds * 1_000;
     let (ready, begin) = mpsc::channel();
-    let (watched, there) = (servers.sink.url(), to.clone());
+    let watched = servers.sink.url();
+    let there = to.clone();
     let watch = std::thread::spawn(move || on_runtime(watch(watched, there, count, ready)));
     begin.recv().unwrap();
     let committed = on_runtime(paced(&servers.source, &from, count));
@@ -381,10 +387,12 @@ async fn fill(server: &EtcdServer, prefix: &str, count: u64) {
 
 /// Puts each key once, many at the same time. Returns how long the cluster needed to accept them.
 async fn puts(server: &EtcdServer, prefix: &str, count: u64) -> Duration {
-    let (begun, at_once) = (Instant::now(), setting("WRITERS", 128));
+    let begun = Instant::now();
+    let at_once = setting("WRITERS", 128);
     let client = client(server).await;
     let writers = (0..at_once).map(|writer| {
-        let (mut kv, prefix) = (client.kv_client(), prefix.to_owned());
+        let mut kv = client.kv_client();
+        let prefix = prefix.to_owned();
         tokio::spawn(async move {
             for n in (writer..count).step_by(at_once as usize) {
                 kv.put(key(&prefix, n), value(n), None).await.unwrap();
@@ -400,11 +408,13 @@ async fn puts(server: &EtcdServer, prefix: &str, count: u64) -> Duration {
 /// Puts each key once, one every millisecond, without waiting for earlier puts. Returns the time of each response.
 async fn paced(server: &EtcdServer, prefix: &str, count: u64) -> Vec<Instant> {
     let client = client(server).await;
-    let (begun, mut puts) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut puts = Vec::new();
     let prefix: Arc<str> = prefix.into();
     for n in 0..count {
         tokio::time::sleep_until((begun + Duration::from_millis(n)).into()).await;
-        let (mut kv, prefix) = (client.kv_client(), Arc::clone(&prefix));
+        let mut kv = client.kv_client();
+        let prefix = Arc::clone(&prefix);
         puts.push(tokio::spawn(async move {
             kv.put(key(&prefix, n), value(n), None).await.unwrap();
             Instant::now()
@@ -464,7 +474,8 @@ async fn arrived(client: &mut Client, prefix: &str, count: u64) {
 async fn all(server: &EtcdServer, prefix: &str) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut client = client(server).await.kv_client();
     let mut found = BTreeMap::new();
-    let (mut from, mut more) = (prefix.as_bytes().to_vec(), true);
+    let mut from = prefix.as_bytes().to_vec();
+    let mut more = true;
     while more {
         let options = GetOptions::new()
             .with_range(format!("{}0", prefix.trim_end_matches('/')))

@@ -134,8 +134,12 @@ impl CheapSource {
                 bodies.extend((0..body.div_ceil(4)).flat_map(|_| random().to_le_bytes()));
             } else {
                 while bodies.len() < end {
-                    let (a, b, c) = (random(), random(), random());
-                    let (net, host, seconds) = (b % 256, c % 256, a % 60);
+                    let a = random();
+                    let b = random();
+                    let c = random();
+                    let net = b % 256;
+                    let host = c % 256;
+                    let seconds = a % 60;
                     bodies.extend_from_slice(format!(
                         "{{\"kind\":\"node\",\"version\":\"v2\",\"metadata\":{{\"name\":\"{a:08x}-{b:08x}\",\"expires\":\"2026-01-01T00:00:{seconds:02}Z\"}},\"spec\":{{\"addr\":\"10.0.{net}.{host}:3022\",\"hostname\":\"host-{c}\",\"labels\":{{\"env\":\"prod\"}}}}}}"
                     ).as_bytes());
@@ -377,7 +381,8 @@ async fn capture(
     encrypted: bool,
 ) -> (Duration, Vec<DiskRequest>) {
     let asked = Arc::new(Mutex::new(Vec::new()));
-    let (path, notes) = (folder.to_owned(), Arc::clone(&asked));
+    let path = folder.to_owned();
+    let notes = Arc::clone(&asked);
     let keys = if encrypted {
         key()
     } else {
@@ -438,9 +443,13 @@ fn beside(
     encrypted: bool,
     runtime: &tokio::runtime::Runtime,
 ) {
-    let (mut ours, mut changes, mut dd, mut direct, mut pattern) =
-        (vec![], vec![], vec![], vec![], vec![]);
-    let (mut syncs, folder) = (0, place.join("journal"));
+    let mut ours = vec![];
+    let mut changes = vec![];
+    let mut dd = vec![];
+    let mut direct = vec![];
+    let mut pattern = vec![];
+    let mut syncs = 0;
+    let folder = place.join("journal");
     for _ in 0..ROUNDS {
         if folder.exists() {
             std::fs::remove_dir_all(&folder).unwrap();
@@ -460,7 +469,10 @@ fn beside(
         direct.extend(write_plain(&place.join("plain"), written, true).map(rate));
         pattern.push(rate(write_as_asked(&place.join("pattern"), &asked)));
     }
-    let (ours, changes, dd, pattern) = (median(ours), median(changes), median(dd), median(pattern));
+    let ours = median(ours);
+    let changes = median(changes);
+    let dd = median(dd);
+    let pattern = median(pattern);
     let direct = if direct.is_empty() {
         "not possible".into()
     } else {
@@ -539,7 +551,9 @@ fn write_as_asked(folder: &Path, asked: &[DiskRequest]) -> Duration {
     let filling = IncompressibleBytes::new(most);
     std::fs::create_dir(folder).unwrap();
     let names = File::open(folder).unwrap();
-    let (began, mut count, mut file) = (Instant::now(), 0, None);
+    let began = Instant::now();
+    let mut count = 0;
+    let mut file = None;
     for asked in asked {
         match asked {
             DiskRequest::File => {

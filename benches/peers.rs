@@ -286,7 +286,8 @@ fn drain(servers: &PostgresPair, work: &BacklogWorkload, repeat: u64) {
             servers.settle();
             let time = match peer {
                 0 | 1 => {
-                    let (database, binary) = (&native[peer], peer == 1);
+                    let database = &native[peer];
+                    let binary = peer == 1;
                     let before = written_rows(&servers.sink, database, name);
                     let begun = Instant::now();
                     servers.sink.psql(

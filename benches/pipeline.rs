@@ -128,7 +128,8 @@ async fn flood(keys: usize, mode: SinkMode, lanes: u16, total: u64) -> Throughpu
         stop: stop.clone(),
     };
     let (_ask, mut repairs) = tokio::sync::mpsc::channel(1);
-    let (cpu, begun) = (cpu_seconds(), Instant::now());
+    let cpu = cpu_seconds();
+    let begun = Instant::now();
     let watch = async {
         let head = source_head.head().await.unwrap();
         let name = PipelineId::new("bench");

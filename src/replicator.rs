@@ -130,7 +130,8 @@ impl Replicator {
 
     /// Looks for everything that would keep a pipeline from running. Changes nothing.
     pub async fn check(&self) -> Vec<CheckResult> {
-        let (jobs, mut all) = (self.jobs(), Vec::new());
+        let jobs = self.jobs();
+        let mut all = Vec::new();
         let pipelines: Vec<_> = jobs
             .chunk_by(|one, next| TopicPartition::are_siblings(one.name(), next.name()))
             .collect();

@@ -290,7 +290,8 @@ impl StateDir {
     }
 
     fn refused(&self, error: std::io::Error) -> Error {
-        let (dir, why) = (self.0.display(), error.kind());
+        let dir = self.0.display();
+        let why = error.kind();
         if why == std::io::ErrorKind::PermissionDenied && self.0.is_dir() {
             let advice = "give it to the user who runs driftless, with `chown -R`, or choose another `state_dir`";
             return Error::config(format!("cannot use {dir}: {why}; {advice}"));
@@ -598,7 +599,8 @@ fn no_follow() -> OpenOptions {
 
 /// Returns the error for an `attempt` to use `path`, which is below `state_dir`.
 pub(crate) fn unusable(attempt: &str, path: &Path, error: std::io::Error) -> Error {
-    let (what, kind) = (format!("cannot {attempt} {}", path.display()), error.kind());
+    let what = format!("cannot {attempt} {}", path.display());
+    let kind = error.kind();
     match Error::config(&what).because(error) {
         passing if passing.kind().is_transient() => passing,
         _ => Error::config(format!("{what}: {kind}; choose another `state_dir`")),

@@ -116,7 +116,8 @@ mod tests {
     use super::*;
 
     async fn rig() -> ConformanceRig {
-        let ((store, source), (sink, _)) = (server(), server());
+        let (store, source) = server();
+        let (sink, _) = server();
         let written = Arc::clone(&store);
         let write = move |all: &[SourceWrite]| {
             all.iter()

@@ -192,7 +192,9 @@ impl RowStore for Map {
         mut page: ChangeBatch,
         fill_bytes: usize,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (data, table, mut end) = (self.0.lock(), page.table(&range.table), Position::End);
+        let data = self.0.lock();
+        let table = page.table(&range.table);
+        let mut end = Position::End;
         for (key, body) in after
             .boundary()
             .into_iter()
@@ -214,7 +216,8 @@ impl RowStore for Map {
         keys: &'a [&'a [u8]],
         mut rows: ChangeBatch,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (data, table) = (self.0.lock(), rows.table(table));
+        let data = self.0.lock();
+        let table = rows.table(table);
         for (key, body) in keys.iter().filter_map(|key| data.rows.get_key_value(*key)) {
             rows.push(ChangeOp::Put, false, table, key, body, 0);
         }

@@ -112,11 +112,9 @@ impl ContinuousBackup {
     /// Ships until `work` has ended, and then once more, if the bucket answers at once.
     pub(crate) async fn during<T>(mut self: Box<Self>, work: impl Future<Output = T>) -> T {
         let timing = self.timing;
-        let (status, has_replica, stop) = (
-            self.status.clone(),
-            self.pipeline.dst.is_some(),
-            CancellationToken::new(),
-        );
+        let status = self.status.clone();
+        let has_replica = self.pipeline.dst.is_some();
+        let stop = CancellationToken::new();
         status.update(|status| {
             status.backup = Some(BackupStatus {
                 has_replica,
@@ -457,7 +455,9 @@ async fn report(status: &StatusHandle, every: Duration) -> Infallible {
                 } else {
                     PipelinePhase::Starting
                 };
-                (status.consistent, status.lag, status.problem) = (age.is_some(), age, error);
+                status.consistent = age.is_some();
+                status.lag = age;
+                status.problem = error;
                 status.complete = complete.map(Timestamp::as_microsecond);
             }
         });

@@ -15,7 +15,8 @@ const FILE_BYTES: u64 = 1 << 20;
 
 /// Returns the files that can be read, and an error for each of the others.
 pub(super) async fn read(paths: &[PathBuf]) -> (Vec<SavedFile>, Vec<Error>) {
-    let (mut files, mut errors) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut errors = Vec::new();
     for path in paths {
         let file = async {
             let found = tokio::fs::metadata(path).await?;

@@ -23,7 +23,8 @@ pub(crate) async fn download(
     window: RestoreWindow,
     fit: WindowFit,
 ) -> Result<Arc<DownloadedJournal>> {
-    let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
+    let repository = backup.open()?;
+    let what = format!("the backup in {}", backup.location);
     waiting(what, Box::pin(repository.download(timeline, window, fit)))
         .await
         .map(Arc::new)
@@ -70,7 +71,8 @@ impl From<Arc<DownloadedJournal>> for ReadOnlyJournal {
             last,
             ..
         } = &*download;
-        let (name, folder) = (last.origin.pipeline.clone(), folder.path().to_owned());
+        let name = last.origin.pipeline.clone();
+        let folder = folder.path().to_owned();
         Self {
             name,
             pipelines: Vec::new(),

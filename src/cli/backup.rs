@@ -43,7 +43,8 @@ pub(super) fn run(options: &BackupArgs, printer: ResultPrinter) -> Result<Progra
     block_on(async {
         let mut is_sound = true;
         for backup in archive.backups()? {
-            let (repository, what) = (backup.open()?, format!("the backup in {}", backup.location));
+            let repository = backup.open()?;
+            let what = format!("the backup in {}", backup.location);
             match command {
                 BackupCommand::Ls(_) => waiting(what, Box::pin(list(&repository, printer))).await?,
                 BackupCommand::Prune {
@@ -93,18 +94,17 @@ async fn now(
             uri,
             warnings,
         } = backup::back_up(replicator.config(), &pipeline, &backup, standing).await?;
-        let (
-            SnapshotInfo {
-                time, items, bytes, ..
-            },
-            seconds,
-        ) = (snapshot, begun.elapsed().as_secs_f64());
+        let SnapshotInfo {
+            time, items, bytes, ..
+        } = snapshot;
+        let seconds = begun.elapsed().as_secs_f64();
         let name = &pipeline.name;
         let value = json!({
             "name": name, "uri": uri, "at": time, "items": items, "files": files,
             "members": members, "warnings": warnings, "bytes": bytes, "seconds": seconds,
         });
-        let (items, bytes) = (number(items), size(bytes));
+        let items = number(items);
+        let bytes = size(bytes);
         let text = format!(
             "{name}: backed up {items} items of {source} and {files} files to {uri} ({bytes}) in {seconds:.1} s; restore \
              this state with `--at {time}`"
@@ -125,12 +125,11 @@ async fn now(
 }
 
 async fn list(repository: &BackupRepository, printer: ResultPrinter) -> Result<()> {
-    let ((newest, snapshots), uri) = (repository.list().await?, repository.settings.to_string());
-    let (name, backend, hold) = (
-        &newest.origin.pipeline,
-        &newest.origin.backend,
-        &newest.brake.hold,
-    );
+    let (newest, snapshots) = repository.list().await?;
+    let uri = repository.settings.to_string();
+    let name = &newest.origin.pipeline;
+    let backend = &newest.origin.backend;
+    let hold = &newest.brake.hold;
     let rows = snapshots
         .iter()
         .map(|one| [one.time.to_string(), size(one.bytes), one.name.clone()]);

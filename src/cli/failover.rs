@@ -210,7 +210,8 @@ async fn ask_to_stop(
     // The runtime would wait for a blocking task, even after an error.
     std::thread::spawn(move || {
         let question = "Are they stopped? Answer yes, or no to give up:";
-        let (words, is_script) = (["y", "yes", "n", "no"], !std::io::stdin().is_terminal());
+        let words = ["y", "yes", "n", "no"];
+        let is_script = !std::io::stdin().is_terminal();
         let is_clear =
             |answer: &String| is_script || answer.is_empty() || words.contains(&answer.trim());
         sender.send(std::iter::repeat_with(|| ask(question).unwrap_or_default()).find(is_clear))
@@ -398,7 +399,8 @@ pub(super) async fn drill(
     options: &DrillArgs,
     printer: ResultPrinter,
 ) -> Result<ProgramExit> {
-    let (stopped, mut hangup) = (signals::listen_quietly()?, signals::hangup()?);
+    let stopped = signals::listen_quietly()?;
+    let mut hangup = signals::hangup()?;
     let program = AuthServerProgram {
         teleport: &options.teleport,
         license: options.license.as_deref(),

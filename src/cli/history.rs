@@ -309,7 +309,9 @@ fn summary_text(
     } else {
         format!(", {} hidden", counted(*heartbeats, "heartbeat"))
     };
-    let (changes, from, to) = (counted(*changes, "change"), when(*earliest), when(*latest));
+    let changes = counted(*changes, "change");
+    let from = when(*earliest);
+    let to = when(*latest);
     let read = if is_part {
         "this part of the backup"
     } else {

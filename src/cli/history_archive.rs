@@ -232,7 +232,8 @@ impl HistoryArchive {
         &self,
         download: Arc<DownloadedJournal>,
     ) -> Result<(AnyPipeline, ReadOnlyJournal)> {
-        let (origin, configured) = (&download.last.origin, self.one_source()?.pop());
+        let origin = &download.last.origin;
+        let configured = self.one_source()?.pop();
         let src = read::source(origin, configured.as_ref().map(|one| &one.src))?;
         let pipeline = configured.unwrap_or_else(|| {
             PipelineConfig::with_defaults(&origin.pipeline, Arc::clone(&src), None)

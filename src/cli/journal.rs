@@ -165,7 +165,8 @@ fn listing_text(listing: &JournalListing) -> String {
         Ok(all) if all.is_empty() => out.push_str("no complete snapshot\n"),
         Ok(all) => {
             let rows = all.iter().map(|s| {
-                let (first, last) = (s.began.to_string(), s.ended.to_string());
+                let first = s.began.to_string();
+                let last = s.ended.to_string();
                 [
                     s.id.to_string(),
                     first,
@@ -181,8 +182,12 @@ fn listing_text(listing: &JournalListing) -> String {
         }
         Err(error) => out.push_str(&line(format!("cannot read the snapshots: {error}"))),
     }
-    let (frames, count) = (number(frames), number(listing.segments.len() as u64));
-    let (bytes, unpacked, from, to) = (size(bytes), size(unpacked), shown(earliest), shown(latest));
+    let frames = number(frames);
+    let count = number(listing.segments.len() as u64);
+    let bytes = size(bytes);
+    let unpacked = size(unpacked);
+    let from = shown(earliest);
+    let to = shown(latest);
     out + &format!(
         "{count} segments, {frames} frames, {bytes}, unpacked {unpacked}, from {from} to {to}\n"
     )
@@ -210,12 +215,10 @@ fn checked_text(checked: &JournalCheckReport) -> String {
     } else {
         ""
     };
-    let (segments, frames, changes, items) = (
-        number(*segments),
-        number(*frames),
-        number(*changes),
-        number(*items),
-    );
+    let segments = number(*segments);
+    let frames = number(*frames);
+    let changes = number(*changes);
+    let items = number(*items);
     out + &format!(
         "{name}: {verdict}: {segments} segments, {frames} frames, {changes} changes, {items} items of snapshots \
          in {seconds:.1} s{torn}\n"

@@ -135,10 +135,8 @@ impl ResultPrinter {
                 .filter(|finding| finding.severity == severity)
                 .count() as u64
         };
-        let (errors, warnings) = (
-            count(FindingSeverity::Error),
-            count(FindingSeverity::Warning),
-        );
+        let errors = count(FindingSeverity::Error);
+        let warnings = count(FindingSeverity::Warning);
         let summary = match (errors, warnings) {
             (0, 0) => "nothing wrong was found\n".to_owned(),
             (0, _) => format!("{}; `run` can start\n", counted(warnings, "warning")),

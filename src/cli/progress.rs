@@ -97,10 +97,8 @@ impl ProgressLine {
             )
         });
         let now = shared.get();
-        let (rows, changes) = (
-            RateMeter::starting_at(now.walk.rows),
-            RateMeter::starting_at(now.changes),
-        );
+        let rows = RateMeter::starting_at(now.walk.rows);
+        let changes = RateMeter::starting_at(now.changes);
         let since = Instant::now();
         Self {
             shared,
@@ -147,9 +145,11 @@ impl ProgressLine {
     fn explain(&mut self, status: &EngineStatus, now: Instant) {
         let state = PipelineState::from(status);
         if self.state.0 != state {
-            (self.state, self.last_logged) = ((state, now), None);
+            self.state = (state, now);
+            self.last_logged = None;
         }
-        let (lasted, why) = (now.saturating_duration_since(self.state.1), reasons(status));
+        let lasted = now.saturating_duration_since(self.state.1);
+        let why = reasons(status);
         if !why.is_empty() && is_due(lasted, self.last_logged) {
             self.last_logged = Some(lasted);
             tracing::info!(
@@ -186,7 +186,9 @@ fn sentence(status: &EngineStatus, rows: f64, changes: f64, elapsed: Duration) -
             } else {
                 "resyncing after a gap"
             };
-            let (count, bytes, rate) = (number(walk.rows), size(walk.bytes), per_second(rows));
+            let count = number(walk.rows);
+            let bytes = size(walk.bytes);
+            let rate = per_second(rows);
             if walk.ranges == 0 && walk.rows > 0 {
                 // A listing of objects has no ranges.
                 return format!("{what}: {count} objects, {bytes}, {rate} objects/s");
@@ -297,7 +299,8 @@ mod tests {
 
     #[test]
     fn long_state_is_explained_after_a_minute_then_less_often() {
-        let (mut last_logged, mut times) = (None, Vec::new());
+        let mut last_logged = None;
+        let mut times = Vec::new();
         for second in (0..1_000).step_by(10) {
             let lasted = Duration::from_secs(second);
             if is_due(lasted, last_logged) {

@@ -34,7 +34,8 @@ pub(super) fn become_owner(state_dir: &Path, folders: &[StateDir], config: &Path
     let Some((path, owner)) = owned.first() else {
         return Ok(());
     };
-    let (uid, path) = (owner.uid(), path.display());
+    let uid = owner.uid();
+    let path = path.display();
     let refused = |why: &str| {
         Error::config(format!(
             "cannot run as {}, who owns {path}: {why}",

@@ -111,7 +111,8 @@ impl DashboardData {
     /// Returns the page at `/`, for a person with a browser.
     fn page(&self) -> String {
         *self.viewed.lock() = Some(Instant::now());
-        let (histories, overviews) = (self.histories.lock(), self.overviews.lock());
+        let histories = self.histories.lock();
+        let overviews = self.overviews.lock();
         let periods = self.periods.lock();
         let entries = self.pipelines();
         let none = PageHistory::default();

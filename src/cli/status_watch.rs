@@ -222,7 +222,8 @@ mod tests {
                 ),
             ],
         };
-        let (mut screen, begun) = (WatchScreen::default(), Instant::now());
+        let mut screen = WatchScreen::default();
+        let begun = Instant::now();
         screen.draw(&views(100, 1), 80, "12:00:00", begun);
         for width in [80, 200] {
             let shown = screen.draw(

@@ -199,12 +199,10 @@ impl FindingCollector {
         what: impl Into<String>,
         advice: &str,
     ) {
-        let (name, side, what, advice) = (
-            self.name.clone(),
-            side.to_owned(),
-            what.into(),
-            advice.to_owned(),
-        );
+        let name = self.name.clone();
+        let side = side.to_owned();
+        let what = what.into();
+        let advice = advice.to_owned();
         // A check of the destination may also ask the source, and find the same error again.
         if severity != FindingSeverity::Error || !self.list.iter().any(|known| known.what == what) {
             self.list.push(CheckResult {

@@ -44,7 +44,9 @@ pub(crate) async fn forget(
     config: &Config,
     confirm: impl FnOnce(&[PathBuf]) -> Result<()>,
 ) -> Result<Vec<(String, String)>> {
-    let (mut routes, mut owned, mut folders) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut routes = Vec::new();
+    let mut owned = Vec::new();
+    let mut folders = BTreeMap::new();
     let runs = |name| {
         Error::config(format!(
             "cannot forget {name}: a process runs this pipeline; stop it first"
@@ -121,7 +123,8 @@ pub(crate) async fn forget(
 
     let mut done = Vec::new();
     for (ownership, route) in &routes {
-        let (pipeline, others) = (&route.pipeline, &folders[&*route.pipeline.reader].others);
+        let pipeline = &route.pipeline;
+        let others = &folders[&*route.pipeline.reader].others;
         release(&route.sink, &route.id, ownership.owner(), None).await?;
         let topics = "the topics stay, with all captured data; delete them with Kafka's tools if they hold secrets";
         let slot = if others.is_empty() {

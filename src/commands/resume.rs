@@ -342,10 +342,8 @@ pub(crate) async fn review(
             .await?
             .map(|record| record.frontier().tail())
             .unwrap_or_default();
-        let (start, codec) = (
-            from.clone(),
-            route.codecs.clone().map(|[of_source, _]| of_source),
-        );
+        let start = from.clone();
+        let codec = route.codecs.clone().map(|[of_source, _]| of_source);
         let count = move |(held, vitals): &mut (HeldChanges, VitalItemSet), batch: &ChangeBatch| {
             for row in batch
                 .rows_after(from.get(&batch.partition))

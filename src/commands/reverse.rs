@@ -36,7 +36,8 @@ pub(crate) fn reverse(file: &Path, names: &[String]) -> Result<String> {
     };
     let mut out = format!("# The reverse of {shown}, written by `driftless init --reverse`.\n");
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
-    let (mut rows, mut objects) = (config.pipelines.iter(), config.object_pipelines.iter());
+    let mut rows = config.pipelines.iter();
+    let mut objects = config.object_pipelines.iter();
     // Both lists have the order of the file.
     let mut reversed = |keys: &[(YamlKey, YamlNode)]| match holds_objects(keys) {
         true => objects
@@ -114,7 +115,8 @@ fn has_one_lane(pipeline: &PipelineConfig) -> bool {
 
 /// Returns the reversed pipeline as YAML, one key per line. `keys` are the pipeline's keys in the original file.
 fn pipeline(keys: &[(YamlKey, YamlNode)], pipeline: &PipelineConfig) -> String {
-    let (src, dst) = (side(keys, "src"), side(keys, "dst"));
+    let src = side(keys, "src");
+    let dst = side(keys, "dst");
     let is_of_source = |(key, _): &&(YamlKey, YamlNode)| OF_SOURCE.contains(&key.name.as_str());
     // A raw etcd destination without a `prefix` uses the prefix of the source. As the new source, it must name that
     // prefix.

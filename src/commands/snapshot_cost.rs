@@ -40,7 +40,8 @@ pub(crate) async fn cost(
     converter: &dyn RowConverter,
     sink: &ItemCapacity,
 ) -> Result<InitialSnapshotCost> {
-    let (mut cost, mut body) = (InitialSnapshotCost::default(), Vec::new());
+    let mut cost = InitialSnapshotCost::default();
+    let mut body = Vec::new();
     let now = wall_clock();
     let count = |row: RowChange<'_>| {
         body.clear();

@@ -53,7 +53,8 @@ pub(crate) async fn review(
     }
     let (contents, settings) = match state {
         Some(state) => {
-            let (store, bodies) = (&*state.whole_sink, &*state.codecs()?[1]);
+            let store = &*state.whole_sink;
+            let bodies = &*state.codecs()?[1];
             tokio::try_join!(
                 cluster_summary::read_authorities(store, bodies),
                 ClusterSettings::read(store, bodies)
@@ -196,12 +197,10 @@ fn shorter_retention(
 ) -> Option<CheckFinding> {
     // Events that stay in one type of backend keep their own expiry.
     let is_converted = pipeline.is_audit() && pipeline.src.backend() != pipeline.dst.backend();
-    let (now, next) = (
-        settings.retention().or(pipeline.src.audit_retention())?,
-        pipeline
-            .retention()
-            .or(is_converted.then_some(EventRetention::USUAL))?,
-    );
+    let now = settings.retention().or(pipeline.src.audit_retention())?;
+    let next = pipeline
+        .retention()
+        .or(is_converted.then_some(EventRetention::USUAL))?;
     let what = format!(
         "pipeline {} keeps audit events {next}, and the cluster keeps them {now}",
         pipeline.name

@@ -431,7 +431,9 @@ mod tests {
     fn complete_copy_is_known_while_the_source_is_away() {
         let view =
             |entries: &[(&str, Position)]| from_records("s", "all", Some(&record(entries)), None);
-        let (walked, begun, at) = (Position::End, Position::Start, ("p", Position::at("2")));
+        let walked = Position::End;
+        let begun = Position::Start;
+        let at = ("p", Position::at("2"));
         let settled = [
             ("!snapshot/2", walked.clone()),
             ("!settled/2", walked.clone()),

@@ -576,8 +576,8 @@ fn read_tree(
     let standby = standby::read(&top)?;
     let notify = notify::read(&top)?;
     top.finish()?;
-    let (usual, mut object_pipelines) =
-        (Config::new(collector.pipelines), collector.object_pipelines);
+    let usual = Config::new(collector.pipelines);
+    let mut object_pipelines = collector.object_pipelines;
     objects::check_announced_by(file, &object_pipelines, &usual.pipelines)?;
     let memory = collector.memory.unwrap_or(usual.memory);
     let share = MAX_OBJECT_MEMORY.min(

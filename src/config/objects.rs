@@ -61,7 +61,8 @@ fn side(section: &ConfigSection<'_>, side: &'static str) -> Result<ObjectSideSet
 
 /// Reads the keys of a pipeline. The caller sets its `memory`.
 pub(super) fn read(section: &ConfigSection<'_>) -> Result<ObjectPipeline> {
-    let (src, dst) = (side(section, "src")?, side(section, "dst")?);
+    let src = side(section, "src")?;
+    let dst = side(section, "dst")?;
     if src.layout != dst.layout {
         return Err(section.wrong("layout", "must be the same in `src` and `dst`"));
     }

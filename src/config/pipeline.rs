@@ -412,10 +412,8 @@ impl<D: DestinationSlot> PipelineConfig<D> {
             .settings()
             .into_iter()
             .try_for_each(|dst| check_sides(&*self.src, dst))?;
-        let (fills_topic, has_backup) = (
-            self.dst.settings().is_some_and(EndpointSettings::is_topic),
-            self.backup.is_some(),
-        );
+        let fills_topic = self.dst.settings().is_some_and(EndpointSettings::is_topic);
+        let has_backup = self.backup.is_some();
         match (self.lanes, one_lane(&*self.src, &self.journal)) {
             (LaneCount::Fixed(0 | 65..), _) => wrong("lanes", "must be from 1 to 64"),
             (LaneCount::Fixed(2..), Some(why)) => wrong("lanes", why),
@@ -562,7 +560,8 @@ fn journal(section: &ConfigSection<'_>, mut journal: JournalConfig) -> Result<Jo
     let Some(keys) = section.section("journal")? else {
         return Ok(journal);
     };
-    let (on, off) = (JournalSwitch::On, JournalSwitch::Off);
+    let on = JournalSwitch::On;
+    let off = JournalSwitch::Off;
     let words = [
         ("auto", JournalSwitch::Auto),
         ("true", on),

@@ -57,7 +57,8 @@ pub(super) fn check_journals(pipelines: &[PipelineConfig]) -> Result<()> {
 pub(super) fn check_readers(pipelines: &[PipelineConfig]) -> Result<()> {
     for (i, later) in pipelines.iter().enumerate() {
         for earlier in &pipelines[..i] {
-            let (first, second) = (&earlier.name, &later.name);
+            let first = &earlier.name;
+            let second = &later.name;
             let must_share = later.is_journaled() && later.shares.contains(first);
             let meet = earlier.reader == later.reader
                 || earlier.reader == *second

@@ -15,11 +15,10 @@ const REFERENCE: &str = include_str!("../../docs/reference/configuration.md");
 fn samples() -> Vec<Value> {
     let file = json!({"type": "sqlite", "path": "/a"});
     let s3 = |uri| json!({"uri": uri, "access_key": "a", "secret_key": "planted-b"});
-    let (mut backup, mut bucket) = (s3("s3://backup?region=r"), s3("s3://recordings?region=r"));
-    (backup["recipients"], bucket["type"]) = (
-        json!(BackupKeyring::generate().1.reveal()),
-        json!("objects"),
-    );
+    let mut backup = s3("s3://backup?region=r");
+    let mut bucket = s3("s3://recordings?region=r");
+    backup["recipients"] = json!(BackupKeyring::generate().1.reveal());
+    bucket["type"] = json!("objects");
     let topic = json!({"type": "kafka", "brokers": "a:1", "topic": "t", "sasl_mechanism": "OAUTHBEARER",
         "username": "a", "password": "planted-b", "token_url": "https://a"});
     vec![
@@ -163,17 +162,17 @@ impl Requests {
             "items": {"type": "object", "additionalProperties": false, "properties": pipeline}});
         definitions["backend"] = json!({"type": ["object", "null"], "required": ["type"], "properties": {"type": kind},
             "allOf": types.iter().map(case).collect::<Value>()});
-        (top["$schema"], top["definitions"]) = (
-            json!("http://json-schema.org/draft-07/schema#"),
-            definitions,
-        );
+        top["$schema"] = json!("http://json-schema.org/draft-07/schema#");
+        top["definitions"] = definitions;
         top
     }
 }
 
 /// Returns the meaning of each key in the reference's tables, by section and key.
 fn documented() -> BTreeMap<(&'static str, &'static str), String> {
-    let (mut all, mut heading, mut section) = (BTreeMap::new(), "", None);
+    let mut all = BTreeMap::new();
+    let mut heading = "";
+    let mut section = None;
     for line in REFERENCE.lines() {
         match line.split('|').map(str::trim).collect::<Vec<_>>()[..] {
             [_] if line.starts_with("##") => heading = line.trim_matches(['#', ' ', '`']),
@@ -222,7 +221,8 @@ fn without_links(mut text: String) -> String {
 
 #[test]
 fn the_samples_reach_every_documented_key() {
-    let (requests, documented) = (Requests::record(), documented());
+    let requests = Requests::record();
+    let documented = documented();
     assert!(
         documented.len() > 100,
         "the reference's tables are no longer found"

@@ -14,10 +14,8 @@ const LONGEST: Duration = Duration::from_secs(86_400);
 /// # Errors
 /// Config, for an unknown name or a bad duration.
 pub(super) fn read(environment: &dyn ExpansionEnvironment) -> Result<TimingSettings> {
-    let (mut timing, text) = (
-        TimingSettings::default(),
-        environment.variable(VARIABLE).unwrap_or_default(),
-    );
+    let mut timing = TimingSettings::default();
+    let text = environment.variable(VARIABLE).unwrap_or_default();
     let wrong = |what: String| {
         Error::config(format!(
             "cannot read {VARIABLE}: {what}; correct or unset the variable"
@@ -64,8 +62,8 @@ mod tests {
     fn later_overrides_win_and_the_rest_keeps_its_default() {
         let mut expected = TimingSettings::default();
         assert_eq!(read(&Set("")).unwrap(), expected);
-        (expected.periods.tick, expected.limits.answer) =
-            (Duration::from_millis(100), Duration::from_secs(120));
+        expected.periods.tick = Duration::from_millis(100);
+        expected.limits.answer = Duration::from_secs(120);
         assert_eq!(
             read(&Set("answer=1s,tick=100ms, answer=2m,")).unwrap(),
             expected

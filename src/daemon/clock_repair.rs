@@ -15,7 +15,8 @@ const WAS_AHEAD: &str =
 pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infallible {
     let tick = || tokio::time::sleep(route.timing.periods.tick);
     let mut seen = route.local.progress().clock;
-    let (mut saved, mut is_due) = (0, route.local.state().has_clock_stepped);
+    let mut saved = 0;
+    let mut is_due = route.local.state().has_clock_stepped;
     loop {
         let now = wall_clock();
         if is_due || went_back(seen, now) {
@@ -35,7 +36,8 @@ pub(crate) async fn watch(route: &OpenPipeline, status: &StatusHandle) -> Infall
             route.local.save_differences(&route.sides(), None);
             route.local.note(|state| state.has_clock_stepped = false);
         }
-        (seen, is_due) = (now, false);
+        seen = now;
+        is_due = false;
         // A smaller difference would not count as a step.
         if went_back(now.max(saved), now.min(saved)) {
             saved = now;

@@ -44,7 +44,8 @@ pub(crate) async fn watch(
         due = due.max(Instant::now() + every.saturating_sub(age));
     }
 
-    let (mut known, mut pause) = (None, route.timing.periods.guard);
+    let mut known = None;
+    let mut pause = route.timing.periods.guard;
     loop {
         gauge!(names::LAST_VERIFY, "pipeline" => route.pipeline.name.clone())
             .set(timestamp_seconds(route.local.state().verified));
@@ -72,7 +73,8 @@ pub(crate) async fn watch(
         let found = match compared.await {
             Ok(verified) if verified.equal => {
                 status.update(|status| status.is_compared = status.changes == before.changes);
-                (due, pause) = (Instant::now() + every, route.timing.periods.guard);
+                due = Instant::now() + every;
+                pause = route.timing.periods.guard;
                 continue;
             }
             // If the replica stood still meanwhile, it may only have been behind.
@@ -91,7 +93,8 @@ pub(crate) async fn watch(
             }
         };
         // Compare again, to see the repair. Both sides must not be read all the time if that never helps.
-        (due, pause) = (Instant::now() + pause.min(every), pause.saturating_mul(4));
+        due = Instant::now() + pause.min(every);
+        pause = pause.saturating_mul(4);
         if let Some(found) = found {
             tracing::error!(pipeline = %route.id, "{found}; find out who else writes there, or to the source");
             route.local.note(|state| state.found = Some(found.clone()));

@@ -14,10 +14,8 @@ async fn identity_to_watch(route: &OpenPipeline) -> Result<Option<String>> {
     if route.pipeline.src.backend() != route.pipeline.dst.backend() || route.source.slot.is_none() {
         return Ok(None);
     }
-    let (source, sink) = (
-        route.source.inspector.identity().await?,
-        route.sink.inspector.identity().await?,
-    );
+    let source = route.source.inspector.identity().await?;
+    let sink = route.sink.inspector.identity().await?;
     Ok(sink.filter(|sink| source.is_some_and(|source| source > *sink)))
 }
 

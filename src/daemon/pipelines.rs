@@ -453,7 +453,8 @@ impl OpenedPipelines {
             CancellationToken::new()
         };
         // `rows` has the journal of each task that copies rows.
-        let (mut running, mut rows) = (JoinSet::new(), HashMap::new());
+        let mut running = JoinSet::new();
+        let mut rows = HashMap::new();
         let of_rows = self
             .jobs
             .iter()
@@ -480,7 +481,8 @@ impl OpenedPipelines {
                 .id();
             rows.extend(reader.map(|reader| (task, reader)));
         }
-        let (mut of_rows, mut of_objects) = (Ok(()), Ok(()));
+        let mut of_rows = Ok(());
+        let mut of_objects = Ok(());
         while let Some(ended) = running.join_next_with_id().await {
             let (task, mut result) = ended.unwrap_or_else(|panic| {
                 (
@@ -724,7 +726,8 @@ async fn saving_progress<T>(
     status: &StatusHandle,
     pipeline: impl Future<Output = T>,
 ) -> T {
-    let (applied, filled) = (&route.source.topic, &route.sink.topic);
+    let applied = &route.source.topic;
+    let filled = &route.sink.topic;
     let note = async {
         let mut is_noted = false;
         loop {

@@ -88,7 +88,8 @@ impl AnnouncedSessions {
             (_, waited) => (waited < PATIENCE).then(|| waited.clamp(longest / 20, longest)),
         };
         session.rechecks += usize::from(progress == RecordingProgress::Copied);
-        (session.progress, session.due) = (progress, pause.map(|pause| now + pause));
+        session.progress = progress;
+        session.due = pause.map(|pause| now + pause);
         if pause.is_none() {
             sessions.remove(id);
         }
@@ -109,7 +110,9 @@ mod tests {
 
     #[test]
     fn a_recording_is_awaited_for_an_hour_without_a_long_pause() {
-        let (queue, begun, mut looks) = (AnnouncedSessions::default(), Instant::now(), Vec::new());
+        let queue = AnnouncedSessions::default();
+        let begun = Instant::now();
+        let mut looks = Vec::new();
         ["", "../../etc/passwd/0123", "0b5d3c9e-1f44-4a8e"]
             .iter()
             .for_each(|session| queue.announce(session, begun));

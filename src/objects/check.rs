@@ -92,7 +92,8 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, CheckFindin
             .all(|finding| finding.level != FindingSeverity::Error);
     all.extend(sink.into_iter().map(|finding| ("dst", finding)));
     if is_sound {
-        let (source, sink) = (&*route.copier.source, &*route.copier.sink);
+        let source = &*route.copier.source;
+        let sink = &*route.copier.sink;
         for (side, found) in [
             ("src", source.source_findings().await),
             ("dst", sink.lacking(source).await),
@@ -118,7 +119,8 @@ pub(crate) async fn check(route: &ObjectRoute) -> Vec<(&'static str, CheckFindin
 
 /// Counts the objects that a copy would transfer. Reads one byte of the source, to test the permission.
 async fn cost(route: &ObjectRoute) -> Result<Vec<CheckFinding>> {
-    let (copier, mut tally) = (&route.copier, SyncTally::default());
+    let copier = &route.copier;
+    let mut tally = SyncTally::default();
     let counting = route.pass(
         SyncTask {
             writes: false,
@@ -140,11 +142,9 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<CheckFinding>> {
     {
         return Err(error);
     }
-    let (at_least, listed, missing) = (
-        if is_counted { "" } else { "at least " },
-        &tally.listed,
-        &tally.missing,
-    );
+    let at_least = if is_counted { "" } else { "at least " };
+    let listed = &tally.listed;
+    let missing = &tally.missing;
     let mut what = format!(
         "the source has {at_least}{} objects; the replica lacks {at_least}{} of them, with {:.1} MiB",
         listed.objects,
@@ -154,10 +154,8 @@ async fn cost(route: &ObjectRoute) -> Result<Vec<CheckFinding>> {
     let buckets = [&route.pipeline.src, &route.pipeline.dst]
         .map(|side| u64::from(!matches!(side.location, ObjectLocation::Folder(_))));
     if let buckets @ 1.. = buckets[0] + buckets[1] {
-        let (copy, listing) = (
-            requests(missing.objects, missing.bytes) * buckets,
-            listed.objects.div_ceil(PAGE).max(1) * buckets,
-        );
+        let copy = requests(missing.objects, missing.bytes) * buckets;
+        let listing = listed.objects.div_ceil(PAGE).max(1) * buckets;
         what +=
             &format!("; their copy takes about {copy} requests, and each full listing {listing}");
     }

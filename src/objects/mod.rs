@@ -57,7 +57,8 @@ impl ObjectRoute {
         status: StatusHandle,
     ) -> Result<Self> {
         let local = StateDir::new(&config.state_dir, &pipeline.name);
-        let (layout, counted) = (pipeline.src.layout, (pipeline.name.clone(), status.clone()));
+        let layout = pipeline.src.layout;
+        let counted = (pipeline.name.clone(), status.clone());
         let copier = Arc::new(ObjectCopier {
             layout,
             source: objects::open(&pipeline.src)?,
@@ -138,7 +139,8 @@ impl ObjectRoute {
     /// Fails if a full listing has found nothing at the source, although the copy holds objects. Teleport removes no
     /// objects, so the source's URI is probably wrong, or its disk is not mounted.
     async fn refuse_emptied(&self, tally: &SyncTally) -> Result<()> {
-        let (sink, source) = (&self.copier.sink, &self.pipeline.src);
+        let sink = &self.copier.sink;
+        let source = &self.pipeline.src;
         let is_empty = tally.listed.objects == 0 && source.layout != ObjectLayout::Raw;
         if is_empty && sink.exists().await? && sink.list("", "").try_next().await?.is_some() {
             let what = "it is empty, but the replica holds objects; check `uri` and `layout`, and whether it is mounted";
@@ -169,7 +171,8 @@ impl ObjectRoute {
         }
         let left_out = tally.uncopied().0 + tally.different.objects;
         if is_full || left_out > known.left_out {
-            (known.left_out, known.warnings) = (left_out, warnings(tally));
+            known.left_out = left_out;
+            known.warnings = warnings(tally);
         }
         self.save(known);
     }
@@ -232,7 +235,8 @@ fn count(id: &str, status: &StatusHandle, bytes: u64) {
 
 /// Returns a sentence that names the objects that differ, and says what to do. Returns `None` if none differ.
 fn difference(tally: &SyncTally) -> Option<String> {
-    let (count, examples) = (tally.different.objects, tally.different.examples());
+    let count = tally.different.objects;
+    let examples = tally.different.examples();
     (count > 0).then(|| {
         format!(
             "{count} objects differ from their copies, and driftless never replaces such a copy: {examples}; if a copy is \

@@ -52,7 +52,8 @@ async fn copy_alone(route: &ObjectRoute, task: SyncTask) -> Result<SyncTally> {
 /// # Errors
 /// If an object could not be copied, or differs from its copy. All other objects are still copied.
 pub(crate) async fn copy(route: &ObjectRoute) -> Result<CloneReport> {
-    let (name, begun) = (route.pipeline.name.clone(), Instant::now());
+    let name = route.pipeline.name.clone();
+    let begun = Instant::now();
     let tally = copy_alone(route, SyncTask::COPY).await?;
     warnings(&tally)
         .iter()
@@ -99,8 +100,9 @@ pub(crate) async fn verify(
     repair: bool,
     contents: bool,
 ) -> Result<VerifyReport> {
-    let (begun, mut tally, mut repaired) =
-        (Instant::now(), SyncTally::default(), SyncTally::default());
+    let begun = Instant::now();
+    let mut tally = SyncTally::default();
+    let mut repaired = SyncTally::default();
     let live = matches!(
         control_socket::status(&route.local, route.timing.limits.status).await?,
         LocalProcessState::Answers(_)

@@ -196,7 +196,9 @@ impl ObjectPipelineRunner<'_> {
 
     /// Runs each listing when it is due. Never returns.
     async fn list(&self) -> Result<()> {
-        let (route, mut last_full, mut failures) = (self.route, None::<Instant>, 0);
+        let route = self.route;
+        let mut last_full = None::<Instant>;
+        let mut failures = 0;
         let mut cursor = Some(route.local.cursor()).filter(|cursor| !cursor.is_empty());
         loop {
             while self.is_passive() {
@@ -206,7 +208,8 @@ impl ObjectPipelineRunner<'_> {
             if let Some(cursor) = cursor.take() {
                 self.list_after(cursor, true).await;
             }
-            let (begun, started) = (wall_clock(), Instant::now());
+            let begun = wall_clock();
+            let started = Instant::now();
             let ListingSchedule { full, any } = self.schedule();
             let is_full =
                 failures > 0 || full == any || last_full.is_none_or(|at| at.elapsed() >= full);
@@ -219,8 +222,8 @@ impl ObjectPipelineRunner<'_> {
                 .list_after(if is_full { String::new() } else { yesterday }, is_full)
                 .await;
             if is_full {
-                (last_full, *self.last.lock()) =
-                    (Some(started), (tally.listed.objects, started.elapsed()));
+                last_full = Some(started);
+                *self.last.lock() = (tally.listed.objects, started.elapsed());
             }
             self.report_listing(begun, &tally, is_full);
             failures = if tally.error.is_some() {
@@ -246,7 +249,8 @@ impl ObjectPipelineRunner<'_> {
 
     /// Copies all missing objects after the name `after`. Retries until it has tried them all.
     async fn list_after(&self, after: String, is_full: bool) -> SyncTally {
-        let (route, saved) = (self.route, Mutex::new(Instant::now()));
+        let route = self.route;
+        let saved = Mutex::new(Instant::now());
         let progress = |tally: &SyncTally| {
             let mut saved = saved.lock();
             if is_full && saved.elapsed() > SAVE_EVERY {
@@ -254,13 +258,11 @@ impl ObjectPipelineRunner<'_> {
                 route.local.save_cursor(&tally.done);
             }
         };
-        let (mut tally, mut failures) = (
-            SyncTally {
-                done: after,
-                ..SyncTally::default()
-            },
-            0,
-        );
+        let mut tally = SyncTally {
+            done: after,
+            ..SyncTally::default()
+        };
+        let mut failures = 0;
         while let Err(error) = route.pass(SyncTask::COPY, &mut tally, &progress).await {
             failures += 1;
             // While a side is down, retry sooner: a retry costs only one request, and an operator is waiting.
@@ -283,15 +285,15 @@ impl ObjectPipelineRunner<'_> {
     }
 
     fn report_listing(&self, begun: UnixMicros, tally: &SyncTally, is_full: bool) {
-        let (id, mut known) = (&self.route.pipeline.name, self.known.lock());
+        let id = &self.route.pipeline.name;
+        let mut known = self.known.lock();
         let is_first = self.route.status.update(|status| {
-            (status.heads, status.reason) = (status.heads + 1, None);
+            status.heads += 1;
+            status.reason = None;
             status.heads == 1
         });
-        let (objects, copied) = (
-            tally.listed.objects,
-            tally.missing.objects + tally.outdated.objects,
-        );
+        let objects = tally.listed.objects;
+        let copied = tally.missing.objects + tally.outdated.objects;
         if is_first || copied > 0 {
             tracing::info!(
                 pipeline = id,
@@ -388,15 +390,11 @@ impl ObjectPipelineRunner<'_> {
             if std::mem::replace(&mut self.known.lock().awaited, awaited) != awaited {
                 self.route.save(&self.known.lock());
             }
-            let (known, open, is_passive) = (
-                self.known.lock().clone(),
-                self.announced(RecordingProgress::Open),
-                self.is_passive(),
-            );
-            let (complete, every) = (
-                known.listed.map(jiff::Timestamp::as_microsecond),
-                self.schedule().any,
-            );
+            let known = self.known.lock().clone();
+            let open = self.announced(RecordingProgress::Open);
+            let is_passive = self.is_passive();
+            let complete = known.listed.map(jiff::Timestamp::as_microsecond);
+            let every = self.schedule().any;
             // A listing counts from its beginning, but only after its end.
             let usual_age = every.saturating_add(self.last.lock().1.min(every));
             let late = |at: UnixMicros| {
@@ -404,10 +402,13 @@ impl ObjectPipelineRunner<'_> {
                     .saturating_sub(usual_age)
             };
             self.route.status.update(|status| {
-                (status.left_out, status.objects) = (known.left_out, Some(known));
-                (status.complete, status.frontier) = (complete, frontier(complete));
-                (status.consistent, status.lag, status.lag_changes) =
-                    (complete.is_some(), complete.map(late), Some(open));
+                status.left_out = known.left_out;
+                status.objects = Some(known);
+                status.complete = complete;
+                status.frontier = frontier(complete);
+                status.consistent = complete.is_some();
+                status.lag = complete.map(late);
+                status.lag_changes = Some(open);
                 status.phase = match status.lag {
                     _ if is_passive => PipelinePhase::Passive,
                     None => PipelinePhase::Snapshot,

@@ -51,12 +51,10 @@ pub(crate) fn watch(
     status: StatusHandle,
 ) -> impl Future<Output = Infallible> + use<> {
     let can_be_drilled = route.pipeline.is_standby() && route.sink.control.is_some();
-    let (local, store, codecs, periods) = (
-        route.local.clone(),
-        Arc::clone(&route.whole_sink),
-        route.codecs.clone(),
-        route.timing.periods,
-    );
+    let local = route.local.clone();
+    let store = Arc::clone(&route.whole_sink);
+    let codecs = route.codecs.clone();
+    let periods = route.timing.periods;
     let name = TopicPartition::pipeline(&route.pipeline.name).to_owned();
     async move {
         let Some([_, codec]) = codecs.filter(|_| can_be_drilled) else {

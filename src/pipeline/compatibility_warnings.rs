@@ -54,7 +54,8 @@ fn clock(side: &SideSummary) -> Option<CheckFinding> {
 }
 
 fn encodings(source: &SideSummary, sink: &SideSummary) -> Option<CheckFinding> {
-    let (from, to) = (source.encoding.as_deref()?, sink.encoding.as_deref()?);
+    let from = source.encoding.as_deref()?;
+    let to = sink.encoding.as_deref()?;
     if from == to || to == "SQL_ASCII" {
         return None;
     }
@@ -89,10 +90,8 @@ fn missing_objects(source: &SideSummary, sink: &SideSummary) -> Option<CheckFind
     }
     let counts = by_type.iter().map(|(kind, names)| {
         let more = if names.len() > MAX_NAMED { ", …" } else { "" };
-        let (some, plural) = (
-            names[..names.len().min(MAX_NAMED)].join(", "),
-            if names.len() == 1 { "" } else { "s" },
-        );
+        let some = names[..names.len().min(MAX_NAMED)].join(", ");
+        let plural = if names.len() == 1 { "" } else { "s" };
         format!("{} {kind}{plural} ({some}{more})", names.len())
     });
     let what = format!(

@@ -26,10 +26,8 @@ pub(crate) async fn once(
     mut work: Work,
     route: &OpenPipeline,
 ) -> Result<Option<copy_once::CopyOutcome>> {
-    (work.source_store, work.sink_store) = (
-        Arc::clone(&route.source.store),
-        Arc::clone(&route.sink.store),
-    );
+    work.source_store = Arc::clone(&route.source.store);
+    work.sink_store = Arc::clone(&route.sink.store);
     work.run_once().await
 }
 

@@ -32,7 +32,8 @@ where
     F: Future<Output = std::io::Result<(S, A)>>,
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut open = VecDeque::<AbortHandle>::new();
     let mut http = http1::Builder::new();
     http.keep_alive(false)
         .timer(TokioTimer::new())

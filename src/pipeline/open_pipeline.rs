@@ -227,7 +227,9 @@ impl OpenPipeline {
             .open_sink(pipeline)
             .map_err(|error| named(error, config, pipeline))?;
         let whole_sink = Arc::clone(&sink.store);
-        let (src, dst, layout) = (&*pipeline.src, &*pipeline.dst, pipeline.src.layout());
+        let src = &*pipeline.src;
+        let dst = &*pipeline.dst;
+        let layout = pipeline.src.layout();
         if let Some(slice) = src.slice() {
             if layout == DataLayout::Raw {
                 sink.follow_tables_of(&source.store);
@@ -448,7 +450,8 @@ impl OpenPipeline {
     /// # Errors
     /// Config, with the sides that the state folder records.
     pub(crate) fn refuse_other_sides(&self) -> Result<()> {
-        let (known, ours) = (self.local.sides(), self.sides());
+        let known = self.local.sides();
+        let ours = self.sides();
         // The sides change places with each failback.
         let has_turned = self.pipeline.direction.timeline != TimelineId::INITIAL
             && known
@@ -616,7 +619,8 @@ impl RowTransform for NeverCopied {
 
 /// Returns the conversion of a pipeline that copies audit events between two backends.
 fn conversion(pipeline: &PipelineConfig) -> Result<Option<Arc<AuditEventConverter>>> {
-    let (source, sink) = (&*pipeline.src, &*pipeline.dst);
+    let source = &*pipeline.src;
+    let sink = &*pipeline.dst;
     if !pipeline.is_audit() || source.backend() == sink.backend() {
         return Ok(None);
     }
@@ -652,7 +656,8 @@ fn named(error: Error, config: &Config, pipeline: &PipelineConfig) -> Error {
 /// Returns the scope of a pipeline. Destinations compare its strings with those that they have stored, so their
 /// form must never change.
 fn scope(pipeline: &PipelineConfig) -> PipelineScope {
-    let (src, dst) = (&*pipeline.src, &*pipeline.dst);
+    let src = &*pipeline.src;
+    let dst = &*pipeline.dst;
     let mut extent = pipeline.rules.extent();
     extent.extend(src.traits().extent);
     // The order in the configuration makes no difference.
@@ -666,7 +671,8 @@ fn scope(pipeline: &PipelineConfig) -> PipelineScope {
         LaneCount::Auto if is_journaled => dst.lanes(src),
         LaneCount::Auto => 1,
     };
-    let (place, rules) = (dst.written_part(src), pipeline.rules.layout());
+    let place = dst.written_part(src);
+    let rules = pipeline.rules.layout();
     let slice = src
         .slice()
         .map(|slice| format!(", {slice}"))

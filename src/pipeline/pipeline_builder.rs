@@ -50,7 +50,8 @@ pub(crate) fn pipeline(
     status: StatusHandle,
     stop: CancellationToken,
 ) -> EnginePipeline {
-    let (configured, given) = (&route.pipeline, config.permissions);
+    let configured = &route.pipeline;
+    let given = config.permissions;
     let starts_with_diff = given.starts_with_diff || configured.snapshot == SnapshotConfig::Diff;
     EnginePipeline {
         settings: EngineSettings {
@@ -158,7 +159,8 @@ pub(crate) async fn own(
         }
         if !waits {
             waits = true;
-            let (id, advice) = (status.get().name, local.lock_advice());
+            let id = status.get().name;
+            let advice = local.lock_advice();
             tracing::warn!(
                 pipeline = %id,
                 "another process of this machine runs a pipeline of this name; standing by; {advice}"

@@ -87,10 +87,8 @@ impl ReplacedRowLog for ReplacedItemsFile {
         }
         let mut text = String::new();
         for row in indices.iter().map(|&index| rows.row(index)) {
-            let (value, newer) = (
-                self.bodies[1].value(row)?,
-                source.and_then(|rows| rows.rows().find(|one| one.key == row.key)),
-            );
+            let value = self.bodies[1].value(row)?;
+            let newer = source.and_then(|rows| rows.rows().find(|one| one.key == row.key));
             // Another backend may have changed only the revision.
             if let Some(newer) = newer
                 && self.bodies[0].value(newer)? == value

@@ -29,7 +29,8 @@ pub(crate) async fn align(
     let Some(database) = route.sink.database.as_ref().filter(|one| one.sees_source()) else {
         return Ok(Vec::new());
     };
-    let (mut tables, now) = (route.source.store.tables().await?, wall_clock());
+    let mut tables = route.source.store.tables().await?;
+    let now = wall_clock();
     let is_behind = |status: &mut EngineStatus| {
         !status.consistent || status.complete < Some(now) || status.is_any_table_due()
     };
@@ -68,12 +69,15 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &StatusHandle) -> T 
     /// LIMIT: the pause is this many times as long as a round that has left errors. A foreign key that fails has read
     /// whole tables, and kept the pipeline from writing.
     const REST: u32 = 5;
-    let (mut before, mut logged, mut failing) = (Vec::new(), Vec::new(), None);
+    let mut before = Vec::new();
+    let mut logged = Vec::new();
+    let mut failing = None;
     while database(route).is_some() {
         while !status.update(|status| status.consistent) {
             tokio::time::sleep(route.timing.periods.tick / 4).await;
         }
-        let (begun, mut pause) = (Instant::now(), route.timing.periods.tables);
+        let begun = Instant::now();
+        let mut pause = route.timing.periods.tables;
         let found = match Box::pin(align(route, Some(status), SchemaAlignment::Replica)).await {
             Ok(found) => found,
             Err(error) => {
@@ -102,7 +106,9 @@ pub(crate) async fn follow<T>(route: &OpenPipeline, status: &StatusHandle) -> T 
             pause = (begun.elapsed() * REST).clamp(pause, pause * 20);
         }
         status.update(|status| status.schema_problem = problem);
-        (before, logged, failing) = (found, lasting, None);
+        before = found;
+        logged = lasting;
+        failing = None;
         tokio::time::sleep(pause).await;
     }
     std::future::pending().await

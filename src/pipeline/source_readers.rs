@@ -153,7 +153,8 @@ pub(crate) fn reader(
     let (source, store) = source;
     let keys = keys(pipeline)?;
     let folder = folder(config, pipeline);
-    let (lineage, own) = (pipeline.src.backend().to_string(), keys.clone());
+    let lineage = pipeline.src.backend().to_string();
+    let own = keys.clone();
     // LIMIT: the journal makes room by removing whole segments, so a small journal needs small ones.
     let segment_bytes = (pipeline.journal.max_bytes / 16).clamp(4 << 20, 64 << 20);
     let memory = config.memory_share();

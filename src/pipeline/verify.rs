@@ -75,7 +75,8 @@ pub(crate) async fn compare(route: &OpenPipeline, show: usize) -> Result<Unrecor
         .await?
         .map(|record| record.frontier())
         .unwrap_or_default();
-    let (source, local) = (Arc::clone(&route.source.source), route.local.clone());
+    let source = Arc::clone(&route.source.source);
+    let local = route.local.clone();
     let feed = match control_socket::status(&route.local, route.timing.limits.status).await {
         Ok(LocalProcessState::Answers(view)) => view.feed,
         _ => None,

@@ -198,7 +198,8 @@ async fn find(
     options: &ReplayOptions,
     request: String,
 ) -> Result<HistoryRange> {
-    let (since, until) = (options.since.clone(), options.until.clone());
+    let since = options.since.clone();
+    let until = options.until.clone();
     let ends = work.reading(move |disk, keys| {
         let through = JournalReader::settled(&**disk);
         let begin = locate(disk, keys, &since, through)?;
@@ -212,7 +213,8 @@ async fn find(
         Ok((begin, end.at))
     });
     let (begin, end) = ends.await?;
-    let (whole, frame) = (begin.at.clone(), begin.frame);
+    let whole = begin.at.clone();
+    let frame = begin.frame;
     Ok(HistoryRange {
         request,
         snapshot: None,

@@ -151,7 +151,8 @@ pub(crate) struct PreparedRestore {
 
 /// Reads the snapshot and the changes once to check them, and opens a route to the destination.
 pub(crate) async fn open(work: &PastRun<'_>, covers: &HistoryRange) -> Result<PreparedRestore> {
-    let (span, number) = (work.span(covers), covers.snapshot);
+    let span = work.span(covers);
+    let number = covers.snapshot;
     let (found, pages, snapshot) = work
         .reading(move |disk, keys| {
             let found = survey(&span)?;
@@ -210,7 +211,8 @@ pub(crate) async fn find(
             ..
         },
     ) = found.await?;
-    let (begin, whole) = (base.begin, base.whole);
+    let begin = base.begin;
+    let whole = base.whole;
     Ok(HistoryRange {
         request,
         snapshot: Some(base.snapshot.id),

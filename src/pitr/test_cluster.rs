@@ -105,7 +105,8 @@ impl PastRun<'_> {
 
     /// Abandons an unfinished replay, and deletes `keys` from the destination.
     async fn reset(&self, route: &OpenPipeline, keys: &[Vec<u8>]) -> Result<()> {
-        let (ownership, sink) = (self.own()?, &route.sink.sink);
+        let ownership = self.own()?;
+        let sink = &route.sink.sink;
         let forget = async || match sink.inspect(&self.id).await? {
             Some(record) => sink.forget(&self.id, &record).await,
             None => Ok(()),
@@ -114,11 +115,9 @@ impl PastRun<'_> {
         if keys.is_empty() {
             return Ok(());
         }
-        let (pipeline, owner, scope) = (
-            self.id.clone(),
-            ownership.owner().clone(),
-            route.scope.clone(),
-        );
+        let pipeline = self.id.clone();
+        let owner = ownership.owner().clone();
+        let scope = route.scope.clone();
         let claim = LaneClaim {
             pipeline,
             lane: 0,

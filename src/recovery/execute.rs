@@ -293,7 +293,9 @@ pub(crate) fn claims(
     owner: &OwnerId,
 ) -> Vec<LaneClaim> {
     let claim = |(lane, known): (u16, &LaneRecord)| {
-        let (pipeline, owner, scope) = (pipeline.clone(), owner.clone(), record.scope.clone());
+        let pipeline = pipeline.clone();
+        let owner = owner.clone();
+        let scope = record.scope.clone();
         LaneClaim {
             pipeline,
             lane,

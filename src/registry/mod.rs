@@ -102,9 +102,11 @@ pub(crate) fn converter(
     layout: DataLayout,
     largest: &ItemSizeLimit,
 ) -> Result<Arc<dyn RowConverter>> {
-    let (source, sink) = (from.backend, to.backend);
+    let source = from.backend;
+    let sink = to.backend;
     if layout == DataLayout::Cluster {
-        let (source_codec, sink_codec) = ((from.codec)(largest)?, (to.codec)(largest)?);
+        let source_codec = (from.codec)(largest)?;
+        let sink_codec = (to.codec)(largest)?;
         return Ok(Arc::new(ItemConverter::new(
             source_codec,
             sink_codec,
@@ -155,6 +157,7 @@ pub(crate) fn codec(side: &dyn EndpointSettings) -> Result<Arc<dyn ItemCodec>> {
 /// # Errors
 /// Bug if the backend holds no audit events.
 pub(crate) fn events(side: &dyn EndpointSettings) -> Result<Arc<dyn AuditEventCodec>> {
-    let (backend, codec) = (side.backend(), side.registration().events);
+    let backend = side.backend();
+    let codec = side.registration().events;
     codec.ok_or_else(|| Error::bug(format!("cannot read audit events: {backend} holds none")))?()
 }

@@ -11,7 +11,7 @@ use driftless_core::model::{
 use driftless_dynamodb::{BACKEND as DYNAMODB, teleport_item as dynamodb};
 use driftless_etcd::{BACKEND as ETCD, body as etcd};
 use driftless_postgres::BACKEND as POSTGRESQL;
-use driftless_postgres::body::{self, ColumnValue};
+use driftless_postgres::body::{self as postgres_body, ColumnValue};
 use driftless_postgres::kv_row::{self, KvColumnIndexes};
 use driftless_sqlite::BACKEND as SQLITE;
 use driftless_sqlite::body::{self, SqliteRowBody};
@@ -257,7 +257,8 @@ fn etcd_revision_is_compared_only_where_it_can_be_stored() {
             table: Arc::default(),
         }
     };
-    let (source, newer) = (with_revision(4711), with_revision(4712));
+    let source = with_revision(4711);
+    let newer = with_revision(4712);
     for (to, compared) in [(SQLITE, true), (POSTGRESQL, false), (ETCD, false)] {
         let converter = route(ETCD, to);
         let sink = carried(&*converter, &source, to);
@@ -367,7 +368,8 @@ fn revisions_are_compared_if_the_sink_can_store_them() {
         assert!(!same(from, to, R, other), "{from} to {to}");
         assert!(!same(from, to, "", R), "{from} to {to}");
     }
-    let (lite, pg) = (SQLITE, POSTGRESQL);
+    let lite = SQLITE;
+    let pg = POSTGRESQL;
     assert!(
         same(lite, pg, NIL, ""),
         "the nil UUID means a blank revision"
@@ -422,7 +424,8 @@ fn rewriting_key_or_value_keeps_the_other_fields() {
                 (Some("/new"), Some("new")),
             ] {
                 let mut out = Vec::new();
-                let (key, value) = (key.map(str::as_bytes), value.map(str::as_bytes));
+                let key = key.map(str::as_bytes);
+                let value = value.map(str::as_bytes);
                 let changed = bodies.rewrite(old.row(), key, value, &mut out).unwrap();
                 let name = String::from_utf8(key.unwrap_or(b"/old").to_vec()).unwrap();
                 let wanted = stored(backend, &name, &item(value.unwrap_or(b"old"), expires, R));
@@ -442,14 +445,14 @@ fn rewriting_keeps_text_format_and_unchanged_columns() {
     let table = kv_row::shape("public").table();
     let body = |key: ColumnValue<'_>, value: ColumnValue<'_>| {
         let mut out = Vec::new();
-        body::begin(&mut out, 4);
+        postgres_body::begin(&mut out, 4);
         for value in [
             key,
             value,
             ColumnValue::Text(b"infinity"),
             ColumnValue::Text(R.as_bytes()),
         ] {
-            body::push(&mut out, value);
+            postgres_body::push(&mut out, value);
         }
         out
     };

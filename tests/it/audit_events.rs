@@ -60,10 +60,8 @@ fn all_other_routes_of_files_have_each_event_once() {
 
 #[test]
 fn log_files_lose_no_event_whatever_happens_to_them() {
-    let (source, sink) = (
-        TestAuditLog::create(Files),
-        TestAuditLog::absent(Postgresql),
-    );
+    let source = TestAuditLog::create(Files);
+    let sink = TestAuditLog::absent(Postgresql);
     let append = |server, days_ago, n| source.append(server, days_ago, &format!("{}\n", event(n)));
     // A line may come again, in another commit.
     let oldest = append("a", 9, 0);
@@ -116,7 +114,8 @@ fn log_files_lose_no_event_whatever_happens_to_them() {
 
 #[test]
 fn a_crash_in_a_commit_to_files_repeats_no_event() {
-    let (source, sink) = (TestAuditLog::create(Files), TestAuditLog::absent(Files));
+    let source = TestAuditLog::create(Files);
+    let sink = TestAuditLog::absent(Files);
     source.emit(&events(0..40));
     let site = TestSite::new("audit-torn", &source.pipeline(&sink));
     site.start_until("log-appended", 1).kill();
@@ -150,7 +149,8 @@ fn a_crash_in_a_commit_to_files_repeats_no_event() {
 }
 
 fn there_and_back(from: AuditBackend, to: AuditBackend) {
-    let (old, new) = (TestAuditLog::create(from), TestAuditLog::absent(to));
+    let old = TestAuditLog::create(from);
+    let new = TestAuditLog::absent(to);
     old.emit(&events(0..40));
     let site = TestSite::new("audit-back", &old.pipeline(&new));
     assert_checked(&site);
@@ -193,10 +193,8 @@ fn there_and_back(from: AuditBackend, to: AuditBackend) {
 #[test]
 #[ignore = "make test-long"]
 fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
-    let (source, sink) = (
-        TestAuditLog::create(Postgresql),
-        TestAuditLog::absent(Dynamodb),
-    );
+    let source = TestAuditLog::create(Postgresql);
+    let sink = TestAuditLog::absent(Dynamodb);
     let insert = |time: &str, data: &str| {
         source.sql(&format!(
             "insert into events values ({time}, gen_random_uuid(), 'x', '{NIL}', {data}, {time})"
@@ -257,10 +255,8 @@ fn events_that_dynamodb_cannot_hold_are_counted_and_a_gap_loses_none() {
 #[test]
 #[ignore = "make test-long"]
 fn verify_repairs_lost_events_and_counts_forged_ones_apart() {
-    let (source, sink) = (
-        TestAuditLog::create(Dynamodb),
-        TestAuditLog::create(Postgresql),
-    );
+    let source = TestAuditLog::create(Dynamodb);
+    let sink = TestAuditLog::create(Postgresql);
     source.emit(&events(0..20));
     let mut broken = item(&event(100));
     broken["FieldsMap"] = json!({"M": {"set": {"SS": ["a"]}}});
@@ -285,10 +281,8 @@ fn verify_repairs_lost_events_and_counts_forged_ones_apart() {
 #[test]
 #[ignore = "make test-long"]
 fn state_and_events_may_share_their_databases() {
-    let (source, sink) = (
-        TestAuditLog::create(Postgresql),
-        TestAuditLog::absent(Postgresql),
-    );
+    let source = TestAuditLog::create(Postgresql);
+    let sink = TestAuditLog::absent(Postgresql);
     source.sql(PG_SCHEMA);
     source.emit(&events(0..10));
     let audit = format!("{{ src: {}, dst: {} }}", source.yaml(), sink.yaml());
@@ -312,14 +306,13 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
     for from in [Dynamodb, Postgresql] {
         let log = TestAuditLog::create(from);
         log.emit(&events(0..5));
-        let (folder, yaml) = (
-            tempfile::tempdir().unwrap(),
-            log.pipeline(&TestAuditLog::absent(Postgresql)),
-        );
+        let folder = tempfile::tempdir().unwrap();
+        let yaml = log.pipeline(&TestAuditLog::absent(Postgresql));
         let config = parse(&format!("{yaml}state_dir: {}", folder.path().display())).unwrap();
         let announced = Arc::new(Mutex::new(Vec::new()));
         runtime.block_on(async {
-            let (pipeline, all) = (&config.pipelines[0], Arc::clone(&announced));
+            let pipeline = &config.pipelines[0];
+            let all = Arc::clone(&announced);
             let transform =
                 EventTransform::new(pipeline.src.registration().events.unwrap()().unwrap(), None);
             transform.announce_to(Arc::new(move |sid| {
@@ -328,15 +321,13 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
             let mut opened = config.open_source(pipeline).unwrap();
             opened.transform(&(transform as _));
             let source = opened.source;
-            let (snapshot_position, pool) = (
-                source.snapshot_position().await.unwrap(),
-                BatchPool::new(4, 1 << 20),
-            );
+            let snapshot_position = source.snapshot_position().await.unwrap();
+            let pool = BatchPool::new(4, 1 << 20);
             let mut upload = event(9);
             upload["event"] = "session.upload".into();
             log.emit(&[events(5..9), vec![upload]].concat());
-            let (mut tail, mut changes) =
-                (source.tail(&snapshot_position, &pool).await.unwrap(), 0);
+            let mut tail = source.tail(&snapshot_position, &pool).await.unwrap();
+            let mut changes = 0;
             while changes < 5 {
                 let batch = tail.next().await.unwrap();
                 changes += batch.rows().filter(|row| !row.table.is_pseudo()).count();
@@ -353,10 +344,8 @@ fn uploads_in_the_tail_are_announced_before_their_batch() {
 
 #[test]
 fn wrong_audit_configurations_say_what_to_change() {
-    let (pg, table) = (
-        "type: postgresql, conn_string: h",
-        "{type: dynamodb, table_name: events, layout: audit}",
-    );
+    let pg = "type: postgresql, conn_string: h";
+    let table = "{type: dynamodb, table_name: events, layout: audit}";
     for (src, rest, wanted) in [
         (
             "type: sqlite, path: /a, layout: audit".to_owned(),

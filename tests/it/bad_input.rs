@@ -450,10 +450,8 @@ fn commands_work_the_same_when_their_output_is_closed() {
             .success()
     );
     let route = |name: &str, dst: &str| {
-        let (src, dst) = (
-            dir.join("source").display().to_string(),
-            dir.join(dst).display().to_string(),
-        );
+        let src = dir.join("source").display().to_string();
+        let dst = dir.join(dst).display().to_string();
         format!(
             "  - {{ name: {name}, src: {{ type: dir, path: {src} }}, dst: {{ type: dir, path: {dst} }} }}\n"
         )
@@ -716,7 +714,8 @@ fn a_second_configuration_with_the_same_name_is_refused() {
     let dir = site.folder();
     backend(&dir.join("source"));
     let route = |dst: &str, more: &str| {
-        let (src, dst) = (dir.join("source"), dir.join(dst));
+        let src = dir.join("source");
+        let dst = dir.join(dst);
         site.configure(&format!(
             "src: {{ type: dir, path: {} }}\ndst: {{ type: dir, path: {} }}\n{more}",
             src.display(),

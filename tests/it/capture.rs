@@ -156,14 +156,13 @@ fn a_capture_without_a_journal_yet_starts_at_the_sinks_checkpoint() {
 #[test]
 #[ignore = "make test-long"]
 fn drop_slot_must_name_every_pipeline_that_uses_the_slot() {
-    let (shared, own) = (
-        PgDb::create(postgres::primary(), "slots", &items(5)),
-        PgDb::create(postgres::primary(), "slots", &items(5)),
-    );
+    let shared = PgDb::create(postgres::primary(), "slots", &items(5));
+    let own = PgDb::create(postgres::primary(), "slots", &items(5));
     let folder = tempfile::tempdir().unwrap();
     let yaml = |more: &str| {
         let pipeline = |name: &str, source: &PgDb, more: &str| {
-            let (src, dst) = (source.url(), folder.path().join(name));
+            let src = source.url();
+            let dst = folder.path().join(name);
             format!(
                 "  - {{ name: slots-{name}, src: {{ type: postgresql, conn_string: {src:?} }}, \
                  dst: {{ type: sqlite, path: {dst:?} }}{more} }}\n"

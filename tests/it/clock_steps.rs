@@ -95,10 +95,8 @@ fn items_that_a_start_in_the_future_dropped_come_back() {
 #[test]
 #[ignore = "make test-long"]
 fn moments_during_and_after_short_steps_are_restored_exactly() {
-    let (site, source) = (
-        site("clock-moments"),
-        EtcdDb::create(etcd::source(), "stepped", &items(20)),
-    );
+    let site = site("clock-moments");
+    let source = EtcdDb::create(etcd::source(), "stepped", &items(20));
     route(&site, &source.yaml(), "dst");
     let program = start(&site, 1);
     let moments = ["+2h", "+0", "-2h", "+0m"].map(|offset| {
@@ -119,10 +117,8 @@ fn moments_during_and_after_short_steps_are_restored_exactly() {
 #[test]
 #[ignore = "make test-long"]
 fn snapshots_and_restores_go_on_after_a_start_a_year_ahead() {
-    let (site, source) = (
-        site("clock-year"),
-        EtcdDb::create(etcd::source(), "ahead", &items(20)),
-    );
+    let site = site("clock-year");
+    let source = EtcdDb::create(etcd::source(), "ahead", &items(20));
     route(&site, &source.yaml(), "dst");
     let [before, during, after] = [(1, "+0"), (2, "+1y"), (3, "+0m")].map(|(snapshot, offset)| {
         set_clock(&site, offset);

@@ -20,7 +20,8 @@ pub fn teleport() -> PathBuf {
 pub fn new_cluster(folder: &Path) -> SqliteDb {
     let backend = SqliteDb::at(folder.join("backend"));
     let config = folder.join("teleport.yaml");
-    let (data, path) = (folder.join("data"), folder.join("backend"));
+    let data = folder.join("data");
+    let path = folder.join("backend");
     let text = format!(
         "version: v3\nteleport:\n  data_dir: {data:?}\n  storage: {{ type: sqlite, path: {path:?} }}\nauth_service:\n  \
          enabled: true\n  listen_addr: 127.0.0.1:0\n  cluster_name: \"example.com\"\nproxy_service: {{ enabled: false }}\n\
@@ -200,10 +201,8 @@ fn killed_drill_leaves_no_server_and_the_next_one_removes_its_files() {
 #[ignore = "make test-long"]
 fn a_drill_signs_restarts_and_knows_the_first_pins() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (
-        new_cluster(folder.path()),
-        SqliteDb::at(folder.path().join("dst")),
-    );
+    let source = new_cluster(folder.path());
+    let sink = SqliteDb::at(folder.path().join("dst"));
     let site = TestSite::watched(
         "drill-more",
         &format!(
@@ -216,7 +215,8 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
     site.until_caught_up(PATIENCE);
     let problem = |teleport: &Path| drill(&site, 1, teleport)["problems"].to_string();
 
-    let (once, tctl) = (folder.path().join("teleport"), folder.path().join("tctl"));
+    let once = folder.path().join("teleport");
+    let tctl = folder.path().join("tctl");
     let script = format!(
         "#!/bin/sh\n[ $1 = version ] || mkdir $3.started || exit\nexec {} \"$@\"\n",
         teleport().display()
@@ -246,10 +246,8 @@ fn a_drill_signs_restarts_and_knows_the_first_pins() {
     };
     assert!(times().iter().all(|time| *time == 0.0));
     let host = "/authorities/host/example.com";
-    let (known, other) = (
-        sink.query(&format!("select hex(value) from kv where key = '{host}'")),
-        &crate::promote::cluster_items()[0],
-    );
+    let known = sink.query(&format!("select hex(value) from kv where key = '{host}'"));
+    let other = &crate::promote::cluster_items()[0];
     sink.put(other);
     assert!(problem(&teleport()).contains("first saw, and no rotation explains it: host;"));
     sink.run(&format!(

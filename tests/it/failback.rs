@@ -116,10 +116,8 @@ fn from_postgresql_to_dynamodb_and_back() {
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_fail_back() {
-    let (old, new) = (
-        PgDb::empty(postgres::primary(), "failback_old"),
-        PgDb::empty(postgres::primary(), "failback_new"),
-    );
+    let old = PgDb::empty(postgres::primary(), "failback_old");
+    let new = PgDb::empty(postgres::primary(), "failback_new");
     old.run("create table t (id serial primary key); insert into t default values");
     let side = |db: &PgDb, more| {
         format!(
@@ -315,7 +313,8 @@ fn the_runbook_works_as_it_is_written() {
     let (mut site, old, new) = cloned("state", &[preset], "");
     site.start_within(["python3", "-c", TERMINAL].map(String::from).into());
     let fail_over = |to: &SqliteDb, server| {
-        let (from, running) = (site.log().len(), site.start(promote, &[]));
+        let from = site.log().len();
+        let running = site.start(promote, &[]);
         site.wait("the steps are printed", PATIENCE, || {
             site.log()[from..].contains("Next:")
         });

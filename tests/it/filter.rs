@@ -44,7 +44,9 @@ impl FilterFixture {
     }
 
     fn yaml(&self, rest: &str) -> String {
-        let (name, src, dst) = (&self.name, self.source.yaml(), self.sink.yaml());
+        let name = &self.name;
+        let src = self.source.yaml();
+        let dst = self.sink.yaml();
         format!("name: {name}\nsrc: {src}\ndst: {dst}\nparallel: 4\n{rest}")
     }
 
@@ -282,7 +284,8 @@ fn a_stream_for_a_test_cluster_delivers_no_secret() {
         site.until_caught_up(PATIENCE);
         route.assert_sink(&shown);
 
-        let (later, secret) = (format!("{canary}-later"), format!("{{\"s\":\"{canary}\"}}"));
+        let later = format!("{canary}-later");
+        let secret = format!("{{\"s\":\"{canary}\"}}");
         for key in [
             "/authorities/host/new",
             "/web/users/bob/pwd",

@@ -103,7 +103,9 @@ fn a_copy_of_keys_survives_a_recreated_cluster() {
             server.url()
         )
     };
-    let (one, other, sink) = (etcd::source(), etcd::wide(), etcd::sink());
+    let one = etcd::source();
+    let other = etcd::wide();
+    let sink = etcd::sink();
     let keys = || {
         sink.dump(&prefix)
             .iter()
@@ -137,7 +139,8 @@ fn a_copy_of_keys_survives_a_recreated_cluster() {
 #[test]
 fn a_copy_of_a_dynamodb_table_survives_a_recreated_source() {
     let server = boto::simulated(&json!({}));
-    let (from, to) = (boto::name("anew"), boto::name("anew"));
+    let from = boto::name("anew");
+    let to = boto::name("anew");
     let create = || {
         server.call(
             "create_table",
@@ -357,7 +360,9 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
         etcd::EtcdRelease::usual(),
         &etcd::EtcdSetup::default(),
     );
-    let (other, sink, prefix) = (etcd::source(), etcd::sink(), etcd::prefix("merged"));
+    let other = etcd::source();
+    let sink = etcd::sink();
+    let prefix = etcd::prefix("merged");
     let side = |server: &etcd::EtcdServer| {
         format!(
             "{{ type: etcd, peers: [{:?}], prefix: {prefix:?}, layout: raw }}",
@@ -404,10 +409,8 @@ fn a_resync_keeps_keys_of_another_stream_under_the_same_prefix() {
 #[test]
 #[ignore = "make test-long"]
 fn the_reverse_direction_is_refused_while_the_first_one_runs() {
-    let (here, there) = (
-        database(postgres::primary(), "onward", "(1, 'a')"),
-        PgDb::empty(postgres::secondary(), "onward"),
-    );
+    let here = database(postgres::primary(), "onward", "(1, 'a')");
+    let there = PgDb::empty(postgres::secondary(), "onward");
     let onward = TestSite::new(
         "way-onward",
         &format!("name: way-onward\n{}", yaml(&here, &there)),
@@ -448,14 +451,14 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
     // A known stream waits for a source that is down, so it can start while the other direction runs.
     let way = FaultProxy::to(here.server.port);
     way.set(NetworkFault::Cut);
-    let (port, by) = (format!(":{}/", here.server.port), format!(":{}/", way.port));
+    let port = format!(":{}/", here.server.port);
+    let by = format!(":{}/", way.port);
     onward.configure(&format!(
         "name: way-onward\n{}",
         yaml(&here, &there).replacen(&port, &by, 1)
     ));
-    let (mut programs, log) = ([program, onward.start("run", &[])], || {
-        back.log() + &onward.log()
-    });
+    let mut programs = [program, onward.start("run", &[])];
+    let log = || back.log() + &onward.log();
     onward.wait("the process waits for its source", PATIENCE, || {
         onward.log().contains("starting again")
     });
@@ -480,10 +483,8 @@ fn the_reverse_direction_is_refused_while_the_first_one_runs() {
 fn a_second_pipeline_of_the_same_name_does_not_alter_the_publication() {
     let source = database(postgres::primary(), "twice", "(1, 'a')");
     source.run("create table u (id int primary key)");
-    let (sink, other) = (
-        PgDb::empty(postgres::secondary(), "twice"),
-        PgDb::empty(postgres::secondary(), "twice_other"),
-    );
+    let sink = PgDb::empty(postgres::secondary(), "twice");
+    let other = PgDb::empty(postgres::secondary(), "twice_other");
     let first = TestSite::new("twice", &format!("name: twice\n{}", yaml(&source, &sink)));
     let changed = yaml(&source, &other).replace("public.t", "public.u");
     let second = TestSite::new("twice-other", &format!("name: twice\n{changed}"));

@@ -335,10 +335,8 @@ fn a_gap_is_listed_and_no_version_is_carried_across_it() {
 #[test]
 #[ignore = "make test-long"]
 fn a_role_survives_a_patch_and_a_truncate_of_postgresql() {
-    let (site, source) = (
-        TestSite::new("history-pg", ""),
-        PgDb::create(postgres::primary(), "history", &[]),
-    );
+    let site = TestSite::new("history-pg", "");
+    let source = PgDb::create(postgres::primary(), "history", &[]);
     source.run("alter table kv replica identity default, alter value set storage external");
     let large = "x".repeat(20_000);
     source.put(&stored("dev", &large));
@@ -448,10 +446,8 @@ fn items_beyond_the_memory_limit_are_refused_but_hide_no_other() {
 #[test]
 #[ignore = "make test-long"]
 fn a_role_that_dynamodb_held_for_less_than_a_second_is_found() {
-    let (site, source) = (
-        TestSite::new("history-dynamodb", ""),
-        DynamoDb::create("history", &[stored("dev", "old")]),
-    );
+    let site = TestSite::new("history-dynamodb", "");
+    let source = DynamoDb::create("history", &[stored("dev", "old")]);
     source.stream(true);
     configure(&site, &source.yaml(), "1h");
     let _running = start(&site, 1);

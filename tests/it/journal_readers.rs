@@ -8,13 +8,10 @@ use driftless_testkit::{etcd, postgres};
 
 #[test]
 fn an_added_pipeline_keeps_the_slot_on_a_machine_without_state() {
-    let (source, site) = (
-        PgDb::create(postgres::primary(), "reader", &items(5)),
-        TestSite::new("reader", ""),
-    );
-    let (state, sink) = (site.folder().join("state"), |name: &str| {
-        SqliteDb::at(site.folder().join(name))
-    });
+    let source = PgDb::create(postgres::primary(), "reader", &items(5));
+    let site = TestSite::new("reader", "");
+    let state = site.folder().join("state");
+    let sink = |name: &str| SqliteDb::at(site.folder().join(name));
     let configure = |top: &str, names: &[&str]| {
         let src = source.yaml_by(source.server.port);
         let one = |name: &&str| {
@@ -96,10 +93,8 @@ fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
         )
     };
     site.configure(&format!("reader: a\npipelines:\n{}{}", one("a"), one("b")));
-    let (running, journal) = (
-        site.start("run", &[]),
-        site.folder().join("state/a/journal"),
-    );
+    let running = site.start("run", &[]);
+    let journal = site.folder().join("state/a/journal");
     site.wait("the journal knows its readers", PATIENCE, || {
         journal.join("b.reader").exists()
     });
@@ -112,10 +107,8 @@ fn a_pipeline_with_a_new_reader_leaves_its_old_journal_to_the_others() {
 #[test]
 fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
     let site = TestSite::new("relaned", "");
-    let (source, away) = (
-        SqliteDb::create(site.folder().join("src"), &items(50)),
-        site.folder().join("away"),
-    );
+    let source = SqliteDb::create(site.folder().join("src"), &items(50));
+    let away = site.folder().join("away");
     let sink = EtcdDb::empty(etcd::sink(), "relaned");
     let start = |lanes: u16| {
         site.configure(&format!(
@@ -158,10 +151,8 @@ fn another_number_of_lanes_waits_for_the_source_and_then_resyncs() {
 fn differences_belong_to_the_sides_that_were_compared() {
     let site = TestSite::new("compared", "");
     let source = SqliteDb::create(site.folder().join("src"), &items(5));
-    let (replica, other) = (
-        SqliteDb::at(site.folder().join("replica")),
-        SqliteDb::create(site.folder().join("other"), &[]),
-    );
+    let replica = SqliteDb::at(site.folder().join("replica"));
+    let other = SqliteDb::create(site.folder().join("other"), &[]);
     let to = |sink: &SqliteDb| {
         site.configure(&format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()))
     };

@@ -79,7 +79,8 @@ enum RowCell {
 
 /// Decodes a body of SQLite: a version, then modified, expires, value and revision.
 fn sqlite_cells(body: &[u8]) -> RowCells {
-    let (mut rest, mut cells) = (&body[1..], Vec::new());
+    let mut rest = &body[1..];
+    let mut cells = Vec::new();
     while let Some((tag, tail)) = rest.split_first() {
         let (length, tail) = match tag {
             0 => (0, tail),
@@ -101,7 +102,8 @@ fn sqlite_cells(body: &[u8]) -> RowCells {
 
 /// Decodes a body of PostgreSQL: a count, then key, value, expires and revision as the server sends them.
 fn pg_cells(body: &[u8]) -> RowCells {
-    let (mut rest, mut cells) = (&body[2..], Vec::new());
+    let mut rest = &body[2..];
+    let mut cells = Vec::new();
     while let Some((tag, tail)) = rest.split_first() {
         rest = tail;
         match tag {
@@ -163,7 +165,10 @@ fn rebuilt(site: &TestSite, source: &SnapshotBackend, now_us: i128) -> Vec<Strin
         SnapshotBackend::Sqlite(_) => sqlite_cells(body),
         SnapshotBackend::Pg(_) => pg_cells(body),
     };
-    let (mut rows, mut changes, mut begun, mut ended) = (BTreeMap::new(), Vec::new(), false, false);
+    let mut rows = BTreeMap::new();
+    let mut changes = Vec::new();
+    let mut begun = false;
+    let mut ended = false;
     let disk = Arc::new(LocalDisk::at(&site.folder().join("state/s/journal")));
     let mut reader = JournalReader::at_beginning(disk, JournalKeyring::default()).unwrap();
     loop {
@@ -235,7 +240,8 @@ fn begun_anew(name: &str, source: &SnapshotBackend) {
     site.configure(&format!(
         "name: s\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1h }}\n"
     ));
-    let (stop, round) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let round = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {

@@ -73,10 +73,8 @@ impl DistantBackend {
     }
 
     fn etcd(items: &[TeleportItem]) -> Self {
-        let (certificates, plain) = (
-            TestCertificates::generate(),
-            format!("http://127.0.0.1:{}", port::free()),
-        );
+        let certificates = TestCertificates::generate();
+        let plain = format!("http://127.0.0.1:{}", port::free());
         let options = &[
             "--bcrypt-cost=4",
             "--auth-token-ttl=3600",
@@ -97,20 +95,16 @@ impl DistantBackend {
         server.restart();
         server.ask_for_users("unused", "/", false);
         std::fs::write(certificates.file("password"), etcd::PASSWORD).unwrap();
-        let (runtime, login) = (
-            tokio::runtime::Runtime::new().unwrap(),
-            ConnectOptions::new(),
-        );
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let login = ConnectOptions::new();
         let client = runtime
             .block_on(Client::connect(
                 [plain],
                 Some(login.with_user("root", etcd::PASSWORD)),
             ))
             .unwrap();
-        let (link, side) = (
-            LatencyLink::to(server.port),
-            RouteSide::etcd_with(server, "far", items),
-        );
+        let link = LatencyLink::to(server.port);
+        let side = RouteSide::etcd_with(server, "far", items);
         Self {
             side,
             link,
@@ -119,11 +113,9 @@ impl DistantBackend {
     }
 
     fn conn_string(&self, db: &PgDb) -> String {
-        let (port, name, certs) = (
-            self.link.port,
-            &db.name,
-            postgres_tls::secure().certs.display(),
-        );
+        let port = self.link.port;
+        let name = &db.name;
+        let certs = postgres_tls::secure().certs.display();
         let login = format!(
             "user=postgres password={} sslmode=verify-full sslrootcert={certs}/ca.crt",
             postgres::PASSWORD
@@ -266,7 +258,8 @@ fn promotion(kind: &str, round_trip: Duration, rows: u64, options: &[&str]) -> S
 /// Goes through [`STEPS`] with the side `far` behind a `round_trip`. Each step includes the program's start.
 /// Calls `done` with each cost as soon as it is known.
 fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl FnMut(StepCost)) {
-    let (source, sink) = (source(kind, rows), DistantBackend::new(kind, None));
+    let source = source(kind, rows);
+    let sink = DistantBackend::new(kind, None);
     let site = site(&format!("far-{far}"), &source, &sink);
     let link = if far == "src" {
         &source.link
@@ -355,12 +348,11 @@ fn delays(source: &DistantBackend, sink: &DistantBackend) -> Vec<f64> {
                 .watch(to.stored("/delay/"), below)
                 .await
                 .unwrap();
-            let (start, mut all) = (
-                tokio::time::Instant::now() + Duration::from_secs(1),
-                Vec::new(),
-            );
+            let start = tokio::time::Instant::now() + Duration::from_secs(1);
+            let mut all = Vec::new();
             for n in 0..CHANGES {
-                let (mut client, key) = (writer.kv_client(), from.stored(&format!("/delay/{n}")));
+                let mut client = writer.kv_client();
+                let key = from.stored(&format!("/delay/{n}"));
                 tokio::spawn(async move {
                     tokio::time::sleep_until(start + Duration::from_millis(n)).await;
                     client.put(key, "eA==", None).await.unwrap()
@@ -445,11 +437,9 @@ fn postgresql_peers(
 ) -> Vec<(&'static str, usize, StepCost)> {
     // By default, the server starts one worker every five seconds, which says nothing about its speed.
     let server = postgres::own("subscriber", &["wal_retrieve_retry_interval=50ms"]);
-    let (native, dumped, from) = (
-        PgDb::empty(server, "native"),
-        PgDb::empty(server, "dump"),
-        source.conn_string(db),
-    );
+    let native = PgDb::empty(server, "native");
+    let dumped = PgDb::empty(server, "dump");
+    let from = source.conn_string(db);
     let dump = measure(&source.link, || {
         let mut dump = Command::new(server.bin.join("pg_dump"))
             .arg(&from)
@@ -508,10 +498,8 @@ fn postgresql_peers(
 
 /// Measures `etcdctl make-mirror`, which runs beside the destination. It has no position, and so no backlog.
 fn make_mirror(source: &DistantBackend, prefix: &str, rows: u64) -> StepCost {
-    let (sink, (files, runtime, _)) = (
-        EtcdServer::start("mirror", EtcdRelease::usual(), &EtcdSetup::default()),
-        source.etcd.as_ref().unwrap(),
-    );
+    let sink = EtcdServer::start("mirror", EtcdRelease::usual(), &EtcdSetup::default());
+    let (files, runtime, _) = source.etcd.as_ref().unwrap();
     let mut client = runtime
         .block_on(Client::connect([sink.url()], None))
         .unwrap();

@@ -20,24 +20,21 @@ fn config(folder: &Path) -> Config {
     let [src, dst] =
         ["src", "dst"].map(|name| Arc::new(sqlite::SqliteOptions::new(folder.join(name))));
     let mut config = Config::new([PipelineConfig::new("cluster", src, dst)]);
-    (config.state_dir, config.timing) = (folder.join("state"), timing());
+    config.state_dir = folder.join("state");
+    config.timing = timing();
     config
 }
 
 #[test]
 fn a_program_checks_copies_runs_verifies_and_promotes() {
-    let (folder, runtime) = (
-        tempfile::tempdir().unwrap(),
-        tokio::runtime::Runtime::new().unwrap(),
-    );
+    let folder = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let source = SqliteDb::create(
         folder.path().join("src"),
         &[items(5), cluster_items()].concat(),
     );
-    let (replicator, stop) = (
-        Replicator::new(config(folder.path())).unwrap(),
-        CancellationToken::new(),
-    );
+    let replicator = Replicator::new(config(folder.path())).unwrap();
+    let stop = CancellationToken::new();
     let state = || {
         runtime
             .block_on(replicator.status())
@@ -101,10 +98,8 @@ fn a_program_checks_copies_runs_verifies_and_promotes() {
 
 #[test]
 fn a_pipeline_without_a_replica_is_neither_copied_nor_compared_but_resumed() {
-    let (folder, runtime) = (
-        tempfile::tempdir().unwrap(),
-        tokio::runtime::Runtime::new().unwrap(),
-    );
+    let folder = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     SqliteDb::create(folder.path().join("src"), &cluster_items());
     let mut alone = PipelineConfig::with_defaults(
         "alone",
@@ -178,10 +173,8 @@ impl Drop for RunningExample {
 #[test]
 fn the_first_example_replicates_until_it_is_interrupted() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (
-        SqliteDb::create(folder.path().join("src"), &items(5)),
-        SqliteDb::at(folder.path().join("dst")),
-    );
+    let source = SqliteDb::create(folder.path().join("src"), &items(5));
+    let sink = SqliteDb::at(folder.path().join("dst"));
     let mut example = RunningExample::start("replicate", folder.path());
     until("the replica is complete", || {
         std::fs::read_to_string(folder.path().join("driftless-state/cluster/progress.json"))

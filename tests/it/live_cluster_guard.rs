@@ -219,7 +219,8 @@ fn a_copied_heartbeat_does_not_block_a_restart_without_the_source() {
     let source = PgDb::create(postgres::primary(), "live_gone", &all);
     let way = FaultProxy::to(postgres::primary().port);
     let sink = SqliteDb::at(folder.path());
-    let (src, dst) = (source.yaml_by(way.port), sink.yaml());
+    let src = source.yaml_by(way.port);
+    let dst = sink.yaml();
     let yaml = format!("name: live-gone\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n");
     let site = TestSite::new("live-gone", &yaml);
     let running = site.start("run", &[]);

@@ -18,7 +18,8 @@ fn following(
     dst: Option<String>,
     timing: &str,
 ) -> (TestSite, SocketAddr, RunningProgram) {
-    let (site, listen) = (TestSite::new(hint, ""), port::address());
+    let site = TestSite::new(hint, "");
+    let listen = port::address();
     let src = SqliteDb::create(site.folder().join("src"), &cluster_items()).yaml();
     let dst = dst.unwrap_or_else(|| SqliteDb::at(site.folder().join("dst")).yaml());
     site.configure(&format!(
@@ -170,7 +171,8 @@ fn what_cannot_bring_a_cluster_back_is_never_a_yes() {
             "The only copy is a test cluster",
         ),
     ] {
-        let (site, listen) = (TestSite::new("never-yes", ""), port::address());
+        let site = TestSite::new("never-yes", "");
+        let listen = port::address();
         let src = SqliteDb::create(site.folder().join("src"), &items).yaml();
         let keys = keys
             .replace("path: ", "path: FOLDER/")

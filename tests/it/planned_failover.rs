@@ -62,10 +62,8 @@ fn replicated(name: &str) -> (TestSite, RouteSide, RouteSide) {
 fn the_cluster_runs_during_the_comparison_and_loses_no_change() {
     let (site, source, sink) = replicated("planned");
     site.timing("quiet=3s");
-    let (_running, writer) = (
-        site.start("run", &[]),
-        ClusterWorkload::start(&source, Duration::from_millis(20)),
-    );
+    let _running = site.start("run", &[]);
+    let writer = ClusterWorkload::start(&source, Duration::from_millis(20));
     let mut planned = PlannedFailoverDriver::start(&site);
     assert_eq!(planned.answer("yes")["still_written"], true);
     assert_eq!(site.run("gate", &[]).code, Some(1));

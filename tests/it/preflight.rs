@@ -30,7 +30,8 @@ fn assert_both_refuse(name: &str, all: &[RefusedPipeline]) {
         name,
         &format!("pipelines:\n{}", pipelines.collect::<String>()),
     );
-    let (checked, ran) = (site.run("check", &["--json"]), site.run("run", &[]));
+    let checked = site.run("check", &["--json"]);
+    let ran = site.run("run", &[]);
     assert_eq!(
         (checked.code, ran.code),
         (Some(1), Some(2)),
@@ -123,10 +124,8 @@ const REFUSED_TABLES: [(&str, &str, &str, &str); 10] = [
 #[test]
 #[ignore = "make test-long"]
 fn check_names_every_table_that_run_refuses() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "refused"),
-        PgDb::empty(postgres::secondary(), "refused"),
-    );
+    let source = PgDb::empty(postgres::primary(), "refused");
+    let sink = PgDb::empty(postgres::secondary(), "refused");
     let mut all = Vec::new();
     for (schema, there, here, says) in REFUSED_TABLES {
         source.run(&format!("create schema {schema}; {there}"));
@@ -248,19 +247,15 @@ fn check_names_what_each_backend_refuses() {
 
 /// The source, the sink and the site of a copy of all tables in the schema `public`.
 fn route(name: &str) -> (PgDb, PgDb, TestSite) {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), name),
-        PgDb::empty(postgres::secondary(), name),
-    );
+    let source = PgDb::empty(postgres::primary(), name);
+    let sink = PgDb::empty(postgres::secondary(), name);
     let site = TestSite::new(name, &yaml(name, &source, &sink));
     (source, sink, site)
 }
 
 fn yaml(name: &str, source: &PgDb, sink: &PgDb) -> String {
-    let (name, both) = (
-        name.replace('_', "-"),
-        raw(&source.url(), &sink.url(), "public.*"),
-    );
+    let name = name.replace('_', "-");
+    let both = raw(&source.url(), &sink.url(), "public.*");
     format!("name: {name}\n{}\n", both.replace("}, dst:", "}\ndst:"))
 }
 
@@ -548,10 +543,8 @@ fn check_reports_a_state_dir_that_cannot_be_created() {
 
 #[test]
 fn a_wrong_source_creates_no_database() {
-    let (there, site) = (
-        PgDb::empty(postgres::primary(), "uncreated"),
-        TestSite::new("uncreated", ""),
-    );
+    let there = PgDb::empty(postgres::primary(), "uncreated");
+    let site = TestSite::new("uncreated", "");
     let dst = there
         .yaml_by(there.server.port)
         .replace(&there.name, "never_created");
@@ -568,7 +561,8 @@ fn a_wrong_source_creates_no_database() {
 
 #[test]
 fn a_refused_takeover_does_not_fence_the_owner() {
-    let (owner, stranger) = (TestSite::new("rightful", ""), TestSite::new("mistaken", ""));
+    let owner = TestSite::new("rightful", "");
+    let stranger = TestSite::new("mistaken", "");
     let sink = SqliteDb::at(owner.folder().join("dst"));
     for (site, items) in [
         (&owner, crate::promote::cluster_items()),

@@ -523,10 +523,8 @@ fn last_changes_remove_the_authorities(brake: bool) {
 #[ignore = "make test-long"]
 fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, way) = (
-        PgDb::create(postgres::primary(), "promote_silent", &cluster_items()),
-        FaultProxy::to(postgres::primary().port),
-    );
+    let source = PgDb::create(postgres::primary(), "promote_silent", &cluster_items());
+    let way = FaultProxy::to(postgres::primary().port);
     let sink = SqliteDb::at(folder.path());
     let yaml = format!(
         "src: {}\ndst: {}\njournal: {{ enabled: true }}\n",
@@ -553,10 +551,8 @@ fn a_silent_source_does_not_delay_the_last_changes_of_the_journal() {
 #[ignore = "make test-long"]
 fn copies_of_tables_are_promoted_although_their_source_is_lost() {
     let server = postgres::own("promote-raw", &[]);
-    let (source, sink) = (
-        PgDb::empty(server, "promote_raw"),
-        PgDb::empty(postgres::secondary(), "promote_raw"),
-    );
+    let source = PgDb::empty(server, "promote_raw");
+    let sink = PgDb::empty(postgres::secondary(), "promote_raw");
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
     let yaml = format!(
         "src: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -648,10 +644,8 @@ fn a_journal_stays_while_another_pipeline_uses_it() {
     site.wait("the second replica is complete", PATIENCE, || {
         site.done("status", &["-p", "two"])["pipelines"][0]["consistent"] == true
     });
-    let (one, two) = (
-        site.folder().join("state/one"),
-        site.folder().join("state/two"),
-    );
+    let one = site.folder().join("state/one");
+    let two = site.folder().join("state/two");
     let refused = site.run("forget", &[]);
     assert!(
         refused.code == Some(2) && refused.stderr.contains("stop it first"),
@@ -714,11 +708,10 @@ fn promote_disturbed(
     rounds: usize,
     disturb: impl Fn(&TestSite, usize),
 ) {
-    let (state, sink) = (site.folder().join("state"), folder.path().join("dst"));
-    let (old_state, old_sink) = (
-        folder.path().join("old-state"),
-        folder.path().join("old-dst"),
-    );
+    let state = site.folder().join("state");
+    let sink = folder.path().join("dst");
+    let old_state = folder.path().join("old-state");
+    let old_sink = folder.path().join("old-dst");
     copy(&state, &old_state);
     copy(&sink, &old_sink);
     let mut expected = None;
@@ -784,7 +777,8 @@ fn a_copy_that_differs_is_refused_and_remembered() {
         "{}",
         site.log()
     );
-    let (source, away) = (folder.path().join("src"), folder.path().join("away"));
+    let source = folder.path().join("src");
+    let away = folder.path().join("away");
     std::fs::rename(&source, &away).unwrap();
     assert!(
         site.done("promote", &["--dry-run", "--source-lost"])["warnings"]

@@ -39,10 +39,8 @@ fn promoted(folder: &Path, id: &str) -> (SqliteDb, TestSite) {
 #[test]
 fn the_promotion_of_another_cluster_ends_nothing() {
     let folder = tempfile::tempdir().unwrap();
-    let ((ours, home), (theirs, _site)) = (
-        promoted(folder.path(), "ours"),
-        promoted(folder.path(), "theirs"),
-    );
+    let (ours, home) = promoted(folder.path(), "ours");
+    let (theirs, _site) = promoted(folder.path(), "theirs");
     let before = ours.dump(now_us());
     for settings in ["", "snapshot: diff\n", "force: true\nprune: true\n"] {
         let mistake = site("mistake", &theirs.yaml(), &ours.yaml(), settings);
@@ -72,10 +70,8 @@ fn the_promotion_of_another_cluster_ends_nothing() {
 #[test]
 fn leave_to_overwrite_ends_a_promotion_only_if_no_check_refuses() {
     let folder = tempfile::tempdir().unwrap();
-    let ((ours, home), (theirs, _site)) = (
-        promoted(folder.path(), "ours"),
-        promoted(folder.path(), "theirs"),
-    );
+    let (ours, home) = promoted(folder.path(), "ours");
+    let (theirs, _site) = promoted(folder.path(), "theirs");
     let empty = SqliteDb::create(folder.path().join("empty"), &[]);
     for (source, settings) in [
         (&theirs, ""),
@@ -161,10 +157,8 @@ fn site_with_cluster(name: &str) -> (TestSite, String) {
 
 #[test]
 fn a_prefix_around_a_promoted_one_is_refused() {
-    let ((site, src), server) = (
-        site_with_cluster("overlap"),
-        driftless_testkit::etcd::sink(),
-    );
+    let (site, src) = site_with_cluster("overlap");
+    let server = driftless_testkit::etcd::sink();
     let into = |prefix: &str, more: &str| {
         let dst = format!(
             "{{ type: etcd, peers: ['{}'], insecure: true, prefix: {prefix} }}",

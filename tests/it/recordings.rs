@@ -31,8 +31,10 @@ fn text(path: &Path) -> String {
 
 #[test]
 fn recordings_go_from_a_folder_through_s3_into_a_folder() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
-    let (first, last) = (dir.path().join("first"), dir.path().join("last"));
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
+    let first = dir.path().join("first");
+    let last = dir.path().join("last");
     let names = ["a.tar", "a.metadata", "b c+%ä&.tar", "large.tar"];
     for (seed, (name, size)) in (0..).zip(names.iter().zip([1_000, 0, 70_000, 17 << 20])) {
         write(&first.join(name), &contents(seed, size));
@@ -140,7 +142,8 @@ fn forged_version_does_not_reach_the_copy() {
 #[test]
 #[ignore = "make test-long"]
 fn existing_object_is_never_replaced() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     ["source", "copy"]
         .iter()
         .for_each(|bucket| s3.create(bucket));
@@ -188,7 +191,8 @@ fn existing_object_is_never_replaced() {
 /// The listings of a pass do not show an object that another writer creates a moment later.
 #[tokio::test]
 async fn stores_refuse_to_replace_an_object() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     let keys = "', access_key: test, secret_key: planted-aws-secret }";
     let yaml = pipeline("recordings", &s3.uri("copy"), &uri(dir.path())).replacen("' }", keys, 1);
     let config = driftless::config::parse(
@@ -226,7 +230,8 @@ async fn stores_refuse_to_replace_an_object() {
 #[test]
 #[ignore = "make test-long"]
 fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     write(&dir.path().join("large.tar"), &contents(1, 33 << 20));
     for (bucket, is_aborted) in [("resumed", false), ("aborted", true)] {
         s3.create(bucket);
@@ -270,7 +275,8 @@ fn large_object_resumes_after_a_crash_or_begins_again_without_its_upload() {
 #[test]
 #[ignore = "make test-long"]
 fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
-    let (mut s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let mut s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     let yaml = pipeline("athena", &uri(dir.path()), &s3.uri("copy")) + "list_every: 1s";
     let site = site("down", &yaml, &[]);
     let running = site.start("run", &[]);
@@ -295,13 +301,12 @@ fn pipeline_outlasts_a_destination_that_is_down_and_says_why() {
 #[test]
 #[ignore = "make test-long"]
 fn check_names_what_run_refuses() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     s3.create("source");
     symlink(dir.path(), dir.path().join("link")).unwrap();
-    let (folder, wrong_key) = (
-        uri(dir.path()),
-        ["AWS_SECRET_ACCESS_KEY=planted-wrong".to_owned()],
-    );
+    let folder = uri(dir.path());
+    let wrong_key = ["AWS_SECRET_ACCESS_KEY=planted-wrong".to_owned()];
     for (from, to, more, why) in [
         (
             s3.uri("absent"),
@@ -341,7 +346,8 @@ fn check_names_what_run_refuses() {
         ),
     ] {
         let site = site("refused", &pipeline("recordings", &from, &to), more);
-        let (checked, ran) = (site.run("check", &["-v"]), site.run("run", &[]));
+        let checked = site.run("check", &["-v"]);
+        let ran = site.run("run", &[]);
         assert!(
             checked.code == Some(1) && checked.stdout.contains(why),
             "{why}: {}",
@@ -357,17 +363,14 @@ fn check_names_what_run_refuses() {
 
 #[test]
 fn a_recording_with_only_an_end_event_arrives_without_a_listing() {
-    let (log, copy, dir) = (
-        TestAuditLog::create(AuditBackend::Postgresql),
-        TestAuditLog::create(AuditBackend::Dynamodb),
-        tempfile::tempdir().unwrap(),
-    );
-    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+    let log = TestAuditLog::create(AuditBackend::Postgresql);
+    let copy = TestAuditLog::create(AuditBackend::Dynamodb);
+    let dir = tempfile::tempdir().unwrap();
+    let from = dir.path().join("from");
+    let to = dir.path().join("to");
     write(&from.join("old.tar"), b"old");
-    let (audit, recordings) = (
-        log.pipeline(&copy),
-        pipeline("recordings", &uri(&from), &uri(&to)),
-    );
+    let audit = log.pipeline(&copy);
+    let recordings = pipeline("recordings", &uri(&from), &uri(&to));
     let announced_by = audit
         .lines()
         .next()
@@ -410,14 +413,16 @@ fn a_recording_with_only_an_end_event_arrives_without_a_listing() {
 
 #[test]
 fn summaries_follow_teleports_rule_through_s3_and_folders() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     let [first, last] = ["first", "last"].map(|name| dir.path().join(name));
     let route = |from: &str, to: &str| site("summaries", &pipeline("recordings", from, to), &[]);
     let sites = [
         route(&uri(&first), &s3.uri("middle")),
         route(&s3.uri("middle"), &uri(&last)),
     ];
-    let (name, pending) = ("a.summary.json", "pending/a.summary.json");
+    let name = "a.summary.json";
+    let pending = "pending/a.summary.json";
     let metadata = || {
         s3.call("head_object", &json!({"Bucket": "middle", "Key": name}))["Metadata"].to_string()
     };
@@ -470,11 +475,9 @@ fn summaries_follow_teleports_rule_through_s3_and_folders() {
 #[test]
 fn a_whole_summary_wins_over_a_truncated_one_whichever_is_newer() {
     let dir = tempfile::tempdir().unwrap();
-    let (from, to, name) = (
-        dir.path().join("from"),
-        dir.path().join("to"),
-        "a.summary.json",
-    );
+    let from = dir.path().join("from");
+    let to = dir.path().join("to");
+    let name = "a.summary.json";
     let site = site(
         "truncated",
         &pipeline("recordings", &uri(&from), &uri(&to)),
@@ -504,17 +507,16 @@ fn a_whole_summary_wins_over_a_truncated_one_whichever_is_newer() {
 #[test]
 fn an_abandoned_upload_hides_no_recording() {
     let dir = tempfile::tempdir().unwrap();
-    let (from, to) = (dir.path().join("from"), dir.path().join("to"));
+    let from = dir.path().join("from");
+    let to = dir.path().join("to");
     for (name, part) in [
         ("empty", None),
         ("equal", Some("whole")),
         ("other", Some("another try")),
         ("half", Some("whole?")),
     ] {
-        let (recording, upload) = (
-            from.join(format!("{name}.tar")),
-            from.join("multi/7").join(name),
-        );
+        let recording = from.join(format!("{name}.tar"));
+        let upload = from.join("multi/7").join(name);
         write(&recording, b"whole");
         fs::File::open(recording)
             .unwrap()
@@ -597,10 +599,8 @@ fn clone_fails_if_it_leaves_out_an_object() {
 
 #[test]
 fn a_restored_object_is_copied_and_a_store_without_conditions_is_refused() {
-    let ([odd, _], dir) = (
-        odd_bucket(&json!([["a.tar", "GLACIER", 200]])),
-        tempfile::tempdir().unwrap(),
-    );
+    let [odd, _] = odd_bucket(&json!([["a.tar", "GLACIER", 200]]));
+    let dir = tempfile::tempdir().unwrap();
     site(
         "restored",
         &pipeline("recordings", &odd, &uri(dir.path())),
@@ -633,8 +633,9 @@ fn attributes() -> Value {
 pub fn put_with_attributes(s3: &S3Server, bucket: &str) {
     for (key, size) in ATTRIBUTED {
         let mut put = attributes();
-        (put["Bucket"], put["Key"], put["Body"]) =
-            (bucket.into(), key.into(), "x".repeat(size).into());
+        put["Bucket"] = bucket.into();
+        put["Key"] = key.into();
+        put["Body"] = "x".repeat(size).into();
         put["Tagging"] = "legal%20hold=a%2Fb".into();
         s3.call("put_object", &put);
     }
@@ -663,7 +664,8 @@ pub fn assert_attributes(s3: &S3Server, bucket: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn metadata_and_tags_arrive_also_through_a_folder_and_gcs() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
+    let s3 = S3Server::start();
+    let dir = tempfile::tempdir().unwrap();
     ["first", "google"]
         .iter()
         .for_each(|bucket| s3.create(bucket));

@@ -72,10 +72,8 @@ fn a_repair_returns_only_when_it_is_durable() {
 #[test]
 #[ignore = "make test-long"]
 fn a_partial_update_of_a_missing_row_names_the_repair() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "missing"),
-        PgDb::empty(postgres::secondary(), "missing"),
-    );
+    let source = PgDb::empty(postgres::primary(), "missing");
+    let sink = PgDb::empty(postgres::secondary(), "missing");
     // PostgreSQL stores a large value outside its row if it does not compress. An update of another column
     // does not include it.
     source.run("create table big (id int primary key, small int, large text)");
@@ -159,10 +157,8 @@ fn rows_that_may_be_foreign_are_kept_after_a_gap_and_reported() {
 #[test]
 #[ignore = "make test-long"]
 fn tables_with_a_locale_key_order_are_resynced_during_writes() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "collated"),
-        PgDb::empty(postgres::secondary(), "collated"),
-    );
+    let source = PgDb::empty(postgres::primary(), "collated");
+    let sink = PgDb::empty(postgres::secondary(), "collated");
     source.run(
         "create table t (k text collate \"en-x-icu\" primary key, n int not null, v text);
          insert into t select (array['a', 'B', 'ä', 'Ö'])[i % 4 + 1] || md5(i::text), i, repeat(md5(i::text), 10)

@@ -107,7 +107,8 @@ fn a_dry_run_counts_changes_and_writes_nothing() {
     let past = FinishedJournal::made("replay-dry", source, 3, RestoreBackend::write);
     let dst = past.empty("dst");
     past.aim(&dst, "exclude: [\"/tokens/\"]");
-    let (from, until) = (past.moments[0].at.as_str(), past.moments[1].at.as_str());
+    let from = past.moments[0].at.as_str();
+    let until = past.moments[1].at.as_str();
     let told = past
         .site
         .done("replay", &["--since", from, "--until", until, "--dry-run"]);

@@ -6,10 +6,8 @@ use driftless_testkit::until::PATIENCE;
 
 fn site(hint: &str) -> (TestSite, SqliteDb, SqliteDb) {
     let site = TestSite::new(hint, "");
-    let (source, sink) = (
-        SqliteDb::create(site.folder().join("src"), &items(5)),
-        SqliteDb::at(site.folder().join("dst")),
-    );
+    let source = SqliteDb::create(site.folder().join("src"), &items(5));
+    let sink = SqliteDb::at(site.folder().join("dst"));
     site.configure(&format!(
         "name: a\nsrc: {}\ndst: {}\n",
         source.yaml(),

@@ -352,7 +352,8 @@ fn a_killed_restore_continues_only_to_the_same_moment() {
         &items(pick(2_000, 100_000)),
     ));
     let past = FinishedJournal::made("restore-killed", source, 2, RestoreBackend::write);
-    let (first, second) = (&past.moments[0], &past.moments[1]);
+    let first = &past.moments[0];
+    let second = &past.moments[1];
     let dst = past.empty("dst");
     past.aim(&dst, "");
     past.site
@@ -422,7 +423,8 @@ fn raw_tables_can_be_restored_and_replayed_with_partial_updates() {
         let side = |url: &str, rest: &str| {
             format!("{{ type: postgresql, conn_string: {url:?}, layout: raw{rest} }}")
         };
-        let (src, dst) = (side(src, ", tables: [\"public.*\"]"), side(dst, ""));
+        let src = side(src, ", tables: [\"public.*\"]");
+        let dst = side(dst, "");
         format!(
             "name: r\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 1s }}\n"
         )
@@ -553,7 +555,8 @@ fn the_journal_and_the_status_of_another_source_are_refused() {
         let dst = SqliteDb::at(folder.path().join(dst)).yaml();
         format!("src: {src}\ndst: {dst}\njournal: {{ enabled: true, snapshot_every: 2s }}\n")
     };
-    let (one, other) = (source("one"), source("other"));
+    let one = source("one");
+    let other = source("other");
     let site = TestSite::new("unnamed", &yaml(&one, "copy"));
     let program = site.start("run", &[]);
     site.wait("there is a snapshot", PATIENCE, || {

@@ -51,13 +51,12 @@ fn names(folder: &Path) -> Vec<String> {
 
 #[test]
 fn no_command_follows_a_link_in_the_state() {
-    let ((site, sink), elsewhere) = (site("links"), tempfile::tempdir().unwrap());
+    let (site, sink) = site("links");
+    let elsewhere = tempfile::tempdir().unwrap();
     site.done("clone", &[]);
     sink.delete("/apps/foo");
-    let (state, precious) = (
-        site.folder().join("state/copy"),
-        elsewhere.path().join("precious"),
-    );
+    let state = site.folder().join("state/copy");
+    let precious = elsewhere.path().join("precious");
     fs::write(&precious, "precious").unwrap();
     let refused = |verb: &str| {
         let done = site.run(verb, &[]);
@@ -216,10 +215,8 @@ fn the_dry_run_fails_when_the_promotion_would() {
     hand_over(&site);
     site.done("clone", &[]);
     fs::remove_dir_all(site.folder().join("src")).unwrap();
-    let (state, owner) = (
-        site.folder().join("state"),
-        site.folder().join("state/copy/owner"),
-    );
+    let state = site.folder().join("state");
+    let owner = site.folder().join("state/copy/owner");
     let both_exit_with = |code, why: &str| {
         for options in [&["--dry-run", "--source-lost"][..], &["--source-lost"]] {
             let done = site.run("promote", options);

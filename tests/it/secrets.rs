@@ -112,7 +112,8 @@ fn route(route: &str, source: &RouteSide, sink: &RouteSide) {
     drop(site.run("status", &[]));
     drop(site.run("forget --slot-only", &[]));
 
-    let (log, pages) = (site.log(), site.pages());
+    let log = site.log();
+    let pages = site.pages();
     for said in ["TRACE", "commit landed", "gap: the replica lacks changes"] {
         assert!(
             log.contains(said),

@@ -308,7 +308,8 @@ fn a_destination_without_the_clusters_name_must_hold_an_older_state() {
 fn a_copy_survives_when_another_cluster_replaces_its_source() {
     let folder = tempfile::tempdir().unwrap();
     let place = folder.path().join("src");
-    let (ours, other) = (cluster("planted-one"), cluster("planted-other"));
+    let ours = cluster("planted-one");
+    let other = cluster("planted-other");
     let role = crate::promote::item("/roles/newer/params", &serde_json::json!({}));
     let all: Vec<TeleportItem> = items(300).into_iter().chain([ours.clone(), role]).collect();
     let source = SqliteDb::create(&place, &all);
@@ -415,10 +416,8 @@ fn tables_dropped_from_a_copy_are_copied_again() {
     );
 
     let sink = PgDb::empty(postgres::secondary(), "seeded_gone_raw");
-    let (src, dst) = (
-        side(&source, ", layout: raw, tables: [public.t]"),
-        side(&sink, ", layout: raw"),
-    );
+    let src = side(&source, ", layout: raw, tables: [public.t]");
+    let dst = side(&sink, ", layout: raw");
     comes_back(
         "gone-raw",
         &src,

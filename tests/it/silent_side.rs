@@ -356,10 +356,8 @@ fn a_stop_while_the_destination_is_down_loses_nothing() {
 #[test]
 fn a_source_file_missing_at_a_restart_is_waited_for() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (
-        SqliteDb::create(folder.path().join("src"), &items(20)),
-        SqliteDb::at(folder.path().join("dst")),
-    );
+    let source = SqliteDb::create(folder.path().join("src"), &items(20));
+    let sink = SqliteDb::at(folder.path().join("dst"));
     let site = TestSite::new(
         "unmounted",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),

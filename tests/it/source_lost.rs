@@ -204,10 +204,8 @@ fn following(
 /// The running process has lost its connections, and waits for new ones. No timeout helps it within the test.
 fn promote_does_not_wait(region: &ProxiedSource, has_journal: bool) {
     let folder = tempfile::tempdir().unwrap();
-    let (sink, name) = (
-        SqliteDb::at(folder.path()),
-        format!("silent-{}-{has_journal}", region.hint),
-    );
+    let sink = SqliteDb::at(folder.path());
+    let name = format!("silent-{}-{has_journal}", region.hint);
     let endless = "login=1h,connect=1h,request=1h,watch=1h,leave=1h,facts=1h,answer=1h";
     let (site, running) = following(&name, &region.src, &sink, has_journal, endless);
     let epoch = site.status()["epoch"].as_u64();
@@ -251,10 +249,8 @@ fn promote_does_not_wait_for_a_silent_dynamodb() {
 
 fn outage(region: &ProxiedSource, has_journal: bool) {
     let folder = tempfile::tempdir().unwrap();
-    let (sink, name) = (
-        SqliteDb::at(folder.path()),
-        format!("outage-{}", region.hint),
-    );
+    let sink = SqliteDb::at(folder.path());
+    let name = format!("outage-{}", region.hint);
     let (site, running) = following(
         &name,
         &region.src,
@@ -301,10 +297,8 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
 
     fn seconds(source: &str, moment: u64) -> f64 {
         let folder = tempfile::tempdir().unwrap();
-        let (sink, name) = (
-            SqliteDb::at(folder.path().join("dst")),
-            format!("dropped-{source}-{moment}"),
-        );
+        let sink = SqliteDb::at(folder.path().join("dst"));
+        let name = format!("dropped-{source}-{moment}");
         let file = SqliteDb::create(folder.path().join("src"), &cluster_items());
         let region = match source {
             "postgresql" | "postgresql-journal" => Some(postgresql()),
@@ -367,7 +361,8 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
 
 #[test]
 fn clone_stops_while_it_connects_to_a_silent_source() {
-    let (region, folder) = (postgresql(), tempfile::tempdir().unwrap());
+    let region = postgresql();
+    let folder = tempfile::tempdir().unwrap();
     let site = TestSite::new(
         "silent-clone",
         &format!(
@@ -396,11 +391,9 @@ fn clone_stops_while_it_connects_to_a_silent_source() {
 fn a_far_replica_gets_the_last_changes_before_it_is_promoted() {
     for (name, options) in [("far_lost", &["--source-lost"][..]), ("far_planned", &[])] {
         let link = driftless_testkit::latency_link::LatencyLink::to(postgres::primary().port);
-        let (site, sink, way) = (
-            TestSite::new(name, ""),
-            PgDb::empty(postgres::primary(), name),
-            FaultProxy::to(link.port),
-        );
+        let site = TestSite::new(name, "");
+        let sink = PgDb::empty(postgres::primary(), name);
+        let way = FaultProxy::to(link.port);
         let source = crate::brake::side(&site, "sqlite", "src", Some(&cluster_items()));
         site.configure(&format!(
             "name: {name}\nsrc: {}\ndst: {}\n",

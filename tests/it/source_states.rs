@@ -58,7 +58,8 @@ fn sh(script: &str) {
 impl DisasterFixture {
     fn new(backend: &str, harm: SourceDamage) -> Self {
         let name = format!("{backend}_{harm:?}").to_lowercase();
-        let (site, backup) = (TestSite::new(&name, ""), cluster_items());
+        let site = TestSite::new(&name, "");
+        let backup = cluster_items();
         let source = match backend {
             "sqlite" => RouteSide::sqlite(&site.folder().join("src"), Some(&backup)),
             "postgresql" => RouteSide::pg(postgres::primary(), &name, Some(&backup)),
@@ -183,7 +184,8 @@ impl DisasterFixture {
 
 fn survives(backend: &str, harm: SourceDamage) {
     let disaster = DisasterFixture::new(backend, harm);
-    let (DisasterFixture { site, sink, .. }, _harm) = (&disaster, disaster.harm(harm));
+    let DisasterFixture { site, sink, .. } = &disaster;
+    let _harm = disaster.harm(harm);
     let before = sink.dump(now_us());
     let (state, timing) = match harm {
         Refuses | Silent => ("silent", "answer=3s"),
@@ -195,10 +197,8 @@ fn survives(backend: &str, harm: SourceDamage) {
     };
     site.timing(timing);
     let both = |options: &[&str], code| {
-        let (dry, real) = (
-            site.run("promote", &[options, &["--dry-run"]].concat()),
-            site.run("promote", options),
-        );
+        let dry = site.run("promote", &[options, &["--dry-run"]].concat());
+        let real = site.run("promote", options);
         assert_eq!(
             (dry.code, real.code),
             (Some(code), Some(code)),
@@ -305,16 +305,12 @@ fn every_state_of_dynamodb() {
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_that_are_written_or_emptied_are_refused() {
-    let (source, sink) = (
-        RouteSide::pg(postgres::primary(), "raw_written", Some(&cluster_items())),
-        RouteSide::pg(postgres::secondary(), "raw_written", None),
-    );
-    let (src, dst) = (
-        source
-            .yaml()
-            .replace(" }", ", layout: raw, tables: [public.kv] }"),
-        sink.yaml().replace(" }", ", layout: raw }"),
-    );
+    let source = RouteSide::pg(postgres::primary(), "raw_written", Some(&cluster_items()));
+    let sink = RouteSide::pg(postgres::secondary(), "raw_written", None);
+    let src = source
+        .yaml()
+        .replace(" }", ", layout: raw, tables: [public.kv] }");
+    let dst = sink.yaml().replace(" }", ", layout: raw }");
     let site = TestSite::new(
         "raw-written",
         &format!("name: raw-written\nsrc: {src}\ndst: {dst}\n"),
@@ -355,7 +351,8 @@ fn raw_tables_that_are_written_or_emptied_are_refused() {
 #[test]
 fn a_source_that_is_harmed_while_the_operator_answers_is_not_used() {
     let disaster = DisasterFixture::new("sqlite", Empty);
-    let (site, before) = (&disaster.site, disaster.sink.dump(now_us()));
+    let site = &disaster.site;
+    let before = disaster.sink.dump(now_us());
     let waiting = site.spawn_until(site.command("promote", &[]), "promote-confirmed", 1);
     disaster.harm(Empty);
     waiting.thaw();

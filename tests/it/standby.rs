@@ -15,10 +15,8 @@ use crate::promote::{assert_says, cluster_items, heartbeat, item};
 /// A cluster in SQLite with `more` items, and its replica. `keys` are added to the configuration.
 pub fn cloned(name: &str, more: &[TeleportItem], keys: &str) -> (TestSite, SqliteDb, SqliteDb) {
     let site = TestSite::new(name, "");
-    let (source, sink) = (
-        SqliteDb::create(site.folder().join("src"), &cluster_items()),
-        SqliteDb::at(site.folder().join("dst")),
-    );
+    let source = SqliteDb::create(site.folder().join("src"), &cluster_items());
+    let sink = SqliteDb::at(site.folder().join("dst"));
     more.iter().for_each(|one| source.put(one));
     site.configure(&format!(
         "name: {name}\nsrc: {}\ndst: {}\n{keys}",
@@ -152,10 +150,8 @@ fn a_standby_that_would_reset_settings_or_shorten_retention_is_found() {
 #[test]
 #[ignore = "make test-long"]
 fn keys_that_the_standby_cannot_use_are_found() {
-    let (west, hsm) = (
-        "ca_key_params: {aws_kms: {region: us-west-2}}",
-        "ca_key_params: {pkcs11: {slot_number: 0}}",
-    );
+    let west = "ca_key_params: {aws_kms: {region: us-west-2}}";
+    let hsm = "ca_key_params: {pkcs11: {slot_number: 0}}";
     let kms = |id| format!("awskms:arn:aws:kms:us-east-1:1:key/{id}");
     let pkcs11 = |id| format!("pkcs11:{}", json!({"host_id": id}));
     let (site, ..) = cloned("keys", &[host_authority(&pkcs11("a"), &json!(null))], "");
@@ -331,10 +327,8 @@ fn without_a_standby_file_the_printed_keys_keep_the_audit_settings() {
         &[from_file("/cluster_configuration/audit", &uris)],
         "",
     );
-    let (old, new) = (
-        TestAuditLog::create(AuditBackend::Postgresql),
-        TestAuditLog::absent(AuditBackend::Postgresql),
-    );
+    let old = TestAuditLog::create(AuditBackend::Postgresql);
+    let new = TestAuditLog::absent(AuditBackend::Postgresql);
     site.configure(&format!(
         "pipelines:\n- {{name: keys, src: {}, dst: {}}}\n- {{name: keys-audit, src: {}, dst: {}}}",
         source.yaml(),

@@ -196,7 +196,8 @@ fn period(past: &FinishedJournal, since: usize, until: usize) -> [&str; 7] {
 #[ignore = "make test-long"]
 fn the_recipe_works_as_printed() {
     let folder = tempfile::tempdir().unwrap();
-    let ((past, _), own) = (production(&folder), cluster("tester"));
+    let (past, _) = production(&folder);
+    let own = cluster("tester");
     let test = SqliteDb::create(past.site.folder().join("backend"), &own);
     let fill = |more: &str| {
         std::fs::write(
@@ -215,10 +216,8 @@ fn the_recipe_works_as_printed() {
     };
     let filled = fill("");
     let [alice, bob, carol, list] = [ALICE, BOB, CAROL, "ops"].map(|name| pseudonym(&past, name));
-    let (users, others) = (
-        [user(&alice, &alice), user(&carol, &bob)],
-        references(&alice, &bob, &list, "redacted"),
-    );
+    let users = [user(&alice, &alice), user(&carol, &bob)];
+    let others = references(&alice, &bob, &list, "redacted");
     let mut expected: BTreeMap<_, _> = own
         .iter()
         .chain(&users)

@@ -178,10 +178,8 @@ fn secrets_of_on_promote_are_not_in_the_list_of_processes() {
 #[test]
 #[ignore = "make test-long"]
 fn name_of_a_table_forges_no_line_and_controls_no_terminal() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "forged"),
-        PgDb::empty(postgres::secondary(), "forged"),
-    );
+    let source = PgDb::empty(postgres::primary(), "forged");
+    let sink = PgDb::empty(postgres::secondary(), "forged");
     let table = |name: &str| format!(r#"U&"{name}\000aFORGED\000d\001b[2J\009b\202e\2028""#);
     source.run(&format!(
         "create table {0} (id int primary key); insert into {0} values (1)",

@@ -7,10 +7,8 @@ use driftless_testkit::until::PATIENCE;
 
 /// Two databases, the source with these tables, and a site that copies the tables that match `patterns`.
 fn route(name: &str, tables: &str, patterns: &str) -> (PgDb, PgDb, TestSite) {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), name),
-        PgDb::empty(postgres::secondary(), name),
-    );
+    let source = PgDb::empty(postgres::primary(), name);
+    let sink = PgDb::empty(postgres::secondary(), name);
     source.run(tables);
     let site = TestSite::new(name, &yaml(name, &source.url(), &sink, patterns));
     (source, sink, site)

@@ -55,7 +55,8 @@ impl RetryBackoff {
         mut attempt: impl FnMut() -> F,
         mut should_retry: impl FnMut(&F::Output) -> bool,
     ) -> F::Output {
-        let (begun, mut failures) = (tokio::time::Instant::now(), 0);
+        let begun = tokio::time::Instant::now();
+        let mut failures = 0;
         loop {
             match attempt().await {
                 outcome
@@ -79,7 +80,8 @@ mod tests {
 
     #[test]
     fn pause_doubles_up_to_a_limit() {
-        let (first, longest) = (Duration::from_millis(50), Duration::from_secs(5));
+        let first = Duration::from_millis(50);
+        let longest = Duration::from_secs(5);
         let pauses =
             [0, 1, 3, 6, 7, u32::MAX].map(|attempt| pause(first, longest, attempt).as_millis());
         assert_eq!(pauses, [50, 100, 400, 3200, 5000, 5000]);

@@ -74,10 +74,8 @@ impl FolderEntry {
 
     /// Opens the file, unless it is a link. Never waits for the other end of a named pipe.
     pub fn open(&self, flags: OFlags) -> io::Result<File> {
-        let (flags, mode) = (
-            flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC,
-            Mode::from_raw_mode(FILE_MODE),
-        );
+        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let mode = Mode::from_raw_mode(FILE_MODE);
         rustix::fs::openat(&self.folder, &self.name, flags, mode)
             .map(File::from)
             .map_err(|error| {

@@ -176,8 +176,9 @@ impl LaneTakeover {
         };
         admit(claim, state)?;
         let resets = replaced || record.scope.lanes != claim.scope.lanes;
-        (record.owner, record.scope, record.target) =
-            (claim.owner.clone(), claim.scope.clone(), target.to_owned());
+        record.owner = claim.owner.clone();
+        record.scope = claim.scope.clone();
+        record.target = target.to_owned();
         record.foreign |= claim.foreign;
         if resets {
             record.floor = record
@@ -190,7 +191,8 @@ impl LaneTakeover {
         }
         let lane = &mut record.lanes[usize::from(claim.lane)];
         let creates = lane.epoch == 0;
-        (lane.epoch, lane.keepalive) = (lane.epoch.max(record.floor) + 1, 0);
+        lane.epoch = lane.epoch.max(record.floor) + 1;
+        lane.keepalive = 0;
         Ok(Self {
             lane: lane.clone(),
             record,
@@ -270,7 +272,8 @@ mod tests {
         seen_epoch: Option<u64>,
         seen_commit: Option<u64>,
     ) -> LaneClaim {
-        let (pipeline, owner) = (PipelineId::new("s"), OwnerId("me".into()));
+        let pipeline = PipelineId::new("s");
+        let owner = OwnerId("me".into());
         let scope = PipelineScope {
             layout: "items".into(),
             extent: String::new(),

@@ -57,7 +57,9 @@ pub trait RowTransform: Send + Sync {
         fill_bytes: usize,
     ) -> BoxedFuture<'a, ChangeBatch> {
         Box::pin(async move {
-            let (mut page, mut at, mut fill) = (batch, after.clone(), fill_bytes);
+            let mut page = batch;
+            let mut at = after.clone();
+            let mut fill = fill_bytes;
             loop {
                 page = store.scan(range, &at, page, fill).await?;
                 self.rows(&mut page)?;

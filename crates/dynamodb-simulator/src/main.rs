@@ -107,10 +107,8 @@ async fn run(arguments: &SimulatorArgs) -> Result<(), String> {
     // A script may stop the program as soon as the address is printed. So catch signals first.
     let caught =
         |kind| signal(kind).map_err(|error: io::Error| format!("listen for signals: {error}"));
-    let (mut interrupt, mut terminate) = (
-        caught(SignalKind::interrupt())?,
-        caught(SignalKind::terminate())?,
-    );
+    let mut interrupt = caught(SignalKind::interrupt())?;
+    let mut terminate = caught(SignalKind::terminate())?;
     if arguments.json {
         println!("{}", json!({ "event": "listening", "address": address }));
     } else {

@@ -150,7 +150,8 @@ impl DecimalNumber {
         }
         let low = lowest(self).min(lowest(other));
         let high = self.exponent.max(other.exponent) + 1;
-        let (a, b) = (self.aligned(low, high), other.aligned(low, high));
+        let a = self.aligned(low, high);
+        let b = other.aligned(low, high);
         if self.negative == other.negative {
             return Self::new(self.negative, added(&a, &b), high);
         }
@@ -195,7 +196,8 @@ fn added(a: &[u8], b: &[u8]) -> Vec<u8> {
     let mut carry = 0;
     for at in (0..a.len()).rev() {
         let digit = a[at] + b[at] + carry;
-        (sum[at], carry) = (digit % 10, digit / 10);
+        sum[at] = digit % 10;
+        carry = digit / 10;
     }
     sum
 }

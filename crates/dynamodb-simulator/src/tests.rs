@@ -297,7 +297,8 @@ fn disabled_stream_stays_readable_for_a_day() {
     let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
     ask.put(1, "a");
-    let (arn, shard) = (ask.arn(), id(&ask.shards()[0]));
+    let arn = ask.arn();
+    let shard = id(&ask.shards()[0]);
     ask.call(
         "UpdateTable",
         &json!({"TableName": "tab", "StreamSpecification": {"StreamEnabled": false}}),
@@ -356,7 +357,8 @@ fn listings_have_pages_of_100_and_a_parent_filter() {
     ask.table("tab");
     ask.now += 22 * HOUR;
     let arn = ask.arn();
-    let (mut all, mut after) = (Vec::new(), Json::Null);
+    let mut all = Vec::new();
+    let mut after = Json::Null;
     loop {
         ask.now += 1;
         let page = ask.call(
@@ -396,7 +398,8 @@ fn listings_have_pages_of_100_and_a_parent_filter() {
 fn describe_stream_and_get_records_are_rate_limited() {
     let mut ask = Ask::new(SimulatorOptions::default());
     ask.table("tab");
-    let (arn, shard) = (ask.arn(), id(&ask.shards()[0]));
+    let arn = ask.arn();
+    let shard = id(&ask.shards()[0]);
     ask.now += 1000;
     for _ in 0..10 {
         ask.call("DescribeStream", &json!({"StreamArn": arn}));
@@ -594,7 +597,8 @@ fn query_pages_continue_in_both_directions() {
         ask.put(r, "x");
     }
     for forward in [true, false] {
-        let (mut seen, mut start) = (Vec::new(), Json::Null);
+        let mut seen = Vec::new();
+        let mut start = Json::Null;
         loop {
             let page = ask.call(
                 "Query",
@@ -630,7 +634,8 @@ fn scan_segments_together_cover_the_table_once() {
         let item = json!({"h": {"S": format!("h{n}")}, "r": {"N": "1"}});
         ask.call("PutItem", &json!({"TableName": "tab", "Item": item}));
     }
-    let (mut seen, mut filled) = (0, 0);
+    let mut seen = 0;
+    let mut filled = 0;
     for segment in 0..4 {
         let mut start = Json::Null;
         loop {

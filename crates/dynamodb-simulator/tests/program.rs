@@ -31,7 +31,8 @@ fn serves_until_a_signal_and_refuses_an_occupied_port() {
     let address = line["address"].as_str().unwrap();
 
     let mut stream = TcpStream::connect(address).unwrap();
-    let (path, body) = ("/_simulator/advance", r#"{"seconds":60}"#);
+    let path = "/_simulator/advance";
+    let body = r#"{"seconds":60}"#;
     let length = body.len();
     write!(stream, "POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
         .unwrap();

@@ -132,7 +132,8 @@ impl AuditEventCodec for DynamoAuditCodec {
             _ => string("Fields")
                 .and_then(|text| Some((serde_json::from_str(text).ok()?, Some(text.clone()))))?,
         };
-        let (partition, index) = (string(SESSION)?, number(INDEX)?.parse().ok()?);
+        let partition = string(SESSION)?;
+        let index = number(INDEX)?.parse().ok()?;
         let (session, id) = identify(partition, index, &fields);
         let created = seconds(number(CREATED)?)?.checked_mul(SECOND)?;
         // Use the origin only if it matches the item's key. Otherwise a copy of an item under another key would get the
@@ -351,10 +352,8 @@ mod tests {
     const ID: &str = "7d0f3c52-9a41-4b6e-8c27-5e1d0a9b3f64";
 
     fn event(session: Option<&str>, id: Uuid, fields: &Value) -> AuditEvent {
-        let (fields, session) = (
-            fields.as_object().unwrap().clone(),
-            session.map(str::to_owned),
-        );
+        let fields = fields.as_object().unwrap().clone();
+        let session = session.map(str::to_owned);
         let expires = Some(T + 365 * 86_400 * SECOND);
         AuditEvent {
             time: T,
@@ -397,10 +396,8 @@ mod tests {
 
     #[test]
     fn a_login_becomes_the_item_that_teleport_writes() {
-        let (s, n) = (
-            |text: &str| AttributeValue::S(text.into()),
-            |text: &str| AttributeValue::N(text.into()),
-        );
+        let s = |text: &str| AttributeValue::S(text.into());
+        let n = |text: &str| AttributeValue::N(text.into());
         let wanted = [
             ("SessionID", s(ID)),
             ("EventIndex", n("0")),
@@ -423,10 +420,8 @@ mod tests {
 
     #[test]
     fn legacy_fields_keep_their_text_and_give_the_exact_time() {
-        let (codec, text) = (
-            DynamoAuditCodec::new().unwrap(),
-            r#"{"time": "2026-04-01T12:00:00.1234567Z"}"#,
-        );
+        let codec = DynamoAuditCodec::new().unwrap();
+        let text = r#"{"time": "2026-04-01T12:00:00.1234567Z"}"#;
         let mut old = item(&event(None, ID.parse().unwrap(), &json!({})));
         old.remove(FIELDS);
         let read = |item: &ItemAttributes| {

@@ -421,7 +421,8 @@ mod tests {
             ("c", AttributeValue::S("text".into())),
             ("d", AttributeValue::Null(true)),
         ]);
-        let (bytes, mut found) = (encoded(&all), Vec::new());
+        let bytes = encoded(&all);
+        let mut found = Vec::new();
         each(&bytes, |name, value| found.push((name, value))).unwrap();
         let wanted = [
             ("a", AttributeRef::Other),

@@ -106,14 +106,12 @@ mod tests {
     #[test]
     fn quick_size_check_never_accepts_a_too_large_row() {
         let sized = |key: &[u8], value: usize| {
-            let (mut bytes, item) = (
-                Vec::new(),
-                BackendItem {
-                    value: vec![7; value],
-                    expires: Some(1),
-                    revision: vec![b'7'; 36],
-                },
-            );
+            let mut bytes = Vec::new();
+            let item = BackendItem {
+                value: vec![7; value],
+                expires: Some(1),
+                revision: vec![b'7'; 36],
+            };
             from_item(&item, 0, &mut bytes).unwrap();
             (
                 surely_fits(key, &bytes),

@@ -198,7 +198,8 @@ fn check_reading(table: &DescribedTable, options: &DynamoOptions, found: &mut Ve
 
 /// Says how driftless will find the table's changes, and checks that it can.
 async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut Vec<CheckFinding>) {
-    let (options, limit) = (access.options(), access.reads().units());
+    let options = access.options();
+    let limit = access.reads().units();
     let take = cost::read_time(limit, table.bytes);
     let passes = cost::pace(options, limit, table.bytes, take).feed(take);
     if options.changes == CaptureSetting::Compare {
@@ -218,7 +219,8 @@ async fn check_stream(access: &TableClient, table: &DescribedTable, found: &mut 
             ));
         }
     };
-    let (streams, reader) = (StreamsClient::new(access), TableReader::new(access));
+    let streams = StreamsClient::new(access);
+    let reader = TableReader::new(access);
     let (listing, servers) = match tokio::join!(streams.list(&arn), reader.servers()) {
         (Ok(listing), servers) => (listing, servers.map_or(0, |servers| servers.len())),
         (Err(error), _) => return found.push(CheckFinding::of_error(&error)),

@@ -263,10 +263,8 @@ async fn remove(
     const AT_ONCE: usize = 8;
     stream::iter(records.cloned().map(Ok).collect::<Vec<_>>())
         .try_for_each_concurrent(AT_ONCE, |record| async move {
-            let (table, key) = (
-                &access.options().checkpoints,
-                ledger::key(pipeline.as_str(), &record),
-            );
+            let table = &access.options().checkpoints;
+            let key = ledger::key(pipeline.as_str(), &record);
             let delete = |client: Client| {
                 client
                     .delete_item()
@@ -365,10 +363,8 @@ fn release(access: &TableClient, pipeline: &PipelineId) -> Result<TransactWriteI
 impl ControlStore for TableClient {
     fn load(&self) -> BoxedFuture<'_, Option<String>> {
         Box::pin(async {
-            let (table, key) = (
-                &self.options().checkpoints,
-                ledger::key(ledger::CONTROL, self.table()),
-            );
+            let table = &self.options().checkpoints;
+            let key = ledger::key(ledger::CONTROL, self.table());
             let get = |client: Client| {
                 client
                     .get_item()
@@ -398,10 +394,8 @@ impl ControlStore for TableClient {
             }
             crate::create_tables::checkpoint_table(self).await?;
             // With one token for all attempts, DynamoDB reports success if only an answer was lost.
-            let (action, token) = (
-                record.action(&self.options().checkpoints)?,
-                uuid::Uuid::new_v4().to_string(),
-            );
+            let action = record.action(&self.options().checkpoints)?;
+            let token = uuid::Uuid::new_v4().to_string();
             let send = |client: Client| {
                 client
                     .transact_write_items()

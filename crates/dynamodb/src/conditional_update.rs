@@ -60,7 +60,8 @@ impl ConditionalUpdate {
 
     /// Requires that the item does not exist, or that the attribute `name` equals one of `texts`.
     pub(crate) fn require_absent_or(&mut self, name: &str, texts: &[&str]) {
-        let (pipeline, short) = (self.name(ledger::PIPELINE), self.name(name));
+        let pipeline = self.name(ledger::PIPELINE);
+        let short = self.name(name);
         let values: Vec<String> = (0..texts.len())
             .map(|index| format!(":or{index}"))
             .collect();

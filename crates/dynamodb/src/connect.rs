@@ -221,7 +221,8 @@ impl TableClient {
     /// Returns the client for the table, and creates it on first use.
     pub async fn client(&self) -> Result<&Client> {
         let make = || async {
-            let (found, options) = (&self.session().await?.config, self.options());
+            let found = &self.session().await?.config;
+            let options = self.options();
             let mut config = aws_sdk_dynamodb::config::Builder::from(found)
                 .interceptor(self.0.address.clone())
                 .retry_config(RetryConfig::disabled())
@@ -240,7 +241,8 @@ impl TableClient {
     /// Returns the client for the table's stream, and creates it on first use.
     pub async fn streams(&self) -> Result<&aws_sdk_dynamodbstreams::Client> {
         let make = || async {
-            let (found, options) = (&self.session().await?.config, self.options());
+            let found = &self.session().await?.config;
+            let options = self.options();
             let mut config = aws_sdk_dynamodbstreams::config::Builder::from(found)
                 .interceptor(self.0.stream_address.clone())
                 .retry_config(RetryConfig::disabled())
@@ -290,7 +292,8 @@ impl TableClient {
     {
         let client = self.client().await?;
         let attempt = move || {
-            let (asked, answer) = (Instant::now(), Box::pin(request(client.clone())));
+            let asked = Instant::now();
+            let answer = Box::pin(request(client.clone()));
             async move { (asked, answer.await) }
         };
         let should_retry = |(asked, answer): &(Instant, SdkResult<T, E>)| {

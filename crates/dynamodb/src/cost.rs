@@ -26,10 +26,8 @@ pub(crate) fn pace(
     bytes: u64,
     took: Duration,
 ) -> PollingInterval {
-    let (units, rescan) = (
-        bytes.div_ceil(4 << 10) as f64,
-        options.timing.periods.rescan,
-    );
+    let units = bytes.div_ceil(4 << 10) as f64;
+    let rescan = options.timing.periods.rescan;
     let thrifty = Duration::from_secs_f64(units / PASS_UNITS).clamp(rescan * 2, rescan * 10);
     let interval = thrifty.max(took.max(read_time(limit, bytes)) * 2);
     PollingInterval {
@@ -52,7 +50,8 @@ pub(crate) fn stream(
     is_crowded: bool,
     may_pause: bool,
 ) -> CaptureProfile {
-    let (pause, periods) = (options.shard_pause(is_crowded), options.timing.periods);
+    let pause = options.shard_pause(is_crowded);
+    let periods = options.timing.periods;
     let giving_way = if may_pause {
         periods.give_way
     } else {

@@ -138,9 +138,8 @@ pub(crate) async fn data_table(access: &TableClient, shape: &DynamoTableShape) -
 
 /// Logs how the new table, `made`, differs from the source's table.
 fn log_differences(access: &TableClient, source: &DynamoTableShape, made: &DynamoTableShape) {
-    let (table, write) = (access.table(), |shape: &DynamoTableShape| {
-        shape.units.map(|(_, write)| write)
-    });
+    let table = access.table();
+    let write = |shape: &DynamoTableShape| shape.units.map(|(_, write)| write);
     if made.kms && access.options().kms_key.is_none() {
         tracing::warn!(
             table,
@@ -177,10 +176,8 @@ async fn warn_if_expiry_differs(access: &TableClient, source: &DynamoTableShape)
 
 /// Records in the checkpoint table that the data table is being created.
 async fn mark_unfinished(access: &TableClient) -> Result<()> {
-    let (ours, item) = (
-        &access.options().checkpoints,
-        ledger::key(ledger::UNFINISHED, access.table()),
-    );
+    let ours = &access.options().checkpoints;
+    let item = ledger::key(ledger::UNFINISHED, access.table());
     let put = |client: Client| {
         client
             .put_item()
@@ -196,10 +193,8 @@ async fn mark_unfinished(access: &TableClient) -> Result<()> {
 
 /// Whether driftless began to create the data table and has not finished it.
 async fn is_unfinished(access: &TableClient) -> Result<bool> {
-    let (ours, key) = (
-        &access.options().checkpoints,
-        ledger::key(ledger::UNFINISHED, access.table()),
-    );
+    let ours = &access.options().checkpoints;
+    let key = ledger::key(ledger::UNFINISHED, access.table());
     let get = |client: Client| {
         client
             .get_item()
@@ -217,10 +212,8 @@ async fn is_unfinished(access: &TableClient) -> Result<bool> {
 
 /// Deletes the marker that [`mark_unfinished`] wrote.
 async fn mark_finished(access: &TableClient) -> Result<()> {
-    let (ours, key) = (
-        &access.options().checkpoints,
-        ledger::key(ledger::UNFINISHED, access.table()),
-    );
+    let ours = &access.options().checkpoints;
+    let key = ledger::key(ledger::UNFINISHED, access.table());
     let delete = |client: Client| {
         client
             .delete_item()
@@ -240,14 +233,12 @@ async fn make(
     shape: &DynamoTableShape,
 ) -> Result<DescribedTable> {
     let attributes = definitions(shape)?;
-    let (key, global) = (
-        key_of(shape)?,
-        shape
-            .global
-            .iter()
-            .map(global)
-            .collect::<Result<Vec<_>>>()?,
-    );
+    let key = key_of(shape)?;
+    let global = shape
+        .global
+        .iter()
+        .map(global)
+        .collect::<Result<Vec<_>>>()?;
     let local = shape.local.iter().map(local).collect::<Result<Vec<_>>>()?;
     let units = shape.units.map(units).transpose()?;
     let billing = if units.is_some() {
@@ -328,7 +319,8 @@ async fn enable_expiry(access: &TableClient, shape: &DynamoTableShape) -> Result
         .enabled(true)
         .attribute_name(attribute)
         .build();
-    let (name, ttl) = (access.table(), ttl.map_err(|_| incomplete())?);
+    let name = access.table();
+    let ttl = ttl.map_err(|_| incomplete())?;
     let set = |client: Client| {
         client
             .update_time_to_live()
@@ -350,7 +342,8 @@ async fn enable_backups(access: &TableClient) -> Result<()> {
     let backups = PointInTimeRecoverySpecification::builder()
         .point_in_time_recovery_enabled(true)
         .build();
-    let (name, backups) = (access.table(), backups.map_err(|_| incomplete())?);
+    let name = access.table();
+    let backups = backups.map_err(|_| incomplete())?;
     let set = |client: Client| {
         client
             .update_continuous_backups()

@@ -130,10 +130,8 @@ fn read(table: &TableDescription) -> Result<DescribedTable> {
     refuse_if_locked(table)?;
     let attributes = table.attribute_definitions();
     let key = table.key_schema();
-    let (hash, range) = (
-        part(key, &KeyType::Hash, attributes),
-        part(key, &KeyType::Range, attributes),
-    );
+    let hash = part(key, &KeyType::Hash, attributes);
+    let range = part(key, &KeyType::Range, attributes);
     let hash = hash.ok_or_else(|| {
         Error::corrupt("DynamoDB's description of the table has no partition key")
     })?;

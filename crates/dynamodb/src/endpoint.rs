@@ -35,10 +35,8 @@ pub(crate) fn source(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -
 
 pub(crate) fn sink(settings: &DynamoOptions, pipeline: &PipelineOptions<'_>) -> SinkEndpoint {
     let access = access(settings, pipeline, DynamoRole::Sink, 1);
-    let (sink, store) = (
-        Arc::new(DynamoSink::new(&access)),
-        Arc::new(DynamoStore::new(&access)),
-    );
+    let sink = Arc::new(DynamoSink::new(&access));
+    let store = Arc::new(DynamoStore::new(&access));
     let capacity = ItemCapacity {
         limit: "DynamoDB accepts items of at most 400 KiB, with keys of at most 1016 bytes in UTF-8",
         largest: ItemSizeLimit::default(),
@@ -73,7 +71,8 @@ fn access(
         .filter(|_| role == DynamoRole::Sink)
         .cloned()
         .map(Box::new);
-    let (pipeline, manage_stream) = (pipeline.name.to_owned(), pipeline.manage.stream);
+    let manage_stream = pipeline.manage.stream;
+    let pipeline = pipeline.name.to_owned();
     TableClient::new(&DynamoOptions {
         pipeline,
         role,
@@ -171,8 +170,11 @@ impl BackendInspector for TableInspector {
 
     fn facts<'a>(&'a self, _tables: &'a [Arc<SourceTable>]) -> BoxedFuture<'a, SideSummary> {
         Box::pin(async {
-            let (access, mut facts) = (&self.access, SideSummary::default());
-            facts.clock_ahead = server_clock::ahead(access).await?;
+            let access = &self.access;
+            let mut facts = SideSummary {
+                clock_ahead: server_clock::ahead(access).await?,
+                ..SideSummary::default()
+            };
             // Teleport sets the expiry of its own tables, so only a raw table's expiry needs a check.
             if access.options().layout == DataLayout::Raw
                 && describe_table::describe(access, access.table())

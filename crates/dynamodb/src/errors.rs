@@ -351,11 +351,9 @@ mod tests {
     #[test]
     fn index_requirement_is_read_from_the_error_message() {
         let wants = |index: &str, attribute: &str, kind: Option<&str>| {
-            let (index, attribute, kind) = (
-                index.to_owned(),
-                attribute.to_owned(),
-                kind.map(str::to_owned),
-            );
+            let index = index.to_owned();
+            let attribute = attribute.to_owned();
+            let kind = kind.map(str::to_owned);
             Some(super::IndexMismatch {
                 index,
                 attribute,

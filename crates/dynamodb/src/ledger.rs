@@ -204,7 +204,8 @@ pub(crate) fn ahead(ahead: &InlinePositions) -> AttributeValue {
 impl DynamoLaneRecord {
     /// Decodes a lane's own item. Leaves `keepalive` and `slots` empty, because other items hold them.
     pub fn read(item: &ItemAttributes) -> Result<Self> {
-        let (epoch, number) = (number(item, "Epoch")?, number(item, "Number")?);
+        let epoch = number(item, "Epoch")?;
+        let number = number(item, "Number")?;
         Ok(Self {
             epoch,
             number,
@@ -257,11 +258,9 @@ pub(crate) fn read(items: &[ItemAttributes]) -> Result<Option<StoredPipeline<Dyn
         return Ok(None);
     };
     let mut found = manifest(main)?;
-    let (version, table_id, division) = (
-        number(main, "Version")?,
-        text(main, "TableId")?,
-        text(main, "Division")?,
-    );
+    let version = number(main, "Version")?;
+    let table_id = text(main, "TableId")?;
+    let division = text(main, "Division")?;
     let mut own = DynamoLedgerFields {
         version,
         table_id,
@@ -460,13 +459,12 @@ mod tests {
     #[test]
     fn checkpoint_is_restored_after_commits_of_any_size() {
         let name = |n: usize| PartitionId::new(format!("p{n}"));
-        let (mut lane, mut names, mut checkpoint) = (
-            DynamoLaneRecord::default(),
-            BTreeSet::new(),
-            Checkpoint::default(),
-        );
+        let mut lane = DynamoLaneRecord::default();
+        let mut names = BTreeSet::new();
+        let mut checkpoint = Checkpoint::default();
 
-        let (mut most, mut slots) = (0, 0);
+        let mut most = 0;
+        let mut slots = 0;
         for step in 0..300_usize {
             // At first many partitions move, as they do at a pin, later only a few. Some are forgotten in between.
             let moved: Vec<_> = (0..if step == 0 { 120 } else { 4 })

@@ -88,7 +88,8 @@ where
             .zip(last.chars())
             .take_while(|(one, other)| one == other)
             .count();
-        let (mut found, mut from) = (Vec::new(), whole.first.clone());
+        let mut found = Vec::new();
+        let mut from = whole.first.clone();
         while from <= last {
             let Some(keys) = self
                 .ask(&from, &whole.end, KeyQuery::First(PROBE_KEYS))
@@ -152,7 +153,8 @@ where
         count: seen.len(),
         is_split: false,
     }];
-    let (mut level, mut families) = (0..1, Vec::new());
+    let mut level = 0..1;
+    let mut families = Vec::new();
     let heavy = |all: &[KeyPrefixRange]| all.iter().filter(|branch| branch.heavy()).count();
     while (1..parts.saturating_mul(BRANCHES)).contains(&heavy(&all[level.clone()])) {
         let next = all.len();
@@ -209,7 +211,8 @@ fn evenly(branches: Vec<KeyPrefixRange>, parts: usize) -> Vec<String> {
         .sum::<usize>()
         .div_ceil(parts)
         .max(1);
-    let (mut cuts, mut passed) = (Vec::new(), 0);
+    let mut cuts = Vec::new();
+    let mut passed = 0;
     for branch in branches {
         if passed >= part * (cuts.len() + 1) && cuts.len() + 1 < parts {
             cuts.push(branch.first);

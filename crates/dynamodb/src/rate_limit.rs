@@ -51,7 +51,8 @@ impl RateLimit {
             // Start with the full burst capacity.
             state.next_at = ago(burst);
         }
-        (state.limit, state.burst) = (limit, burst);
+        state.limit = limit;
+        state.burst = burst;
     }
 
     /// Returns how many units a second may be taken; `None` if there is no limit.

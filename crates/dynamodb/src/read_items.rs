@@ -240,7 +240,8 @@ impl TableReader {
             let (items, more) = self
                 .query(&from, &to, None, left.len() * SPARSE * self.mean())
                 .await?;
-            let (read, before) = (items.len(), found.len());
+            let read = items.len();
+            let before = found.len();
             for item in items {
                 if DynamoKeyCodec::Teleport
                     .key(&item)?
@@ -284,7 +285,8 @@ impl TableReader {
             let count = (ANSWER / self.large())
                 .clamp(1, most.min(LOOKUPS * AT_ONCE))
                 .min(left.len());
-            let (now, mut unread) = (left.split_off(left.len() - count), Vec::new());
+            let now = left.split_off(left.len() - count);
+            let mut unread = Vec::new();
             for (items, keys) in
                 try_join_all(now.chunks(AT_ONCE).map(|keys| self.batch(keys.to_vec()))).await?
             {
@@ -368,7 +370,8 @@ impl TableReader {
             None => batch.push(ChangeOp::Put, false, table, &key, &bytes, 0),
         }
         let size = key.len() + bytes.len() + 64;
-        let (large, mean) = (self.large(), self.mean());
+        let large = self.large();
+        let mean = self.mean();
         // ORDERING: Relaxed: these estimates guard nothing. `large` rises at once and falls slowly.
         self.large
             .store(size.max((large * 15 + size) / 16), Ordering::Relaxed);

@@ -29,7 +29,8 @@ pub(crate) async fn read(
     has_claimed: bool,
 ) -> Result<Option<StoredPipeline<DynamoLedgerFields>>> {
     let attempt = format!("read the record of pipeline {pipeline}");
-    let (mut items, mut start) = (Vec::new(), None::<ItemAttributes>);
+    let mut items = Vec::new();
+    let mut start = None::<ItemAttributes>;
     loop {
         let query = |client: Client| {
             client
@@ -106,7 +107,8 @@ pub(crate) async fn lane(
         .unwrap_or_default()
         .into_iter()
         .map(|part| part.item);
-    let (found, keepalive) = (items.next().flatten(), items.next().flatten());
+    let found = items.next().flatten();
+    let keepalive = items.next().flatten();
     let Some(found) = found else { return Ok(None) };
     let mut lane = DynamoLaneRecord::read(&found)?;
     for (slot, item) in items

@@ -27,7 +27,8 @@ pub(crate) fn read(
     keys.accept(&["buffer_size", "poll_stream_period", "retry_period"]);
     let mut options = DynamoOptions::new("", DynamoRole::Source, &table_name(&keys)?);
     options.timing = keys.context.timing;
-    (options.layout, options.is_audit) = (dataset.layout(), dataset == DatasetKind::Audit);
+    options.layout = dataset.layout();
+    options.is_audit = dataset == DatasetKind::Audit;
     if options.is_audit {
         options.retention = keys.retention()?;
     }

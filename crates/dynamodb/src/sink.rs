@@ -120,7 +120,9 @@ impl CheckpointStore for DestinationTables {
 
     fn target(&self) -> WriteTarget<'_> {
         let options = self.access.options();
-        let (name, layout, pipeline) = (&options.table, options.layout, &options.pipeline);
+        let name = &options.table;
+        let layout = options.layout;
+        let pipeline = &options.pipeline;
         WriteTarget {
             name,
             noun: "table",

@@ -396,7 +396,8 @@ pub(crate) fn refuse_unless_teleport(
 
 fn segment_of(name: &str) -> Option<(i32, i32)> {
     let (segment, of) = name.strip_prefix("segment/")?.split_once('/')?;
-    let (segment, of) = (segment.parse().ok()?, of.parse().ok()?);
+    let segment = segment.parse().ok()?;
+    let of = of.parse().ok()?;
     (0..of).contains(&segment).then_some((segment, of))
 }
 

@@ -241,7 +241,8 @@ mod tests {
     use super::*;
 
     fn index(units: Option<(i64, i64)>) -> SecondaryIndexShape {
-        let (key, include) = (vec![], vec![]);
+        let key = vec![];
+        let include = vec![];
         SecondaryIndexShape {
             name: "i".into(),
             key,
@@ -309,7 +310,8 @@ mod tests {
             });
             (shape.units, shape.global[0].units)
         };
-        let (each, units) = (None, Some((20, 30)));
+        let each = None;
+        let units = Some((20, 30));
         assert_eq!(
             paid(units, None, None, None),
             (Some((20, 60)), Some((7, 8))),

@@ -38,7 +38,8 @@ pub struct TeleportItemRef<'a> {
 impl<'a> TeleportItemRef<'a> {
     /// Finds the parts of an item in the body `bytes`.
     pub fn of(bytes: &'a [u8]) -> Result<Self> {
-        let (mut view, mut readable) = (Self::default(), true);
+        let mut view = Self::default();
+        let mut readable = true;
         body::each(bytes, |name, value| match (name, value) {
             (VALUE, AttributeRef::B(value)) => view.value = value,
             (VALUE, AttributeRef::S(value)) => view.value = value.as_bytes(),

@@ -326,7 +326,8 @@ mod tests {
         let item = |value: AttributeValue| {
             put("t", ItemAttributes::from([("g".to_owned(), value)])).unwrap()
         };
-        let (text, number) = (AttributeValue::S("x".into()), AttributeValue::N("1".into()));
+        let text = AttributeValue::S("x".into());
+        let number = AttributeValue::N("1".into());
         let elsewhere = put(
             "ours",
             ItemAttributes::from([("g".to_owned(), number.clone())]),

@@ -28,10 +28,8 @@ impl WriteBudget {
         let Some(rate) = &mut self.rate else {
             return now;
         };
-        let (turn, seconds) = (
-            self.next_turn.map_or(now, |next| next.max(now)),
-            (units as f64 / *rate).min(LONGEST),
-        );
+        let turn = self.next_turn.map_or(now, |next| next.max(now));
+        let seconds = (units as f64 / *rate).min(LONGEST);
         self.next_turn = Some(turn + Duration::from_secs_f64(seconds));
         *rate *= 1.0 + 0.03 * seconds;
         turn
@@ -51,7 +49,8 @@ impl WriteBudget {
         {
             let sure = 0.8 * provisioned.unwrap_or(PARTITION).clamp(1, PARTITION) as f64;
             let rate = self.rate.unwrap_or(provisioned.unwrap_or(PARTITION) as f64);
-            (self.rate, self.lowered) = (Some((0.8 * rate).max(sure)), Some(now));
+            self.rate = Some((0.8 * rate).max(sure));
+            self.lowered = Some(now);
         }
     }
 }

@@ -73,10 +73,8 @@ pub struct CommittedPositions {
 impl CommittedPositions {
     /// Returns the positions in the record of a lane that was just claimed.
     pub fn of(record: &LaneRecord, lane: &ledger::DynamoLaneRecord) -> Self {
-        let (checkpoint, ahead) = (
-            record.checkpoint.clone(),
-            lane.ahead.keys().cloned().collect(),
-        );
+        let checkpoint = record.checkpoint.clone();
+        let ahead = lane.ahead.keys().cloned().collect();
         Self {
             checkpoint,
             ahead,
@@ -93,10 +91,8 @@ impl LaneCommits for DynamoLane {
         before: &CommittedPositions,
         commit: &LaneCommit,
     ) -> CommittedPositions {
-        let (checkpoint, mut ahead) = (
-            commit.checkpoint_after(&before.checkpoint),
-            before.ahead.clone(),
-        );
+        let checkpoint = commit.checkpoint_after(&before.checkpoint);
+        let mut ahead = before.ahead.clone();
         ahead.extend(
             commit
                 .forget
@@ -176,10 +172,8 @@ impl LaneCommits for DynamoLane {
 impl DynamoLane {
     /// Creates the writer of a lane that was just claimed.
     pub fn new(access: &TableClient, claim: &LaneClaim, division: &str, epoch: u64) -> Self {
-        let (pipeline, lane) = (
-            claim.pipeline.as_str().to_owned(),
-            ledger::lane(division, claim.lane),
-        );
+        let pipeline = claim.pipeline.as_str().to_owned();
+        let lane = ledger::lane(division, claim.lane);
         Self {
             access: access.clone(),
             pipeline,
@@ -277,10 +271,8 @@ impl DynamoLane {
         name: &(dyn Fn(usize) -> String + Sync),
     ) -> Result<CommitResponse> {
         let client = self.access.client().await?;
-        let (token, units) = (
-            uuid::Uuid::new_v4().to_string(),
-            crate::capacity_units::of_actions(&actions, self.access.table()),
-        );
+        let token = uuid::Uuid::new_v4().to_string();
+        let units = crate::capacity_units::of_actions(&actions, self.access.table());
         // The inner error is worth a retry.
         let attempt = || async {
             let now = Instant::now();

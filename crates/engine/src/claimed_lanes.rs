@@ -109,20 +109,18 @@ impl<'a> ClaimedLanes<'a> {
             lanes,
             ..settings.scope.clone()
         };
-        let (signals, periods) = (
-            LaneSignals::new(pipeline.stop.clone()),
-            pipeline.settings.timing.periods,
-        );
+        let signals = LaneSignals::new(pipeline.stop.clone());
+        let periods = pipeline.settings.timing.periods;
         let pool = BatchPool::for_memory(settings.memory);
-        let (mut claimed, is_shared) = (
-            Vec::new(),
-            foreign || settings.mode == ReplicationMode::Overlay,
-        );
+        let mut claimed = Vec::new();
+        let is_shared = foreign || settings.mode == ReplicationMode::Overlay;
         for lane in 0..scope.lanes {
             let seen_epoch = record
                 .as_ref()
                 .map(|r| r.lanes.get(usize::from(lane)).map_or(0, |lane| lane.epoch));
-            let (id, owner, scope) = (settings.id.clone(), settings.owner.clone(), scope.clone());
+            let id = settings.id.clone();
+            let owner = settings.owner.clone();
+            let scope = scope.clone();
             let of_other = record
                 .as_ref()
                 .filter(|r| r.owner != settings.owner && !settings.permissions.takeover);
@@ -167,12 +165,14 @@ impl<'a> ClaimedLanes<'a> {
             status.consistent &= before == Some(status.epoch);
             status.epoch = epoch;
             if status.phase == PipelinePhase::Passive {
-                (status.phase, status.reason) = (PipelinePhase::Starting, None);
+                status.phase = PipelinePhase::Starting;
+                status.reason = None;
             }
         });
         let limits = pipeline.sink.limits();
         let running = FuturesUnordered::new();
-        let (mut inboxes, mut done) = (Vec::new(), Vec::new());
+        let mut inboxes = Vec::new();
+        let mut done = Vec::new();
         for (number, (record, writer)) in (0..scope.lanes).zip(claimed) {
             // LIMIT: room for every batch of the pool, and for some marks. The pool bounds the changes in flight.
             let (feeder, work) = inbox(2 * pool.most() + 64);
@@ -223,7 +223,8 @@ impl<'a> ClaimedLanes<'a> {
         inbox: LaneQueueReceiver,
         signals: &LaneSignals,
     ) -> LaneRunner {
-        let (clock, sink) = (Arc::clone(&pipeline.clock), Arc::clone(&pipeline.sink));
+        let clock = Arc::clone(&pipeline.clock);
+        let sink = Arc::clone(&pipeline.sink);
         let id = &pipeline.settings.id;
         // Another process must claim this one first.
         lane.shows_life = number == 0;
@@ -326,7 +327,9 @@ impl<'a> ClaimedLanes<'a> {
     /// Waits for `other` while the source's stream is closed. The lanes go on showing that their owner is alive.
     pub(crate) async fn idle<T>(&mut self, other: impl Future<Output = T>) -> Result<T> {
         // The error may have ended a repair in the middle of its window.
-        (self.is_open, self.head, self.dispatcher.window) = (false, None, None);
+        self.is_open = false;
+        self.head = None;
+        self.dispatcher.window = None;
         self.publish(self.pipeline.clock.now());
         tokio::select! {
             biased;
@@ -368,7 +371,8 @@ impl<'a> ClaimedLanes<'a> {
     }
 
     pub(crate) fn publish(&mut self, now: Duration) {
-        let (pipeline, frontier) = (self.pipeline, self.dispatcher.frontier());
+        let pipeline = self.pipeline;
+        let frontier = self.dispatcher.frontier();
         let limit = pipeline.silence_limit();
         let lag = pipeline.status.lag().lag(now, frontier.checkpoint(), limit);
         let feed = pipeline.source.feed();
@@ -381,17 +385,16 @@ impl<'a> ClaimedLanes<'a> {
             })
         });
         let lag = lag.max(unseen.unwrap_or_default());
-        let (checkpoint, open) = (frontier.checkpoint().clone(), frontier.changes_open());
+        let checkpoint = frontier.checkpoint().clone();
+        let open = frontier.changes_open();
         let routed = self.dispatcher.routed();
         let changes = self.changes_before + self.signals.committed();
         // In this order, a delay between the two readings cannot make the time later than the one that was observed.
         let wall = pipeline.clock.wall();
         let age = pipeline.status.lag().age(pipeline.clock.now());
         let complete = age.map(|age| wall - age.as_nanos().div_ceil(1_000) as UnixMicros);
-        let (silence, passed) = (
-            pipeline.status.lag().silence(now, limit),
-            frontier.has_passed(self.newest.0),
-        );
+        let silence = pipeline.status.lag().silence(now, limit);
+        let passed = frontier.has_passed(self.newest.0);
         // An open stream does not prove that the source is reachable, because a journal opens without its source. So if
         // the source is silent, expect more changes only if this session has already received some.
         let may_arrive =
@@ -402,7 +405,8 @@ impl<'a> ClaimedLanes<'a> {
             .throttling()
             .filter(|_| lag > pipeline.settings.timing.periods.linger);
         let status = pipeline.status.update(|status| {
-            (status.drained, status.counts_silence) = (drained, drained || !may_arrive);
+            status.drained = drained;
+            status.counts_silence = drained || !may_arrive;
             status.set_silence(silence, feed);
             status.changes = changes;
             status.complete =

@@ -53,7 +53,8 @@ impl LaneReport {
 
     /// Reports that the lane has sent a commit.
     pub fn sent(&self, commit: &LaneCommit) {
-        let (pipeline, lane) = (self.pipeline.as_str(), self.lane);
+        let pipeline = self.pipeline.as_str();
+        let lane = self.lane;
         tracing::trace!(
             pipeline,
             lane,
@@ -77,12 +78,10 @@ impl LaneReport {
                 "the destination accepts commits again"
             );
         }
-        let (pipeline, lane, number, changes) = (
-            self.pipeline.as_str(),
-            self.lane,
-            commit.number,
-            commit.changes.len(),
-        );
+        let pipeline = self.pipeline.as_str();
+        let lane = self.lane;
+        let number = commit.number;
+        let changes = commit.changes.len();
         // Positions of a walk are keys, which may contain tokens. So only the source's own positions are logged.
         tracing::trace!(pipeline, lane, number, changes, upto = %commit.upto.tail(), "commit landed");
     }

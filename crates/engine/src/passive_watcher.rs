@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn keepalive_or_claim_keeps_a_passive_waiting() {
-        let (us, seconds) = (OwnerId("us".into()), Duration::from_secs);
+        let us = OwnerId("us".into());
+        let seconds = Duration::from_secs;
         let lane = |epoch, number, keepalive| PipelineRecord {
             lanes: vec![LaneRecord {
                 epoch,
@@ -107,7 +108,8 @@ mod tests {
 
     #[test]
     fn owner_claims_at_once_and_a_passive_after_silence() {
-        let (us, seconds) = (OwnerId("us".into()), Duration::from_secs);
+        let us = OwnerId("us".into());
+        let seconds = Duration::from_secs;
         let mut passive = PassiveWatcher::new(seconds(10));
         assert!(passive.may_claim(None, &us, false, seconds(0)));
         assert!(passive.may_claim(Some(&record("us", 1)), &us, false, seconds(0)));

@@ -81,7 +81,8 @@ pub(crate) async fn run(
                 Err(error) if claimed.is_as_claimed() => error,
                 ended => return ended,
             };
-            (tail, failures) = (None, failures + 1);
+            tail = None;
+            failures += 1;
             sit_out(&mut claimed, error, failures).await?;
         }
     };
@@ -147,7 +148,8 @@ pub(crate) async fn run(
 /// Pauses after `error` if the source is away, so that the phases can run again under the same claim: an outage of a
 /// day must not raise the epoch every few seconds. Otherwise returns `error`.
 async fn sit_out(claimed: &mut ClaimedLanes<'_>, error: Error, failures: u32) -> Result<()> {
-    let (pipeline, timing) = (claimed.pipeline, claimed.pipeline.settings.timing);
+    let pipeline = claimed.pipeline;
+    let timing = claimed.pipeline.settings.timing;
     let has_worked = pipeline.status.has_worked() || !claimed.dispatcher.routed().tail().is_empty();
     let ErrorReaction::Restart(pause) =
         retry::of_attempt(error.kind(), failures, has_worked, timing.periods.retry)
@@ -356,10 +358,8 @@ async fn open_tail(
     claimed: &mut ClaimedLanes<'_>,
     refitted: Option<&RefittedTables>,
 ) -> Result<Box<dyn ChangeStream>> {
-    let (mut from, stale) = (
-        claimed.dispatcher.frontier().checkpoint().tail(),
-        stale_tables::left_out(claimed.pipeline, refitted),
-    );
+    let mut from = claimed.dispatcher.frontier().checkpoint().tail();
+    let stale = stale_tables::left_out(claimed.pipeline, refitted);
     stale.iter().for_each(|(entry, at)| from.advance(entry, at));
     let opened = waiting(
         "the source to open its stream",

@@ -93,7 +93,8 @@ pub(crate) fn obsolete_entries(lanes: &[Checkpoint]) -> Vec<PartitionId> {
 pub fn plan(lanes: &[Checkpoint], extent: &str, lost: bool, foreign: bool) -> SessionPlan {
     let met = Checkpoint::meet(lanes);
     let newest = generation(lanes);
-    let (snapshot, sweep) = (WalkId::Snapshot(newest).id(), WalkId::Sweep(newest).id());
+    let snapshot = WalkId::Snapshot(newest).id();
+    let sweep = WalkId::Sweep(newest).id();
     let in_all = |partition: &PartitionId| lanes.iter().all(|lane| lane.names(partition));
     let pinned = newest > 0 && in_all(&snapshot);
     let covered = in_all(&scope(extent));
@@ -333,7 +334,8 @@ mod tests {
     #[test]
     fn source_of_a_copy_is_known_by_its_entry() {
         let end = Position::End;
-        let (one, other) = ("pg/7/5", "pg/7/55");
+        let one = "pg/7/5";
+        let other = "pg/7/55";
         let marked = lane(&[
             (source(one).as_str(), end.clone()),
             ("pg/7/55/slot", Position::at("1")),

@@ -134,7 +134,8 @@ impl EnginePipeline {
 
     async fn retry_sessions(&self, repairs: &mut mpsc::Receiver<RepairRequest>) -> Result<()> {
         let id = self.settings.id.as_str();
-        let (mut gap, mut tripped) = (None, None);
+        let mut gap = None;
+        let mut tripped = None;
         let mut failures = 0;
         // When the destination stopped answering.
         let mut away = None;

@@ -64,7 +64,8 @@ impl<'a> EtcdRowBody<'a> {
         let (granted, value) = rest.split_first_chunk().ok_or_else(broken)?;
         let expires = UnixMicros::from_le_bytes(*expires);
         let expires = (expires != NEVER).then_some(expires);
-        let (revision, granted) = (i64::from_le_bytes(*revision), u32::from_le_bytes(*granted));
+        let revision = i64::from_le_bytes(*revision);
+        let granted = u32::from_le_bytes(*granted);
         Ok(Self {
             expires,
             revision,
@@ -126,7 +127,8 @@ pub fn from_item(item: &BackendItem, out: &mut Vec<u8>) {
 /// Returns whether a source row and a destination row have the same value, and the same expiry time within etcd's
 /// precision.
 pub fn same(source: &[u8], sink: &[u8]) -> Result<bool> {
-    let (source, sink) = (EtcdRowBody::decode(source)?, EtcdRowBody::decode(sink)?);
+    let source = EtcdRowBody::decode(source)?;
+    let sink = EtcdRowBody::decode(sink)?;
     let nanos = |at: Option<UnixMicros>| at.map(|at| i128::from(at) * 1_000);
     Ok(source.value == sink.value
         && near(

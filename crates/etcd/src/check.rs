@@ -206,7 +206,8 @@ async fn history(reader: &KeyReader) -> Result<Option<u64>> {
     const ATTEMPT: &str = "find out how far back the history reaches";
     let (_, newest) = reader.newest().await?;
     // The newest revision known to be compacted, and the oldest known to be readable.
-    let (mut compacted, mut readable) = (0, newest);
+    let mut compacted = 0;
+    let mut readable = newest;
     while readable - compacted > 1 {
         let next = i64::midpoint(compacted, readable);
         match reader.probe_revision(ATTEMPT, next).await? {
@@ -243,7 +244,8 @@ async fn check_writing(cluster: &EtcdCluster, data: Vec<u8>, found: &mut Vec<Che
     let measured = MeasuredLimits::default();
     match measured.learn(cluster).await {
         Ok(()) => {
-            let (ops, bytes) = (measured.max_txn().nested_ops(), measured.max_txn().bytes);
+            let ops = measured.max_txn().nested_ops();
+            let bytes = measured.max_txn().bytes;
             let what = format!(
                 "one transaction can hold {ops} operations, and is assumed to hold {} KiB; driftless splits larger \
                  transactions of the source, and logs and counts them",

@@ -20,10 +20,8 @@ pub(crate) fn source(
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SourceEndpoint> {
     let (place, prefix) = open(settings, pipeline, PipelineSide::Source)?;
-    let (source, store) = (
-        Arc::new(EtcdSource::new(&prefix.cluster)),
-        Arc::new(EtcdStore::new(&prefix.cluster)),
-    );
+    let source = Arc::new(EtcdSource::new(&prefix.cluster));
+    let store = Arc::new(EtcdStore::new(&prefix.cluster));
     Ok(SourceEndpoint {
         inspector: Arc::new(prefix),
         ..SourceEndpoint::new(place, source, store)
@@ -35,10 +33,8 @@ pub(crate) fn sink(
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SinkEndpoint> {
     let (place, prefix) = open(settings, pipeline, PipelineSide::Sink)?;
-    let (sink, store) = (
-        Arc::new(EtcdSink::new(&prefix.cluster)),
-        Arc::new(EtcdStore::new(&prefix.cluster)),
-    );
+    let sink = Arc::new(EtcdSink::new(&prefix.cluster));
+    let store = Arc::new(EtcdStore::new(&prefix.cluster));
     let limit = "1.5 MiB, unless `etcd_max_client_msg_size_bytes` names the --max-request-bytes of the cluster";
     Ok(SinkEndpoint {
         control: Some(Arc::new(prefix.cluster.clone())),
@@ -189,7 +185,8 @@ impl BackendInspector for EtcdInspector {
         const ATTEMPT: &str = "compare the revisions of source and destination";
         Box::pin(async move {
             let reader = KeyReader::new(&self.cluster);
-            let ((cluster, newest), source) = (reader.newest().await?, position::reached(reached)?);
+            let (cluster, newest) = reader.newest().await?;
+            let source = position::reached(reached)?;
             let last = source.unwrap_or(0);
             match reader
                 .probe_revision(ATTEMPT, last.saturating_add(MARGIN))

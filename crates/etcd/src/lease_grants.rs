@@ -179,7 +179,8 @@ impl LeaseGrantCache {
     /// Grants a lease for a bucket. If the response is lost, the retry grants a second lease, and the first expires
     /// unused.
     async fn grant(&self, bucket: ExpiryBucket) -> Result<(ExpiryBucket, i64)> {
-        let (at, now) = (Instant::now(), wall_clock());
+        let at = Instant::now();
+        let now = wall_clock();
         let seconds = seconds(bucket, now);
         let answer = self
             .cluster
@@ -187,12 +188,10 @@ impl LeaseGrantCache {
                 live.client.lease_grant(seconds, None).await
             })
             .await?;
-        let (lease, term) = (
-            answer.id(),
-            answer
-                .header()
-                .map_or(0, etcd_client::ResponseHeader::raft_term),
-        );
+        let lease = answer.id();
+        let term = answer
+            .header()
+            .map_or(0, etcd_client::ResponseHeader::raft_term);
         self.observe_term(term);
         self.track(lease, bucket, term, now);
         let mut cache = self.cache.lock();

@@ -169,8 +169,9 @@ impl EtcdLaneRecord {
     fn take(&mut self, what: &str, row: &PbKeyValue) -> Result<()> {
         match what {
             "epoch" => {
-                (self.epoch, self.create_revision, self.whole.0) =
-                    (number(&row.value)?, row.create_revision, true);
+                self.epoch = number(&row.value)?;
+                self.create_revision = row.create_revision;
+                self.whole.0 = true;
             }
             "number" => (self.number, self.whole.1) = (number(&row.value)?, true),
             "beat" => {
@@ -192,7 +193,8 @@ impl EtcdLaneRecord {
         names: &LaneNames,
         rows: impl IntoIterator<Item = &'r PbKeyValue>,
     ) -> Result<Self> {
-        let (root, mut lane) = (names.all(), Self::default());
+        let root = names.all();
+        let mut lane = Self::default();
         for row in rows {
             let what = row
                 .key
@@ -297,7 +299,8 @@ mod tests {
         let checkpoint: Checkpoint = partitions
             .map(|p| (p, Position::at([0, 255, b'"']).plus(3)))
             .collect();
-        let (new, old) = (names.lane(3, 1), names.lane(2, 0));
+        let new = names.lane(3, 1);
+        let old = names.lane(2, 0);
         let mut rows = vec![
             row(old.epoch(), b"9"),
             row(old.number(), b"9"),

@@ -112,8 +112,11 @@ mod tests {
             };
             (Bound::Included(from.to_vec()), end)
         };
-        let (mut branches, mut found) = (ScanBranchTracker::default(), Vec::new());
-        let (mut next, mut asked, mut counted) = (Some(from.to_vec()), 0, 0);
+        let mut branches = ScanBranchTracker::default();
+        let mut found = Vec::new();
+        let mut next = Some(from.to_vec());
+        let mut asked = 0;
+        let mut counted = 0;
         while let Some(from) = next {
             let branch = branches.take(&from);
             let until = branch.until(&from, end);
@@ -123,7 +126,8 @@ mod tests {
             );
             let all: Vec<_> = keys.range(bounds(&from, &until)).collect();
             let page = all.get(..limit).unwrap_or(&all);
-            (asked, counted) = (asked + 1, counted + all.len());
+            asked += 1;
+            counted += all.len();
             found.extend(page.iter().map(|key| (*key).clone()));
             let keys = page
                 .first()

@@ -31,8 +31,10 @@ where
     if parts < 2 {
         return Ok(Vec::new());
     }
-    let (mut uncounted, mut branches) = (vec![(from, end)], Vec::new());
-    let (mut part, mut left) = (None, MAX_REQUESTS);
+    let mut uncounted = vec![(from, end)];
+    let mut branches = Vec::new();
+    let mut part = None;
+    let mut left = MAX_REQUESTS;
     while !uncounted.is_empty() {
         let asked: Vec<_> = uncounted
             .iter()
@@ -63,7 +65,8 @@ where
         }
     }
     branches.sort();
-    let (mut cuts, mut passed) = (Vec::new(), 0);
+    let mut cuts = Vec::new();
+    let mut passed = 0;
     for (first, count) in branches {
         if part.is_some_and(|part| passed >= part * (cuts.len() as u64 + 1))
             && cuts.len() + 1 < parts

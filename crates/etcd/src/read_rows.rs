@@ -131,7 +131,8 @@ impl KeyReader {
     /// Asks for the cluster's identity and its newest revision.
     pub(crate) async fn newest(&self) -> Result<(u64, i64)> {
         const ATTEMPT: &str = "read the newest revision";
-        let (key, options) = (self.keys.first(b""), GetOptions::new().with_count_only());
+        let key = self.keys.first(b"");
+        let options = GetOptions::new().with_count_only();
         let answer = self
             .cluster
             .ask(ATTEMPT, |live| live.get(key.clone(), options.clone()))
@@ -197,7 +198,9 @@ impl KeyReader {
                 .with_range(until.clone());
             match self.get_once(ATTEMPT, from, &options).await? {
                 Ok(answer) => {
-                    let (more, count, rows) = (answer.more(), answer.count(), answer.0.kvs);
+                    let more = answer.more();
+                    let count = answer.count();
+                    let rows = answer.0.kvs;
                     self.learn(&rows);
                     let keys = rows
                         .first()
@@ -298,7 +301,8 @@ impl KeyReader {
             };
             rows = rows.into_iter().filter_map(newest).collect();
         }
-        let (mut bytes, mut unreadable) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut unreadable = 0;
         for row in &rows {
             let Some(key) = self.keys.key(&row.key) else {
                 continue;

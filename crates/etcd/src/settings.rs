@@ -43,7 +43,8 @@ pub(crate) fn read(
 ) -> Result<Arc<dyn EndpointSettings>> {
     // These control Teleport's own cache and client pool.
     keys.accept(&["buffer_size", "client_pool_size"]);
-    let (layout, insecure) = (dataset.layout(), keys.boolean("insecure")?.unwrap_or(false));
+    let layout = dataset.layout();
+    let insecure = keys.boolean("insecure")?.unwrap_or(false);
     let file = |key| {
         Ok(keys
             .text(key)?
@@ -60,13 +61,13 @@ pub(crate) fn read(
     let mut options = EtcdOptions::new("", EtcdRole::Source, &peers(&keys, insecure)?, "");
     options.timing = keys.context.timing;
     let prefix = prefix(&keys, layout, side)?;
-    (options.layout, options.insecure) = (layout, insecure);
-    let (certificate, key) = (file("tls_cert_file")?, file("tls_key_file")?);
+    options.layout = layout;
+    options.insecure = insecure;
+    let certificate = file("tls_cert_file")?;
+    let key = file("tls_key_file")?;
     options.authorities = file("tls_ca_file")?;
-    let (user, password) = (
-        keys.text("username")?.filter(|name| !name.is_empty()),
-        file("password_file")?,
-    );
+    let user = keys.text("username")?.filter(|name| !name.is_empty());
+    let password = file("password_file")?;
     options.dial_timeout = dial_timeout(&keys)?.unwrap_or(options.timing.limits.connect);
     let bytes = keys.number("etcd_max_client_msg_size_bytes", 0, i64::from(i32::MAX))?;
     options.max_message = bytes
@@ -88,7 +89,8 @@ pub(crate) fn read(
         user.is_some(),
         password.is_some(),
     )?;
-    (options.identity, options.user) = (certificate.zip(key), user.zip(password));
+    options.identity = certificate.zip(key);
+    options.user = user.zip(password);
     keys.finish()?;
     Ok(Arc::new(EtcdSettings {
         prefix,
@@ -211,7 +213,8 @@ impl EndpointSettings for EtcdSettings {
 impl EtcdSettings {
     /// Returns whether the two prefixes do not overlap, so that source and destination can share one cluster.
     pub(crate) fn is_apart(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.prefix.as_deref(), other.prefix.as_deref());
+        let ours = self.prefix.as_deref();
+        let theirs = other.prefix.as_deref();
         let (ours, theirs) = (
             ours.or(theirs).unwrap_or_default(),
             theirs.or(ours).unwrap_or_default(),

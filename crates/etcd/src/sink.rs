@@ -67,7 +67,8 @@ impl DestinationPrefix {
     /// Fails if this prefix shares keys with another one that is live, as `/a` does with `/a/`. The guard reads only
     /// the control record of this prefix.
     async fn refuse_promoted_overlap(&self) -> Result<()> {
-        let (options, root) = (self.cluster.options(), ledger::control(""));
+        let options = self.cluster.options();
+        let root = ledger::control("");
         let all = self.cluster.ask("read the control records", |live| {
             live.get(root.clone(), GetOptions::new().with_prefix())
         });
@@ -99,7 +100,9 @@ impl CheckpointStore for DestinationPrefix {
 
     fn target(&self) -> WriteTarget<'_> {
         let options = self.cluster.options();
-        let (name, layout, pipeline) = (&options.prefix, options.layout, &options.pipeline);
+        let name = &options.prefix;
+        let layout = options.layout;
+        let pipeline = &options.pipeline;
         WriteTarget {
             name,
             noun: "prefix",
@@ -142,7 +145,8 @@ impl CheckpointStore for DestinationPrefix {
             .await?;
         let mut found = ranges(answer).into_iter();
         let mut next = || found.next().unwrap_or_default();
-        let (manifest, lanes) = (next().pop(), next());
+        let manifest = next().pop();
+        let lanes = next();
         manifest
             .map(|manifest| names.read(&manifest, &lanes))
             .transpose()
@@ -158,7 +162,8 @@ impl CheckpointStore for DestinationPrefix {
         let proof = answer
             .header()
             .map_or(0, etcd_client::ResponseHeader::revision);
-        let (options, ours) = (self.cluster.options(), LedgerKeys::new(pipeline).pipeline());
+        let options = self.cluster.options();
+        let ours = LedgerKeys::new(pipeline).pipeline();
         let here = span(options.layout, &options.prefix);
         let mut pipelines = Vec::new();
 
@@ -207,7 +212,8 @@ impl CheckpointStore for DestinationPrefix {
         };
         let rows = ranges(answer).pop().unwrap_or_default();
         let found = EtcdLaneRecord::read(&lane, &rows).map_err(|error| error.during(claim))?;
-        let (record, positions) = (found.record(), found.checkpoint.clone());
+        let record = found.record();
+        let positions = found.checkpoint.clone();
         Ok(Some(ClaimedLane {
             record,
             positions,

@@ -113,7 +113,8 @@ impl RowStore for EtcdStore {
             if options.role == EtcdRole::Sink {
                 return Ok(());
             }
-            let (from, end) = (self.reader.keys.first(b""), self.reader.keys.end(b""));
+            let from = self.reader.keys.first(b"");
+            let end = self.reader.keys.end(b"");
             let (counted, ()) = tokio::try_join!(
                 self.reader.count(from, end),
                 self.reader.refuse_foreign_keys()
@@ -121,7 +122,8 @@ impl RowStore for EtcdStore {
             match counted {
                 // Only a warning: another program owns these keys, and may write the first one later.
                 (0, _) if options.layout == DataLayout::Raw => {
-                    let (stream, prefix) = (&options.pipeline, &options.prefix);
+                    let stream = &options.pipeline;
+                    let prefix = &options.prefix;
                     tracing::warn!(
                         pipeline = %stream, ?prefix,
                         "there is no key under the prefix; check that `prefix` is right"

@@ -65,10 +65,8 @@ fn settings(options: &EtcdOptions) -> Result<ClientTlsConfig> {
     let Some((certificate, key)) = &options.identity else {
         return Ok(tls);
     };
-    let (certificate, key) = (
-        read("tls_cert_file", certificate)?,
-        read("tls_key_file", key)?,
-    );
+    let certificate = read("tls_cert_file", certificate)?;
+    let key = read("tls_key_file", key)?;
     Ok(tls.identity(Identity::from_pem(certificate, key)))
 }
 

@@ -93,7 +93,8 @@ impl<'a> CoalescedKeyChanges<'a> {
 
     /// Returns the operation that deletes all keys of the layout, for a separate transaction before the commit.
     pub(crate) fn clear(&self) -> TxnOp {
-        let (from, end) = (self.keys.first(b""), self.keys.end(b""));
+        let from = self.keys.first(b"");
+        let end = self.keys.end(b"");
         TxnOp::delete(from, Some(DeleteOptions::new().with_range(end)))
     }
 
@@ -231,7 +232,8 @@ mod tests {
     }
 
     fn rows(rows: &[(ChangeOp, &str, Vec<u8>)]) -> Vec<String> {
-        let (changes, keys) = (changes(rows), teleport());
+        let changes = changes(rows);
+        let keys = teleport();
         let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         folded
             .rows
@@ -272,7 +274,8 @@ mod tests {
         let end = bucket(NOW + 1);
         let live = format!("/t//lives Put([49], Some({end}))");
         assert_eq!(rows(&all), ["/t//past Delete", "/t//empty Delete", &live]);
-        let (changes, keys) = (changes(&all), teleport());
+        let changes = changes(&all);
+        let keys = teleport();
         let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         assert_eq!(folded.buckets.len(), 1);
         let mut out = Vec::new();
@@ -293,7 +296,8 @@ mod tests {
             (ChangeOp::Put, "/a", put(None, b"1")),
             (ChangeOp::Delete, "/c", vec![]),
         ];
-        let (changes, keys) = (changes(&all), teleport());
+        let changes = changes(&all);
+        let keys = teleport();
         let folded = CoalescedKeyChanges::of(&changes, &keys, NOW).unwrap();
         assert_eq!(folded.len(), 5);
         let mut out = Vec::new();

@@ -64,7 +64,8 @@ impl TxnSize {
         if ops.len() <= self.ops {
             return ops;
         }
-        let (width, mut ops) = (self.ops / 2, ops.into_iter());
+        let width = self.ops / 2;
+        let mut ops = ops.into_iter();
         let count = ops.len().div_ceil(width);
         (0..count)
             .map(|_| TxnOp::txn(Txn::new().and_then(ops.by_ref().take(width).collect::<Vec<_>>())))
@@ -196,7 +197,8 @@ pub(crate) fn limits(
 /// Measures how many operations a transaction can have, up to etcd's default. That is enough for [`MAX_TXN`].
 async fn ops(cluster: &EtcdCluster) -> Result<usize> {
     // The highest count known to be accepted, and the lowest known to be refused.
-    let (mut least, mut most) = (0, ETCD_DEFAULT.ops);
+    let mut least = 0;
+    let mut most = ETCD_DEFAULT.ops;
     if accepts_ops(cluster, most).await? {
         return Ok(most);
     }

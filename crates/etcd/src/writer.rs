@@ -77,8 +77,10 @@ impl EtcdLane {
         names: LaneNames,
         found: &ledger::EtcdLaneRecord,
     ) -> Self {
-        let (prefix, pipeline) = (Arc::clone(prefix), claim.pipeline.clone());
-        let (epoch, create_revision) = (found.epoch, found.create_revision);
+        let prefix = Arc::clone(prefix);
+        let pipeline = claim.pipeline.clone();
+        let epoch = found.epoch;
+        let create_revision = found.create_revision;
         Self {
             prefix,
             pipeline,
@@ -220,7 +222,8 @@ impl EtcdLane {
         if !self.prefix.repaired.begin(term) {
             return;
         }
-        let (prefix, fence) = (Arc::clone(&self.prefix), self.fence());
+        let prefix = Arc::clone(&self.prefix);
+        let fence = self.fence();
         let mut repair_task = self.repair_task.lock();
         // Dropping the old set aborts an earlier repair.
         *repair_task = JoinSet::new();

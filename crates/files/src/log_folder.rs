@@ -78,11 +78,9 @@ pub(crate) fn failed(verb: &'static str, path: impl AsRef<Path>) -> impl Fn(io::
 }
 
 pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
-    let (mut found, mut folders, today) = (
-        LogFileListing::default(),
-        vec![String::new()],
-        audit::day(wall_clock() + SKEW),
-    );
+    let mut found = LogFileListing::default();
+    let mut folders = vec![String::new()];
+    let today = audit::day(wall_clock() + SKEW);
     while let Some(folder) = folders.pop() {
         let failed = failed("list", root.join(&folder));
         // Read all names before the first size, so that the size of a closed file is final.
@@ -94,10 +92,8 @@ pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 metadata => metadata.map_err(&failed)?,
             };
-            let (file, is_text) = (
-                entry.file_name().to_string_lossy().into_owned(),
-                entry.file_name().to_str().is_some(),
-            );
+            let file = entry.file_name().to_string_lossy().into_owned();
+            let is_text = entry.file_name().to_str().is_some();
             let name = format!("{folder}{file}");
             match DateTime::strptime("%F.%T.log", &file) {
                 _ if OTHERS.contains(&&*name) || file == "events.log" => {}
@@ -114,7 +110,8 @@ pub(crate) fn list(root: &Path) -> Result<LogFileListing> {
                         .map_err(&failed)?
                         .duration_since(UNIX_EPOCH)
                         .unwrap_or_default();
-                    let (size, modified) = (metadata.len(), modified.as_micros() as u64);
+                    let size = metadata.len();
+                    let modified = modified.as_micros() as u64;
                     found.files.push(LogFile {
                         name,
                         series,
@@ -153,7 +150,8 @@ impl LogFile {
     ) -> Result<T> {
         let file = FolderEntry::find(root, &self.name).and_then(|entry| entry.open(OFlags::RDONLY));
         let read_one_version = |file| {
-            let (before, result) = (fingerprint(&file, self.size)?, read(&file)?);
+            let before = fingerprint(&file, self.size)?;
+            let result = read(&file)?;
             let rewritten = || io::Error::new(ErrorKind::Interrupted, "it was rewritten meanwhile");
             if fingerprint(&file, self.size)? == before {
                 Ok(result)

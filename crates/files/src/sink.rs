@@ -98,10 +98,8 @@ pub(crate) struct LogSink {
 impl LogSink {
     /// Opens or creates a file.
     fn open(&self, name: &str) -> io::Result<(FolderEntry, File)> {
-        let (entry, flags) = (
-            FolderEntry::make(&self.store.root, name)?,
-            OFlags::RDWR | OFlags::APPEND,
-        );
+        let entry = FolderEntry::make(&self.store.root, name)?;
+        let flags = OFlags::RDWR | OFlags::APPEND;
         let file = entry.create(flags).or_else(|error| {
             if error.kind() == io::ErrorKind::AlreadyExists {
                 entry.open(flags)
@@ -113,7 +111,8 @@ impl LogSink {
     }
 
     fn records(&self) -> Result<LogFolderRecords> {
-        let (mut bytes, path) = (Vec::new(), self.store.root.join(RECORDS));
+        let mut bytes = Vec::new();
+        let path = self.store.root.join(RECORDS);
         match FolderEntry::find(&self.store.root, RECORDS)
             .and_then(|entry| entry.open(OFlags::RDONLY)?.read_to_end(&mut bytes))
         {
@@ -145,7 +144,8 @@ impl LogSink {
             let gone = "the folder was unmounted or replaced during the run; mount it again, or restart driftless";
             return Err(io::Error::new(io::ErrorKind::StaleNetworkFileHandle, gone));
         }
-        let (lock, begun) = (self.open(LOCK)?.1, Instant::now());
+        let lock = self.open(LOCK)?.1;
+        let begun = Instant::now();
         self.was_locked.get_or_init(|| ());
         loop {
             match lock.try_lock() {
@@ -170,8 +170,10 @@ impl LogSink {
     ) -> BoxedFuture<'static, T> {
         let sink = self.clone();
         blocking(move || {
-            let (root, failed) = (&sink.store.root, failed("write to", &sink.store.root));
-            let (_lock, before) = (sink.lock().map_err(&failed)?, sink.records()?);
+            let root = &sink.store.root;
+            let failed = failed("write to", &sink.store.root);
+            let _lock = sink.lock().map_err(&failed)?;
+            let before = sink.records()?;
             let mut records = before.clone();
             let result = edit(&mut records)?;
             let write = || {
@@ -192,7 +194,9 @@ impl LogSink {
 
     /// Appends each event that the log lacks to the file of its day. A log only grows, so deletes have no effect.
     fn append(&self, changes: &ChangeSelection) -> Result<()> {
-        let (mut ids, mut events, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut ids = Vec::new();
+        let mut events = Vec::new();
+        let mut seen = HashSet::new();
         for row in changes
             .iter()
             .filter(|row| row.op == ChangeOp::Put && seen.insert(row.key))
@@ -256,7 +260,8 @@ impl Sink for LogSink {
         &'a self,
         claim: &'a LaneClaim,
     ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
-        let (sink, claim) = (self.clone(), claim.clone());
+        let sink = self.clone();
+        let claim = claim.clone();
         self.edit(move |records| {
             let LaneTakeover { record, lane, .. } = records.takeover(&claim)?;
             records
@@ -278,13 +283,11 @@ impl Sink for LogSink {
         lane: u16,
         epoch: u64,
     ) -> BoxedFuture<'a, ()> {
-        let (impatient, pipeline) = (
-            Self {
-                patience: Duration::ZERO,
-                ..self.clone()
-            },
-            pipeline.clone(),
-        );
+        let impatient = Self {
+            patience: Duration::ZERO,
+            ..self.clone()
+        };
+        let pipeline = pipeline.clone();
         impatient.edit(move |records| {
             records
                 .lane(&pipeline, lane, epoch)
@@ -309,7 +312,8 @@ impl Sink for LogSink {
         pipeline: &'a PipelineId,
         seen: &'a PipelineRecord,
     ) -> BoxedFuture<'a, ()> {
-        let (pipeline, seen) = (pipeline.clone(), seen.clone());
+        let pipeline = pipeline.clone();
+        let seen = seen.clone();
         self.edit(move |records| {
             records
                 .pipeline(&pipeline)
@@ -338,18 +342,16 @@ impl SinkWriter for LogWriter {
     }
 
     fn commit(&mut self, commit: Arc<LaneCommit>) -> BoxedFuture<'static, ()> {
-        let (sink, pipeline, lane, epoch) = (
-            self.sink.clone(),
-            self.pipeline.clone(),
-            self.lane,
-            self.epoch,
-        );
+        let sink = self.sink.clone();
+        let pipeline = self.pipeline.clone();
+        let lane = self.lane;
+        let epoch = self.epoch;
         self.sink.edit(move |records| {
             let lane = records.lane(&pipeline, lane, epoch)?;
             if CommitState::of(lane.number, commit.number, commit.number)? == CommitState::Next {
                 sink.append(&commit.changes)?;
-                (lane.number, lane.checkpoint) =
-                    (commit.number, commit.checkpoint_after(&lane.checkpoint));
+                lane.number = commit.number;
+                lane.checkpoint = commit.checkpoint_after(&lane.checkpoint);
             }
             Ok(())
         })
@@ -362,7 +364,8 @@ impl ControlStore for LogSink {
     }
 
     fn swap<'a>(&'a self, seen: Option<&'a str>, new: &'a str) -> BoxedFuture<'a, bool> {
-        let (seen, new) = (seen.map(str::to_owned), new.to_owned());
+        let seen = seen.map(str::to_owned);
+        let new = new.to_owned();
         self.edit(move |records| {
             Ok((records.control == seen)
                 .then(|| records.control = Some(new))

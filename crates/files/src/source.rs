@@ -65,7 +65,8 @@ impl LogFilePosition {
 
     fn of(position: &Position) -> Option<Self> {
         let mut parts = str::from_utf8(position.boundary()?).ok()?.split('/');
-        let (day, mut number) = (parts.next()?.parse().ok()?, || parts.next()?.parse().ok());
+        let day = parts.next()?.parse().ok()?;
+        let mut number = || parts.next()?.parse().ok();
         Some(Self {
             day,
             offset: number()?,
@@ -134,14 +135,12 @@ impl Source for LogSource {
             .iter()
             .map(|(partition, at)| (partition.clone(), at.position()))
             .collect();
-        let (mut follower, pool) = (
-            LogFileFollower {
-                source: self.clone(),
-                read,
-                sent,
-            },
-            pool.clone(),
-        );
+        let mut follower = LogFileFollower {
+            source: self.clone(),
+            read,
+            sent,
+        };
+        let pool = pool.clone();
         Box::pin(async {
             let follower = blocking(move || follower.list().map(|_| follower)).await?;
             let follow = |out| async move {
@@ -164,14 +163,16 @@ struct LogFileFollower {
 impl LogFileFollower {
     async fn follow(mut self, pool: &BatchPool, out: &Sender<Result<ChangeBatch>>) -> Result<()> {
         loop {
-            let (fill_bytes, mut is_quiet) = (pool.batch_bytes(), true);
+            let fill_bytes = pool.batch_bytes();
+            let mut is_quiet = true;
             let mut files;
             (files, self) = blocking(move || Ok((self.list()?, self))).await?;
             while let Some((partition, count)) = each_series(&files)
                 .last()
                 .map(|(name, series)| (name, series.len()))
             {
-                let (series, mut batch) = (files.split_off(files.len() - count), pool.take().await);
+                let series = files.split_off(files.len() - count);
+                let mut batch = pool.take().await;
                 batch.begin(
                     &partition,
                     self.sent.get(&partition).clone(),
@@ -246,8 +247,10 @@ impl LogFileFollower {
         mut batch: ChangeBatch,
         fill_bytes: usize,
     ) -> Result<ChangeBatch> {
-        let (store, known) = (&self.source.store, self.read.get(&batch.partition).copied());
-        let (table, now) = (batch.table(&store.table), wall_clock());
+        let store = &self.source.store;
+        let known = self.read.get(&batch.partition).copied();
+        let table = batch.table(&store.table);
+        let now = wall_clock();
         for file in series
             .iter()
             .filter(|file| known.is_none_or(|known| file.day >= known.day))
@@ -303,7 +306,8 @@ mod tests {
     #[test]
     fn a_file_that_is_rewritten_between_two_steps_is_never_taken_for_read() {
         let folder = tempfile::tempdir().unwrap();
-        let (root, path) = (folder.path(), folder.path().join("2026-04-01.00:00:00.log"));
+        let root = folder.path();
+        let path = folder.path().join("2026-04-01.00:00:00.log");
         let source = LogSource {
             store: LogStore::new(root, PipelineSide::Source, root),
             pause: Duration::ZERO,
@@ -314,7 +318,8 @@ mod tests {
             sent: Checkpoint::default(),
         };
         let mut fill_after = |text: &str| {
-            let (files, mut batch) = (follower.list()?, ChangeBatch::unpooled());
+            let files = follower.list()?;
+            let mut batch = ChangeBatch::unpooled();
             std::fs::write(&path, text).unwrap();
             batch.begin(
                 &partition(&files[0].series),

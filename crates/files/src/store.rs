@@ -62,7 +62,8 @@ impl LogStore {
         let cursor = String::from_utf8_lossy(after.boundary().unwrap_or_default());
         let (name, offset) = cursor.rsplit_once('+').unwrap_or(("", "0"));
         let offset = offset.parse().map_err(|_| versioned_document::damaged())?;
-        let (mut files, table) = (self.files()?.unwrap_or_default(), batch.table(&self.table));
+        let mut files = self.files()?.unwrap_or_default();
+        let table = batch.table(&self.table);
         files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         batch.steps = PositionStepping::Cursor;
         for file in files.iter().filter(|file| *file.name >= *name) {
@@ -128,7 +129,8 @@ impl RowStore for LogStore {
         batch: ChangeBatch,
         fill_bytes: usize,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (store, after) = (self.clone(), after.clone());
+        let store = self.clone();
+        let after = after.clone();
         blocking(move || store.page(&after, batch, fill_bytes))
     }
 
@@ -138,11 +140,9 @@ impl RowStore for LogStore {
         keys: &'a [&'a [u8]],
         mut batch: ChangeBatch,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (store, table, keys) = (
-            self.clone(),
-            batch.table(table),
-            Vec::from_iter(keys.iter().map(|key| key.to_vec())),
-        );
+        let store = self.clone();
+        let table = batch.table(table);
+        let keys = Vec::from_iter(keys.iter().map(|key| key.to_vec()));
         blocking(move || {
             let mut ids: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
             // A log may repeat a line, and then so does a page of it.

@@ -40,10 +40,8 @@ impl AuditEventCodec for EventDocuments {
 
     fn decode(&self, row: RowChange<'_>) -> Option<AuditEvent> {
         let stored = DocumentFields::decode(row.body).ok()?;
-        let (text, created) = (
-            stored.text(FIELDS)?,
-            stored.integer(CREATED)?.checked_mul(SECOND)?,
-        );
+        let text = stored.text(FIELDS)?;
+        let created = stored.integer(CREATED)?.checked_mul(SECOND)?;
         let fields = serde_json::from_str(text).ok()?;
         let (time, session) = match stored.integer(ORIGIN) {
             Some(time) => (
@@ -59,7 +57,8 @@ impl AuditEventCodec for EventDocuments {
         };
         let id = Uuid::try_parse_ascii(row.key)
             .unwrap_or_else(|_| Uuid::new_v5(&Uuid::NAMESPACE_OID, row.key));
-        let (kind, session) = (stored.text(KIND)?.to_owned(), session.map(str::to_owned));
+        let kind = stored.text(KIND)?.to_owned();
+        let session = session.map(str::to_owned);
         Some(AuditEvent {
             time,
             id,
@@ -73,7 +72,8 @@ impl AuditEventCodec for EventDocuments {
     }
 
     fn encode(&self, event: &AuditEvent) -> Result<(Vec<u8>, Vec<u8>), UnstorableReason> {
-        let (id, created) = (event.id.to_string(), event.time.div_euclid(SECOND));
+        let id = event.id.to_string();
+        let created = event.time.div_euclid(SECOND);
         let text = event
             .text
             .clone()

@@ -124,10 +124,8 @@ impl CollectionContents {
 
     /// Returns the key and the body of a document; `None` if it is something else.
     pub(crate) fn row(self, document: Document) -> Option<(Vec<u8>, Vec<u8>)> {
-        let (key, mut fields) = (
-            self.key(id_of(&document.name))?,
-            DocumentFields(document.fields),
-        );
+        let key = self.key(id_of(&document.name))?;
+        let mut fields = DocumentFields(document.fields);
         if self == Self::Events {
             return fields.text(KIND).is_some().then(|| (key, fields.encode()));
         }

@@ -95,7 +95,9 @@ impl CollectionClient {
         documents: Vec<String>,
         at: Option<UnixMicros>,
     ) -> Result<(Vec<Document>, Option<UnixMicros>)> {
-        let (mut found, mut read_time, count) = (Vec::new(), None, documents.len());
+        let mut found = Vec::new();
+        let mut read_time = None;
+        let count = documents.len();
         if count == 0 {
             return Ok((found, read_time));
         }
@@ -108,13 +110,12 @@ impl CollectionClient {
             mask: None,
             consistency_selector,
         };
-        let (mut answers, mut answered) = (
-            self.call(READ, request, |mut api, request| async move {
+        let mut answers = self
+            .call(READ, request, |mut api, request| async move {
                 api.batch_get_documents(request).await
             })
-            .await?,
-            0,
-        );
+            .await?;
+        let mut answered = 0;
         while let Some(answer) = self.answer(READ, answers.message()).await? {
             read_time = read_time.max(answer.read_time.map(micros));
             answered += usize::from(answer.result.is_some());
@@ -250,7 +251,8 @@ impl CollectionClient {
             .token(self.options().timing.limits.request)
             .await
             .map_err(failed)?;
-        let (mut request, database) = (Request::new(message), self.database());
+        let mut request = Request::new(message);
+        let database = self.database();
         let route = url::form_urlencoded::Serializer::new(String::new())
             .append_pair("database", &database)
             .finish();

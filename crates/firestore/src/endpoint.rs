@@ -121,10 +121,8 @@ impl EndpointSettings for FirestoreOptions {
 
     fn open_source(&self, pipeline: &PipelineOptions<'_>) -> Result<SourceEndpoint> {
         let client = CollectionClient::new(self);
-        let (source, store) = (
-            FirestoreSource::new(&client, pipeline.memory),
-            FirestoreStore::new(&client),
-        );
+        let source = FirestoreSource::new(&client, pipeline.memory);
+        let store = FirestoreStore::new(&client);
         Ok(SourceEndpoint {
             inspector: Arc::new(FirestoreInspector {
                 client,
@@ -266,12 +264,11 @@ impl BackendInspector for FirestoreInspector {
             if !count || self.is_sink || options.is_audit {
                 return Ok(Vec::new());
             }
-            let (mut documents, mut rows) = (
-                self.client
-                    .query(FirestoreQuery::rows(options), None)
-                    .await?,
-                0,
-            );
+            let mut documents = self
+                .client
+                .query(FirestoreQuery::rows(options), None)
+                .await?;
+            let mut rows = 0;
             while let Some(document) = documents.next().await? {
                 rows += u64::from(CollectionContents::State.row(document).is_none());
             }

@@ -125,9 +125,12 @@ impl ListenStateMachine {
 
     /// Notes that a new stream begins. Returns the token that it must present, if any.
     pub(crate) fn connect(&mut self) -> Option<Vec<u8>> {
-        (self.pending, self.held, self.is_current) = (BTreeMap::new(), 0, false);
+        self.pending = BTreeMap::new();
+        self.held = 0;
+        self.is_current = false;
         if self.token.is_none() {
-            (self.round, self.is_reset) = (self.round + 1, true);
+            self.round += 1;
+            self.is_reset = true;
         }
         self.token.clone()
     }
@@ -274,11 +277,9 @@ impl ListenStateMachine {
             doubts,
         }: ConsistentPoint,
     ) -> ConsistentChanges {
-        (self.reached, self.token, self.is_reset) = (
-            Some(time),
-            Some(token).filter(|token| !token.is_empty()),
-            false,
-        );
+        self.reached = Some(time);
+        self.token = Some(token).filter(|token| !token.is_empty());
+        self.is_reset = false;
         let mut changes = std::mem::take(&mut self.pending);
         changes.retain(|id, change| match change {
             DocumentUpdate::Put { updated, .. } => {

@@ -45,7 +45,8 @@ fn document(id: &str, updated: i64) -> Document {
 }
 
 fn target(kind: TargetChangeType, ids: &[i32], time: usize) -> ResponseType {
-    let (read_time, resume_token) = (Some(timestamp(time as i64)), time.to_be_bytes().into());
+    let read_time = Some(timestamp(time as i64));
+    let resume_token = time.to_be_bytes().into();
     ResponseType::TargetChange(TargetChange {
         target_change_type: kind.into(),
         target_ids: ids.into(),
@@ -56,7 +57,8 @@ fn target(kind: TargetChangeType, ids: &[i32], time: usize) -> ResponseType {
 }
 
 fn removal(id: &str, form: usize, from: i32) -> ResponseType {
-    let (old, removed_target_ids) = (document(id, 0), vec![from]);
+    let old = document(id, 0);
+    let removed_target_ids = vec![from];
     match form % 3 {
         0 => ResponseType::DocumentDelete(DocumentDelete {
             document: old.name,
@@ -96,10 +98,8 @@ impl Script {
             ))
         });
         let to = self.now().saturating_sub(behind).max(known.unwrap_or(0));
-        let (old, new) = (
-            &self.history[known.filter(|_| !resets).unwrap_or(0)],
-            &self.history[to],
-        );
+        let old = &self.history[known.filter(|_| !resets).unwrap_or(0)];
+        let new = &self.history[to];
         let mut all = Vec::from_iter(is_new.then(|| target(Add, &[TARGET], to)));
         all.extend(resets.then(|| target(Reset, &[TARGET], to)));
         // None of these is a consistent point of our target, or a change of it.
@@ -238,7 +238,8 @@ proptest! {
         room in 0_usize..150,
         acts in prop::collection::vec((0_u8..13, 0_u8..5, 0_usize..4, 0_usize..24), 0..200),
     ) {
-        let (listener, replica) = (ListenStateMachine::new(CollectionContents::Events, room), Versions::new());
+        let listener = ListenStateMachine::new(CollectionContents::Events, room);
+let replica = Versions::new();
         let mut script = Script { history: vec![Versions::new()], sent: None, listener, replica, reached: 0, scanned: 0 };
         for (act, id, behind, most) in acts {
             match act {

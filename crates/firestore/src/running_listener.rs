@@ -83,10 +83,8 @@ impl StepLog {
             .cloned()
         {
             self.steps.pop_front();
-            (self.bytes, self.span) = (
-                self.bytes - oldest.1.bytes,
-                self.span.map(|(_, end)| (oldest.1.time, end)),
-            );
+            self.bytes -= oldest.1.bytes;
+            self.span = self.span.map(|(_, end)| (oldest.1.time, end));
         }
     }
 }
@@ -119,7 +117,8 @@ impl RunningListener {
             span: after.map(|after| (after, after)),
             ..StepLog::default()
         });
-        let ((wanted, wishes), mut task) = (watch::channel(UnixMicros::MIN), JoinSet::new());
+        let (wanted, wishes) = watch::channel(UnixMicros::MIN);
+        let mut task = JoinSet::new();
         // An earlier process may have ended just before its next search.
         let window = after.map(|after| ListenWindow {
             moved: after,
@@ -232,7 +231,8 @@ impl ListenFollower {
     /// Reads one stream, until it fails or another one is needed.
     async fn follow(&mut self) -> Result<()> {
         let (target, least) = self.target().await?;
-        let ((probes, mut queue), database) = (mpsc::unbounded_channel(), self.client.database());
+        let (probes, mut queue) = mpsc::unbounded_channel();
+        let database = self.client.database();
         let requests = stream::iter([AddTarget(target)])
             .chain(stream::poll_fn(move |context| queue.poll_recv(context)));
         let request = move |change| ListenRequest {
@@ -241,30 +241,30 @@ impl ListenFollower {
             ..ListenRequest::default()
         };
         let mut answers = self.client.listen(requests.map(request)).await?;
-        let (mut probe, mut next_probe, limit) = (
-            TARGET,
-            Instant::now(),
-            self.client.options().timing.limits.request,
-        );
+        let mut probe = TARGET;
+        let mut next_probe = Instant::now();
+        let limit = self.client.options().timing.limits.request;
         // The time by which a message must arrive, while the stream owes a consistent point.
         let mut due = Some(Instant::now() + limit);
         loop {
             let is_behind = self.reached() < Some(*self.wanted.borrow_and_update());
             let answer = tokio::select! {
-                biased;
-                answer = answers.message() => answer.transpose().unwrap_or_else(|| Err(Status::unavailable(""))),
-                () = sleep_until(due.unwrap_or(next_probe)), if due.is_some() => Err(Status::deadline_exceeded("")),
-                _ = self.wanted.changed() => continue,
-                () = sleep_until(next_probe), if is_behind && due.is_none() => {
-                    // A new target forces a consistent point. If the stream is gone, its answers say why.
-                    let target_type = Some(TargetType::Documents(DocumentsTarget { documents: vec![self.client.absent()] }));
-                    let new = AddTarget(Target { target_id: probe + 1, target_type, ..Target::default() });
-                    let old = (probe != TARGET).then_some(RemoveTarget(probe));
-                    old.into_iter().chain([new]).for_each(|change| drop(probes.send(change)));
-                    (probe, next_probe, due) = (probe + 1, Instant::now() + PROBE_EVERY, Some(Instant::now() + limit));
-                    continue;
-                }
-            };
+                            biased;
+                            answer = answers.message() => answer.transpose().unwrap_or_else(|| Err(Status::unavailable(""))),
+                            () = sleep_until(due.unwrap_or(next_probe)), if due.is_some() => Err(Status::deadline_exceeded("")),
+                            _ = self.wanted.changed() => continue,
+                            () = sleep_until(next_probe), if is_behind && due.is_none() => {
+                                // A new target forces a consistent point. If the stream is gone, its answers say why.
+                                let target_type = Some(TargetType::Documents(DocumentsTarget { documents: vec![self.client.absent()] }));
+                                let new = AddTarget(Target { target_id: probe + 1, target_type, ..Target::default() });
+                                let old = (probe != TARGET).then_some(RemoveTarget(probe));
+                                old.into_iter().chain([new]).for_each(|change| drop(probes.send(change)));
+                                probe += 1;
+            next_probe = Instant::now() + PROBE_EVERY;
+            due = Some(Instant::now() + limit);
+                                continue;
+                            }
+                        };
             let Some(message) = answer
                 .map_err(|status| self.client.translate_error(ATTEMPT, &status))?
                 .response_type
@@ -291,7 +291,8 @@ impl ListenFollower {
                     return Err(self.client.incomplete());
                 }
                 ListenerAction::Confirm(point) => {
-                    let (time, step) = (point.time, self.listener.lock().step(point));
+                    let time = point.time;
+                    let step = self.listener.lock().step(point);
                     self.append(step);
                     due = None;
                     if let Some(window) = self
@@ -299,7 +300,8 @@ impl ListenFollower {
                         .as_mut()
                         .filter(|window| time >= window.moved + MOVE_EVERY)
                     {
-                        (window.unsearched, window.moved) = (Some(window.moved), time);
+                        window.unsearched = Some(window.moved);
+                        window.moved = time;
                         break;
                     }
                 }
@@ -339,12 +341,14 @@ impl ListenFollower {
 
     /// Returns the target of the next stream. For events, also returns the time before which a step is of no use.
     async fn target(&mut self) -> Result<(Target, Option<UnixMicros>)> {
-        let (mut query, mut least) = (FirestoreQuery::rows(self.client.options()), None);
+        let mut query = FirestoreQuery::rows(self.client.options());
+        let mut least = None;
         if let Some(ListenWindow {
             moved, unsearched, ..
         }) = self.window
         {
-            let (start, now) = ((moved - WINDOW) / SECOND, self.client.now().await?);
+            let start = (moved - WINDOW) / SECOND;
+            let now = self.client.now().await?;
             if let Some(since) = unsearched {
                 self.window = Some(ListenWindow {
                     moved,
@@ -352,10 +356,8 @@ impl ListenFollower {
                     late: self.late_events(start, since, now).await?,
                 });
             }
-            (query, least) = (
-                FirestoreQuery::events_since(self.client.options(), start),
-                Some(now),
-            );
+            query = FirestoreQuery::events_since(self.client.options(), start);
+            least = Some(now);
         }
         let query_type = Some(query_target::QueryType::StructuredQuery(query.0));
         let target_type = Some(TargetType::Query(QueryTarget {
@@ -382,7 +384,8 @@ impl ListenFollower {
         since: UnixMicros,
         now: UnixMicros,
     ) -> Result<Vec<(String, DocumentUpdate)>> {
-        let (client, mut late) = (&self.client, Vec::new());
+        let client = &self.client;
+        let mut late = Vec::new();
         for end in (0..LATE_DAYS).map(|day| start - day * DAY) {
             let day = FirestoreQuery::events_since(client.options(), end - DAY).filter(
                 CREATED,
@@ -449,10 +452,8 @@ impl ListenFollower {
             });
         }
         self.log.send_modify(|log| {
-            (log.span, log.failure) = (
-                Some((log.span.map_or(step.time, |(start, _)| start), step.time)),
-                None,
-            );
+            log.span = Some((log.span.map_or(step.time, |(start, _)| start), step.time));
+            log.failure = None;
             if let Some(reached) = reached.filter(|_| !step.changes.is_empty()) {
                 log.bytes += step.bytes;
                 log.steps.push_back(Arc::new((reached, step)));

@@ -91,10 +91,8 @@ pub(crate) fn read(
         return Err(keys.wrong("layout", "must be `teleport` or `audit` for firestore"));
     }
     let text = |key| Result::Ok(keys.text(key)?.filter(|text| !text.is_empty()));
-    let (is_audit, insecure) = (
-        dataset == DatasetKind::Audit,
-        keys.boolean("insecure")?.unwrap_or(false),
-    );
+    let is_audit = dataset == DatasetKind::Audit;
+    let insecure = keys.boolean("insecure")?.unwrap_or(false);
     let options = FirestoreOptions {
         project: keys.required("project_id", "the id of a Google Cloud project")?,
         database: text("database_id")?.unwrap_or_else(|| DEFAULT_DATABASE.to_owned()),

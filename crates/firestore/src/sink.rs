@@ -99,12 +99,10 @@ impl FirestoreCheckpointStore {
         let (manifest, claim) = new
             .map(|(record, claim)| (StringValue(record.manifest()), StringValue(claim.into())))
             .unzip();
-        let (name, fields) = (
-            self.client.record(PIPELINES),
-            fields
-                .with(&format!("{MANIFEST}{pipeline}"), manifest)
-                .with(CLAIM, claim),
-        );
+        let name = self.client.record(PIPELINES);
+        let fields = fields
+            .with(&format!("{MANIFEST}{pipeline}"), manifest)
+            .with(CLAIM, claim);
         if_unchanged(
             if fields.0.is_empty() {
                 delete(name)
@@ -148,7 +146,8 @@ impl CheckpointStore for FirestoreCheckpointStore {
 
     async fn read(&self, pipeline: &PipelineId) -> Result<Option<StoredPipeline<AllRecords>>> {
         let all = FirestoreQuery::of(&format!("{}{RECORDS}", self.client.options().collection));
-        let (mut documents, mut own) = (self.client.query(all, None).await?, AllRecords::new());
+        let mut documents = self.client.query(all, None).await?;
+        let mut own = AllRecords::new();
         while let Some(document) = documents.next().await? {
             own.insert(document.name.clone(), Some(document).into());
         }
@@ -177,7 +176,8 @@ impl CheckpointStore for FirestoreCheckpointStore {
     }
 
     async fn neighbours(&self, pipeline: &PipelineId) -> Result<NeighbourPipelines<ReadDocument>> {
-        let (proof, mut pipelines) = (self.pipelines().await?, Vec::new());
+        let proof = self.pipelines().await?;
+        let mut pipelines = Vec::new();
         for field in proof.0.0.keys() {
             if let Some(name) = field
                 .strip_prefix(MANIFEST)
@@ -221,10 +221,8 @@ impl CheckpointStore for FirestoreCheckpointStore {
         {
             return Ok(None);
         }
-        let (name, id) = (
-            self.name(LANE, &claim.pipeline, claim.lane),
-            uuid::Uuid::new_v4().to_string(),
-        );
+        let name = self.name(LANE, &claim.pipeline, claim.lane);
+        let id = uuid::Uuid::new_v4().to_string();
         // Without a precondition and without its progress, so that a busy owner neither delays the claim nor loses a commit.
         let progress = takeover
             .creates

@@ -161,7 +161,9 @@ impl Source for FirestoreSource {
                 )));
             };
             series.hurry_to(now);
-            let (client, pool, table) = (self.client.clone(), pool.clone(), Arc::default());
+            let client = self.client.clone();
+            let pool = pool.clone();
+            let table = Arc::default();
             let sent = from
                 .get(&partition)
                 .boundary()
@@ -271,10 +273,8 @@ impl StepSender {
         mut batch: ChangeBatch,
         step: &ConsistentChanges,
     ) -> Result<ChangeBatch> {
-        let (contents, is_audit) = (
-            self.client.options().contents(),
-            self.client.options().is_audit,
-        );
+        let contents = self.client.options().contents();
+        let is_audit = self.client.options().is_audit;
         for changes in step.changes.chunks(AT_ONCE) {
             let dropped = changes.iter().filter(|(_, change)| {
                 matches!(
@@ -316,14 +316,12 @@ impl StepSender {
                     self.send(batch).await?;
                     batch = self.batch().await;
                 }
-                let (table, op) = (
-                    batch.table(&self.table),
-                    if body.is_some() {
-                        ChangeOp::Put
-                    } else {
-                        ChangeOp::Delete
-                    },
-                );
+                let table = batch.table(&self.table);
+                let op = if body.is_some() {
+                    ChangeOp::Put
+                } else {
+                    ChangeOp::Delete
+                };
                 batch.push(op, false, table, &key, body.map_or(&[], Vec::as_slice), at);
                 own.into_iter().for_each(|own| batch.resume_at(own));
             }

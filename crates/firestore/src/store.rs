@@ -99,7 +99,8 @@ impl FirestoreStore {
         let queries = self.queries(after.max(&from), &to, limit).into_iter();
         let mut scans =
             try_join_all(queries.map(|query| QueryScan::begin(&self.client, query))).await?;
-        let (table, mut last) = (batch.table(&range.table), after.to_vec());
+        let table = batch.table(&range.table);
+        let mut last = after.to_vec();
         while let Some(scan) = scans
             .iter_mut()
             .filter(|scan| scan.row.is_some())

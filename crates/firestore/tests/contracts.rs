@@ -9,7 +9,8 @@ mod emulator {
     use serde_json::json;
 
     async fn rig() -> ConformanceRig {
-        let (db, pipeline) = (FirestoreDb::create(&[]), pipeline());
+        let db = FirestoreDb::create(&[]);
+        let pipeline = pipeline();
         let [src, dst] = ["teleport", "replica"].map(|collection| FirestoreOptions {
             endpoint: Some(format!("127.0.0.1:{}", db.port)),
             timing: driftless_testkit::timing::timing(),
@@ -32,10 +33,8 @@ mod emulator {
             journaled: false,
             heartbeat_prefix: b"",
         };
-        let (source, sink) = (
-            src.open_source(&options).unwrap(),
-            dst.open_sink(&options).unwrap(),
-        );
+        let source = src.open_source(&options).unwrap();
+        let sink = dst.open_sink(&options).unwrap();
         // Keys take turns in the three forms that releases of Teleport have written.
         let document = |(key, value): &SourceWrite| {
             let forms = [bytes(key), json!(String::from_utf8_lossy(key)), json!(key)];

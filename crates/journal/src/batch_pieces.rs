@@ -78,7 +78,8 @@ impl BatchPiece {
     /// Cuts off the first changes and returns them: as many as fit into a run of about `bytes`, but at least one if any
     /// is left.
     pub(crate) fn split_off(&mut self, batch: &ChangeBatch, bytes: usize) -> Self {
-        let (mut sum, mut end) = (0, self.rows.start);
+        let mut sum = 0;
+        let mut end = self.rows.start;
         while end < self.rows.end && (end == self.rows.start || sum < bytes) {
             let row = batch.row(end);
             sum += row.key.len() + row.body.len() + row.from.map_or(0, <[u8]>::len) + 40;
@@ -119,7 +120,8 @@ impl BatchPiece {
 
 /// Counts the leading indexes of `range` for which `passed` returns true, by binary search.
 fn partition_point(range: Range<usize>, passed: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high) = (range.start, range.end);
+    let mut low = range.start;
+    let mut high = range.end;
     while low < high {
         let middle = low + (high - low) / 2;
         if passed(middle) {
@@ -248,7 +250,8 @@ mod tests {
             for bytes in [0, 41, 82, 1000] {
                 let mut rest = whole.clone();
                 let mut at = reached.clone();
-                let (mut rows, mut points) = (Vec::new(), Vec::new());
+                let mut rows = Vec::new();
+                let mut points = Vec::new();
                 while !rest.is_empty() {
                     let front = rest.split_off(&read, bytes);
                     assert_eq!(front.base, at);

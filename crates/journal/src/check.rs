@@ -57,7 +57,8 @@ pub fn check(
             "let this user write there, or choose another `state_dir`",
         )];
     }
-    let (mut found, mut used) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut used = 0;
     if existing == folder {
         used = check_modes(folder, &mut found);
         let disk = Arc::new(LocalDisk::at(folder)) as Arc<dyn JournalDisk>;
@@ -68,7 +69,8 @@ pub fn check(
     if let Some(free) = free(existing) {
         let room = free.saturating_add(used);
         if room < expected.max_bytes / NEARLY_FULL {
-            let (room, most) = (room >> 20, expected.max_bytes >> 20);
+            let room = room >> 20;
+            let most = expected.max_bytes >> 20;
             let what = format!(
                 "the journal may grow to {most} MiB, but the disk of {} has only {room} MiB for it; when the disk is \
                  full, driftless pauses reading the source",

@@ -110,7 +110,8 @@ fn read_newest(
             found.cut = Some(cut);
         }
         if reader.sequence() >= first {
-            (found.last, found.reached) = (reader.sequence(), reader.reached().clone());
+            found.last = reader.sequence();
+            found.reached = reader.reached().clone();
             let salt = reader.salt();
             return Ok((reader.state, salt));
         }

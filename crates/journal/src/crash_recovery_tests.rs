@@ -148,7 +148,8 @@ fn plain_segment_is_damage_wherever_it_lies_if_there_is_a_key() {
 
 #[test]
 fn neither_a_full_disk_nor_later_damage_destroys_a_damaged_segment() {
-    let (faulty, name) = (FaultyDisk::default(), segment_name(1));
+    let faulty = FaultyDisk::default();
+    let name = segment_name(1);
     let cut = || JournalOptions {
         on_damage: OnDamage::Cut,
         ..options(1 << 20, None)

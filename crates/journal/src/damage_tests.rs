@@ -186,7 +186,8 @@ fn state_record(
 }
 
 fn run(batch: &driftless_core::model::ChangeBatch) -> Vec<u8> {
-    let (mut out, mut tables) = (Vec::new(), records::DefinedTables::default());
+    let mut out = Vec::new();
+    let mut tables = records::DefinedTables::default();
     let piece = batch_pieces::BatchPiece::whole(batch);
     records::encode_run(
         &mut out,
@@ -338,7 +339,8 @@ fn verify_reads_past_an_old_mark() {
     simple(&faulty, 6, options(1 << 20, None));
     let end = DurableOffset::read(&faulty).unwrap();
     DurableOffsetFile::default().write(&faulty, DurableOffset { sequence: 2, ..end });
-    let (handle, name) = (disk(&faulty), segment_name(1));
+    let handle = disk(&faulty);
+    let name = segment_name(1);
     assert_eq!(verify(&faulty, 2).frames, 2);
     let all = verify_beside(&handle, &keys(None)).unwrap();
     assert_eq!(
@@ -548,7 +550,8 @@ fn segment_is_renamed_only_after_its_head_is_durable() {
     writer.use_keys(keys(None)).unwrap();
     writer.append(&one(1), 0).unwrap();
     writer.commit().unwrap();
-    let (first, second) = (segment_name(1), segment_name(2));
+    let first = segment_name(1);
+    let second = segment_name(2);
     let expected = [
         format!("sync {first}.new"),
         format!("rename {first}"),
@@ -577,7 +580,9 @@ proptest! {
         let rows = |runs: &[Vec<String>]| runs.iter().flat_map(|run| run[1..].to_vec()).collect::<Vec<_>>();
         let faulty = FaultyDisk::default();
         let writer = open(&faulty, options(segment_bytes, current));
-        let (mut number, mut wrote, mut safe) = (0, Vec::new(), 0);
+        let mut number = 0;
+let mut wrote = Vec::new();
+let mut safe = 0;
         for (plan, what) in &plans {
             let batch = batch_of(plan, &mut number);
             writer.append(&batch, 0).unwrap();

@@ -108,14 +108,12 @@ mod tests {
 
     #[test]
     fn damaged_mark_is_ignored() {
-        let (disk, durable_offset) = (
-            FaultyDisk::default(),
-            DurableOffset {
-                sequence: 7,
-                segment: 3,
-                end: 999,
-            },
-        );
+        let disk = FaultyDisk::default();
+        let durable_offset = DurableOffset {
+            sequence: 7,
+            segment: 3,
+            end: 999,
+        };
         assert_eq!(DurableOffset::read(&disk), None);
         DurableOffsetFile::default().write(&disk, durable_offset);
         assert_eq!(DurableOffset::read(&disk), Some(durable_offset));
@@ -134,7 +132,8 @@ mod tests {
 
     #[test]
     fn mark_can_be_written_after_the_disk_was_full() {
-        let (disk, mut file) = (FaultyDisk::default(), DurableOffsetFile::default());
+        let disk = FaultyDisk::default();
+        let mut file = DurableOffsetFile::default();
         disk.room(Some(10));
         file.write(&disk, DurableOffset::default());
         assert_eq!(DurableOffset::read(&disk), None);

@@ -226,7 +226,8 @@ mod tests {
 
     #[test]
     fn debug_hides_keys_and_errors_name_the_missing_one() {
-        let (new, old) = (JournalKey::new(&[0x41; KEY]), JournalKey::new(&[0x42; KEY]));
+        let new = JournalKey::new(&[0x41; KEY]);
+        let old = JournalKey::new(&[0x42; KEY]);
         let keys = JournalKeyring::new(new.clone()).with_old(old.clone());
         let shown = format!("{keys:?}");
         assert!(

@@ -177,10 +177,8 @@ impl FaultyDisk {
             }
         }
         for file in &mut state.files {
-            let (short, long) = (
-                file.now.len().min(file.durable.len()),
-                file.now.len().max(file.durable.len()),
-            );
+            let short = file.now.len().min(file.durable.len());
+            let long = file.now.len().max(file.durable.len());
             let mut left = file.durable.clone();
             left.resize(short + dice(long - short + 1), 0);
             for at in (0..left.len()).step_by(16) {
@@ -282,7 +280,8 @@ impl DiskFile for FaultyFile {
             return Err(io::Error::other("the disk does not answer"));
         }
         let SimulatedFileContent { now, dirty, .. } = &mut state.files[self.file];
-        let (at, end) = (at as usize, at as usize + bytes.len());
+        let at = at as usize;
+        let end = at + bytes.len();
         let grows = end.saturating_sub(now.len());
         let fits = bytes.len() - grows.saturating_sub(state.room.unwrap_or(usize::MAX));
         state.room = state.room.map(|room| room.saturating_sub(grows));

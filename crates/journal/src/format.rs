@@ -108,7 +108,8 @@ impl SegmentHead {
         }
         let mut out = Vec::with_capacity(FIXED + self.lineage.len() + 4);
         let flags = if self.key.is_some() { ENCRYPTED } else { 0 };
-        let (length, key) = (self.lineage.len() as u32, self.key.unwrap_or(0));
+        let length = self.lineage.len() as u32;
+        let key = self.key.unwrap_or(0);
         put(
             &mut out,
             (

@@ -131,7 +131,8 @@ fn batch(dice: &mut Dice, number: usize, at: Position) -> ChangeBatch {
 }
 
 fn write(dice: &mut Dice) -> History {
-    let (disk, mut older) = (FaultyDisk::default(), FaultyDisk::default());
+    let disk = FaultyDisk::default();
+    let mut older = FaultyDisk::default();
     let key = [None, Some(7), Some(8)][dice.roll(3)];
     let segment_bytes = 200 + dice.roll(3000) as u64;
     let frame_bytes = 1 + dice.roll(500);
@@ -149,7 +150,9 @@ fn write(dice: &mut Dice) -> History {
     let mut writer = JournalWriter::open(Arc::new(disk.clone()), opens(0))
         .unwrap()
         .0;
-    let (mut wrote, mut settled, mut snapshot) = (Vec::new(), 0, None);
+    let mut wrote = Vec::new();
+    let mut settled = 0;
+    let mut snapshot = None;
     let until = 10 + dice.roll(40);
     for step in 0..until as u64 {
         let number = dice.roll(3);
@@ -182,7 +185,8 @@ fn write(dice: &mut Dice) -> History {
                 lines(&mut wrote, &ReadOutcome::Page(id), &batch);
             }
             13 if snapshot.is_some() => {
-                let (id, head) = (snapshot.take().unwrap(), writer.reached());
+                let id = snapshot.take().unwrap();
+                let head = writer.reached();
                 writer.end_snapshot(id, &head, true, 6).unwrap();
                 let note = JournalNote::Ended {
                     snapshot: id,
@@ -265,7 +269,8 @@ fn read(mut reader: JournalReader, dice: &mut Dice) -> (Vec<String>, Result<Read
 /// Returns, for each frame, how many lines of the history come before it.
 fn starts(history: &History) -> BTreeMap<u64, usize> {
     let mut reader = JournalReader::at_beginning(disk(&history.disk), keys(None)).unwrap();
-    let (mut out, mut starts) = (Vec::new(), BTreeMap::from([(1, 0)]));
+    let mut out = Vec::new();
+    let mut starts = BTreeMap::from([(1, 0)]);
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {

@@ -69,7 +69,8 @@ fn text(faulty: &FaultyDisk) -> String {
 /// Returns the disk that a text from [`text`] describes.
 fn files(text: &str) -> FaultyDisk {
     let faulty = FaultyDisk::default();
-    let (mut name, mut bytes) = ("", Vec::new());
+    let mut name = "";
+    let mut bytes = Vec::new();
     for line in text.lines().chain(["end"]) {
         match line.strip_prefix("  ") {
             Some(digits) => {

@@ -90,7 +90,8 @@ pub fn time_range(disk: &Arc<dyn JournalDisk>) -> Result<Option<(Timestamp, Time
 }
 
 fn info(disk: &dyn JournalDisk, first: u64) -> Result<SegmentInfo> {
-    let (name, bytes) = (segment_name(first), segment_size(disk, first)?);
+    let name = segment_name(first);
+    let bytes = segment_size(disk, first)?;
     let mut info = SegmentInfo {
         name,
         first,
@@ -106,7 +107,9 @@ fn skim(disk: &dyn JournalDisk, info: &mut SegmentInfo) -> Result<()> {
     let Some(head) = head_of(disk, info.first)? else {
         return Err(Error::corrupt("the segment's header is incomplete"));
     };
-    (info.lineage, info.made, info.key) = (head.lineage, commit_time(head.made), head.key);
+    info.lineage = head.lineage;
+    info.made = commit_time(head.made);
+    info.key = head.key;
     let Some(mut segment) = SegmentReader::open(disk, info.first, None)? else {
         return Ok(());
     };

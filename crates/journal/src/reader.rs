@@ -171,11 +171,9 @@ impl JournalReader {
             return Err(damaged(&name, 0, "its header is incomplete"));
         };
         segment.go_to(point.at, point.next);
-        let (link, tables, state) = (
-            point.link.clone(),
-            point.tables.clone(),
-            point.state.clone(),
-        );
+        let link = point.link.clone();
+        let tables = point.tables.clone();
+        let state = point.state.clone();
         let reader = Self::at_segment(disk, keys, point.next);
         Ok(Self {
             segment: Some(segment),
@@ -263,10 +261,8 @@ impl JournalReader {
         loop {
             if let Some(mut run) = self.run.take() {
                 let done = run.fill(&self.records, &mut self.used, &self.tables, batch, fill);
-                let (done, snapshot) = (
-                    done.map_err(|error| self.with_location(error))?,
-                    run.snapshot,
-                );
+                let done = done.map_err(|error| self.with_location(error))?;
+                let snapshot = run.snapshot;
                 if snapshot.is_none() {
                     self.state.reached.advance(&run.partition, &run.base);
                 }
@@ -326,7 +322,8 @@ impl JournalReader {
 
     /// Goes back to the beginning of the last returned record, so that the next call returns it again.
     pub(crate) fn rewind(&mut self) {
-        (self.used, self.run) = (self.record, None);
+        self.used = self.record;
+        self.run = None;
         if let Some((partition, position)) = self.before.take() {
             self.state.reached.retain(|known| *known != partition);
             if let Some(position) = position {
@@ -424,7 +421,8 @@ impl JournalReader {
         if run.snapshot.is_some() || self.has_skipped {
             return Ok(());
         }
-        let (partition, base) = (&run.partition, &run.base);
+        let partition = &run.partition;
+        let base = &run.base;
         if self.state.reached.names(partition) {
             let at = self.state.reached.get(partition);
             if base <= at {
@@ -486,7 +484,8 @@ impl JournalReader {
             };
             match found {
                 Ok(SegmentReadResult::Frame(head)) => {
-                    (self.frame, self.next) = (at, self.next + 1);
+                    self.frame = at;
+                    self.next += 1;
                     self.state.latest = self.state.latest.max(head.latest);
                     return Ok(None);
                 }

@@ -81,7 +81,8 @@ impl ReaderCursor {
         ) = take(&mut rest).ok()?;
         let known = rest.is_empty() && magic == *MAGIC && version == VERSION;
         let sound = known && check == sum(name, &bytes[..LENGTH - 4]);
-        let (outrun, invalidated) = (flags & 1 != 0, flags & 2 != 0);
+        let outrun = flags & 1 != 0;
+        let invalidated = flags & 2 != 0;
         sound.then(|| Self {
             outrun,
             invalidated,
@@ -104,7 +105,8 @@ impl ReaderCursor {
     /// Config, when the name is too long or the disk fails; Transient, when the disk is full and the reader was not
     /// registered before.
     pub fn write(&self, disk: &dyn JournalDisk) -> Result<()> {
-        let (file, bytes) = (self.file()?, self.encode());
+        let file = self.file()?;
+        let bytes = self.encode();
         let written = replace(disk, &file, &bytes).or_else(|error| match is_full(error.kind()) {
             // Save the position even on a full disk, in place: retention can free space only when readers advance. A
             // power loss may tear this write. Then the reader counts as needing everything until the next write.

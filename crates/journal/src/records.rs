@@ -134,7 +134,8 @@ impl JournalState {
                     .last_mut()
                     .filter(|s| s.id == *snapshot && s.ended == 0)
                 {
-                    (open.ended, open.ended_at) = (sequence, *at);
+                    open.ended = sequence;
+                    open.ended_at = *at;
                 }
             }
             JournalNote::Continued { .. }
@@ -566,7 +567,8 @@ impl ChangeRun {
                     ));
                 }
                 batch.resume_at(upto);
-                (self.points, self.points_left) = (next, self.points_left - 1);
+                self.points = next;
+                self.points_left -= 1;
                 point = self.resume_point(records)?;
             }
             if self.row == self.rows || (batch.bytes() >= fill && !batch.is_empty()) {

@@ -114,7 +114,8 @@ impl JournalWriter {
         readers.retain(|reader| !reader.outrun);
         let mut done = RetentionReport::default();
         for segment in all {
-            let (too_old, too_much) = (segment.ended < horizon, left > retention.bytes);
+            let too_old = segment.ended < horizon;
+            let too_much = left > retention.bytes;
             if !too_old && !too_much {
                 break;
             }
@@ -228,7 +229,8 @@ fn closed(
     now: UnixMicros,
 ) -> Result<(Vec<ClosedSegment>, u64)> {
     let all = segments(disk)?;
-    let (mut found, mut sum) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut sum = 0;
     for (index, first) in all.iter().enumerate() {
         let bytes = segment_size(disk, *first)?;
         sum += bytes;

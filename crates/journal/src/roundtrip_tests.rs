@@ -368,11 +368,9 @@ fn snapshot_is_complete_only_if_one_writer_reaches_its_end() {
 }
 
 fn encoded(batch: &ChangeBatch, bytes: usize) -> Vec<u8> {
-    let (mut out, mut tables, mut rest) = (
-        Vec::new(),
-        DefinedTables::default(),
-        BatchPiece::whole(batch),
-    );
+    let mut out = Vec::new();
+    let mut tables = DefinedTables::default();
+    let mut rest = BatchPiece::whole(batch);
     loop {
         let piece = rest.split_off(batch, bytes);
         encode_run(
@@ -391,7 +389,9 @@ fn encoded(batch: &ChangeBatch, bytes: usize) -> Vec<u8> {
 }
 
 fn decoded(records: &[u8], fill: usize) -> driftless_core::error::Result<Vec<ChangeBatch>> {
-    let (mut used, mut tables, mut all) = (0, DefinedTables::default(), Vec::new());
+    let mut used = 0;
+    let mut tables = DefinedTables::default();
+    let mut all = Vec::new();
     while used < records.len() {
         let JournalRecord::Run(mut run) = decode(records, &mut used, &mut tables)? else {
             continue;

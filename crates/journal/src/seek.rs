@@ -276,7 +276,8 @@ fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) ->
 
 /// Returns whether the consumer's checkpoint `from` certainly covers all changes in `run`.
 fn has_consumed(from: &Checkpoint, run: &ChangeBatch) -> bool {
-    let (at, end) = (from.get(&run.partition), records::reached(run));
+    let at = from.get(&run.partition);
+    let end = records::reached(run);
     // Within an open transaction, only positions with the same boundary can be compared.
     from.names(&run.partition) && end <= *at && (!run.is_open() || end.boundary() == at.boundary())
 }

@@ -95,7 +95,8 @@ impl SegmentReader {
             head.key = None;
         }
         let opener = FrameDecoder::new(head, &bytes, keys.unwrap_or(&JournalKeyring::default()))?;
-        let (at, window) = (bytes.len() as u64, Vec::new());
+        let at = bytes.len() as u64;
+        let window = Vec::new();
         Ok(Some(Self {
             file,
             name,
@@ -124,7 +125,8 @@ impl SegmentReader {
 
     /// Continues at the frame `next`, which begins at the offset `at`.
     pub(crate) fn go_to(&mut self, at: u64, next: u64) {
-        (self.at, self.next) = (at, next);
+        self.at = at;
+        self.next = next;
         self.sequential_from = at;
     }
 

@@ -63,7 +63,8 @@ pub(crate) struct SegmentWriter {
 impl SegmentWriter {
     /// Creates the disk side of a writer. `keep` is the size of the write buffer in bytes.
     pub(crate) fn new(disk: Arc<dyn JournalDisk>, keep: usize) -> Self {
-        let (spare, durable_offset) = (FrameGroup::default(), DurableOffsetFile::default());
+        let spare = FrameGroup::default();
+        let durable_offset = DurableOffsetFile::default();
         Self {
             disk,
             active: None,
@@ -129,7 +130,8 @@ impl SegmentWriter {
                 end: active.at,
             },
         );
-        (self.done, self.begun) = (0, 0);
+        self.done = 0;
+        self.begun = 0;
         let last = group.last;
         group.bytes.clear();
         group.bytes.shrink_to(2 * self.keep);

@@ -155,8 +155,9 @@ impl SnapshotCoverage {
         let mut tables = BTreeMap::new();
         for _ in 0..take::<u32>(rest)? {
             let (name, id, fingerprint, definition): (&str, &str, &str, Option<&str>) = take(rest)?;
-            let (id, fingerprint, definition) =
-                (id.into(), fingerprint.into(), definition.map(str::to_owned));
+            let id = id.into();
+            let fingerprint = fingerprint.into();
+            let definition = definition.map(str::to_owned);
             tables.insert(
                 name.to_owned(),
                 RecordedStamp {
@@ -166,8 +167,9 @@ impl SnapshotCoverage {
                 },
             );
         }
-        let (left_out, altered, dropped) =
-            (take_texts(rest)?, take_texts(rest)?, take_texts(rest)?);
+        let left_out = take_texts(rest)?;
+        let altered = take_texts(rest)?;
+        let dropped = take_texts(rest)?;
         Ok(Self {
             tables,
             differences: TableDifferences {
@@ -188,8 +190,9 @@ pub(crate) mod tests {
         fingerprint: &str,
         definition: Option<&str>,
     ) -> Vec<(String, TableFingerprint)> {
-        let (id, fingerprint, definition) =
-            (id.into(), fingerprint.into(), definition.map(str::to_owned));
+        let id = id.into();
+        let fingerprint = fingerprint.into();
+        let definition = definition.map(str::to_owned);
         vec![(
             "t".into(),
             TableFingerprint {

@@ -546,7 +546,9 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
     );
     for fill in [0, 3000, 100_000, usize::MAX] {
         let mut reader = JournalReader::at_beginning(disk(&faulty), keys(None)).unwrap();
-        let (mut rows, mut points, mut base) = (Vec::new(), Vec::new(), Position::Start);
+        let mut rows = Vec::new();
+        let mut points = Vec::new();
+        let mut base = Position::Start;
         let mut piece = ChangeBatch::unpooled();
         while reader.next(&mut piece, fill, u64::MAX).unwrap() == ReadOutcome::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
@@ -631,7 +633,8 @@ fn buffer_of_a_large_change_is_freed() {
         writer.append(&batch, 0).unwrap();
         writer.commit().unwrap();
     }
-    let (back, front) = (writer.back(), writer.front());
+    let back = writer.back();
+    let front = writer.front();
     let group = back
         .group
         .as_ref()
@@ -818,7 +821,8 @@ proptest! {
         let faulty = FaultyDisk::default();
         let options = || JournalOptions { frame_bytes, ..options(segment_bytes, current) };
         let mut writer = open(&faulty, options());
-        let (mut number, mut wrote) = (0, Vec::new());
+        let mut number = 0;
+let mut wrote = Vec::new();
         for (plan, commits, reopens) in &plans {
             let batch = batch_of(plan, &mut number);
             writer.append(&batch, 0).unwrap();

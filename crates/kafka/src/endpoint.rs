@@ -108,7 +108,8 @@ fn open(
     settings: &KafkaSettings,
     pipeline: &PipelineOptions<'_>,
 ) -> Result<(String, Arc<KafkaTopic>)> {
-    let (topic, options) = (Arc::clone(&settings.topic), &settings.topic.options);
+    let topic = Arc::clone(&settings.topic);
+    let options = &settings.topic.options;
     // The default group's name includes the destination. Two destinations in one group would each get only some of the
     // partitions.
     let sink = destination(pipeline)?;

@@ -152,7 +152,8 @@ impl CaptureState {
     /// Records the pipeline's last commit.
     pub(crate) fn advance(&mut self, number: u64, checkpoint: &Checkpoint) {
         if let Some(TopicOwner { lane, .. }) = &mut self.pipeline {
-            (lane.number, lane.checkpoint) = (number, checkpoint.clone());
+            lane.number = number;
+            lane.checkpoint = checkpoint.clone();
         }
         let has = |is_match: fn(CheckpointEntry<'_>) -> bool| {
             checkpoint

@@ -298,9 +298,12 @@ impl TableRecordEncoder {
     ) -> Option<RecordEffect<'r>> {
         let (column, text) = (body.len() >= LARGE).then(|| longest(values))??;
         let is_base64 = self.envelope.fields()[column].1 == ColumnType::Bytes;
-        let (middle, json) = (bytes(text, is_base64)?, serde_json::to_vec(text).ok()?);
-        let (at, start) = (memmem::find(body, &middle)?, memmem::find(envelope, &json)?);
-        let (before, after) = (&body[..at], &body[at + middle.len()..]);
+        let middle = bytes(text, is_base64)?;
+        let json = serde_json::to_vec(text).ok()?;
+        let at = memmem::find(body, &middle)?;
+        let start = memmem::find(envelope, &json)?;
+        let before = &body[..at];
+        let after = &body[at + middle.len()..];
         Some(RecordEffect::Split {
             before,
             after,
@@ -357,7 +360,8 @@ impl TableRecordEncoder {
 fn schemas(table: &TableColumns, identifier: Option<&str>, topic: &str) -> (Value, Value) {
     let name = identifier.unwrap_or(topic);
     let field = |name: &str, mut schema: Value, is_optional: bool| {
-        (schema["field"], schema["optional"]) = (name.into(), is_optional.into());
+        schema["field"] = name.into();
+        schema["optional"] = is_optional.into();
         schema
     };
     let group = |name: String, fields: Vec<Value>| json!({ "type": "struct", "name": name, "fields": fields, "optional": false });
@@ -446,7 +450,8 @@ mod tests {
 
     /// Returns the key, the value and the header of the record for an item without expiry and revision.
     fn record(format: RecordFormat, op: ChangeOp, key: &[u8], value: &[u8]) -> [Vec<u8>; 3] {
-        let (table, columns) = (Arc::default(), Arc::new(ItemColumns(convert::item)));
+        let table = Arc::default();
+        let columns = Arc::new(ItemColumns(convert::item));
         let described = columns.describe(&table).unwrap();
         let encoder =
             TableRecordEncoder::new(format, columns, &described, true, ("etcd", "teleport"));
@@ -497,21 +502,22 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn every_format_restores_the_row(key: Vec<u8>, value: Vec<u8>) {
-            for ((_, format), op) in RecordFormat::NAMES.into_iter().flat_map(|format| [(format, ChangeOp::Put), (format, ChangeOp::Delete)]) {
-                let [_, written, header] = record(format, op, &key, &value);
-                let (header, mut scratch) = (RecordHeader::decode(&header).unwrap(), Vec::new());
-                let read = header.body(&written, &mut scratch).unwrap().map(|body| convert::item(body).unwrap().value);
-                prop_assert_eq!((header.key, read), (&key[..], (op == ChangeOp::Put).then(|| value.clone())));
+            #[test]
+            fn every_format_restores_the_row(key: Vec<u8>, value: Vec<u8>) {
+                for ((_, format), op) in RecordFormat::NAMES.into_iter().flat_map(|format| [(format, ChangeOp::Put), (format, ChangeOp::Delete)]) {
+                    let [_, written, header] = record(format, op, &key, &value);
+                    let header = RecordHeader::decode(&header).unwrap();
+    let mut scratch = Vec::new();
+                    let read = header.body(&written, &mut scratch).unwrap().map(|body| convert::item(body).unwrap().value);
+                    prop_assert_eq!((header.key, read), (&key[..], (op == ChangeOp::Put).then(|| value.clone())));
+                }
             }
-        }
 
-        #[test]
-        fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
-            if let Ok(header) = RecordHeader::decode(&header) {
-                drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
+            #[test]
+            fn no_bytes_cause_a_panic(header: Vec<u8>, value: Vec<u8>) {
+                if let Ok(header) = RecordHeader::decode(&header) {
+                    drop(header.body(&value, &mut Vec::new()).map(|body| body.map(convert::item)));
+                }
             }
         }
-    }
 }

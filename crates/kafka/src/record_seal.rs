@@ -104,10 +104,8 @@ impl RecordSealer {
         value: &[u8],
     ) {
         let [key_length, value_length] = [key, value].map(|part| (part.len() as u64).to_be_bytes());
-        let (scope, clear) = (
-            self.scope.as_bytes(),
-            if self.is_secret { &[] } else { value },
-        );
+        let scope = self.scope.as_bytes();
+        let clear = if self.is_secret { &[] } else { value };
         self.associated.clear();
         for part in [
             scope,
@@ -202,13 +200,11 @@ mod tests {
 
     #[test]
     fn a_record_opens_only_unchanged_at_its_address_and_with_its_key() {
-        let (serial, at) = (
-            RecordSerial {
-                epoch: 7,
-                sequence: 9,
-            },
-            (1, &b"key"[..]),
-        );
+        let serial = RecordSerial {
+            epoch: 7,
+            sequence: 9,
+        };
+        let at = (1, &b"key"[..]);
         for (key, is_secret) in [(None, true), (Some(1), false), (Some(1), true)] {
             let seal = |key: Option<u8>, topic, identity| {
                 RecordSealer::new(
@@ -218,8 +214,10 @@ mod tests {
                     identity,
                 )
             };
-            let (mut own, plain) = (seal(key, "t", "i"), &mut Vec::new());
-            let (mut header, mut value) = (b"header".to_vec(), *b"value");
+            let mut own = seal(key, "t", "i");
+            let plain = &mut Vec::new();
+            let mut header = b"header".to_vec();
+            let mut value = *b"value";
             own.close(serial, at, &mut header, &mut value).unwrap();
             assert_eq!(value != *b"value", key.is_some() && is_secret);
             assert_eq!(
@@ -242,7 +240,8 @@ mod tests {
             for moved in [(2, at.1), (1, b"other")] {
                 assert_eq!(own.open(moved, &header, &value, plain), None);
             }
-            let (both, cut) = ([&header[..], &value].concat(), header.len());
+            let both = [&header[..], &value].concat();
+            let cut = header.len();
             for index in 0..both.len() {
                 let mut flipped = both.clone();
                 flipped[index] ^= 1;

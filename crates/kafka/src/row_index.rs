@@ -108,7 +108,8 @@ impl TopicRowIndex {
             None => self.empty(metadata, self.must_be_whole)?,
         };
         // A transaction's state and its changes become visible at slightly different times, in either order.
-        let (state, written) = (rows.metadata.state.clone(), self.written.lock().clone());
+        let state = rows.metadata.state.clone();
+        let written = self.written.lock().clone();
         rows.catch_up(
             &self.partitions,
             &[&written, state.as_ref().map_or(&[], |state| &state.ends)],
@@ -128,14 +129,10 @@ impl TopicRowIndex {
 
     fn empty(&self, metadata: CaptureMetadata, has_census: bool) -> Result<IndexedRowFile> {
         failpoint::reach("kafka-index-begun");
-        let (topic, file) = (
-            Arc::clone(&self.topic),
-            temporary_database::create(&self.folder, SCHEMA)?,
-        );
-        let (key, count) = (
-            topic.options.key.clone().filter(|_| has_census),
-            topic.options.partitions,
-        );
+        let topic = Arc::clone(&self.topic);
+        let file = temporary_database::create(&self.folder, SCHEMA)?;
+        let key = topic.options.key.clone().filter(|_| has_census);
+        let count = topic.options.partitions;
         let census = key
             .map(|key| RowStampIndex::new(key, count, &self.folder))
             .transpose()?;
@@ -191,7 +188,8 @@ impl IndexedRowFile {
             census,
             ..
         } = self;
-        let (cluster, name) = (&topic.cluster, &topic.options.topic);
+        let cluster = &topic.cluster;
+        let name = &topic.options.topic;
         if reader.is_none() && cluster.describe(name)?.1.is_some() {
             let from: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
             *reader = Some(PartitionReader::open(cluster, name, &from, PREFETCH)?);
@@ -210,17 +208,16 @@ impl IndexedRowFile {
                 ends.fold(cluster.offsets(name, partition)?.1, i64::max),
             ));
         }
-        let (mut scratch, transaction) = (Vec::new(), file.transaction().map_err(error_kind)?);
+        let mut scratch = Vec::new();
+        let transaction = file.transaction().map_err(translate_error)?;
         let mut put = transaction
             .prepare("insert or replace into rows values (?1, ?2, ?3, ?4)")
-            .map_err(error_kind)?;
+            .map_err(translate_error)?;
         let mut delete = transaction
             .prepare("delete from rows where name = ?1 and key = ?2")
-            .map_err(error_kind)?;
-        let (mut seal, mut plain) = (
-            metadata.state.as_ref().map(|state| topic.seal(state)),
-            Vec::new(),
-        );
+            .map_err(translate_error)?;
+        let mut seal = metadata.state.as_ref().map(|state| topic.seal(state));
+        let mut plain = Vec::new();
         reader.read_to(&targets, |record| {
             let Some(seal) = &mut seal else {
                 return Err(match topic.read()?.state {
@@ -230,10 +227,8 @@ impl IndexedRowFile {
                     ),
                 });
             };
-            let (at, last) = (
-                reader::address(record),
-                &mut last[record.partition() as usize],
-            );
+            let at = reader::address(record);
+            let last = &mut last[record.partition() as usize];
             let opened = reader::open(seal, record, &mut plain);
             let header = opened
                 .as_ref()
@@ -260,10 +255,13 @@ impl IndexedRowFile {
                 ]),
                 None => delete.execute(params![table.name, header.key]),
             };
-            done.map(drop).map_err(error_kind)
+            done.map(drop).map_err(translate_error)
         })?;
         drop((put, delete));
-        transaction.commit().map(|()| targets).map_err(error_kind)
+        transaction
+            .commit()
+            .map(|()| targets)
+            .map_err(translate_error)
     }
 
     /// Returns false if the census shows that `partition` has other rows than the capture wrote. The rows may be newer
@@ -294,11 +292,11 @@ impl IndexedRowFile {
         let mut query = self
             .file
             .prepare_cached("select id, body from rows where name = ?1 and key = ?2")
-            .map_err(error_kind)?;
+            .map_err(translate_error)?;
         let found = query.query_row(params![name, key], |row| {
             Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
         });
-        let Some((id, body)) = found.optional().map_err(error_kind)? else {
+        let Some((id, body)) = found.optional().map_err(translate_error)? else {
             return Ok(None);
         };
         Ok(Some((id, self.topic.table(&mut self.metadata, id)?, body)))
@@ -317,7 +315,7 @@ impl IndexedRowFile {
             .map(|after| [after, &[0]].concat())
             .unwrap_or_default();
         let text = "select key, id, body from rows where name = ?1 and key >= ?2 order by key";
-        let mut query = self.file.prepare_cached(text).map_err(error_kind)?;
+        let mut query = self.file.prepare_cached(text).map_err(translate_error)?;
         let read = |row: &rusqlite::Row<'_>| {
             Ok((
                 row.get::<_, Vec<u8>>(0)?,
@@ -327,9 +325,9 @@ impl IndexedRowFile {
         };
         for row in query
             .query_map(params![name, from], read)
-            .map_err(error_kind)?
+            .map_err(translate_error)?
         {
-            let (key, id, body) = row.map_err(error_kind)?;
+            let (key, id, body) = row.map_err(translate_error)?;
             if !each(&key, (id, self.topic.table(&mut self.metadata, id)?, body))? {
                 return Ok(false);
             }

@@ -47,7 +47,7 @@ impl RowStampIndex {
             .prepare_cached(statement)
             .and_then(|mut it| it.execute(values))
             .map(drop)
-            .map_err(error_kind)
+            .map_err(translate_error)
     }
 
     /// Notes the next record of the capture. Returns the digest of its partition after it.
@@ -61,11 +61,11 @@ impl RowStampIndex {
         let mut query = self
             .file
             .prepare_cached("select stamp from census where address = ?1")
-            .map_err(error_kind)?;
+            .map_err(translate_error)?;
         let mut change: i64 = query
             .query_row([address], |row| row.get(0))
             .optional()
-            .map_err(error_kind)?
+            .map_err(translate_error)?
             .unwrap_or(0);
         if matches!(
             header.effect,
@@ -114,6 +114,6 @@ impl RowStampIndex {
         let found = self.file.query_row(statement, [], |row| {
             Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
         });
-        found.optional().map_err(error_kind)
+        found.optional().map_err(translate_error)
     }
 }

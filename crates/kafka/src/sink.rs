@@ -21,9 +21,7 @@ use driftless_core::source::BoxedFuture;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::ledger::{
-    CaptureState, PartitionPosition, RecordSerial, TableId, TopicOwner, {self},
-};
+use crate::ledger::{CaptureState, PartitionPosition, RecordSerial, TableId, TopicOwner, table_id};
 use crate::row_index::{IndexedRowFile, TopicRowIndex};
 use crate::topic::{CaptureMetadata, KafkaTopic};
 use crate::topic_admin::{
@@ -92,7 +90,8 @@ impl KafkaSink {
         &self,
         work: impl FnOnce(&Self, Handle) -> Result<T> + Send + 'static,
     ) -> BoxedFuture<'static, T> {
-        let (sink, runtime) = (self.clone(), Handle::current());
+        let sink = self.clone();
+        let runtime = Handle::current();
         self.topic.run(move |_| work(&sink, runtime))
     }
 
@@ -271,10 +270,8 @@ impl KafkaSink {
         state.digests = rows
             .and_then(|rows| Some(rows.census.as_ref()?.digests.clone()))
             .unwrap_or_default();
-        (state.lineage, state.starts) = (
-            new_name(),
-            offsets.iter().map(|(first, _)| *first).collect(),
-        );
+        state.lineage = new_name();
+        state.starts = offsets.iter().map(|(first, _)| *first).collect();
         Ok(true)
     }
 
@@ -351,17 +348,16 @@ impl Sink for KafkaSink {
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
         let claim = claim.clone();
         self.run(move |sink, runtime| {
-            let (topic, admin) = (&sink.topic, TopicAdmin::new(&sink.topic, runtime)?);
+            let topic = &sink.topic;
+            let admin = TopicAdmin::new(&sink.topic, runtime)?;
             if let Some(found) = admin.check(sink.admit(&claim)?.state.as_deref())? {
                 return Ok(topic_admin::unused_partitions(topic, found.partitions)
                     .into_iter()
                     .collect());
             }
-            let (name, count, state) = (
-                &topic.options.topic,
-                topic.options.partitions,
-                topic.state_topic(),
-            );
+            let name = &topic.options.topic;
+            let count = topic.options.partitions;
+            let state = topic.state_topic();
             Ok(vec![CheckFinding::note(format!(
                 "`run` creates topic {name} with {count} partitions, and topic {state}"
             ))])
@@ -394,7 +390,8 @@ impl Sink for KafkaSink {
         pipeline: &'a PipelineId,
         seen: &'a PipelineRecord,
     ) -> BoxedFuture<'a, ()> {
-        let (pipeline, seen) = (pipeline.clone(), seen.clone());
+        let pipeline = pipeline.clone();
+        let seen = seen.clone();
         self.run(move |sink, _| sink.release(&pipeline, &seen))
     }
 }

@@ -44,7 +44,8 @@ pub(crate) struct KafkaSource {
 
 impl Source for KafkaSource {
     fn head(&self) -> BoxedFuture<'_, Checkpoint> {
-        let (partition, index) = (Arc::clone(&self.partition), Arc::clone(&self.index));
+        let partition = Arc::clone(&self.partition);
+        let index = Arc::clone(&self.index);
         connect::blocking(move || {
             index.drop_if_idle();
             Ok(partition.end(&*partition.state()?))
@@ -61,14 +62,16 @@ impl Source for KafkaSource {
         from: &'a Checkpoint,
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
-        let (partition, from, prefetch) =
-            (Arc::clone(&self.partition), from.clone(), self.prefetch);
+        let partition = Arc::clone(&self.partition);
+        let from = from.clone();
+        let prefetch = self.prefetch;
         Box::pin(async move {
             let (mut follower, mut reader) =
                 connect::blocking(move || PartitionFollower::open(partition, &from, prefetch))
                     .await?;
-            let (pool, runtime, (out, batches)) =
-                (pool.clone(), Handle::current(), mpsc::channel(1));
+            let pool = pool.clone();
+            let runtime = Handle::current();
+            let (out, batches) = mpsc::channel(1);
             let thread =
                 connect::blocking(move || follower.run(&mut reader, &pool, &runtime, &out));
             Ok(Box::new(KafkaTail {
@@ -122,7 +125,8 @@ impl PartitionFollower {
         from: &Checkpoint,
         prefetch: usize,
     ) -> Result<(Self, PartitionReader)> {
-        let (topic, state) = (&partition.topic, partition.state()?);
+        let topic = &partition.topic;
+        let state = partition.state()?;
         let id = state.partition(partition.index);
         let sent = from.get(&id).clone();
         let log_position = PartitionPosition::of(&sent).ok_or_else(|| replaced(topic))?;
@@ -136,13 +140,11 @@ impl PartitionFollower {
             .collect();
         let start = [(i32::from(partition.index), log_position.offset)];
         let reader = PartitionReader::open(&topic.cluster, &topic.options.topic, &start, prefetch)?;
-        let (skip, table, scratch, seal, plain) = (
-            sent.ordinal(),
-            None,
-            Vec::new(),
-            topic.seal(&state),
-            Vec::new(),
-        );
+        let skip = sent.ordinal();
+        let table = None;
+        let scratch = Vec::new();
+        let seal = topic.seal(&state);
+        let plain = Vec::new();
         Ok((
             Self {
                 partition,
@@ -201,7 +203,8 @@ impl PartitionFollower {
 
     /// Waits a moment for a record, and adds it to `batch`. Fails if Kafka has removed the next record.
     fn wait(&mut self, reader: &mut PartitionReader, batch: &mut ChangeBatch) -> Result<()> {
-        let (topic, index) = (Arc::clone(&self.partition.topic), self.partition.index);
+        let topic = Arc::clone(&self.partition.topic);
+        let index = self.partition.index;
         // The engine asks for the head every second, which keeps this state fresh.
         let state = topic.cached().state;
         if state

@@ -167,11 +167,9 @@ impl RowStore for KafkaStore {
         mut batch: ChangeBatch,
         fill_bytes: usize,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (index, role, table) = (
-            Arc::clone(&self.index),
-            self.role.clone(),
-            Arc::clone(&range.table),
-        );
+        let index = Arc::clone(&self.index);
+        let role = self.role.clone();
+        let table = Arc::clone(&range.table);
         let after = after
             .boundary()
             .filter(|_| *after != Position::Start)
@@ -206,11 +204,9 @@ impl RowStore for KafkaStore {
         keys: &'a [&'a [u8]],
         mut batch: ChangeBatch,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (index, role, table) = (
-            Arc::clone(&self.index),
-            self.role.clone(),
-            Arc::clone(table),
-        );
+        let index = Arc::clone(&self.index);
+        let role = self.role.clone();
+        let table = Arc::clone(table);
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
         self.topic.run(move |topic| {
             let current_id = role.id(topic, &table)?;
@@ -246,10 +242,8 @@ impl CapturedHeartbeats {
         mut batch: ChangeBatch,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<ChangeBatch> {
-        let (state, number) = (
-            self.0.run(|topic| topic.read()).await?.state,
-            batch.table(table),
-        );
+        let state = self.0.run(|topic| topic.read()).await?.state;
+        let number = batch.table(table);
         let heartbeats = state.iter().flat_map(|state| &state.heartbeats);
         for (key, body) in heartbeats.filter(|(key, _)| is_wanted(key.as_bytes())) {
             let body = STANDARD

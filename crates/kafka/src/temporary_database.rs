@@ -40,7 +40,7 @@ pub(crate) fn create(folder: &Path, schema: &str) -> Result<Connection> {
             .map(|()| file)
     });
     std::fs::remove_file(&path).map_err(failed)?;
-    file.map_err(error_kind)
+    file.map_err(translate_error)
 }
 
 pub(crate) fn translate_error(error: rusqlite::Error) -> Error {

@@ -93,7 +93,8 @@ impl<'t> TopicAdmin<'t> {
     /// # Errors
     /// Config, if a topic is not compacted, or if the number of partitions does not fit the configuration.
     pub(crate) fn check(&self, state: Option<&CaptureState>) -> Result<Option<TopicConfig>> {
-        let (options, state_topic) = (&self.topic.options, self.topic.state_topic());
+        let options = &self.topic.options;
+        let state_topic = self.topic.state_topic();
         state.map_or(Ok(()), |state| refuse_other_partitions(self.topic, state))?;
         let found = self.find(&options.topic)?;
         for (name, found) in [
@@ -143,7 +144,8 @@ impl<'t> TopicAdmin<'t> {
     }
 
     fn create_one(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) -> Result<()> {
-        let (cluster, max_record) = (&self.topic.cluster, MAX_RECORD.to_string());
+        let cluster = &self.topic.cluster;
+        let max_record = MAX_RECORD.to_string();
         let (brokers, None) = cluster.describe(name)? else {
             return Ok(());
         };
@@ -181,11 +183,12 @@ impl<'t> TopicAdmin<'t> {
             _ => tracing::info!(topic = name, partitions, replicas, "created the topic"),
         }
         // Wait until the brokers know the new topic and have opened its partitions, which takes a moment.
-        let (begun, is_known) = (Instant::now(), || {
+        let begun = Instant::now();
+        let is_known = || {
             cluster
                 .describe(name)
                 .is_ok_and(|(_, found)| found.is_some())
-        });
+        };
         let is_open = || {
             is_known() && (0..partitions).all(|partition| cluster.offsets(name, partition).is_ok())
         };
@@ -198,7 +201,8 @@ impl<'t> TopicAdmin<'t> {
 
 /// Fails if the configured number of partitions has changed since the capture began.
 pub(crate) fn refuse_other_partitions(topic: &KafkaTopic, state: &CaptureState) -> Result<()> {
-    let (began, configured) = (state.ends.len(), usize::from(topic.options.partitions));
+    let began = state.ends.len();
+    let configured = usize::from(topic.options.partitions);
     if began == configured {
         return Ok(());
     }
@@ -212,7 +216,8 @@ pub(crate) fn refuse_other_partitions(topic: &KafkaTopic, state: &CaptureState) 
 
 /// Returns a warning if the topic has more `partitions` than the capture uses.
 pub(crate) fn unused_partitions(topic: &KafkaTopic, partitions: usize) -> Option<CheckFinding> {
-    let (name, used) = (&topic.options.topic, usize::from(topic.options.partitions));
+    let name = &topic.options.topic;
+    let used = usize::from(topic.options.partitions);
     let what = format!(
         "topic {name} has {partitions} partitions, but its capture began with {used}; driftless leaves the new ones \
          empty, so that each key keeps its order"

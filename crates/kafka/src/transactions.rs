@@ -178,7 +178,9 @@ impl TransactionalProducer {
     }
 
     pub(crate) fn send_to_state_topic(&mut self, key: &str, value: String) -> Result<()> {
-        let (key, mut value, mut header) = (key.as_bytes(), value.into_bytes(), Vec::new());
+        let key = key.as_bytes();
+        let mut value = value.into_bytes();
+        let mut header = Vec::new();
         self.serial.sequence += 1;
         self.topic
             .state_seal()

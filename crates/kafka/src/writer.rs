@@ -109,11 +109,10 @@ impl TopicLane {
 
     /// Continues the census of `survey`, and writes each covered row and table again before compaction removes it.
     fn uncover(&mut self, TopicSurvey { mut rows, ends }: TopicSurvey) -> Result<()> {
-        (self.census, self.expected) = (rows.census.take(), ends.into_iter().collect());
-        let (now, mut metadata) = (
-            driftless_core::timing::wall_clock(),
-            self.sink.topic.read()?,
-        );
+        self.census = rows.census.take();
+        self.expected = ends.into_iter().collect();
+        let now = driftless_core::timing::wall_clock();
+        let mut metadata = self.sink.topic.read()?;
         self.new_tables
             .extend(std::mem::take(&mut metadata.covered));
         self.transactions.open()?;
@@ -162,7 +161,8 @@ impl TopicLane {
                 .send_to_state_topic(&key, ledger::encode_table(&table))?;
         }
         if let Some((lag, complete)) = *self.sink.catalog.progress.lock() {
-            (self.state.lag_ms, self.state.complete) = (lag.as_millis() as u64, Some(complete));
+            self.state.lag_ms = lag.as_millis() as u64;
+            self.state.complete = Some(complete);
         }
         self.state.digests = self
             .census
@@ -261,10 +261,8 @@ impl TopicLane {
 
     /// Opens a transaction, and sends `changes`.
     fn write_changes(&mut self, changes: &ChangeSelection) -> Result<()> {
-        let (now, index) = (
-            driftless_core::timing::wall_clock(),
-            Arc::clone(&self.sink.index),
-        );
+        let now = driftless_core::timing::wall_clock();
+        let index = Arc::clone(&self.sink.index);
         if changes
             .iter()
             .all(|row| matches!(row.op, ChangeOp::Put | ChangeOp::Delete))
@@ -279,7 +277,7 @@ impl TopicLane {
                 match row.op {
                     ChangeOp::Put | ChangeOp::Delete => self.write_row(row, now)?,
                     ChangeOp::Clear => {
-                        drop(rows.scan(&row.table.name, None, |key, (_, table, _)| {
+                        rows.scan(&row.table.name, None, |key, (_, table, _)| {
                             // An unnamed table cannot be altered, so the table of the clear describes all its rows.
                             let table = if table.name.is_empty() {
                                 row.table
@@ -296,11 +294,12 @@ impl TopicLane {
                                 now,
                             )
                             .map(|()| true)
-                        })?)
+                        })?;
                     }
                     ChangeOp::Patch => {
                         rows.keep();
-                        let (key, mut body) = (row.from.unwrap_or(row.key), Vec::new());
+                        let key = row.from.unwrap_or(row.key);
+                        let mut body = Vec::new();
                         let is_whole = match rows.get(&row.table.name, key)? {
                             Some((_, table, older)) => {
                                 let older = RowChange {
@@ -343,7 +342,8 @@ impl TopicLane {
     /// records of a partition then lie together in memory, which makes the client faster. The changes of a partition
     /// keep their order.
     fn write_by_partition(&mut self, changes: &ChangeSelection, now: UnixMicros) -> Result<()> {
-        let (mut rows, mut group) = (rows_of(changes).peekable(), Vec::new());
+        let mut rows = rows_of(changes).peekable();
+        let mut group = Vec::new();
         while let Some(&RowChange { table, .. }) = rows.peek() {
             let of_table = std::iter::from_fn(|| rows.next_if(|row| Arc::ptr_eq(row.table, table)));
             group.extend(of_table.take(GROUP).map(|row| (self.partition(row), row)));
@@ -403,11 +403,10 @@ impl TopicLane {
     }
 
     fn new_encoder(&self, table: &Arc<SourceTable>) -> Result<Arc<TableRecordEncoder>> {
-        let (catalog, options) = (&self.sink.catalog, &self.sink.topic.options);
-        let (columns, names) = (
-            Arc::clone(&catalog.columns),
-            (catalog.backend.0, options.topic.as_str()),
-        );
+        let catalog = &self.sink.catalog;
+        let options = &self.sink.topic.options;
+        let columns = Arc::clone(&catalog.columns);
+        let names = (catalog.backend.0, options.topic.as_str());
         let described = columns.describe(table)?;
         Ok(Arc::new(TableRecordEncoder::new(
             options.format,
@@ -432,7 +431,8 @@ impl TopicLane {
         row: RowChange<'_>,
         now: UnixMicros,
     ) -> Result<()> {
-        let (table, [key, value, _]) = (*table, &mut self.buffers);
+        let table = *table;
+        let [key, value, _] = &mut self.buffers;
         let effect = encoder.encode(row, now, key, value)?;
         self.seal.hide(key);
         let header = RecordHeader {
@@ -488,20 +488,16 @@ impl TopicLane {
             .entry(partition.into())
             .and_modify(|end| *end += 1);
         let [key, value, encoded] = &mut self.buffers;
-        let (at, value) = (
-            (partition.into(), &key[..]),
-            if has_value { &mut value[..] } else { &mut [] },
-        );
+        let at = (partition.into(), &key[..]);
+        let value = if has_value { &mut value[..] } else { &mut [] };
         let digest = self
             .census
             .as_mut()
             .map_or(Ok(0), |census| census.accept(at, end.serial, &header))?;
         RecordHeader { digest, ..header }.encode(encoded)?;
         self.seal.close(end.serial, at, encoded, value)?;
-        let (size, limit) = (
-            key.len() + value.len() + encoded.len() + OVERHEAD,
-            self.transactions.max_record,
-        );
+        let size = key.len() + value.len() + encoded.len() + OVERHEAD;
+        let limit = self.transactions.max_record;
         if size > limit {
             return Err(Error::rejected(format!(
                 "cannot write {0} to topic {1}: its record has {size} bytes, but the topic takes only {limit}; run \

@@ -72,11 +72,9 @@ impl FolderStore {
         } else {
             self.root.join(name)
         };
-        let (folder, name, attempt) = (
-            self.clone(),
-            name.to_owned(),
-            format!("{verb} {}", path.display()),
-        );
+        let folder = self.clone();
+        let name = name.to_owned();
+        let attempt = format!("{verb} {}", path.display());
         Box::pin(async move {
             let done = tokio::task::spawn_blocking(move || work(&folder, &name)).await;
             done.map_err(|_| Error::bug(format!("cannot {attempt}: the task has panicked")))?
@@ -110,7 +108,8 @@ impl FolderStore {
     /// Returns the first [`PAGE`] names that begin with `prefix` and come after `after`, in order. A subfolder that
     /// cannot be listed is among them.
     fn names(&self, prefix: &str, after: &str) -> io::Result<Vec<String>> {
-        let (mut names, mut folders) = (BinaryHeap::new(), vec![String::new()]);
+        let mut names = BinaryHeap::new();
+        let mut folders = vec![String::new()];
         let mut keep = |name: String| {
             names.extend(Some(name).filter(|name| name.starts_with(prefix) && **name > *after));
             if names.len() > PAGE {
@@ -132,10 +131,8 @@ impl FolderStore {
             };
             for entry in entries {
                 let entry = entry?;
-                let (name, kind) = (
-                    format!("{folder}{}", entry.file_name().to_string_lossy()),
-                    entry.file_type()?,
-                );
+                let name = format!("{folder}{}", entry.file_name().to_string_lossy());
+                let kind = entry.file_type()?;
                 let is_folder = self.layout.has_folder(&name);
                 if kind.is_dir() {
                     let name = name + "/";
@@ -193,8 +190,9 @@ impl FolderStore {
             .symlink_metadata()
         {
             Ok(file) if file.is_file() => {
-                let (size, tag, modified) =
-                    (file.len(), tag(&file), file.modified()?.try_into().ok());
+                let size = file.len();
+                let tag = tag(&file);
+                let modified = file.modified()?.try_into().ok();
                 return Ok(Some(ListedObject {
                     name,
                     size,
@@ -274,7 +272,8 @@ impl FolderStore {
         object: &ListedObject,
         range: Range<u64>,
     ) -> BoxedFuture<'static, (Bytes, ObjectAttributes)> {
-        let (listed, is_pending) = (object.tag.clone(), object.version.is_some());
+        let listed = object.tag.clone();
+        let is_pending = object.version.is_some();
         self.blocking(
             "read",
             object.version.as_ref().unwrap_or(&object.name),

@@ -47,7 +47,8 @@ impl ListingMerger<'_> {
         let Some(object) = self.source.try_next().await? else {
             return Ok(None);
         };
-        let (layout, group) = (self.layout, self.layout.group(&object.name));
+        let layout = self.layout;
+        let group = self.layout.group(&object.name);
         loop {
             self.read_ahead
                 .retain(|other| layout.group(&other.name) >= group);
@@ -110,10 +111,8 @@ mod tests {
 
     #[tokio::test]
     async fn order_within_a_session_does_not_matter() {
-        let (usual, azure) = (
-            ["a.metadata", "a.tar", "a.thumbnail", "b.tar"],
-            ["a.tar", "a.metadata", "b.tar"],
-        );
+        let usual = ["a.metadata", "a.tar", "a.thumbnail", "b.tar"];
+        let azure = ["a.tar", "a.metadata", "b.tar"];
         assert_eq!(missing(&usual, &azure).await, ["a.thumbnail"]);
         assert_eq!(missing(&azure, &usual).await, [""; 0]);
     }

@@ -210,8 +210,8 @@ impl ObjectCopier {
             self.source.open(object, object.size),
             self.sink.open(copy, copy.size)
         );
-        let ((bytes, attributes), (old_bytes, old)) =
-            (ours.map_err(TransferFailure::Source)?, theirs?);
+        let (bytes, attributes) = ours.map_err(TransferFailure::Source)?;
+        let (old_bytes, old) = theirs?;
         // A promoted cluster may have written the copy.
         let is_superseded =
             copy.modified.map(Timestamp::as_second) > object.modified.map(Timestamp::as_second);

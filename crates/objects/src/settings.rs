@@ -160,7 +160,8 @@ impl ObjectSideSettings {
             );
         }
         if let ObjectLocation::S3(s3) = &mut settings.location {
-            (s3.profile, s3.role_arn) = (keys.text("profile")?, keys.text("role_arn")?);
+            s3.profile = keys.text("profile")?;
+            s3.role_arn = keys.text("role_arn")?;
             s3.keys = match keys.secret("access_key")? {
                 Some(id) => Some((
                     id,
@@ -406,7 +407,8 @@ impl<'a> BucketUri<'a> {
                     .to_owned(),
             );
         }
-        let (bucket, credentials) = (self.host.to_owned(), self.option("credentialsPath"));
+        let bucket = self.host.to_owned();
+        let credentials = self.option("credentialsPath");
         Ok(ObjectLocation::Gcs {
             bucket,
             credentials,

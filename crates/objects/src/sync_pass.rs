@@ -36,7 +36,8 @@ pub struct ObjectCount {
 impl ObjectCount {
     /// Counts one object.
     fn add(&mut self, object: &ListedObject) {
-        (self.objects, self.bytes) = (self.objects + 1, self.bytes.saturating_add(object.size));
+        self.objects += 1;
+        self.bytes = self.bytes.saturating_add(object.size);
         if self.names.len() < MAX_NAMES {
             self.names.push(object.name.escape_debug().to_string());
         }
@@ -117,8 +118,9 @@ pub async fn pass(
     tally: &mut SyncTally,
     progress: &(dyn Fn(&SyncTally) + Sync),
 ) -> Result<()> {
-    let (ObjectCopier { source, sink, .. }, after, now) =
-        (&**copier, tally.done.clone(), Timestamp::now());
+    let ObjectCopier { source, sink, .. } = &**copier;
+    let after = tally.done.clone();
+    let now = Timestamp::now();
     let copies = if task.writes || sink.exists().await? {
         sink.list(prefix, &after)
     } else {
@@ -126,12 +128,12 @@ pub async fn pass(
     };
     let mut pairs = pairs(copier.layout, source.list(prefix, &after), copies);
     // `open` maps the number of each running object to the name that was listed before it.
-    let (mut running, mut open) = (
-        JoinSet::<(u64, ListedObject, Result<ObjectVerdict>)>::new(),
-        BTreeMap::new(),
-    );
-    let (mut last, mut number, mut is_listed, mut failures) =
-        (after.clone(), 0, false, ObjectCount::default());
+    let mut running = JoinSet::<(u64, ListedObject, Result<ObjectVerdict>)>::new();
+    let mut open = BTreeMap::new();
+    let mut last = after.clone();
+    let mut number = 0;
+    let mut is_listed = false;
+    let mut failures = ObjectCount::default();
     while !(is_listed && running.is_empty()) {
         tokio::select! {
             biased;

@@ -183,7 +183,8 @@ impl AuditEventCodec for PostgresAuditCodec {
                 .then(|| (at - EPOCH_MICROS).to_be_bytes())
                 .ok_or(UnstorableReason::Malformed)
         };
-        let (time, created) = (stored(event.time)?, stored(event.created)?);
+        let time = stored(event.time)?;
+        let created = stored(event.created)?;
         // A text column cannot hold a zero byte. Only `kind` can have one, because JSON escapes it in the event's data.
         if event.kind.contains('\0') {
             return Err(UnstorableReason::Malformed);
@@ -202,7 +203,8 @@ impl AuditEventCodec for PostgresAuditCodec {
             data.as_bytes(),
             &created,
         ];
-        let (mut key, mut body) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut body = Vec::new();
         values[..2]
             .iter()
             .for_each(|value| body::push_bytes(&mut key, value));

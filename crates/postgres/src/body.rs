@@ -212,7 +212,9 @@ pub fn key_columns<'a>(
     shape: &TableShape,
     key: &'a [u8],
 ) -> impl Iterator<Item = Result<&'a [u8]>> + use<'a> {
-    let (flat, mut left, mut rest) = (shape.flat_key, shape.key.len(), key);
+    let flat = shape.flat_key;
+    let mut left = shape.key.len();
+    let mut rest = key;
     std::iter::from_fn(move || {
         left = left.checked_sub(1)?;
         if flat {
@@ -250,7 +252,8 @@ pub fn fill(
     begin(out, shape.columns.len());
     if std::ptr::eq(shape, older_shape) || shape.aligned(older_shape) {
         for (value, older) in columns.zip(older_columns) {
-            let (value, older) = (value?, older?);
+            let value = value?;
+            let older = older?;
             let value = if value == ColumnValue::Unchanged {
                 older
             } else {
@@ -496,7 +499,8 @@ mod tests {
 
     #[test]
     fn a_new_column_is_filled_and_compared_by_name() {
-        let (old, new) = (shape(&["b", "a"], &[1]), shape(&["a", "b", "c"], &[0]));
+        let old = shape(&["b", "a"], &[1]);
+        let new = shape(&["a", "b", "c"], &[0]);
         let older = body(&[ColumnValue::Binary(b"B"), ColumnValue::Binary(b"A")]);
         let patch = body(&[
             ColumnValue::Binary(b"A"),
@@ -536,10 +540,8 @@ mod tests {
     #[test]
     fn text_and_binary_are_never_compared() {
         let shape = shape(&["a"], &[0]);
-        let (text, binary) = (
-            body(&[ColumnValue::Text(b"1")]),
-            body(&[ColumnValue::Binary(b"1")]),
-        );
+        let text = body(&[ColumnValue::Text(b"1")]);
+        let binary = body(&[ColumnValue::Binary(b"1")]);
         assert_eq!(
             same((&shape, &text), (&shape, &binary)).unwrap_err().kind(),
             ErrorKind::Corrupt

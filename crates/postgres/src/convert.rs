@@ -109,7 +109,8 @@ pub(crate) fn fill(
     patch: RowChange<'_>,
     out: &mut Vec<u8>,
 ) -> Result<bool> {
-    let (old, new) = (shapes.get(older.table)?, shapes.get(patch.table)?);
+    let old = shapes.get(older.table)?;
+    let new = shapes.get(patch.table)?;
     body::fill((&old, older.body), (&new, patch.body), out)
 }
 
@@ -137,7 +138,8 @@ impl RowConverter for RawPostgresConverter {
         if source.table.is_pseudo() {
             return sequence::is_covered(source.body, sink.body);
         }
-        let (ours, theirs) = (self.shapes.get(source.table)?, self.shapes.get(sink.table)?);
+        let ours = self.shapes.get(source.table)?;
+        let theirs = self.shapes.get(sink.table)?;
         body::same((&ours, source.body), (&theirs, sink.body))
     }
 

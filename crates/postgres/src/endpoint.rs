@@ -54,17 +54,16 @@ pub(crate) fn source(
     pipeline: &PipelineOptions<'_>,
 ) -> Result<SourceEndpoint> {
     let (place, server) = open(settings, pipeline, PipelineSide::Source)?;
-    let (source, [store, followed]) = (
-        Arc::new(PostgresSource::new(&server.options)?),
-        server.stores()?,
-    );
+    let source = Arc::new(PostgresSource::new(&server.options)?);
+    let [store, followed] = server.stores()?;
     // `clone` reads this one.
     let store = if pipeline.sink.is_some_and(|sink| sink.is_topic()) {
         store.with_scripts_of(&source)
     } else {
         store
     };
-    let (store, followed) = (Arc::new(store), Arc::new(followed.with_scripts_of(&source)));
+    let store = Arc::new(store);
+    let followed = Arc::new(followed.with_scripts_of(&source));
     Ok(SourceEndpoint {
         followed,
         inspector: Arc::<PostgresInspector>::clone(&server),
@@ -85,10 +84,8 @@ pub(crate) fn sink(
         _ => None,
     };
     let destination = Arc::new(DestinationDatabase::new(&server.options, schema)?);
-    let (sink, [store, followed]) = (
-        Arc::new(PgSink::of(Arc::clone(&destination))),
-        server.stores()?,
-    );
+    let sink = Arc::new(PgSink::of(Arc::clone(&destination)));
+    let [store, followed] = server.stores()?;
     Ok(SinkEndpoint {
         followed: Arc::new(followed),
         inspector: Arc::<PostgresInspector>::clone(&server),
@@ -110,10 +107,8 @@ fn open(
     pipeline: &PipelineOptions<'_>,
     side: PipelineSide,
 ) -> Result<(String, Arc<PostgresInspector>)> {
-    let (options, endpoint) = (
-        options(settings, pipeline),
-        parse_endpoint(settings, pipeline, side)?,
-    );
+    let options = options(settings, pipeline);
+    let endpoint = parse_endpoint(settings, pipeline, side)?;
     let place = describe(endpoint.info());
     if side == PipelineSide::Sink
         && settings_of(pipeline.source).is_some_and(|source| is_same_database(source, settings))
@@ -414,7 +409,8 @@ impl PostgresInspector {
     /// them, the finding contains the statement that the operator must run.
     async fn drop_slot_and_publication(&self) -> Result<Vec<CheckFinding>> {
         let client = self.endpoint.borrow().await?;
-        let (slot, publication) = (self.options.slot(), self.options.publication());
+        let slot = self.options.slot();
+        let publication = self.options.publication();
         let outcome = |what: &str, existed: bool| {
             CheckFinding::note(if existed {
                 format!("{what} is removed")

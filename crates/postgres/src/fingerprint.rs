@@ -440,7 +440,8 @@ mod tests {
                 true,
             ),
         ] {
-            let (before, now) = (of(&before), of(&now));
+            let before = of(&before);
+            let now = of(&now);
             assert_eq!(
                 is_gapless(&before, &now),
                 !is_gap,

@@ -432,7 +432,8 @@ mod tests {
                 revision: REVISION.into(),
             };
             let made = body(key, &item);
-            let (key_text, value_text) = (format!("\\x{key_hex}"), format!("\\x{value_hex}"));
+            let key_text = format!("\\x{key_hex}");
+            let value_text = format!("\\x{value_hex}");
             let streamed = text([
                 ColumnValue::Text(key_text.as_bytes()),
                 ColumnValue::Text(value_text.as_bytes()),

@@ -42,7 +42,8 @@ pub(crate) fn read(
         "changefeed_cert_reload_interval",
     ]);
     let auth_mode = keys.choice("auth_mode", &AUTH_MODES)?.unwrap_or_default();
-    let (layout, is_audit) = (dataset.layout(), dataset == DatasetKind::Audit);
+    let layout = dataset.layout();
+    let is_audit = dataset == DatasetKind::Audit;
     const MEANING: &str = "a PostgreSQL connection string such as postgresql://user@host/database";
     let own = keys.required_secret("conn_string", MEANING)?;
     let feed = keys
@@ -57,7 +58,9 @@ pub(crate) fn read(
     } else {
         tables(&keys, layout, side)?
     };
-    (options.auth_mode, options.layout, options.is_audit) = (auth_mode, layout, is_audit);
+    options.auth_mode = auth_mode;
+    options.layout = layout;
+    options.is_audit = is_audit;
     if is_audit {
         options.retention = keys.retention()?;
     }

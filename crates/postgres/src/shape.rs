@@ -505,7 +505,8 @@ mod tests {
     #[test]
     fn shape_cache_compares_tables_by_identity() {
         let shapes = TableShapeCache::default();
-        let (one, two) = (shape().table(), shape().table());
+        let one = shape().table();
+        let two = shape().table();
         let first = shapes.get(&one).unwrap();
         let second = shapes.get(&two).unwrap();
         assert!(Arc::ptr_eq(&first, &shapes.get(&one).unwrap()));

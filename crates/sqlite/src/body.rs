@@ -120,7 +120,8 @@ pub fn from_item(item: &BackendItem, at: UnixMicros, out: &mut Vec<u8>) -> Resul
 
 /// Returns whether two SQLite bodies have the same value, expiry time and revision. NULL differs from an empty value.
 pub fn same(a: &[u8], b: &[u8]) -> Result<bool> {
-    let (a, b) = (SqliteRowBody::decode(a)?, SqliteRowBody::decode(b)?);
+    let a = SqliteRowBody::decode(a)?;
+    let b = SqliteRowBody::decode(b)?;
     // Equal texts are equal times, even if they cannot be read: one broken time must not stop a comparison.
     let expires = a.expires == b.expires
         || matches!((a.expires_at(), b.expires_at()), (Ok(a), Ok(b)) if a == b);

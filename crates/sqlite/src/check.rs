@@ -107,10 +107,8 @@ const INTEGRITY: Duration = Duration::from_secs(1);
 pub(crate) fn is_damaged(reader: &FileReader) -> Result<bool> {
     const ATTEMPT: &str = "check the integrity of the file";
     reader.read(ATTEMPT, |view| {
-        let ((done, ended), handle) = (
-            mpsc::channel::<()>(),
-            view.connection.get_interrupt_handle(),
-        );
+        let (done, ended) = mpsc::channel::<()>();
+        let handle = view.connection.get_interrupt_handle();
         let verdict = std::thread::scope(|scope| {
             let _done = done;
             scope.spawn(move || {

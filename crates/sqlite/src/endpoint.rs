@@ -20,10 +20,8 @@ use crate::{SqliteOptions, SqliteRole, SqliteSink, SqliteSource, SqliteStore, ch
 /// # Errors
 /// Config if the path cannot hold a backend.
 pub fn open_source(options: &SqliteOptions) -> Result<SourceEndpoint> {
-    let (place, store) = (
-        place(options),
-        Arc::new(SqliteStore::open(options, SqliteRole::Source)?) as Arc<dyn RowStore>,
-    );
+    let place = place(options);
+    let store = Arc::new(SqliteStore::open(options, SqliteRole::Source)?) as Arc<dyn RowStore>;
     let inspector = Arc::new(SqliteSide {
         options: options.clone(),
         role: SqliteRole::Source,
@@ -93,7 +91,8 @@ impl BackendInspector for SqliteSide {
         _: Option<&'a str>,
         reached: &'a Checkpoint,
     ) -> BoxedFuture<'a, Option<String>> {
-        let (reader, reached) = (self.reader(), reached.clone());
+        let reader = self.reader();
+        let reached = reached.clone();
         Box::pin(blocking(move || {
             Ok(crate::source::rollback(&reader, &reached)?.map(str::to_owned))
         }))

@@ -34,7 +34,8 @@ pub(crate) fn log_state(
             "cannot {ATTEMPT}: the table is missing, so this is not a Teleport backend"
         )));
     }
-    let (first, last) = (first(view)?, last(view)?);
+    let first = first(view)?;
+    let last = last(view)?;
     let here = event(
         view,
         "select id, created from events where id = ?1",

@@ -43,7 +43,8 @@ pub(crate) fn inspect(
 
 /// Claims one lane: fails if the claim is not allowed, else raises the lane's epoch and returns its record.
 pub(crate) fn claim(connection: &Connection, claim: &LaneClaim) -> Result<LaneRecord> {
-    let (attempt, pipeline) = (claim.to_string(), claim.pipeline.as_str());
+    let attempt = claim.to_string();
+    let pipeline = claim.pipeline.as_str();
     let LaneTakeover {
         record,
         lane,
@@ -268,8 +269,8 @@ fn checkpoint(connection: &Connection, pipeline: &PipelineId, lane: u16) -> Resu
         .map_err(failed)?;
     let mut all = Vec::new();
     while let Some(row) = rows.next().map_err(failed)? {
-        let (partition, position): (String, String) =
-            (row.get(0).map_err(failed)?, row.get(1).map_err(failed)?);
+        let partition: String = row.get(0).map_err(failed)?;
+        let position: String = row.get(1).map_err(failed)?;
         all.push((
             PartitionId::new(partition),
             position

@@ -82,14 +82,13 @@ impl EventLogPosition {
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let mut parts = text.split('/');
-        let (id, created) = (parts.next()?, parts.next()?);
+        let id = parts.next()?;
+        let created = parts.next()?;
         let seen = match (parts.next(), parts.next()) {
             (None, _) => None,
             (Some(at), Some(counter)) => {
-                let (at, counter) = (
-                    time_format::parse(at.as_bytes())?,
-                    u32::from_str_radix(counter, 16).ok()?,
-                );
+                let at = time_format::parse(at.as_bytes())?;
+                let counter = u32::from_str_radix(counter, 16).ok()?;
                 let first = parts.next().map(str::parse).transpose().ok()?;
                 Some(SeenEnd { at, counter, first })
             }
@@ -582,59 +581,63 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn position_text_is_lossless(cursor in any_place()) {
-            prop_assert_eq!(EventLogPosition::parse(cursor.text().as_bytes()), Some(cursor));
-        }
+            #[test]
+            fn position_text_is_lossless(cursor in any_place()) {
+                prop_assert_eq!(EventLogPosition::parse(cursor.text().as_bytes()), Some(cursor));
+            }
 
-        #[test]
-        fn position_texts_sort_in_log_order(a in any_place(), b in any_place()) {
-            let key = |cursor: &EventLogPosition| (cursor.id, cursor.created, cursor.seen.map(|seen| (seen.at, seen.counter, seen.first)));
-            prop_assert_eq!(a.text().cmp(&b.text()), key(&a).cmp(&key(&b)));
-        }
+            #[test]
+            fn position_texts_sort_in_log_order(a in any_place(), b in any_place()) {
+                let key = |cursor: &EventLogPosition| (cursor.id, cursor.created, cursor.seen.map(|seen| (seen.at, seen.counter, seen.first)));
+                prop_assert_eq!(a.text().cmp(&b.text()), key(&a).cmp(&key(&b)));
+            }
 
-        #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..90)) {
-            EventLogPosition::parse(&bytes);
-        }
+            #[test]
+            fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..90)) {
+                EventLogPosition::parse(&bytes);
+            }
 
-        /// Writes, trims and reads a log at random. [`judge`] must notice each time that a change is missing.
-        #[test]
-        fn a_change_is_never_missed(steps in proptest::collection::vec((0i128..700, 0u8..4), 1..60)) {
-            let (mut now, mut log, mut made) = (T, Vec::<(u64, i128)>::new(), 0u64);
-            let (mut at, mut looked, mut read) = (EventLogPosition::BEFORE, T, 0u64);
-            for (pause, step) in steps {
-                now += pause * SECOND;
-                // Teleport trims every second, so the trim comes before any other step.
-                log.retain(|row| row.1 > now - 10 * MINUTE);
-                if step > 0 {
-                    for _ in 0..step {
-                        log.push((log.last().map_or(1, |row| row.0 + 1), now));
-                        made += 1;
+            /// Writes, trims and reads a log at random. [`judge`] must notice each time that a change is missing.
+            #[test]
+            fn a_change_is_never_missed(steps in proptest::collection::vec((0i128..700, 0u8..4), 1..60)) {
+                let mut now = T;
+    let mut log = Vec::<(u64, i128)>::new();
+    let mut made = 0u64;
+                let mut at = EventLogPosition::BEFORE;
+    let mut looked = T;
+    let mut read = 0u64;
+                for (pause, step) in steps {
+                    now += pause * SECOND;
+                    // Teleport trims every second, so the trim comes before any other step.
+                    log.retain(|row| row.1 > now - 10 * MINUTE);
+                    if step > 0 {
+                        for _ in 0..step {
+                            log.push((log.last().map_or(1, |row| row.0 + 1), now));
+                            made += 1;
+                        }
+                        continue;
                     }
-                    continue;
-                }
-                let verdict = judge(&at, Some(now - looked), &look(&at, &log, now));
-                if verdict == EventLogContinuity::Emptied {
-                    at = EventLogPosition::BEFORE;
-                }
-                match verdict {
-                    EventLogContinuity::Lost(_) => {
-                        // driftless would now compare the whole table, and so find every change up to now.
-                        read = made;
+                    let verdict = judge(&at, Some(now - looked), &look(&at, &log, now));
+                    if verdict == EventLogContinuity::Emptied {
+                        at = EventLogPosition::BEFORE;
                     }
-                    EventLogContinuity::Continues | EventLogContinuity::Emptied => {
-                        read += log.iter().filter(|row| row.0 > at.id).count() as u64;
+                    match verdict {
+                        EventLogContinuity::Lost(_) => {
+                            // driftless would now compare the whole table, and so find every change up to now.
+                            read = made;
+                        }
+                        EventLogContinuity::Continues | EventLogContinuity::Emptied => {
+                            read += log.iter().filter(|row| row.0 > at.id).count() as u64;
+                        }
                     }
+                    prop_assert_eq!(read, made, "at {:?} from {:?}: {:?}", now, at, verdict);
+                    if let Some(last) = log.last() {
+                        at = cursor(last.0, last.1);
+                    } else if verdict != EventLogContinuity::Continues {
+                        at = EventLogPosition::BEFORE;
+                    }
+                    looked = now;
                 }
-                prop_assert_eq!(read, made, "at {:?} from {:?}: {:?}", now, at, verdict);
-                if let Some(last) = log.last() {
-                    at = cursor(last.0, last.1);
-                } else if verdict != EventLogContinuity::Continues {
-                    at = EventLogPosition::BEFORE;
-                }
-                looked = now;
             }
         }
-    }
 }

@@ -195,7 +195,8 @@ impl FileReader {
         let mut connection = Connection::open_with_flags(uri(&self.file, query), flags)?;
         // SQLite's own busy handler soon sleeps for 25 ms or more at a time. But if one commit follows another at once,
         // the file is free for only a few hundred microseconds between them. So the reader must try more often.
-        let (timeout, mut begun) = (self.busy, Instant::now());
+        let timeout = self.busy;
+        let mut begun = Instant::now();
         connection.busy_handler(Some(move |tried: i32| {
             if tried == 0 {
                 begun = Instant::now();
@@ -304,7 +305,9 @@ fn tables(connection: &Connection) -> rusqlite::Result<ExistingTables> {
         "select m.name = 'kv', coalesce(max(c.name = 'revision'), 0) from sqlite_schema m, pragma_table_info(m.name) c \
          where m.type = 'table' and m.name in ('kv', 'events') group by m.name",
     )?;
-    let (mut has_kv, mut has_events, mut revision) = (false, false, "''");
+    let mut has_kv = false;
+    let mut has_events = false;
+    let mut revision = "''";
     let mut rows = columns.query([])?;
     while let Some(row) = rows.next()? {
         if row.get::<_, bool>(0)? {

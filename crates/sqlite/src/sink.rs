@@ -66,7 +66,8 @@ impl Sink for SqliteSink {
     }
 
     fn inspect<'a>(&'a self, pipeline: &'a PipelineId) -> BoxedFuture<'a, Option<PipelineRecord>> {
-        let (options, pipeline) = (Arc::clone(&self.options), pipeline.clone());
+        let options = Arc::clone(&self.options);
+        let pipeline = pipeline.clone();
         Box::pin(blocking(move || {
             let Some(reader) = locate(&options, SqliteRole::Sink)? else {
                 return Ok(None);
@@ -87,7 +88,8 @@ impl Sink for SqliteSink {
         &'a self,
         claim: &'a LaneClaim,
     ) -> BoxedFuture<'a, (LaneRecord, Box<dyn SinkWriter>)> {
-        let (options, claim) = (Arc::clone(&self.options), claim.clone());
+        let options = Arc::clone(&self.options);
+        let claim = claim.clone();
         Box::pin(blocking(move || {
             let (taken, connection) = claim_lane(&options, &claim)?;
             let writer = SqliteWriter::start(&options, &claim, &taken, connection)?;
@@ -101,7 +103,8 @@ impl Sink for SqliteSink {
         _tables: &'a [Arc<SourceTable>],
         _load: bool,
     ) -> BoxedFuture<'a, Vec<CheckFinding>> {
-        let (options, claim) = (Arc::clone(&self.options), claim.clone());
+        let options = Arc::clone(&self.options);
+        let claim = claim.clone();
         Box::pin(blocking(move || {
             let attempt = format!("claim pipeline {}", claim.pipeline);
             let Some(reader) = locate(&options, SqliteRole::Sink)? else {
@@ -123,7 +126,9 @@ impl Sink for SqliteSink {
         pipeline: &'a PipelineId,
         seen: &'a PipelineRecord,
     ) -> BoxedFuture<'a, ()> {
-        let (options, pipeline, seen) = (Arc::clone(&self.options), pipeline.clone(), seen.clone());
+        let options = Arc::clone(&self.options);
+        let pipeline = pipeline.clone();
+        let seen = seen.clone();
         Box::pin(blocking(move || forget(&options, &pipeline, &seen)))
     }
 }
@@ -151,11 +156,9 @@ impl ControlStore for SqliteSink {
         // LIMIT: the older rows tell a reader that is up to so many commits behind which were ours.
         const TRIM: &str =
             "delete from driftless_control where counter not between ?1 - 1024 and ?1 - 1";
-        let (options, seen, new) = (
-            Arc::clone(&self.options),
-            seen.map(str::to_owned),
-            new.to_owned(),
-        );
+        let options = Arc::clone(&self.options);
+        let seen = seen.map(str::to_owned);
+        let new = new.to_owned();
         Box::pin(blocking(move || {
             let failed = |error| translate_error(WRITE_CONTROL, error);
             let reader = locate(&options, SqliteRole::Sink)?;

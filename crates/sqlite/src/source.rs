@@ -256,7 +256,8 @@ fn resume(
 
 impl Source for SqliteSource {
     fn head(&self) -> BoxedFuture<'_, Checkpoint> {
-        let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
+        let reader = Arc::clone(&self.reader);
+        let shared = self.shared.clone();
         Box::pin(blocking(move || head(&reader, &shared)))
     }
 
@@ -265,7 +266,8 @@ impl Source for SqliteSource {
     }
 
     fn snapshot_position(&self) -> BoxedFuture<'_, Checkpoint> {
-        let (reader, shared) = (Arc::clone(&self.reader), self.shared.clone());
+        let reader = Arc::clone(&self.reader);
+        let shared = self.shared.clone();
         Box::pin(blocking(move || snapshot_position(&reader, &shared)))
     }
 
@@ -274,11 +276,9 @@ impl Source for SqliteSource {
         from: &'a Checkpoint,
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
-        let (reader, shared, options) = (
-            Arc::clone(&self.reader),
-            self.shared.clone(),
-            Arc::clone(&self.options),
-        );
+        let reader = Arc::clone(&self.reader);
+        let shared = self.shared.clone();
+        let options = Arc::clone(&self.options);
         let from = from.clone();
         Box::pin(async move {
             let fill = pool.batch_bytes();

@@ -44,11 +44,9 @@ fn civil(nanos: i128) -> DateTime {
 pub fn parse(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (date, mut rest) = text.split_at_checked(10)?;
-    let (year, month, day) = (
-        number(date, 0, 4)?,
-        number(date, 5, 2)?,
-        number(date, 8, 2)?,
-    );
+    let year = number(date, 0, 4)?;
+    let month = number(date, 5, 2)?;
+    let day = number(date, 8, 2)?;
     if at(date, 4)? != b'-' || at(date, 7)? != b'-' {
         return None;
     }
@@ -57,11 +55,9 @@ pub fn parse(text: &[u8]) -> Option<i128> {
         rest = time_of_day(after, &mut clock)?;
     }
     let offset = zone(rest)?;
-    let (year, month, day) = (
-        i16::try_from(year).ok()?,
-        i8::try_from(month).ok()?,
-        i8::try_from(day).ok()?,
-    );
+    let year = i16::try_from(year).ok()?;
+    let month = i8::try_from(month).ok()?;
+    let day = i8::try_from(day).ok()?;
     let midnight = DateTime::new(year, month, day, 0, 0, 0, 0).ok()?;
     let midnight = midnight.duration_since(EPOCH).as_nanos();
     let [hour, minute, second, nanos] = clock;

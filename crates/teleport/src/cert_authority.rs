@@ -100,7 +100,8 @@ impl KeyLocation {
 
 impl CertAuthority {
     pub(crate) fn new(kind: &str, cluster: &str, resource: &Value) -> Self {
-        let (locations, rotation) = (keys(resource), &resource["spec"]["rotation"]);
+        let locations = keys(resource);
+        let rotation = &resource["spec"]["rotation"];
         // Teleport writes the year 1 for "never".
         let is_set = |at: &Timestamp| at.as_second() > 0;
         Self {

@@ -148,7 +148,8 @@ impl ClusterSummary {
 
     fn add(mut self, other: Self) -> Self {
         if self.cluster.is_empty() {
-            (self.cluster, self.id) = (other.cluster, other.id);
+            self.cluster = other.cluster;
+            self.id = other.id;
         }
         self.garbled = self.garbled.or(other.garbled);
         self.authorities.extend(other.authorities);
@@ -292,7 +293,8 @@ async fn resources<T>(
     pick: fn(Value) -> Option<T>,
 ) -> Result<BTreeMap<String, T>> {
     let one = |range: ScanRange| async move {
-        let (mut pages, mut found) = (PageReader::new(store, &range, PAGE_BYTES), Vec::new());
+        let mut pages = PageReader::new(store, &range, PAGE_BYTES);
+        let mut found = Vec::new();
         while let Some(page) = pages.next().await? {
             for row in page.rows() {
                 let resource = serde_json::from_slice(&bodies.value(row)?.unwrap_or_default())
@@ -318,7 +320,8 @@ async fn resources<T>(
 /// Returns the key ranges of `prefixes`, which end with a slash. No item's key equals a bound, so it does not matter
 /// whether a store includes the bounds in a scan.
 async fn below(store: &dyn RowStore, prefixes: &[&str]) -> Result<Vec<ScanRange>> {
-    let (whole, mut ranges) = (store.ranges(1).await?, Vec::new());
+    let whole = store.ranges(1).await?;
+    let mut ranges = Vec::new();
     for prefix in prefixes {
         let end = format!("{}0", prefix.trim_end_matches('/'));
         if let Some(name) = whole

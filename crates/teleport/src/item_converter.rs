@@ -87,7 +87,8 @@ impl RowConverter for ItemConverter {
             return self.source.same(source, sink);
         }
         let lag = self.source.expiry_lag(source)?;
-        let (mut source, mut sink) = (self.source.item(source)?, self.sink.item(sink)?);
+        let mut source = self.source.item(source)?;
+        let mut sink = self.sink.item(sink)?;
         for item in [&mut source, &mut sink] {
             if item.revision == NIL {
                 item.revision.clear();

@@ -296,11 +296,10 @@ impl ClusterGuard {
 
     /// `is_split` says that a promotion has moved the cluster to the source.
     fn refusal(&self, heartbeat: &ServerHeartbeat, now: UnixMicros, is_split: bool) -> Error {
-        let (pipeline, server) = (&self.watched.pipeline, name(heartbeat));
-        let (seen, until) = (
-            time(now.min(heartbeat.until - HEARTBEAT_TTL)),
-            time(heartbeat.until),
-        );
+        let pipeline = &self.watched.pipeline;
+        let server = name(heartbeat);
+        let seen = time(now.min(heartbeat.until - HEARTBEAT_TTL));
+        let until = time(heartbeat.until);
         if is_split {
             return Error::new(
                 ErrorKind::Live,
@@ -323,11 +322,9 @@ impl ClusterGuard {
     }
 
     fn uncertain_error(&self, heartbeat: &ServerHeartbeat) -> Error {
-        let (pipeline, server, until) = (
-            &self.watched.pipeline,
-            name(heartbeat),
-            time(heartbeat.until),
-        );
+        let pipeline = &self.watched.pipeline;
+        let server = name(heartbeat);
+        let until = time(heartbeat.until);
         Error::transient(format!(
             "cannot write to the destination of {pipeline}: auth server {server} may be running there, and driftless \
              cannot tell while the source does not answer; driftless writes nothing until the source answers or the \
@@ -547,7 +544,8 @@ mod tests {
             ),
         ];
         for (what, there, before, source, expected) in cases {
-            let (there, before) = (heartbeats(there), before.map(known));
+            let there = heartbeats(there);
+            let before = before.map(known);
             let found = live(&there, before.as_ref(), &known(source), NOW);
             assert_eq!(
                 found.map(|heartbeat| heartbeat.server.as_str()),

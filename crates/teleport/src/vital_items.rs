@@ -81,10 +81,8 @@ pub(crate) fn loss_of_identity(key: &[u8], old: &Value, new: &Value) -> Option<S
             .then(|| what.to_owned());
     }
     let kind = authority_type(key).filter(|_| !cert_authority::keys(old).is_empty())?;
-    let (earlier, later) = (
-        CertAuthority::new(kind, "", old),
-        CertAuthority::new(kind, "", new),
-    );
+    let earlier = CertAuthority::new(kind, "", old);
+    let later = CertAuthority::new(kind, "", new);
     let is_rotation = later.has_rotated_since(&earlier);
     let is_same = |one: &Value, other: &Value| {
         ["cert", "key", "public_key", "private_key"]

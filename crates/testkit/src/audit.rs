@@ -54,7 +54,8 @@ pub fn event(n: u64) -> Value {
         3 => ("session.upload", Some(&*session), i32::MAX),
         _ => ("app.session.request", Some(APP.0), 0),
     };
-    (event["event"], event["ei"]) = (kind.into(), index.into());
+    event["event"] = kind.into();
+    event["ei"] = index.into();
     if let Some(sid) = sid {
         event["sid"] = sid.into();
     }
@@ -111,7 +112,8 @@ fn plain(attribute: &Value) -> Value {
 
 /// Returns the item that Teleport writes for an event. Some items have the form of old versions.
 pub fn item(event: &Value) -> Value {
-    let (at, sid) = (time(event), text(event, "sid"));
+    let at = time(event);
+    let sid = text(event, "sid");
     // If a session already has the event's index, Teleport takes the time in nanoseconds.
     let index = if sid == APP.0 {
         (at.as_nanosecond() + 1).to_string()
@@ -295,7 +297,8 @@ impl TestAuditLog {
             Self::Postgresql(db) => events.chunks(200).for_each(|part| {
                 let mut rows = String::new();
                 for event in part {
-                    let (time, kind) = (text(event, "time"), text(event, "event"));
+                    let time = text(event, "time");
+                    let kind = text(event, "event");
                     let session = session_id(text(event, "sid"));
                     write!(
                         rows,
@@ -390,7 +393,8 @@ impl TestAuditLog {
 
     /// Searches the events within whole `seconds`, of one type or of all.
     pub fn search(&self, seconds: &Range<i64>, kind: Option<&str>) -> Vec<Value> {
-        let (from, to) = (seconds.start, seconds.end - 1);
+        let from = seconds.start;
+        let to = seconds.end - 1;
         if let Self::Files(_) = self {
             return self.grep(|one| {
                 seconds.contains(&time(one).as_second())

@@ -163,10 +163,8 @@ impl BotoProcess {
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/boto.py"));
         let mut child =
             crate::cleanup::outliving(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
-        let (to, from) = (
-            child.stdin.take().unwrap(),
-            BufReader::new(child.stdout.take().unwrap()),
-        );
+        let to = child.stdin.take().unwrap();
+        let from = BufReader::new(child.stdout.take().unwrap());
         Self { child, to, from }
     }
 }
@@ -206,7 +204,8 @@ impl DynamoServer {
 
     /// Every item of a table, in boto3's own form.
     pub fn items(&self, table: &str) -> Vec<Value> {
-        let (mut all, mut start) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut start = None;
         loop {
             let mut with = json!({"TableName": table, "ConsistentRead": true});
             if let Some(start) = &start {
@@ -387,7 +386,8 @@ pub fn assert_exact(source: &DynamoDump, sink: &DynamoDump) {
         .map(|key| (key, source.get(key), sink.get(key)))
         .take(5)
         .collect();
-    let (from, to) = (source.len(), sink.len());
+    let from = source.len();
+    let to = sink.len();
     assert!(
         differ.is_empty(),
         "{from} items in the source, {to} in the sink; these differ: {differ:#?}"

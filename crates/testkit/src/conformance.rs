@@ -157,7 +157,8 @@ async fn all(store: &dyn RowStore) -> RowMap {
     let mut rows = RowMap::new();
     for cut in store.ranges(3).await.unwrap() {
         let range = store.range(&cut.name).await.unwrap();
-        let (mut after, mut last) = (Position::Start, Vec::new());
+        let mut after = Position::Start;
+        let mut last = Vec::new();
         while after != Position::End {
             let mut page = ChangeBatch::unpooled();
             page.begin(
@@ -343,7 +344,8 @@ pub async fn tail_resumes_exactly(rig: ConformanceRig) {
     };
     let everything = keys(&batches);
     assert_eq!(everything.len(), 12);
-    let (mut from, mut passed) = (snapshot_position.clone(), 0);
+    let mut from = snapshot_position.clone();
+    let mut passed = 0;
     for batch in &batches {
         let upto = batch.resume_points().last().map(|point| point.upto.clone());
         let Some(upto) = upto else { continue };
@@ -516,7 +518,8 @@ pub async fn body_roundtrips_bit_for_bit(rig: ConformanceRig) {
         .commit(commit(1, &rows.iter().collect::<Vec<_>>(), at(1)))
         .await
         .unwrap();
-    let (source, sink) = (rig.source_rows().await, rig.sink_rows().await);
+    let source = rig.source_rows().await;
+    let sink = rig.sink_rows().await;
     assert_eq!(source.len(), 7);
     assert!(
         source == sink,
@@ -549,7 +552,8 @@ pub async fn inspect_claims_nothing(rig: ConformanceRig) {
 pub async fn commit_is_atomic(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
-    let (a, b) = (rig.row("/a").await, rig.row("/b").await);
+    let a = rig.row("/a").await;
+    let b = rig.row("/b").await;
     let (record, mut writer) = rig.claim(1, 0, None).await.unwrap();
     assert_eq!(
         (record.epoch, record.number, record.checkpoint),
@@ -576,7 +580,8 @@ pub async fn commit_is_atomic(rig: ConformanceRig) {
 pub async fn staged_changes_appear_with_their_commit(rig: ConformanceRig) {
     rig.put("/a", b"1");
     rig.put("/b", b"2");
-    let (a, b) = (rig.row("/a").await, rig.row("/b").await);
+    let a = rig.row("/a").await;
+    let b = rig.row("/b").await;
     if !rig.sink.limits().stage {
         return;
     }
@@ -736,7 +741,8 @@ pub async fn positions_are_stored_unchanged(rig: ConformanceRig) {
 
 pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: ConformanceRig) {
     let (_, mut writer) = rig.claim(1, 0, None).await.unwrap();
-    let (kept, lost) = (PartitionId::new("kept"), PartitionId::new("lost"));
+    let kept = PartitionId::new("kept");
+    let lost = PartitionId::new("lost");
     let both = [
         (kept.clone(), Position::at("9")),
         (lost.clone(), Position::at("9")),
@@ -745,7 +751,8 @@ pub async fn a_commit_forgets_partitions_before_it_adds_positions(rig: Conforman
     .collect();
     writer.commit(commit(1, &[], both)).await.unwrap();
     let upto: Checkpoint = [(kept.clone(), Position::at("3"))].into_iter().collect();
-    let (changes, forget) = (ChangeSelection::default(), vec![kept, lost]);
+    let changes = ChangeSelection::default();
+    let forget = vec![kept, lost];
     writer
         .commit(Arc::new(LaneCommit {
             number: 2,
@@ -801,7 +808,8 @@ pub async fn a_staging_lane_can_keepalive_or_cannot_be_taken_over(rig: Conforman
     let (taken, mut writer) = rig.claim(1, 0, None).await.unwrap();
     writer.stage(&Arc::new(changes_of(&[&a]))).await.unwrap();
     let before = rig.record().await;
-    let (rig, name) = (&rig, &rig.pipeline);
+    let name = &rig.pipeline;
+    let rig = &rig;
     let keepalive = |epoch| async move {
         let keepalive = rig.sink.keepalive(name, 0, epoch);
         tokio::time::timeout(PATIENCE, keepalive)
@@ -878,11 +886,9 @@ pub async fn a_takeover_is_refused_if_the_idle_lane_has_moved(rig: ConformanceRi
         lanes: 1,
         history: None,
     };
-    let (owner, seen_epoch, seen_commit) = (
-        OwnerId("another".into()),
-        Some(taken.epoch),
-        Some(taken.number),
-    );
+    let owner = OwnerId("another".into());
+    let seen_epoch = Some(taken.epoch);
+    let seen_commit = Some(taken.number);
     let mut claim = LaneClaim {
         pipeline: rig.pipeline.clone(),
         lane: 0,
@@ -927,12 +933,11 @@ pub async fn a_new_lane_count_keeps_the_rows_and_drops_the_positions(rig: Confor
             .unwrap();
         old.push(writer);
     }
-    let (start, gone) = (
-        entries(&["!reset", "!source/a"]),
-        removal(&rig.table().await, "/a"),
-    );
+    let start = entries(&["!reset", "!source/a"]);
+    let gone = removal(&rig.table().await, "/a");
     for lanes in [1, 3] {
-        let (seen, mut new) = (rig.record().await.lanes, Vec::new());
+        let seen = rig.record().await.lanes;
+        let mut new = Vec::new();
         for lane in 0..lanes {
             let (taken, mut writer) = rig
                 .claim(
@@ -972,7 +977,8 @@ pub async fn the_control_record_is_compare_and_set_and_outlives_pipelines(rig: C
     assert!(!control.swap(Some("never stored"), "lost").await.unwrap());
     let mut seen = None;
     for round in 0..3 {
-        let (one, two) = (format!("'\u{e9}\" {round}"), format!("two {round}"));
+        let one = format!("'\u{e9}\" {round}");
+        let two = format!("two {round}");
         let won = tokio::try_join!(
             control.swap(seen.as_deref(), &one),
             control.swap(seen.as_deref(), &two)
@@ -1051,12 +1057,14 @@ pub async fn only_one_of_two_concurrent_new_pipelines_gets_the_sink(rig: Conform
             seen_commit: None,
             foreign: false,
         };
-        let (one, two) = (claim("one"), claim("two"));
+        let one = claim("one");
+        let two = claim("two");
         let (a, b) = tokio::join!(rig.sink.claim(&one), rig.sink.claim(&two));
         let taken = [(&one, a.map(drop)), (&two, b.map(drop))];
         let (won, lost): (Vec<_>, Vec<_>) = taken.iter().partition(|(_, taken)| taken.is_ok());
         assert_eq!((won.len(), lost.len()), (1, 1), "round {round}: {taken:?}");
-        let (winner, error) = (&won[0].0.pipeline, lost[0].1.as_ref().unwrap_err());
+        let winner = &won[0].0.pipeline;
+        let error = lost[0].1.as_ref().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Config, "{error}");
         assert!(
             error.to_string().contains(&format!("pipeline {winner}")),

@@ -164,7 +164,8 @@ pub fn prefix(hint: &str) -> String {
 impl EtcdServer {
     /// Starts a separate server and waits until it answers.
     pub fn start(name: &str, release: EtcdRelease, setup: &EtcdSetup<'_>) -> Self {
-        let (port, peer) = (port::free(), port::free());
+        let port = port::free();
+        let peer = port::free();
         let member = Self::member(
             name,
             release,
@@ -224,10 +225,8 @@ impl EtcdServer {
         } else {
             "http"
         };
-        let (clients, peers) = (
-            format!("{scheme}://127.0.0.1:{port}"),
-            format!("http://127.0.0.1:{peer}"),
-        );
+        let clients = format!("{scheme}://127.0.0.1:{port}");
+        let peers = format!("http://127.0.0.1:{peer}");
         let data = root.join("data");
         let mut arguments: Vec<String> = ["--name", member, "--data-dir", data.to_str().unwrap()]
             .into_iter()
@@ -275,7 +274,8 @@ impl EtcdServer {
         arguments.extend(setup.options.iter().map(|&option| option.to_owned()));
         let certificates = setup.certificates.cloned();
         let process = Arc::<AtomicI32>::default();
-        let (running, files) = (Arc::clone(&process), data.clone());
+        let running = Arc::clone(&process);
+        let files = data.clone();
         cleanup::with_this_thread(move || end(&running, &files));
         Self {
             port,
@@ -294,7 +294,8 @@ impl EtcdServer {
     pub fn replaced(self, other: &Self) -> Self {
         self.kill();
         let list = other.ctl(&["member", "list"]);
-        let (name, port) = (&self.arguments[1], self.port);
+        let name = &self.arguments[1];
+        let port = self.port;
         let gone = list
             .lines()
             .map(|line| line.split(", ").collect::<Vec<_>>())
@@ -308,11 +309,10 @@ impl EtcdServer {
                 Err(error) => error.contains("member not found"),
             }
         });
-        let (new, peer) = (format!("{name}-new"), port::free());
-        let (way, mut said) = (
-            format!("--peer-urls=http://127.0.0.1:{peer}"),
-            String::new(),
-        );
+        let new = format!("{name}-new");
+        let peer = port::free();
+        let way = format!("--peer-urls=http://127.0.0.1:{peer}");
+        let mut said = String::new();
         until("the cluster has added the new member", || {
             let added = other.try_ctl(&["member", "add", &new, &way]);
             added.map(|text| said = text).is_ok()
@@ -362,7 +362,8 @@ impl EtcdServer {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        let (process, begun) = (Arc::clone(&self.process), Arc::new(AtomicBool::new(false)));
+        let process = Arc::clone(&self.process);
+        let begun = Arc::new(AtomicBool::new(false));
         let told = Arc::clone(&begun);
         // The kernel ties that to the thread that started the child, and a test's thread ends with its test.
         std::thread::spawn(move || {
@@ -601,7 +602,8 @@ impl EtcdServer {
             mod_revision: kv["mod_revision"].as_i64().unwrap(),
         };
         // In pages, because `etcdctl` needs ten times the memory of its answer.
-        let (mut all, mut bounds) = (Vec::new(), vec!["--prefix".to_owned(), prefix.to_owned()]);
+        let mut all = Vec::new();
+        let mut bounds = vec!["--prefix".to_owned(), prefix.to_owned()];
         loop {
             let get = [
                 "get",
@@ -945,7 +947,8 @@ impl FaultProxy {
                 let sockets = Arc::new([client, server]);
                 open.push(Arc::downgrade(&sockets));
                 for from in 0..2 {
-                    let (sockets, sky) = (Arc::clone(&sockets), Arc::clone(&shared));
+                    let sockets = Arc::clone(&sockets);
+                    let sky = Arc::clone(&shared);
                     std::thread::spawn(move || {
                         pump(&sockets[from], &sockets[1 - from], &sky, from == 0)
                     });

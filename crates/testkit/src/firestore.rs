@@ -24,7 +24,8 @@ struct FirestoreEmulator {
 }
 
 static EMULATOR: LazyLock<FirestoreEmulator> = LazyLock::new(|| {
-    let (folder, port) = (paths::target().join("fixtures/firestore"), port::free());
+    let folder = paths::target().join("fixtures/firestore");
+    let port = port::free();
     assert!(
         folder.join("emulator.jar").exists(),
         "install google-cloud-cli-firestore-emulator, and run `make servers`"
@@ -122,7 +123,8 @@ impl FirestoreDb {
     }
 
     fn call(&self, function: &str, argument: &Value) -> String {
-        let (mut client, mut line) = (EMULATOR.client.lock().unwrap(), String::new());
+        let mut client = EMULATOR.client.lock().unwrap();
+        let mut line = String::new();
         let request = format!(
             "{}\n",
             json!([function, self.project, "teleport", argument])
@@ -161,7 +163,8 @@ impl FirestoreDb {
     /// Returns the items that are neither expired nor locks. Fails if Teleport would misread one.
     pub fn dump(&self) -> EtcdDump {
         let line = |(name, fields): (String, Value)| {
-            let (key, revision) = (text(fields.get("key")?), fields["revision"].as_str());
+            let key = text(fields.get("key")?);
+            let revision = fields["revision"].as_str();
             assert!(
                 name == id(&key)
                     && fields["expires"] != 0

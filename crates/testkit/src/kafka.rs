@@ -139,9 +139,11 @@ fn serve(folder: &Path) -> Child {
 impl KafkaServer {
     /// Starts a broker of its own.
     pub fn start() -> Self {
-        let (folder, certificates) = (tempfile::tempdir().unwrap(), TestCertificates::generate());
+        let folder = tempfile::tempdir().unwrap();
+        let certificates = TestCertificates::generate();
         let [port, sasl_port, mutual_port, controller] = [(); 4].map(|()| port::free());
-        let (home, ca) = (folder.path().display(), certificates.file("ca.crt"));
+        let home = folder.path().display();
+        let ca = certificates.file("ca.crt");
         let pem = ["server.key", "server.crt"]
             .map(|name| std::fs::read_to_string(certificates.file(name)).unwrap());
         std::fs::write(folder.path().join("server.pem"), pem.concat()).unwrap();
@@ -297,10 +299,8 @@ impl KafkaServer {
                 .and_then(|headers| headers.get(0).value)
                 .unwrap_or_default()
                 .to_vec();
-            let (key, value) = (
-                record.key().unwrap().to_vec(),
-                record.payload().map(<[u8]>::to_vec),
-            );
+            let key = record.key().unwrap().to_vec();
+            let value = record.payload().map(<[u8]>::to_vec);
             records.push(RawRecord {
                 partition,
                 key,
@@ -421,7 +421,8 @@ pub fn identity_provider() -> String {
     let url = format!("http://{}/token", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let (mut request, mut byte) = (Vec::new(), [0]);
+            let mut request = Vec::new();
+            let mut byte = [0];
             while !request.ends_with(b"client_credentials") && client.read_exact(&mut byte).is_ok()
             {
                 request.push(byte[0]);

@@ -73,7 +73,9 @@ impl LatencyLink {
                 self.meter.requests.load(SeqCst),
             )
         };
-        let (before, (), after) = (read(), work(), read());
+        let before = read();
+        let () = work();
+        let after = read();
         LinkUsage {
             connections: after.0 - before.0,
             round_trips: after.1 - before.1,
@@ -136,7 +138,9 @@ fn carry(
             }
             drop(to.shutdown(Shutdown::Both));
         });
-        let (mut buffer, mut unacknowledged, mut total) = (vec![0; 64 << 10], VecDeque::new(), 0);
+        let mut buffer = vec![0; 64 << 10];
+        let mut unacknowledged = VecDeque::new();
+        let mut total = 0;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             total += count;
             while let Some((left, size)) = unacknowledged.pop_front_if(|_| total > WINDOW) {

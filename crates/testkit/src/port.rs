@@ -45,13 +45,11 @@ pub fn relay(target: u16, each: impl Fn(&[u8]) + Clone + Send + 'static) -> u16 
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let (mut server, each) = (
-                TcpStream::connect(("127.0.0.1", target)).unwrap(),
-                each.clone(),
-            );
+            let mut server = TcpStream::connect(("127.0.0.1", target)).unwrap();
+            let each = each.clone();
             drop((client.set_nodelay(true), server.set_nodelay(true)));
-            let (mut answers, mut back) =
-                (server.try_clone().unwrap(), client.try_clone().unwrap());
+            let mut answers = server.try_clone().unwrap();
+            let mut back = client.try_clone().unwrap();
             std::thread::spawn(move || {
                 drop((
                     std::io::copy(&mut answers, &mut back),

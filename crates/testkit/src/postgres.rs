@@ -250,10 +250,8 @@ impl PostgresServer {
                 std::process::id()
             ))
         };
-        let (data, log) = (
-            folder.join("data"),
-            crate::test_size::kept_logs().map_or(folder.join("log"), kept),
-        );
+        let data = folder.join("data");
+        let log = crate::test_size::kept_logs().map_or(folder.join("log"), kept);
         new_cluster(&data);
         let server = Self::serve(bin_dir(), data, log, settings);
         if crate::test_size::kept_logs().is_some() {
@@ -277,7 +275,8 @@ impl PostgresServer {
     /// Starts a standby that replicates this server, from a base backup.
     pub fn standby(&self, name: &str) -> Self {
         let root = self.data.parent().unwrap();
-        let (data, log) = (root.join(name).join("data"), self.log.with_extension(name));
+        let data = root.join(name).join("data");
+        let log = self.log.with_extension(name);
         succeed(
             unprivileged(&self.bin.join("pg_basebackup"))
                 .args([

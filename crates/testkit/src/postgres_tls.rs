@@ -30,11 +30,9 @@ fn openssl(dir: &Path, args: &[&str]) {
 }
 
 fn authority(dir: &Path, name: &str) {
-    let (key, crt, subject) = (
-        format!("{name}.key"),
-        format!("{name}.crt"),
-        format!("/CN={name}"),
-    );
+    let key = format!("{name}.key");
+    let crt = format!("{name}.crt");
+    let subject = format!("/CN={name}");
     openssl(
         dir,
         &[
@@ -63,12 +61,10 @@ fn authority(dir: &Path, name: &str) {
 
 /// Creates a key and a certificate that `ca` signs, with extra arguments for the signature.
 fn certificate(dir: &Path, name: &str, subject: &str, extensions: &str, signature: &[&str]) {
-    let (key, csr, crt, ext) = (
-        format!("{name}.key"),
-        format!("{name}.csr"),
-        format!("{name}.crt"),
-        format!("{name}.ext"),
-    );
+    let key = format!("{name}.key");
+    let csr = format!("{name}.csr");
+    let crt = format!("{name}.crt");
+    let ext = format!("{name}.ext");
     std::fs::write(dir.join(&ext), extensions).unwrap();
     openssl(
         dir,

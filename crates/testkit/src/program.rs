@@ -181,10 +181,8 @@ impl TestSite {
         if !named.contains(LISTEN) {
             return named.parse().ok();
         }
-        let (run, n) = (
-            std::process::id() % 250,
-            COUNT.fetch_add(1, Ordering::Relaxed),
-        );
+        let run = std::process::id() % 250;
+        let n = COUNT.fetch_add(1, Ordering::Relaxed);
         let address =
             [127, 1 + run, 1 + n / 250 % 250, 1 + n % 250].map(|part| u8::try_from(part).unwrap());
         Some(SocketAddr::from((Ipv4Addr::from(address), 9464)))
@@ -222,11 +220,9 @@ impl TestSite {
             .unwrap()
             .replace("snapshot_every: never", "snapshot_every: 24h");
         let (before, after) = yaml.split_once("dst: {").unwrap();
-        let (folder, recipient, rest) = (
-            self.folder().display(),
-            self.recipient(),
-            after.split_once('}').unwrap().1,
-        );
+        let folder = self.folder().display();
+        let recipient = self.recipient();
+        let rest = after.split_once('}').unwrap().1;
         let yaml = format!(
             "{before}backup: {{ uri: 'file://{folder}/backup', recipients: [{recipient}] }}{rest}"
         );
@@ -254,7 +250,8 @@ impl TestSite {
             | WaitIdOptions::EXITED
             | WaitIdOptions::NOWAIT
             | WaitIdOptions::NOHANG;
-        let (what, mut status) = (format!("the program stops at {failpoint}:{n}"), None);
+        let what = format!("the program stops at {failpoint}:{n}");
+        let mut status = None;
         self.wait(&what, PATIENCE, || {
             status = waitid(WaitId::Pid(Pid::from_child(&running.child)), options).unwrap();
             status.is_some()
@@ -545,7 +542,8 @@ impl PagePoller {
 
     fn read(address: SocketAddr, file: PathBuf) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (told, path) = (Arc::clone(&stop), file.clone());
+        let told = Arc::clone(&stop);
+        let path = file.clone();
         let reader = std::thread::spawn(move || {
             let mut last = [const { String::new() }; 4];
             while !told.load(Ordering::Relaxed) {

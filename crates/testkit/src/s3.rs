@@ -83,7 +83,8 @@ pub fn assert_same(one: &str, other: &str) {
 /// Starts `odd_bucket.py`, which ends with this thread. Returns its URIs as a bucket of S3 and of GCS.
 #[allow(clippy::zombie_processes)] // Nothing is left to wait for it.
 pub fn odd_bucket(objects: &Value) -> [String; 2] {
-    let (port, mut server) = (crate::port::free(), Command::new("setpriv"));
+    let port = crate::port::free();
+    let mut server = Command::new("setpriv");
     server.args([
         "--pdeathsig=KILL",
         crate::dynamodb::python(),
@@ -145,7 +146,8 @@ impl S3Server {
 
     /// Starts a server that refuses requests for other regions. boto3 reaches only one of `us-east-1`.
     pub fn start_in(region: &'static str) -> Self {
-        let (folder, port) = (tempfile::tempdir().unwrap(), crate::port::free());
+        let folder = tempfile::tempdir().unwrap();
+        let port = crate::port::free();
         ["versions", "buckets"]
             .iter()
             .for_each(|name| std::fs::create_dir(folder.path().join(name)).unwrap());
@@ -161,7 +163,8 @@ impl S3Server {
 
     /// Starts a proxy through which this server answers the client of GCS. Returns the proxy and its port.
     pub fn as_gcs(&self) -> (Child, u16) {
-        let (port, mut proxy) = (crate::port::free(), Command::new("setpriv"));
+        let port = crate::port::free();
+        let mut proxy = Command::new("setpriv");
         proxy.args([
             "--pdeathsig=KILL",
             crate::dynamodb::python(),
@@ -200,7 +203,8 @@ impl S3Server {
 
     /// rclone's name of a bucket, or of a path in it.
     pub fn remote(&self, path: &str) -> String {
-        let (url, region) = (self.url(), self.region);
+        let url = self.url();
+        let region = self.region;
         format!(
             ":s3,provider=Other,access_key_id=test,secret_access_key={SECRET},region={region},endpoint='{url}':{path}"
         )

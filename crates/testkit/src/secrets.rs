@@ -73,7 +73,8 @@ fn is_connection_string(line: &str) -> bool {
 
 /// Removes the log entries, of one or more lines, that a test's own psql caused.
 pub fn of_driftless(server_log: &str) -> String {
-    let (mut text, mut ours) = (String::new(), true);
+    let mut text = String::new();
+    let mut ours = true;
     for line in server_log.lines() {
         if line.starts_with("20") {
             ours = !line.contains("] [psql] ");

@@ -175,7 +175,8 @@ fn value(n: usize) -> Vec<u8> {
 /// A UUID of version 4, derived from a number.
 pub fn uuid(n: u64) -> String {
     let mixed = (n ^ 0x9e37_79b9_7f4a_7c15).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let (high, low) = (mixed.rotate_left(29), mixed);
+    let high = mixed.rotate_left(29);
+    let low = mixed;
     format!(
         "{:08x}-{:04x}-4{:03x}-8{:03x}-{:012x}",
         (high >> 32) as u32,
@@ -189,10 +190,8 @@ pub fn uuid(n: u64) -> String {
 /// Formats nanoseconds as Teleport's SQLite backend writes a time: UTC, up to nine digits, no trailing zeros,
 /// no empty fraction.
 pub fn sqlite_time(nanoseconds: i128) -> String {
-    let (seconds, fraction) = (
-        nanoseconds.div_euclid(1_000_000_000),
-        nanoseconds.rem_euclid(1_000_000_000),
-    );
+    let seconds = nanoseconds.div_euclid(1_000_000_000);
+    let fraction = nanoseconds.rem_euclid(1_000_000_000);
     let (year, month, day) = civil(seconds.div_euclid(86_400));
     let clock = seconds.rem_euclid(86_400);
     let mut text = format!(
@@ -272,12 +271,11 @@ fn days_from_civil(year: i128, month: i128, day: i128) -> i128 {
 /// Lower-case hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
     // Dumps have megabytes, and `write!` is slow in a debug build.
-    let (digits, mut text) = (b"0123456789abcdef", vec![0; 2 * bytes.len()]);
+    let digits = b"0123456789abcdef";
+    let mut text = vec![0; 2 * bytes.len()];
     for (at, byte) in bytes.iter().enumerate() {
-        (text[2 * at], text[2 * at + 1]) = (
-            digits[usize::from(byte >> 4)],
-            digits[usize::from(byte & 15)],
-        );
+        text[2 * at] = digits[usize::from(byte >> 4)];
+        text[2 * at + 1] = digits[usize::from(byte & 15)];
     }
     String::from_utf8(text).unwrap()
 }
@@ -597,10 +595,8 @@ impl PgDb {
             } else {
                 &item.revision
             };
-            let (key, value) = (
-                hex(item.key.as_bytes()),
-                hex(item.value.as_deref().unwrap_or(&[])),
-            );
+            let key = hex(item.key.as_bytes());
+            let value = hex(item.value.as_deref().unwrap_or(&[]));
             writeln!(sql, "\\\\x{key}\t\\\\x{value}\t{expires}\t{revision}").unwrap();
         }
         sql.push_str("\\.\n");
@@ -653,10 +649,8 @@ impl PgDb {
         } else {
             &item.revision
         };
-        let (key, value) = (
-            hex(item.key.as_bytes()),
-            hex(item.value.as_deref().unwrap_or(&[])),
-        );
+        let key = hex(item.key.as_bytes());
+        let value = hex(item.value.as_deref().unwrap_or(&[]));
         self.run(&format!(
             "insert into kv (key, value, expires, revision) values ('\\x{key}', '\\x{value}', {expires}, '{revision}')
              on conflict (key) do update set value = excluded.value, expires = excluded.expires, revision = excluded.revision"

@@ -20,11 +20,9 @@ pub fn timing() -> TimingSettings {
             ..TimingSettings::default()
         };
     }
-    let (millis, long, usual) = (
-        Duration::from_millis,
-        Duration::from_secs(60),
-        PeerTimeouts::default(),
-    );
+    let millis = Duration::from_millis;
+    let long = Duration::from_secs(60);
+    let usual = PeerTimeouts::default();
     // Shorter periods would keep an unoptimised program busy with idle work.
     let periods = TaskPeriods {
         idle_commit: millis(500),

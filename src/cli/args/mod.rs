@@ -112,14 +112,10 @@ pub(crate) struct Cli {
 impl Cli {
     /// Reads the arguments of the process. clap has no headings for commands, so this writes their part of `--help`.
     pub(crate) fn read() -> Result<Self, clap::Error> {
-        let (all, mut template) = (
-            Self::command(),
-            "{about}\n\n{usage-heading} {usage}\n".to_owned(),
-        );
-        let (header, literal) = (
-            *all.get_styles().get_header(),
-            *all.get_styles().get_literal(),
-        );
+        let all = Self::command();
+        let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+        let header = *all.get_styles().get_header();
+        let literal = *all.get_styles().get_literal();
         for (group, names) in GROUPS {
             template += &format!("\n{header}{group}:{header:#}\n");
             for (name, about) in names

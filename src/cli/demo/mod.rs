@@ -33,10 +33,8 @@ use crate::{PipelineState, PipelineStatus};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(options: &args::DemoArgs, printer: ResultPrinter) -> Result<ProgramExit> {
-    let (stop, temporary) = (
-        signals::listen_quietly()?,
-        TempDir::with_prefix("demo-").map_err(failed)?,
-    );
+    let stop = signals::listen_quietly()?;
+    let temporary = TempDir::with_prefix("demo-").map_err(failed)?;
     let folder =
         std::path::absolute(options.keep.as_deref().unwrap_or(temporary.path())).map_err(failed)?;
     if folder
@@ -55,15 +53,13 @@ pub(super) async fn run(options: &args::DemoArgs, printer: ResultPrinter) -> Res
     let page = options.serve.then(free).transpose().map_err(failed)?;
     let cluster = DemoCluster::create(&folder.join("region-a"))?;
     configure(&folder, page)?;
-    let (demo, mut hangup) = (
-        DemoRun {
-            folder,
-            cluster,
-            page,
-            printer,
-        },
-        signals::hangup()?,
-    );
+    let demo = DemoRun {
+        folder,
+        cluster,
+        page,
+        printer,
+    };
+    let mut hangup = signals::hangup()?;
     tokio::select! {
         biased;
         () = stop.cancelled() => Ok(ProgramExit::Done),
@@ -322,10 +318,8 @@ impl DemoRun {
         running: &mut Child,
         accepts: impl Fn(&PipelineStatus) -> bool,
     ) -> Result<PipelineStatus> {
-        let (begun, local) = (
-            Instant::now(),
-            StateDir::new(&self.folder.join("driftless-state"), "demo"),
-        );
+        let begun = Instant::now();
+        let local = StateDir::new(&self.folder.join("driftless-state"), "demo");
         while running.try_wait().map_err(failed)?.is_none() && begun.elapsed() < TIMEOUT {
             match control_socket::status(&local, TIMEOUT).await? {
                 LocalProcessState::Answers(view) if accepts(&view) => return Ok(*view),

@@ -23,11 +23,10 @@ pub(super) fn chart(
             .chain(budget.map(|budget| budget * 1.2))
             .fold(0.0, f64::max),
     );
-    let (steps, y) = (
-        values.len().saturating_sub(1).max(MIN_SAMPLES) as f64,
-        |value: f64| 100.0 - value / top * 100.0,
-    );
-    let (mut path, mut pen) = (String::new(), 'M');
+    let steps = values.len().saturating_sub(1).max(MIN_SAMPLES) as f64;
+    let y = |value: f64| 100.0 - value / top * 100.0;
+    let mut path = String::new();
+    let mut pen = 'M';
     for (age, value) in values.iter().rev().enumerate() {
         if value.is_finite() {
             path += &format!(

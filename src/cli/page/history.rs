@@ -142,7 +142,8 @@ impl PageHistory {
 
     /// Estimates the seconds until the first copy is complete, from its average speed so far.
     pub(crate) fn seconds_left(&self, now: UnixMicros) -> Option<f64> {
-        let (walk, (since, begun)) = (&self.last.walk, self.since);
+        let walk = &self.last.walk;
+        let (since, begun) = self.since;
         let done = walk.ranges_done.saturating_sub(begun);
         let elapsed = Duration::from_micros((now - since).max(0).unsigned_abs());
         let left = left(done, walk.ranges.saturating_sub(begun), elapsed)?;
@@ -163,7 +164,8 @@ fn hold_until(status: &EngineStatus, until: UnixMicros) -> Option<TimePeriod> {
 fn events(before: &EngineStatus, now: &EngineStatus) -> Vec<String> {
     let mut all = Vec::new();
     let mut add_if = |happened: bool, what: String| all.extend(happened.then_some(what));
-    let (is_silent, was_silent) = (is_source_silent(now), is_source_silent(before));
+    let is_silent = is_source_silent(now);
+    let was_silent = is_source_silent(before);
     add_if(
         before.phase == PipelinePhase::Passive
             && !matches!(now.phase, PipelinePhase::Passive | PipelinePhase::Stopped),
@@ -288,7 +290,8 @@ mod tests {
             phase: PipelinePhase::Snapshot,
             ..EngineStatus::default()
         };
-        (status.walk.ranges, status.walk.ranges_done) = (4, 0);
+        status.walk.ranges = 4;
+        status.walk.ranges_done = 0;
         history.note(status.clone(), &PipelineSafeguards::default(), 1_000_000);
         assert_eq!(history.seconds_left(2_000_000), None);
         status.walk.ranges_done = 2;

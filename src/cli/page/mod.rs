@@ -136,7 +136,8 @@ fn section(shown: &PipelineInfo<'_>, now: UnixMicros) -> Value {
         periods,
     } = shown;
     let unready = unready(status, *budget);
-    let (state, walk) = (PipelineState::from(status), &status.walk);
+    let state = PipelineState::from(status);
+    let walk = &status.walk;
     let class = match state {
         PipelineState::Passive => "ok",
         PipelineState::SourceSilent | PipelineState::DestinationStalled | PipelineState::Held => {

@@ -127,7 +127,8 @@ pub(crate) async fn drill(
     backend: DrillBackend,
     stop: CancellationToken,
 ) -> Result<DrillReport> {
-    let (begun, pipeline) = (Instant::now(), &slices[0]);
+    let begun = Instant::now();
+    let pipeline = &slices[0];
     let state = StateDir::new(&config.state_dir, &pipeline.name);
     let refused = |why: String| {
         Error::config(format!(
@@ -393,7 +394,8 @@ impl ScratchFolder {
         rehearsal: &mut DrillReport,
     ) -> Result<()> {
         let route = scratch_route(config, &config.pipelines[0])?;
-        let (store, [_, bodies]) = (&route.whole_sink, route.codecs()?.clone());
+        let store = &route.whole_sink;
+        let [_, bodies] = route.codecs()?.clone();
         // Compare with the scratch copy, not the destination: `run` may change the destination at any time.
         let copy = cluster_summary::read(&**store, &*bodies).await?;
         let guard = route
@@ -424,7 +426,8 @@ impl ScratchFolder {
         }
 
         for is_restart in [false, true] {
-            let (begun, before) = (Instant::now(), guard.sink_servers().await?);
+            let begun = Instant::now();
+            let before = guard.sink_servers().await?;
             let mut server = RunningAuthServer::start(program, &settings, &scratch.variables)?;
             let mut problem = server.until_ready(&guard, &before).await?;
             if !is_restart && problem.is_none() {
@@ -554,7 +557,8 @@ impl RunningAuthServer {
         let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .and_then(|free| free.local_addr())
             .map_err(failed)?;
-        let (file, log) = (dir.join("teleport.yaml"), dir.join("log"));
+        let file = dir.join("teleport.yaml");
+        let log = dir.join("log");
         fs::write(&file, settings.config(&port.to_string())).map_err(failed)?;
         let output = File::create(&log).map_err(failed)?;
         let mut command = isolated("sh");
@@ -584,9 +588,8 @@ impl RunningAuthServer {
         guard: &ClusterGuard,
         before: &BTreeMap<String, UnixMicros>,
     ) -> Result<Option<String>> {
-        let (begun, logged) = (Instant::now(), || {
-            last_error(&fs::read(&self.log).unwrap_or_default())
-        });
+        let begun = Instant::now();
+        let logged = || last_error(&fs::read(&self.log).unwrap_or_default());
         while begun.elapsed() < TIMEOUT {
             match guard.sink_servers().await {
                 Ok(servers)

@@ -198,7 +198,8 @@ pub(crate) fn history(
             _ => return record.apply(&mut versions).map(|()| true),
         };
         from = commit_time(row.at);
-        let (before, after) = (versions.get(row.table, row.key), versions.change(row)?);
+        let before = versions.get(row.table, row.key);
+        let after = versions.change(row)?;
         if !is_within || !selects(row, statics.contains(row.key))? {
             summary.heartbeats += u64::from(is_within && selector.is_none());
             return Ok(true);
@@ -312,7 +313,8 @@ fn read(
     is_needless: impl Fn(&QuietStretch) -> bool,
     mut visit: impl FnMut(HistoryRecord<'_>, &JournalReader) -> Result<bool>,
 ) -> Result<()> {
-    let (disk, keys) = (Arc::clone(&log.disk), log.keys.clone());
+    let disk = Arc::clone(&log.disk);
+    let keys = log.keys.clone();
     let mut reader = match start {
         Some(snapshot) => JournalReader::at_sequence(disk, keys, snapshot.began)?,
         None => JournalReader::at_beginning(disk, keys)?,
@@ -384,11 +386,9 @@ impl HistoryPeriod {
                 .map(|bound| bound.resolve(disk, keys))
                 .transpose()
         };
-        let (since, until, through) = (
-            resolve(&query.since)?,
-            resolve(&query.until)?,
-            JournalReader::settled(&**disk),
-        );
+        let since = resolve(&query.since)?;
+        let until = resolve(&query.until)?;
+        let through = JournalReader::settled(&**disk);
         // If the journal begins after that time or is damaged, it is read from its beginning.
         let first = match &since {
             Some(Resolved::Position(partition, at)) => {

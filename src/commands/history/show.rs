@@ -260,7 +260,9 @@ struct ShownRecoveryPoint<'l> {
 
 impl<'l> ShownRecoveryPoint<'l> {
     fn find(log: &'l ReadOnlyJournal, at: Option<&HistoryBound>) -> Result<Self> {
-        let (disk, keys, through) = (&log.disk, &log.keys, JournalReader::settled(&*log.disk));
+        let disk = &log.disk;
+        let keys = &log.keys;
+        let through = JournalReader::settled(&*log.disk);
         let reach =
             time_range(disk)?.map(|(from, to)| format!("the history reaches from {from} to {to}"));
         let reach = reach.as_deref().unwrap_or("the history is empty");
@@ -292,7 +294,8 @@ impl<'l> ShownRecoveryPoint<'l> {
         items: &'i HistoryRowReader,
         selects: impl Fn(RowChange<'_>) -> Result<bool>,
     ) -> Result<(ItemVersionTracker<'i>, Option<ItemDeletion>)> {
-        let (mut versions, mut deleted) = (ItemVersionTracker::new(items, true), None);
+        let mut versions = ItemVersionTracker::new(items, true);
+        let mut deleted = None;
         self.read(start, |record| {
             if let HistoryRecord::Change(row, ..) | HistoryRecord::Page(row, _) = record {
                 versions.follow(row, selects(row)?);
@@ -313,7 +316,8 @@ impl<'l> ShownRecoveryPoint<'l> {
                     _ => before.row(row.key).or(Some(row)),
                 };
                 if let Some(lost) = lost {
-                    let (name, is_public) = (items.name(lost, false)?, items.is_public(lost));
+                    let name = items.name(lost, false)?;
+                    let is_public = items.is_public(lost);
                     let (began, position) = transaction_start(batch, index);
                     let last = if lost.at < began {
                         HistoryBound::Time(began - 1)
@@ -347,7 +351,8 @@ impl<'l> ShownRecoveryPoint<'l> {
             ..
         } = &self.point;
         let last = self.base.map_or(*frame, |base| base.ended.max(*frame));
-        let (mut reached, mut is_passed) = (Checkpoint::default(), false);
+        let mut reached = Checkpoint::default();
+        let mut is_passed = false;
         // Near the moment, the reader's positions count.
         let is_needless = |stretch: &QuietStretch| {
             !self.needs_heartbeats

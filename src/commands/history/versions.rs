@@ -243,7 +243,8 @@ impl<'i> ItemVersionTracker<'i> {
         let slots = self.tables.values_mut().flatten();
         match note {
             JournalNote::Gap { .. } => {
-                (self.snapshot, self.is_complete) = (None, false);
+                self.snapshot = None;
+                self.is_complete = false;
                 slots
                     .for_each(|(_, slot)| self.budget.set(&mut slot.current, ItemVersion::Unknown));
             }
@@ -259,7 +260,8 @@ impl<'i> ItemVersionTracker<'i> {
                 whole: true,
                 ..
             } if self.snapshot == Some(*snapshot) => {
-                (self.snapshot, self.is_complete) = (None, true);
+                self.snapshot = None;
+                self.is_complete = true;
                 for (key, slot) in slots {
                     let version = match slot.current.row(key) {
                         _ if !slot.has_changed => slot.paged.clone(),

@@ -190,11 +190,11 @@ impl PromotedDestinations {
         }: &PromotionCandidate,
         patience: Duration,
     ) -> Result<RunningClusterEvidence> {
-        let (route, cluster) = (
-            OpenPipeline::open(&self.config, &slices[0])?,
-            receipt.contents.cluster.clone(),
-        );
-        let (place, store, bodies) = (&route.sink.place, &*route.whole_sink, &*route.codecs()?[1]);
+        let route = OpenPipeline::open(&self.config, &slices[0])?;
+        let cluster = receipt.contents.cluster.clone();
+        let place = &route.sink.place;
+        let store = &*route.whole_sink;
+        let bodies = &*route.codecs()?[1];
         tracing::info!(
             "waiting for an auth server on {place}; the promotion stands if you stop waiting"
         );

@@ -106,14 +106,12 @@ async fn bring_last_changes(
     up_to_date: &mut Vec<OpenPipeline>,
 ) -> Result<bool> {
     let is_planned = stop_servers.is_some();
-    let (mut running, mut goals, mut lost) = (
-        Config {
-            pipelines: Vec::new(),
-            ..config.taking_over()
-        },
-        Vec::new(),
-        Vec::new(),
-    );
+    let mut running = Config {
+        pipelines: Vec::new(),
+        ..config.taking_over()
+    };
+    let mut goals = Vec::new();
+    let mut lost = Vec::new();
     for (index, replica) in replicas.iter_mut().enumerate() {
         if !replica.catches_up() {
             continue;
@@ -193,7 +191,8 @@ async fn bring_last_changes(
         .map(|status| (status.get().name, status))
         .collect();
     // The cluster is down meanwhile, so wait for all replicas at once.
-    let (goals, statuses) = (&goals, &statuses);
+    let goals = &goals;
+    let statuses = &statuses;
     let quiet_sources = &Mutex::new(Vec::new());
     let mut waits = Vec::new();
     for (index, replica) in replicas.iter_mut().enumerate() {
@@ -358,7 +357,8 @@ async fn wait_and_verify<'a>(
     let last_write = || status.and_then(|status| status.get().last_write);
     let compared = async {
         if !is_planned {
-            let (may_be_behind, before) = (is_unconfirmed(), last_write());
+            let may_be_behind = is_unconfirmed();
+            let before = last_write();
             let compared = compare(config, &route.pipeline).await;
             if compared.is_ok() || !may_be_behind {
                 return (compared, before);
@@ -504,7 +504,8 @@ pub(super) async fn wait_for_goal(
     goal: &CatchUpGoal,
 ) -> Result<()> {
     let limits = &route.timing.limits;
-    let (mut last, mut since) = (None, Instant::now());
+    let mut last = None;
+    let mut since = Instant::now();
     let mut allowance = None;
     loop {
         let mut status = shared.get();
@@ -542,7 +543,8 @@ pub(super) async fn wait_for_goal(
         }
         let reached = Some((status.frontier, status.walk.rows, status.changes, is_open));
         if reached != last {
-            (last, since) = (reached, Instant::now());
+            last = reached;
+            since = Instant::now();
         }
         if since.elapsed() >= timeout + allowance.unwrap_or_default() {
             if allowance.is_some() || timeout.is_zero() {

@@ -61,8 +61,9 @@ impl PromotionCandidate {
 
         let receipt = &mut self.receipt;
         if let Some(loss) = held.loss.as_ref().filter(|_| receipt.source_used) {
-            (receipt.source, receipt.source_detail, receipt.source_used) =
-                (SourceHealth::Damaged, Some(format!("it {loss}")), false);
+            receipt.source = SourceHealth::Damaged;
+            receipt.source_detail = Some(format!("it {loss}"));
+            receipt.source_used = false;
         }
         let has_changes = receipt.source_used || held.has_changes() || self.has_topic;
         receipt.held_left_out =

@@ -760,7 +760,8 @@ impl ObservedPipeline {
         receipt: &mut PromotionReceipt,
     ) -> Result<()> {
         self.judge_omissions(is_lost, receipt);
-        let (Self { route, view, seen }, mut refusals) = (self, Vec::new());
+        let Self { route, view, seen } = self;
+        let mut refusals = Vec::new();
         if view.state == PipelineState::Unresponsive {
             receipt.warn(format!(
                 "the process that runs the pipeline does not answer; if it is frozen, end it first: `fuser -k {}`",
@@ -898,7 +899,8 @@ fn other_cluster(cluster: &ClusterView, receipt: &PromotionReceipt) -> Option<Co
 /// complete.
 async fn other_writer(route: &OpenPipeline) -> Result<Option<CommandObjection>> {
     let owner = owner::peek(&route.local).unwrap_or_else(|| OwnerId("promote".into()));
-    let (pipeline, scope) = (route.id.clone(), route.scope.clone());
+    let pipeline = route.id.clone();
+    let scope = route.scope.clone();
     let claim = LaneClaim {
         pipeline,
         lane: 0,
@@ -1078,6 +1080,7 @@ async fn bring_up_to_date(
         if !has_tripped {
             return Err(error);
         }
-        (has_changed, trips) = (true, trips - 1);
+        has_changed = true;
+        trips -= 1;
     }
 }

@@ -37,7 +37,8 @@ pub(crate) async fn promote(
     is_used: bool,
     dry_run: bool,
 ) -> PromotionReceipt {
-    let (name, begun) = (&route.pipeline.name, Instant::now());
+    let name = &route.pipeline.name;
+    let begun = Instant::now();
     let mut receipt = PromotionReceipt {
         pipeline: name.clone(),
         promoted: !dry_run,
@@ -51,7 +52,9 @@ pub(crate) async fn promote(
         // Objects need no claim, so a process that still copies them does no harm.
         Some(owner::acquire(&route.local))
     };
-    let (mut tally, mut known, mut is_whole) = (SyncTally::default(), route.listed(), false);
+    let mut tally = SyncTally::default();
+    let mut known = route.listed();
+    let mut is_whole = false;
     match (answer, ownership) {
         (Err(error), _) => {
             (receipt.source, receipt.source_detail) =
@@ -76,7 +79,8 @@ pub(crate) async fn promote(
             (wall_clock() - complete) as f64 / 1e6
         }
     };
-    (receipt.last_change, receipt.data_at_risk_seconds) = (complete.map(time), complete.map(age));
+    receipt.last_change = complete.map(time);
+    receipt.data_at_risk_seconds = complete.map(age);
     receipt.objects = Some(promote::PromotedObjects {
         uri: route.pipeline.dst.uri.clone(),
         count: is_whole.then(|| tally.listed.objects - known.left_out),

@@ -126,10 +126,8 @@ async fn is_drained(config: &Config, route: &OpenPipeline, status: &StatusHandle
         .await
         .map(|()| is_quiet);
     }
-    let (reached, trusted) = (
-        CatchUpGoal::Head(wall_clock()),
-        Box::pin(source_probe::refuse_harmed(config, route)),
-    );
+    let reached = CatchUpGoal::Head(wall_clock());
+    let trusted = Box::pin(source_probe::refuse_harmed(config, route));
     tokio::try_join!(wait_for_goal(route, status, &reached), trusted)?;
     let Some(written) = status.get().last_write else {
         return Ok(true);

@@ -184,7 +184,8 @@ impl PromotionReceipt {
                 (wall_clock() - complete).max(0) as f64 / 1e6
             }
         };
-        (self.data_at_risk_seconds, self.last_change) = (complete.map(age), complete.map(time));
+        self.data_at_risk_seconds = complete.map(age);
+        self.last_change = complete.map(time);
     }
 }
 

@@ -103,10 +103,8 @@ impl EarlierState {
                 }
             }
         };
-        let (bound, status) = (
-            HistoryBound::Time(at.as_microsecond()),
-            StatusHandle::new(&fill.name),
-        );
+        let bound = HistoryBound::Time(at.as_microsecond());
+        let status = StatusHandle::new(&fill.name);
         let restoring = Box::pin(restore(
             config,
             &fill,
@@ -214,12 +212,10 @@ impl EarlierState {
         );
         // The scratch backend has the foreign items that must stay.
         let allowed = &mut work.settings.permissions;
-        (
-            allowed.starts_with_diff,
-            allowed.replace_copy,
-            allowed.prune,
-            allowed.takeover,
-        ) = (true, true, true, true);
+        allowed.starts_with_diff = true;
+        allowed.replace_copy = true;
+        allowed.prune = true;
+        allowed.takeover = true;
         waiting("the replica to go back", Box::pin(copy::once(work, &route)))
             .await
             .map(drop)

@@ -76,11 +76,10 @@ pub(super) async fn is_stream_quiet(route: &OpenPipeline) -> bool {
 
 /// `needless` is cancelled once the source is known to be quiet.
 async fn read_twice(route: &OpenPipeline, needless: &CancellationToken) -> Result<SourceActivity> {
-    let (quiet, ranges) = (
-        route.timing.periods.quiet,
-        route.source.followed.ranges(1).await?,
-    );
-    let (deadline, share) = (Instant::now() + quiet, ROWS / ranges.len().max(1));
+    let quiet = route.timing.periods.quiet;
+    let ranges = route.source.followed.ranges(1).await?;
+    let deadline = Instant::now() + quiet;
+    let share = ROWS / ranges.len().max(1);
     let first: Vec<_> = ranges
         .iter()
         .map(|range| {
@@ -143,10 +142,8 @@ async fn read(
     range: &ScanRange,
     is_enough: impl Fn(&RangeSample) -> bool,
 ) -> Result<RangeSample> {
-    let (mut pages, mut sample) = (
-        PageReader::new(&*route.source.followed, range, PAGE_BYTES),
-        RangeSample::default(),
-    );
+    let mut pages = PageReader::new(&*route.source.followed, range, PAGE_BYTES);
+    let mut sample = RangeSample::default();
     let hash = |bytes: &[u8]| BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes);
     while let Some(page) = pages.next().await? {
         for row in page.rows() {
@@ -166,7 +163,8 @@ async fn read(
                 class,
             });
         }
-        (sample.pages, sample.is_whole) = (sample.pages + 1, *page.upto() == Position::End);
+        sample.pages += 1;
+        sample.is_whole = *page.upto() == Position::End;
         if is_enough(&sample) {
             break;
         }
@@ -186,7 +184,8 @@ fn changes<'s>(
             .map(|row| (row.key, row.value))
             .collect::<HashMap<_, _>>()
     };
-    let (old, new) = (values(before), values(after));
+    let old = values(before);
+    let new = values(after);
     let covered = |sample: &'s RangeSample, other: &RangeSample, keys: &HashMap<u64, u64>| {
         let last = sample
             .rows

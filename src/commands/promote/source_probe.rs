@@ -31,7 +31,8 @@ pub(super) struct ProbedSource {
 
 impl ProbedSource {
     fn set(&mut self, state: SourceHealth, detail: impl Into<Option<String>>) {
-        (self.state, self.detail) = (state, detail.into());
+        self.state = state;
+        self.detail = detail.into();
     }
 }
 
@@ -133,7 +134,8 @@ async fn ask(
 ) -> ProbedSource {
     /// LIMIT: how often a source that still answers gets more time. A far one needs it.
     const EXTENSIONS: u32 = 3;
-    let (limits, mut found) = (config.timing.limits, ProbedSource::default());
+    let limits = config.timing.limits;
+    let mut found = ProbedSource::default();
     let (limit, extensions) = if is_lost {
         (limits.answer, 0)
     } else {

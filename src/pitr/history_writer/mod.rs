@@ -104,7 +104,8 @@ impl<'c> PastRun<'c> {
         &self,
         read: impl FnOnce(&Arc<dyn JournalDisk>, &JournalKeyring) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (disk, keys) = (Arc::clone(&self.log.disk), self.log.keys.clone());
+        let disk = Arc::clone(&self.log.disk);
+        let keys = self.log.keys.clone();
         blocking("read the journal", move || read(&disk, &keys))
             .await
             .map_err(|error| error.during(self.attempt()))
@@ -147,7 +148,9 @@ impl<'c> PastRun<'c> {
         let Some(record) = sink.inspect(&self.id).await? else {
             return Ok(None);
         };
-        let (verb, attempt, filter) = (self.verb, self.attempt(), self.filter());
+        let verb = self.verb;
+        let attempt = self.attempt();
+        let filter = self.filter();
         let covered = record
             .scope
             .history
@@ -223,7 +226,8 @@ impl<'c> PastRun<'c> {
         }
         route.id = self.id.clone();
         route.local = StateDir::new(&self.config.state_dir, self.id.as_str());
-        (route.scope.extent, route.scope.history) = (self.filter(), Some(Box::new(covers.clone())));
+        route.scope.extent = self.filter();
+        route.scope.history = Some(Box::new(covers.clone()));
         // One lane applies all changes in their order, so each state in between is one that the source had.
         route.scope.lanes = 1;
         Ok(route)

@@ -9,10 +9,8 @@ use crate::prove::route_side::ClusterWorkload;
 
 /// Starts a server with the bucket `locked`, in which no version can be deleted.
 pub(super) fn locked() -> S3Server {
-    let (s3, rule) = (
-        S3Server::start(),
-        json!({"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}),
-    );
+    let s3 = S3Server::start();
+    let rule = json!({"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}});
     s3.call(
         "create_bucket",
         &json!({"Bucket": "locked", "ObjectLockEnabledForBucket": true}),
@@ -89,7 +87,8 @@ fn overwritten_deleted_and_forged_objects_of_a_locked_bucket_change_nothing() {
 fn after_a_missing_cut_or_changed_object_a_restore_names_the_last_moment_that_it_can_prove() {
     let s3 = locked();
     let case = BackupFixture::new("harmed", "postgresql", Some(s3.uri("locked")), "");
-    let (running, bucket) = (case.start(), s3.folder("locked").display().to_string());
+    let running = case.start();
+    let bucket = s3.folder("locked").display().to_string();
     for name in ["one", "two", "three"] {
         case.source.set(&format!("/steps/{name}"), "{}");
         let at = until_shipped(&case.site).parse::<Timestamp>().ok();
@@ -166,19 +165,16 @@ fn a_hundred_kills_and_two_writers_leave_one_unbroken_chain() {
     let s3 = locked();
     let more = "journal: { snapshot_every: 3s }\nbrake: { enabled: false }";
     let case = BackupFixture::new("killed", "sqlite", Some(s3.uri("locked")), more);
-    let (rival, log) = (
-        s3::site("rival", &case.yaml, &[]),
-        s3.folder("locked").join("log"),
-    );
+    let rival = s3::site("rival", &case.yaml, &[]);
+    let log = s3.folder("locked").join("log");
     case.site.timing("backup=20ms,tick=20ms");
-    let (writer, other) = (
-        ClusterWorkload::start(&case.source, Duration::from_millis(50)),
-        rival.start("run", &[]),
-    );
+    let writer = ClusterWorkload::start(&case.source, Duration::from_millis(50));
+    let other = rival.start("run", &[]);
     let entries = || fs::read_dir(&log).map_or(0, Iterator::count);
     for round in 0..100 {
         let starts = || case.site.log().matches("the backup follows").count();
-        let (known, running) = (starts(), case.site.start("run", &[]));
+        let known = starts();
+        let running = case.site.start("run", &[]);
         // Every other process is killed while it looks for its place, or catches up.
         case.site.wait("the writer has continued", PATIENCE, || {
             round % 2 == 1 || starts() > known
@@ -215,10 +211,8 @@ fn a_hundred_kills_and_two_writers_leave_one_unbroken_chain() {
 fn a_bucket_that_is_down_or_silent_never_delays_the_replica() {
     let mut s3 = locked();
     let case = BackupFixture::new("bucket-down", "sqlite", Some(s3.uri("locked")), REPLICA);
-    let (_running, replica) = (
-        case.start(),
-        RouteSide::sqlite(&case.site.folder().join("replica"), None),
-    );
+    let _running = case.start();
+    let replica = RouteSide::sqlite(&case.site.folder().join("replica"), None);
     s3.kill();
     case.source.set("/apps/down", "{}");
     case.site

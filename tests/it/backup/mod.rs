@@ -69,10 +69,8 @@ impl BackupFixture {
         let site = s3::site(name, "", &[]);
         let users = (0..12).map(|n| item(&user(n), &json!({"kind": "user"})));
         let all: Vec<_> = users.chain(cluster_items()).collect();
-        let (source, folder) = (
-            side(&site, backend, name, Some(&all)),
-            site.folder().display().to_string(),
-        );
+        let source = side(&site, backend, name, Some(&all));
+        let folder = site.folder().display().to_string();
         source.set("/roles/dev/params", ROLE);
         // The loss of the last role would be a disaster.
         source.set("/roles/access/params", "{}");
@@ -212,10 +210,12 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
             Some(s3.uri(&format!("all/{from}"))),
             REPLICA,
         );
-        let (running, source) = (case.start(), &case.source);
+        let running = case.start();
+        let source = &case.source;
         source.set("/apps/first", "planted-\"text\"\n");
         until_shipped(&case.site);
-        let (earlier, at) = (source.lines(), until_shipped(&case.site));
+        let earlier = source.lines();
+        let at = until_shipped(&case.site);
         source.unset("/roles/dev/params");
         source.set("/apps/first", "{ \"planted\": 2 }");
         until_shipped(&case.site);
@@ -289,7 +289,8 @@ fn every_source_comes_back_from_s3_at_any_moment_and_into_any_backend() {
 fn a_restore_stops_before_a_disaster_that_nobody_has_accepted() {
     for (name, more) in [("held", REPLICA), ("alone", "")] {
         let case = BackupFixture::new(name, "postgresql", None, more);
-        let (running, site) = (case.start(), &case.site);
+        let running = case.start();
+        let site = &case.site;
         // The brake of a replica is armed only once that is consistent.
         site.until("the pipeline is consistent", PATIENCE, |status| {
             status["consistent"] == true
@@ -346,7 +347,8 @@ fn a_process_that_starts_held_before_a_gap_ships_its_journal() {
     held(site);
     running.kill();
     let starts = || site.log().matches("the backup follows the journal").count();
-    let (before, _running) = (starts(), site.start("run", &[]));
+    let before = starts();
+    let _running = site.start("run", &[]);
     site.wait("the backup continues", PATIENCE, || starts() > before);
     assert!(!site.done("backup ls", &[])["hold"].is_null());
 }
@@ -403,7 +405,8 @@ fn a_snapshot_that_no_brake_has_judged_does_not_hide_a_disaster() {
             // Another reader of the journal records the gap, and the replica never gets the record of its hold.
             let other = format!("name: {name}\nsrc: {}\n{REPLICA}", case.source.yaml());
             site.configure(&other.replace("{site}", &site.folder().display().to_string()));
-            let (from, other) = (site.log().len(), site.start("run", &[]));
+            let from = site.log().len();
+            let other = site.start("run", &[]);
             site.wait("a snapshot follows the gap", PATIENCE, || {
                 site.log()[from..].contains("has a new snapshot")
             });
@@ -655,11 +658,9 @@ fn a_killed_restore_continues_although_the_backup_has_grown() {
 #[ignore = "make test-long"]
 fn a_machine_without_the_journal_sets_the_replica_back_from_the_backup() {
     let case = BackupFixture::new("rewound", "sqlite", None, REPLICA);
-    let (running, site, replica) = (
-        case.start(),
-        &case.site,
-        RouteSide::sqlite(&case.site.folder().join("replica"), None),
-    );
+    let running = case.start();
+    let site = &case.site;
+    let replica = RouteSide::sqlite(&case.site.folder().join("replica"), None);
     let at = until_shipped(site);
     case.source.unset("/roles/dev/params");
     site.until_caught_up(PATIENCE);
@@ -736,7 +737,8 @@ fn a_gap_a_lost_journal_and_a_new_recipient_each_begin_a_new_series() {
 #[ignore = "make test-long"]
 fn a_transaction_of_several_objects_is_restored_whole_or_not_at_all() {
     let case = BackupFixture::new("large", "postgresql", None, "");
-    let (running, before) = (case.start(), case.source.dump(now_us()));
+    let running = case.start();
+    let before = case.source.dump(now_us());
     case.source.put_much(6_000, "/apps/middle");
     until_shipped(&case.site);
     running.kill();
@@ -807,10 +809,8 @@ fn raw_tables_come_back_with_their_definitions() {
 #[test]
 fn init_shows_the_identity_once_and_lists_the_files() {
     let site = TestSite::new("init-backup", "");
-    let (source, folder) = (
-        side(&site, "sqlite", "backend", Some(&cluster_items())),
-        site.folder().display(),
-    );
+    let source = side(&site, "sqlite", "backend", Some(&cluster_items()));
+    let folder = site.folder().display();
     let yaml = format!(
         "teleport: {{ data_dir: {folder} }}\nproxy_service: {{ https_keypairs: [{{ key_file: {folder}/tls.key }}] }}"
     );
@@ -893,10 +893,8 @@ pub fn round_trip(uri: &str, variables: Vec<String>) {
 
 #[test]
 fn a_restore_creates_its_database_once_it_has_something_to_write() {
-    let (case, server) = (
-        BackupFixture::new("new-database", "sqlite", None, ""),
-        postgres::primary(),
-    );
+    let case = BackupFixture::new("new-database", "sqlite", None, "");
+    let server = postgres::primary();
     case.start().kill();
     let sink = PgDb {
         server,

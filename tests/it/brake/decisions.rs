@@ -77,7 +77,9 @@ pub(super) fn batch(changes: &[TimedChange]) -> ChangeBatch {
 
 /// The first `backlog` changes are one transaction.
 fn with_backlog(changes: &[TimedChange], backlog: usize) -> ChangeBatch {
-    let (mut batch, table, codec) = (ChangeBatch::unpooled(), Arc::default(), codec());
+    let mut batch = ChangeBatch::unpooled();
+    let table = Arc::default();
+    let codec = codec();
     let number = batch.table(&table);
     for (
         index,
@@ -95,7 +97,8 @@ fn with_backlog(changes: &[TimedChange], backlog: usize) -> ChangeBatch {
             expires: expires.then_some(1 << 61),
             revision: Vec::new(),
         };
-        let (key, mut body) = (key.as_bytes(), Vec::new());
+        let key = key.as_bytes();
+        let mut body = Vec::new();
         codec
             .encode(
                 RowChange {
@@ -363,7 +366,8 @@ fn an_overwrite_counts_outside_the_sample_of_a_large_class() {
 #[test]
 fn a_resync_of_a_large_class_is_judged_by_a_sample() {
     let roles = each(ChangeOp::Put, "/roles/", 0..30_000, 0);
-    let (brake, source) = (brake(&roles), batch(&roles));
+    let brake = brake(&roles);
+    let source = batch(&roles);
     for (kept, trips) in [(24_600, false), (23_400, true)] {
         let mut removed = brake.clone();
         source.rows().take(kept).for_each(|row| removed.strike(row));

@@ -58,10 +58,8 @@ impl BrakeFixture {
             .map(|n| item(&user(n), &json!({"kind": "user"})))
             .chain(cluster_items())
             .collect();
-        let (source, sink) = (
-            side(&site, from, name, Some(&items)),
-            side(&site, to, &format!("{name}_dst"), None),
-        );
+        let source = side(&site, from, name, Some(&items));
+        let sink = side(&site, to, &format!("{name}_dst"), None);
         let yaml = format!(
             "name: {name}\nsrc: {}\ndst: {}\n{more}",
             source.yaml(),
@@ -97,14 +95,12 @@ impl BrakeFixture {
 
     /// Returns the time, once every later change has a later one. DynamoDB's have whole seconds.
     fn moment(&self) -> String {
-        let (now, unit) = (
-            jiff::Timestamp::now(),
-            if self.source.has_one_order() {
-                10_000
-            } else {
-                2_000_000
-            },
-        );
+        let now = jiff::Timestamp::now();
+        let unit = if self.source.has_one_order() {
+            10_000
+        } else {
+            2_000_000
+        };
         until("the clock moves on", || {
             jiff::Timestamp::now().as_microsecond() > now.as_microsecond() + unit
         });
@@ -187,12 +183,10 @@ fn survives(backends: [&str; 2], damage: &str) {
             ""
         },
     );
-    let (
-        BrakeFixture {
-            site, source, sink, ..
-        },
-        at,
-    ) = (&case, case.moment());
+    let BrakeFixture {
+        site, source, sink, ..
+    } = &case;
+    let at = case.moment();
     let good = side(site, "sqlite", "good", Some(&case.items));
     good.set("/roles/late", "planted-role");
     source.set("/roles/too-late", "planted-role");
@@ -301,7 +295,9 @@ fn every_damage_to_dynamodb_is_undone() {
 #[test]
 fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
     let (case, _running) = BrakeFixture::sqlite("held-ransom", "");
-    let (site, before, _) = (&case.site, case.sink.dump(now_us()), case.moment());
+    let site = &case.site;
+    let before = case.sink.dump(now_us());
+    case.moment();
     (0..3).for_each(|n| case.source.set(&user(n), "planted-ransom"));
     case.source.set("/locks/old.enc", "planted-ransom");
     site.until_caught_up(PATIENCE);
@@ -328,7 +324,8 @@ fn the_printed_time_lies_before_an_overwrite_that_goes_key_by_key() {
 #[test]
 fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
     let (case, _running) = BrakeFixture::start("held_wipe", ["postgresql", "sqlite"], "");
-    let (site, before) = (&case.site, case.sink.dump(now_us()));
+    let site = &case.site;
+    let before = case.sink.dump(now_us());
     case.wipe();
     held(site);
     assert_says(&site.run("verify", &["--repair"]), 2, &["the brake holds"]);
@@ -355,7 +352,8 @@ fn a_wipe_is_held_and_nothing_but_an_explicit_word_applies_it() {
 fn a_hold_survives_a_takeover_and_resume_accepts_it_once() {
     let (case, running) = BrakeFixture::sqlite("held-takeover", "");
     case.delete_slowly();
-    let (hold, users) = (held(&case.site), case.users());
+    let hold = held(&case.site);
+    let users = case.users();
     running.kill();
     assert_says(&case.site.run("clone", &[]), 2, &["the brake holds"]);
     assert_says(&case.site.run("forget", &[]), 2, &["the brake holds"]);
@@ -460,7 +458,8 @@ fn a_rewind_is_resumable_and_keeps_the_gate_closed() {
     source.set("/bot_instance/ci/1", "generation 1");
     source.set("/tokens/planted-token", "planted");
     site.until_caught_up(PATIENCE);
-    let (before, at) = (sink.dump(now_us()), case.moment());
+    let before = sink.dump(now_us());
+    let at = case.moment();
     source.set("/bot_instance/ci/1", "generation 2");
     [&user(3), "/tokens/planted-token"]
         .iter()
@@ -651,16 +650,12 @@ fn raw_tables_with_a_journal_may_have_the_brake() {
 
 fn hold_raw_tables(name: &str, more: &str) {
     let site = TestSite::new(name, "");
-    let (source, sink) = (
-        side(&site, "postgresql", name, Some(&cluster_items())),
-        side(&site, "postgresql", &format!("{name}_dst"), None),
-    );
-    let (src, dst) = (
-        source
-            .yaml()
-            .replace(" }", ", layout: raw, tables: [public.kv] }"),
-        sink.yaml().replace(" }", ", layout: raw }"),
-    );
+    let source = side(&site, "postgresql", name, Some(&cluster_items()));
+    let sink = side(&site, "postgresql", &format!("{name}_dst"), None);
+    let src = source
+        .yaml()
+        .replace(" }", ", layout: raw, tables: [public.kv] }");
+    let dst = sink.yaml().replace(" }", ", layout: raw }");
     site.configure(&format!(
         "name: {name}\nsrc: {src}\ndst: {dst}\nbrake: {{ enabled: true, min_items: 2 }}\n{more}"
     ));
@@ -769,7 +764,8 @@ fn a_rewind_keeps_foreign_items_unless_told_to_prune() {
             yaml,
         }
         .run();
-        let (before, at) = (case.sink.dump(now_us()), case.moment());
+        let before = case.sink.dump(now_us());
+        let at = case.moment();
         case.source.set("/roles/too-late", "planted-role");
         case.site.until_caught_up(PATIENCE);
         case.site.configure(&format!("{}prune: {prune}", case.yaml));

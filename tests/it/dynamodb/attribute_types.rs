@@ -56,14 +56,16 @@ fn raw_site(server: &DynamoServer, hint: &str, from: &str, to: &str) -> TestSite
 fn copies_match_for_every_pair_of_key_types() {
     let mut figures = Vec::new();
     for (at, server) in servers() {
-        let (mut tables, mut items) = (0, 0);
+        let mut tables = 0;
+        let mut items = 0;
         // Each type is once a partition key and once a sort key; at full size, all pairs.
         let turns = pick(1..2, 0..KINDS.len());
         let pairs = turns.flat_map(|turn| {
             (0..KINDS.len()).map(move |n| (KINDS[n], KINDS[(n + turn) % KINDS.len()]))
         });
         for (hash, range) in pairs {
-            let (from, to) = (name("every"), name("every"));
+            let from = name("every");
+            let to = name("every");
             table(server, &from, hash, range);
             let ranges = keys(range, 1024);
             let pairs = keys(hash, 2048)
@@ -105,7 +107,8 @@ fn copies_match_for_every_pair_of_key_types() {
                 Some(all.iter().filter(|item| item.get("gr").is_some()).count() as u64)
             );
             assert_eq!(site.done("verify", &[])["equal"], true);
-            (tables, items) = (tables + 1, items + all.len());
+            tables += 1;
+            items += all.len();
         }
         figures.push(format!("{at}: {tables} tables with {items} items"));
     }

@@ -38,10 +38,8 @@ fn copied(name: &str, site: &TestSite, items: usize) {
 #[ignore = "make test-long"]
 fn clone_copies_every_attribute_and_later_deletes() {
     let server = boto::own();
-    let (source, sink) = (
-        DynamoDb::create_at(server, "from", &items(count())),
-        DynamoDb::absent_at(server, "to"),
-    );
+    let source = DynamoDb::create_at(server, "from", &items(count()));
+    let sink = DynamoDb::absent_at(server, "to");
     let site = site("to_dynamodb", &source.yaml(), &sink.yaml());
     copied("to_dynamodb", &site, source.dump(now_us()).len());
     assert_exact(&source.dump(now_us()), &sink.dump(now_us()));
@@ -80,10 +78,8 @@ fn clone_copies_every_attribute_and_later_deletes() {
 
 #[test]
 fn new_tables_match_teleports_and_existing_tables_stay_unchanged() {
-    let (source, sink) = (
-        DynamoDb::create("few", &items(30)),
-        DynamoDb::absent("made"),
-    );
+    let source = DynamoDb::create("few", &items(30));
+    let sink = DynamoDb::absent("made");
     let route = site("made", &source.yaml(), &sink.yaml());
     route.done("clone", &[]);
     let made = server().call(
@@ -218,10 +214,8 @@ fn etcd_is_copied_to_dynamodb_and_back() {
 
 #[test]
 fn run_refuses_a_table_without_a_stream_and_prints_the_fix() {
-    let (source, sink) = (
-        DynamoDb::create("unfollowed", &items(30)),
-        DynamoDb::absent("unfilled"),
-    );
+    let source = DynamoDb::create("unfollowed", &items(30));
+    let sink = DynamoDb::absent("unfilled");
     let refused = site("run", &source.yaml(), &sink.yaml()).run("run", &[]);
     assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     for said in [

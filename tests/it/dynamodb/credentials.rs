@@ -16,7 +16,9 @@ fn doorman() -> (u16, Receiver<String>) {
     let (told, heard) = channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let (mut stream, mut head, mut part) = (stream.unwrap(), Vec::new(), [0; 4096]);
+            let mut stream = stream.unwrap();
+            let mut head = Vec::new();
+            let mut part = [0; 4096];
             while !head.windows(4).any(|end| end == b"\r\n\r\n") {
                 match stream.read(&mut part) {
                     Ok(read @ 1..) => head.extend_from_slice(&part[..read]),
@@ -54,7 +56,8 @@ const CONFIG: &str = "[profile dr]\nregion = eu-west-1\n\n[profile people]\nsso_
 fn site(hint: &str, keys: &str, environment: &[&str]) -> TestSite {
     let mut site = TestSite::new(&format!("dynamodb-access-{hint}"), "");
     SqliteDb::create(site.folder().join("src"), &items(3));
-    let (shared, config) = (site.folder().join("shared"), site.folder().join("config"));
+    let shared = site.folder().join("shared");
+    let config = site.folder().join("config");
     std::fs::write(
         &shared,
         "[dr]\naws_access_key_id = theprofiles\naws_secret_access_key = planted-dr\n",

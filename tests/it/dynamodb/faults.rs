@@ -60,7 +60,8 @@ fn a_copy_converges_despite_random_temporary_faults() {
         "throttle": 0, "internal_error": 0, "lost_request": 0, "lost_answer": 0, "transaction_conflict": 0,
         "unprocessed": 0, "short_page": 0}, "write_units_per_second": 0}),
     );
-    let (wanted, found) = (boto::lines(&source.dump(now_us())), sink.dump(now_us()));
+    let wanted = boto::lines(&source.dump(now_us()));
+    let found = sink.dump(now_us());
     assert!(
         wanted == found,
         "{} items at the source, {} at the destination, or they differ",
@@ -136,10 +137,8 @@ fn an_interrupted_table_creation_is_finished_at_the_next_start() {
 #[ignore = "make test-long"]
 fn an_unfollowed_copy_is_repaired_from_a_table_without_a_stream() {
     // driftless must not enable a stream either.
-    let (source, sink) = (
-        DynamoDb::create("mended", &items(30)),
-        DynamoDb::absent("mended"),
-    );
+    let source = DynamoDb::create("mended", &items(30));
+    let sink = DynamoDb::absent("mended");
     let site = TestSite::new(
         "dynamodb-mended",
         &format!("src: {}\ndst: {}\n", source.yaml(), sink.yaml()),

@@ -17,10 +17,8 @@ fn two_policies_are_enough_for_a_failover_and_no_more() {
     let TestAuditLog::Dynamodb(server) = &log else {
         panic!("the log is a table")
     };
-    let (old, new) = (
-        DynamoDb::create_at(server, "old", &cluster_items()),
-        DynamoDb::absent_at(server, "new"),
-    );
+    let old = DynamoDb::create_at(server, "old", &cluster_items());
+    let new = DynamoDb::absent_at(server, "new");
     old.stream(true);
     log.emit(&events(0..3));
     let audit = format!(

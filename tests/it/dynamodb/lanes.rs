@@ -211,14 +211,10 @@ fn a_stream_keeps_its_lane_count_with_lanes_auto() {
 
 #[test]
 fn lanes_share_the_write_units_of_a_partition() {
-    let (site, server) = (
-        TestSite::new("dynamodb-budget", ""),
-        simulated(&json!({"write_units_per_second": 1000})),
-    );
-    let (source, sink) = (
-        RouteSide::sqlite(&site.folder().join("src"), Some(&items(2_500))),
-        RouteSide::dynamo(server, "budget", None),
-    );
+    let site = TestSite::new("dynamodb-budget", "");
+    let server = simulated(&json!({"write_units_per_second": 1000}));
+    let source = RouteSide::sqlite(&site.folder().join("src"), Some(&items(2_500)));
+    let sink = RouteSide::dynamo(server, "budget", None);
     site.configure(&format!(
         "src: {}\ndst: {}\nlanes: 8\n",
         source.yaml(),

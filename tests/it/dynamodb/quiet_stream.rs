@@ -126,8 +126,8 @@ fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() 
     // A record from the snapshot's own second would show the reader that another one must follow.
     let story = QuietTableFixture::new(10, 100, 10);
     story.assert_consistent_with("revoked");
-    let (QuietTableFixture { source, sink, site }, listen) =
-        (&story, driftless_testkit::port::address());
+    let QuietTableFixture { source, sink, site } = &story;
+    let listen = driftless_testkit::port::address();
     let src = source.yaml(", stream_settle: 100ms, reader_budget: 8");
     site.configure(&format!(
         "listen: {listen}\nsrc: {src}\ndst: {}\n",
@@ -137,7 +137,8 @@ fn neither_the_probe_nor_the_log_vouches_for_a_replica_that_may_lack_a_change() 
     source.service.advance(3 * HOUR);
     source.put("/users/ann", b"locked", None);
     let claims = || site.log().matches("is consistent").count();
-    let (before, _running) = (claims(), site.start("run", &[]));
+    let before = claims();
+    let _running = site.start("run", &[]);
     site.until("the stream seems to have ended", PATIENCE, |status| {
         status["state"] == "following"
     });

@@ -39,7 +39,8 @@ fn site_at(server: &DynamoServer, hint: &str, from: &str, to: &str) -> TestSite 
 #[test]
 #[ignore = "make test-long"]
 fn the_audit_table_is_copied_with_its_index_and_its_expiry() {
-    let (from, to) = (name("events"), name("events"));
+    let from = name("events");
+    let to = name("events");
     audit(&from);
     put(
         &from,
@@ -51,7 +52,8 @@ fn the_audit_table_is_copied_with_its_index_and_its_expiry() {
     let of = |table: &str| {
         server().call("describe_table", &json!({"TableName": table}))["Table"].clone()
     };
-    let (source, made) = (of(&from), of(&to));
+    let source = of(&from);
+    let made = of(&to);
     for what in ["KeySchema", "AttributeDefinitions"] {
         let set = |table: &Value| {
             let mut all: Vec<_> = table[what]
@@ -113,7 +115,8 @@ fn the_audit_table_is_copied_with_its_index_and_its_expiry() {
 
 #[test]
 fn expired_items_are_ignored_and_never_copied() {
-    let (from, to) = (name("events"), name("events"));
+    let from = name("events");
+    let to = name("events");
     audit(&from);
     let expired = |n: usize| {
         let mut event = event(n);
@@ -187,7 +190,8 @@ fn every_attribute_type_and_key_type_is_copied() {
             vec![json!({"k": bytes(&[0])}), json!({"k": bytes(&[255, 0])})],
         ),
     ] {
-        let (from, to) = (name("types"), name("types"));
+        let from = name("types");
+        let to = name("types");
         server().call(
             "create_table",
             &json!({
@@ -212,7 +216,8 @@ fn every_attribute_type_and_key_type_is_copied() {
 
 #[test]
 fn a_destination_with_another_key_is_refused() {
-    let (from, to) = (name("events"), name("other"));
+    let from = name("events");
+    let to = name("other");
     audit(&from);
     put(&from, &[event(1)]);
     server().teleport(&to);
@@ -250,7 +255,8 @@ fn an_item_that_does_not_fit_an_index_is_refused() {
         ("type", json!({"N": "47110815"})),
         ("empty", json!({"S": ""})),
     ] {
-        let (from, to) = (name("older"), name("indexed"));
+        let from = name("older");
+        let to = name("indexed");
         // Simulates an index that was added after the items. The service then leaves out items that do not fit it.
         server.call("create_table", &plain(&from));
         let mut indexed = plain(&to);
@@ -285,7 +291,9 @@ fn an_item_that_does_not_fit_an_index_is_refused() {
 
 #[test]
 fn deletion_protection_and_throughput_limits_are_copied() {
-    let (server, from, to) = (simulated(&json!({})), name("protected"), name("protected"));
+    let server = simulated(&json!({}));
+    let from = name("protected");
+    let to = name("protected");
     // Sends raw requests, because older clients do not know these settings.
     let most = json!({"MaxReadRequestUnits": 900, "MaxWriteRequestUnits": 400});
     let made = server.service.call("CreateTable", &json!({
@@ -316,14 +324,14 @@ fn deletion_protection_and_throughput_limits_are_copied() {
 /// positions that one lane has passed.
 #[test]
 fn a_lane_that_was_ahead_drops_no_row_of_a_resumed_scan() {
-    let (server, from, to) = (simulated(&json!({})), name("rows"), name("rows"));
+    let server = simulated(&json!({}));
+    let from = name("rows");
+    let to = name("rows");
     server.teleport(&from);
     let row = |n: u32| json!({"HashKey": {"S": n.to_string()}, "FullPath": {"S": "a"}});
     put_at(server, &from, &(0..100).map(row).collect::<Vec<_>>());
-    let (site, records) = (
-        site_at(server, "uneven", &from, &to),
-        format!("{to}_driftless"),
-    );
+    let site = site_at(server, "uneven", &from, &to);
+    let records = format!("{to}_driftless");
     site.spawn_until(site.command("clone", &[]), "snapshot-page", 1)
         .kill();
     let mut lanes = server.items(&records);

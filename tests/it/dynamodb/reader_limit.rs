@@ -21,10 +21,8 @@ impl ReaderLimitFixture {
     /// The clock stands still, so the first two readers keep their places until the test moves it.
     fn new(name: &str, readers: u32, more: &str) -> Self {
         let limits = json!({"readers_per_shard": readers, "get_records_per_second": 0, "describe_stream_per_second": 0});
-        let (source, site) = (
-            SimulatedDynamo::start(&limits, 0),
-            TestSite::new(&format!("dynamodb-crowded-{name}"), ""),
-        );
+        let source = SimulatedDynamo::start(&limits, 0);
+        let site = TestSite::new(&format!("dynamodb-crowded-{name}"), "");
         let sink = SqliteDb::at(site.folder().join("dst"));
         let src = source.yaml(&format!(", stream_settle: 100ms, reader_budget: 20{more}"));
         site.configure(&format!("src: {src}\ndst: {}\n", sink.yaml()));
@@ -80,10 +78,8 @@ fn driftless_leaves_the_stream_to_two_servers_and_comes_back_to_one() {
     let cluster = ReaderLimitFixture::new("refused", 2, "");
     let _running = cluster.grow();
     assert_eq!(cluster.assert_follows("compare", 2)["gaps"], 1);
-    let (status, check) = (
-        cluster.site.run("status", &[]).stdout,
-        cluster.site.run("check", &[]).stdout,
-    );
+    let status = cluster.site.run("status", &[]).stdout;
+    let check = cluster.site.run("check", &[]).stdout;
     assert!(
         status.contains("in passes (RPO about") && status.contains("about $1"),
         "{status}"

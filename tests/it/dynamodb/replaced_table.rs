@@ -68,10 +68,8 @@ fn a_removed_or_restored_table_is_a_gap_and_is_resynced() {
 #[ignore = "make test-long"]
 fn changes_made_while_the_stream_was_off_are_resynced() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (
-        DynamoDb::create("switched-off", &items(40)),
-        SqliteDb::at(folder.path().join("dst")),
-    );
+    let source = DynamoDb::create("switched-off", &items(40));
+    let sink = SqliteDb::at(folder.path().join("dst"));
     source.stream(true);
     let site = TestSite::new(
         "dynamodb-off",

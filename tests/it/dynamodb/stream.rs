@@ -32,7 +32,8 @@ fn held(db: &SqliteDb) -> BTreeMap<String, Vec<u8>> {
     };
     let line = |line: String| {
         let mut parts = line.split(' ');
-        let (key, value) = (parts.next().unwrap(), parts.next().unwrap());
+        let key = parts.next().unwrap();
+        let value = parts.next().unwrap();
         (
             String::from_utf8(text(key)).unwrap(),
             text(if value == "-" { "" } else { value }),
@@ -42,7 +43,8 @@ fn held(db: &SqliteDb) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn assert_equal(source: &SimulatedDynamo, sink: &SqliteDb) {
-    let (from, to) = (source.items(), held(sink));
+    let from = source.items();
+    let to = held(sink);
     let differ: Vec<_> = from
         .keys()
         .chain(to.keys())
@@ -170,7 +172,8 @@ fn with_stream(db: &DynamoDb, view: &str) {
 fn changes_pass_through_two_chained_pipelines() {
     let source = DynamoDb::create("followed", &items(500));
     with_stream(&source, "NEW_AND_OLD_IMAGES");
-    let (middle, folder) = (DynamoDb::absent("middle"), tempfile::tempdir().unwrap());
+    let middle = DynamoDb::absent("middle");
+    let folder = tempfile::tempdir().unwrap();
     let site = site("local", &settled(&source.yaml()), &middle.yaml());
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -240,7 +243,8 @@ fn a_stream_without_new_images_is_refused() {
 #[test]
 #[ignore = "make test-long"]
 fn raw_tables_are_followed_and_repaired_without_global_table_attributes() {
-    let (from, to) = (name("maps"), name("maps"));
+    let from = name("maps");
+    let to = name("maps");
     server().call(
         "create_table",
         &json!({

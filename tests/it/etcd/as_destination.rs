@@ -120,8 +120,10 @@ fn an_etcd_backend_is_copied_into_another_one_with_every_expiry() {
 #[test]
 #[ignore = "make test-long"]
 fn raw_keys_are_copied_byte_for_byte_under_another_prefix() {
-    let (from, to) = (etcd::source(), etcd::sink());
-    let (source, sink) = (etcd::prefix("raw"), etcd::prefix("copy"));
+    let from = etcd::source();
+    let to = etcd::sink();
+    let source = etcd::prefix("raw");
+    let sink = etcd::prefix("copy");
     let odd: Vec<(Vec<u8>, Vec<u8>)> = [&b"plain"[..], b"\0\xff\" ", b"", b"deep/er/key", b"empty"]
         .iter()
         .map(|key| {
@@ -289,7 +291,8 @@ fn restore_and_replay_into_etcd_leave_no_stream_records() {
     let server: &'static EtcdServer = etcd::own("past", EtcdRelease::usual(), &[]);
     let sink = EtcdDb::empty(server, "past");
     past.aim_at(&sink.yaml(), "");
-    let (first, last) = (&past.moments[0], &past.moments[2]);
+    let first = &past.moments[0];
+    let last = &past.moments[2];
     past.site.done("restore", &["--at", &first.at]);
     assert_near(&readable(&first.lines), &sink.dump(), false);
     assert_eq!(
@@ -333,7 +336,8 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
     site.until_caught_up(PATIENCE);
     put_at_once(&source, 100, &"0".repeat(2_000));
     site.until_caught_up(PATIENCE);
-    let (stop, seen) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let seen = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| {
             let mut all = std::collections::BTreeSet::new();
@@ -392,7 +396,8 @@ fn small_transactions_are_atomic_and_oversized_ones_are_counted() {
 #[test]
 #[ignore = "make test-long"]
 fn transactions_stay_atomic_between_two_clusters() {
-    let (from, to) = (etcd::source(), etcd::sink());
+    let from = etcd::source();
+    let to = etcd::sink();
     let source = EtcdDb::create(from, "pair", &items(500));
     let sink = EtcdDb::empty(to, "pair_of");
     let site = site(&sink, &source.yaml(), "");
@@ -410,7 +415,8 @@ fn transactions_stay_atomic_between_two_clusters() {
     };
     at_once(0);
     site.until_caught_up(PATIENCE);
-    let (stop, seen) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let seen = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let watch = scope.spawn(|| {
             let mut all = std::collections::BTreeSet::new();

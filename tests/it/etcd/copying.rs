@@ -132,7 +132,8 @@ fn a_wrong_prefix_and_a_missing_server_are_errors_and_create_nothing() {
 #[test]
 #[ignore = "make test-long"]
 fn a_comparison_finds_a_renewal_of_a_few_seconds() {
-    let (site, now) = (TestSite::new("renewed", ""), now_us());
+    let site = TestSite::new("renewed", "");
+    let now = now_us();
     let item = |seconds: i128| TeleportItem {
         key: "/nodes/a".into(),
         value: Some(b"{}".into()),

@@ -79,7 +79,8 @@ fn settle(source: &EtcdDb, sink: impl Fn() -> EtcdDump, revisions: bool) {
     };
     let [mut ours, mut theirs] = Default::default();
     within(PATIENCE, || {
-        (ours, theirs) = (source.dump(), sink());
+        ours = source.dump();
+        theirs = sink();
         values(&ours) == values(&theirs)
     });
     assert_near(&ours, &theirs, revisions);
@@ -479,7 +480,8 @@ fn a_lease_that_is_kept_alive_never_expires_at_the_sink() {
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
     let program = case.site.start("run", &[]);
     case.consistent();
-    let (begun, mut told) = (Instant::now(), std::collections::BTreeSet::new());
+    let begun = Instant::now();
+    let mut told = std::collections::BTreeSet::new();
     while begun.elapsed() < Duration::from_secs(pick(20, 120)) {
         for n in 0..5 {
             let at = expiry(&case, &format!("/alive/{n}"));
@@ -550,7 +552,8 @@ fn all_leases_are_read_before_a_restarted_stream_is_consistent() {
             case.site.until("the stream follows", PATIENCE, |status| {
                 status["state"] == "following"
             });
-            let (at, now) = (told(), now_us());
+            let at = told();
+            let now = now_us();
             assert!(program.stop(PATIENCE).success(), "{}", case.site.log());
             (at, now)
         };
@@ -721,7 +724,8 @@ fn check_warns_when_a_copy_takes_longer_than_the_history_is_kept() {
             || checked.stderr.contains("the cluster keeps only the last")
     };
     assert!(!warns(), "without a compaction, `check` must not warn");
-    let (begun, stop) = (Instant::now(), std::sync::atomic::AtomicBool::new(false));
+    let begun = Instant::now();
+    let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(std::sync::atomic::Ordering::Relaxed) && begun.elapsed() < 2 * PATIENCE
@@ -827,7 +831,8 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
             format!("/others/{n}").into_bytes(),
         ]
     };
-    let (begun, there) = (Instant::now(), std::sync::Barrier::new(2));
+    let begun = Instant::now();
+    let there = std::sync::Barrier::new(2);
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let keep = async {
@@ -899,10 +904,8 @@ fn leases_that_also_hold_unreadable_keys_are_read_again() {
 #[test]
 #[ignore = "make test-long"]
 fn another_cluster_at_the_same_address_is_held_while_running() {
-    let (first, second) = (
-        etcd::own("replaced-1", EtcdRelease::usual(), &[]),
-        etcd::own("replaced-2", EtcdRelease::usual(), &[]),
-    );
+    let first = etcd::own("replaced-1", EtcdRelease::usual(), &[]);
+    let second = etcd::own("replaced-2", EtcdRelease::usual(), &[]);
     let source = EtcdDb::create(first, "replaced", &items(30));
     source.put("/only/first", b"1");
     let other = EtcdDb {
@@ -910,7 +913,8 @@ fn another_cluster_at_the_same_address_is_held_while_running() {
         prefix: source.prefix.clone(),
     };
     other.put("/only/second", b"1");
-    let (way, prefix) = (FaultProxy::to(first.port), source.prefix.clone());
+    let way = FaultProxy::to(first.port);
+    let prefix = source.prefix.clone();
     let src = format!(
         "{{ type: etcd, peers: [{:?}], prefix: {prefix:?} }}",
         way.url()
@@ -930,10 +934,8 @@ fn another_cluster_at_the_same_address_is_held_while_running() {
 /// A cluster that was restored from a backup is behind the stream, or is another cluster.
 #[test]
 fn another_cluster_is_resynced_only_on_request() {
-    let (first, second) = (
-        etcd::own("lineage-1", EtcdRelease::usual(), &[]),
-        etcd::own("lineage-2", EtcdRelease::usual(), &[]),
-    );
+    let first = etcd::own("lineage-1", EtcdRelease::usual(), &[]);
+    let second = etcd::own("lineage-2", EtcdRelease::usual(), &[]);
     let source = EtcdDb::create(first, "lineage", &items(30));
     source.put("/only/first", b"1");
     let other = EtcdDb {

@@ -110,10 +110,8 @@ fn any_moment_of_a_lost_cluster_can_be_restored() {
 fn a_stream_does_not_continue_under_another_prefix_of_its_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(100));
-    let (replica, other) = (
-        EtcdDb::empty(etcd::sink(), "replica"),
-        EtcdDb::empty(etcd::sink(), "other"),
-    );
+    let replica = EtcdDb::empty(etcd::sink(), "replica");
+    let other = EtcdDb::empty(etcd::sink(), "other");
     let name = replica.prefix.trim_matches('/').replace('_', "-");
     let into = |sink: &EtcdDb| {
         format!(

@@ -112,16 +112,12 @@ fn route_through_firestore() {
 #[test]
 #[ignore = "make test-long"]
 fn route_through_kafka() {
-    let (source, sink, name) = (
-        RouteSide::firestore(&items(60)),
-        RouteSide::firestore(&[]),
-        kafka::name("firestore"),
-    );
+    let source = RouteSide::firestore(&items(60));
+    let sink = RouteSide::firestore(&[]);
+    let name = kafka::name("firestore");
     let topic = kafka::shared().yaml(&name, ", partitions: 2");
-    let (capture, applier) = (
-        kafka::site(&name, &source.yaml(), &topic, ""),
-        kafka::site("apply", &topic, &sink.yaml(), ""),
-    );
+    let capture = kafka::site(&name, &source.yaml(), &topic, "");
+    let applier = kafka::site("apply", &topic, &sink.yaml(), "");
     let writer = ClusterWorkload::start(&source, Duration::from_millis(80));
     let _running = [&capture, &applier].map(|site| {
         for failpoint in ["commit-landed", "commit-built"]
@@ -144,10 +140,8 @@ fn route_through_kafka() {
 #[ignore = "make test-long"]
 fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
     let folder = tempfile::tempdir().unwrap();
-    let (source, sink) = (
-        RouteSide::firestore(&items(pick(60, 300))),
-        RouteSide::sqlite(&folder.path().join("dst"), None),
-    );
+    let source = RouteSide::firestore(&items(pick(60, 300)));
+    let sink = RouteSide::sqlite(&folder.path().join("dst"), None);
     let yaml = format!(
         "src: {}\ndst: {}\nbrake: {{ percent: 100 }}\n",
         source.yaml(),
@@ -156,10 +150,8 @@ fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
     let site = TestSite::new("firestore-reconnects", &yaml);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let (observer, writer) = (
-        DestinationObserver::start(&sink),
-        ClusterWorkload::start(&source, Duration::from_millis(pick(80, 20))),
-    );
+    let observer = DestinationObserver::start(&sink);
+    let writer = ClusterWorkload::start(&source, Duration::from_millis(pick(80, 20)));
     let cuts = pick(3, 60);
     for _ in 0..cuts {
         source.way().set(NetworkFault::Cut);
@@ -188,10 +180,8 @@ fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
 #[test]
 #[ignore = "make test-long"]
 fn old_forms_are_rewritten_and_strangers_are_counted() {
-    let (source, sink) = (
-        RouteSide::firestore(&cluster_items()),
-        RouteSide::firestore(&[]),
-    );
+    let source = RouteSide::firestore(&cluster_items());
+    let sink = RouteSide::firestore(&[]);
     db(&source).write([
         (id("/a"), Some(json!({"key": "/a", "value": "old", "expires": 0, "id": 7, "timestamp": 5, "revision": "r"}))),
         (id("/b"), Some(json!({"key": b"/b"}))),
@@ -226,10 +216,8 @@ fn old_forms_are_rewritten_and_strangers_are_counted() {
 #[test]
 #[ignore = "make test-long"]
 fn a_document_that_loses_its_key_is_deleted_and_stops_nothing() {
-    let (source, sink) = (
-        RouteSide::firestore(&cluster_items()),
-        RouteSide::firestore(&[]),
-    );
+    let source = RouteSide::firestore(&cluster_items());
+    let sink = RouteSide::firestore(&[]);
     source.set("/apps/keyless", "{}");
     let site = site("firestore-keyless", &source, &sink);
     let _running = site.start("run", &[]);
@@ -244,10 +232,8 @@ fn a_document_that_loses_its_key_is_deleted_and_stops_nothing() {
 #[test]
 #[ignore = "make test-long"]
 fn a_step_larger_than_its_room_arrives_and_a_wipe_is_held() {
-    let (source, sink) = (
-        RouteSide::firestore(&cluster_items()),
-        RouteSide::firestore(&[]),
-    );
+    let source = RouteSide::firestore(&cluster_items());
+    let sink = RouteSide::firestore(&[]);
     let site = site("firestore-wipe", &source, &sink);
     let _running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
@@ -271,10 +257,8 @@ fn a_step_larger_than_its_room_arrives_and_a_wipe_is_held() {
 #[test]
 #[ignore = "make test-long"]
 fn a_silent_source_is_failed_over_and_back() {
-    let (source, sink) = (
-        RouteSide::firestore(&cluster_items()),
-        RouteSide::firestore(&[]),
-    );
+    let source = RouteSide::firestore(&cluster_items());
+    let sink = RouteSide::firestore(&[]);
     let site = site("firestore-silent", &source, &sink);
     site.timing("answer=2s,facts=2s,silence=2s");
     let _running = site.start("run", &[]);
@@ -300,8 +284,8 @@ fn a_silent_source_is_failed_over_and_back() {
 /// Writes events as Teleport does.
 fn emit(db: &FirestoreDb, events: &[Value]) {
     db.write(events.iter().map(|event| {
-        let (time, random) =
-            (event["time"].as_str().unwrap().parse::<Timestamp>().unwrap(), || ::uuid::Uuid::new_v4().to_string());
+        let time = event["time"].as_str().unwrap().parse::<Timestamp>().unwrap();
+let random = || ::uuid::Uuid::new_v4().to_string();
         let fields = json!({
             "sessionID": event["sid"].as_str().map_or_else(random, str::to_owned), "eventType": event["event"],
             "eventNamespace": "default", "createdAt": time.as_second(), "fields": event.to_string(),
@@ -338,11 +322,9 @@ fn events_keep_their_ids_through_each_other_store() {
         AuditBackend::Postgresql,
         AuditBackend::Files,
     ] {
-        let (first, middle, last) = (
-            RouteSide::firestore(&items(30)),
-            TestAuditLog::absent(kind),
-            RouteSide::firestore(&[]),
-        );
+        let first = RouteSide::firestore(&items(30));
+        let middle = TestAuditLog::absent(kind);
+        let last = RouteSide::firestore(&[]);
         emit(db(&first), &events(0..40));
         for (src, dst) in [
             (audit(&first), middle.yaml()),
@@ -367,7 +349,8 @@ fn events_keep_their_ids_through_each_other_store() {
 #[test]
 #[ignore = "make test-long"]
 fn events_share_a_collection_with_state_and_resume_with_the_late_ones() {
-    let (source, sink) = (RouteSide::firestore(&items(30)), RouteSide::firestore(&[]));
+    let source = RouteSide::firestore(&items(30));
+    let sink = RouteSide::firestore(&[]);
     // All but these are days old.
     let mut all = events(0..30);
     all[10..20]

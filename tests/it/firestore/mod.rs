@@ -7,7 +7,8 @@ use driftless_testkit::program::TestSite;
 #[test]
 fn unusable_credentials_are_named_and_not_quoted() {
     let site = TestSite::new("firestore-credentials", "");
-    let (file, dst) = (site.folder().join("key.json"), site.folder().join("dst"));
+    let file = site.folder().join("key.json");
+    let dst = site.folder().join("dst");
     std::fs::write(
         &file,
         r#"{"type": "service_account", "private_key": ["planted-key"]}"#,

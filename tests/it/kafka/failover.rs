@@ -15,10 +15,8 @@ fn chain(
     broker: &KafkaServer,
     folder: &Path,
 ) -> (SqliteDb, SqliteDb, Vec<TestSite>, Vec<RunningProgram>) {
-    let (old, new) = (
-        SqliteDb::create(folder.join("old"), &cluster_items()),
-        SqliteDb::at(folder.join("new")),
-    );
+    let old = SqliteDb::create(folder.join("old"), &cluster_items());
+    let new = SqliteDb::at(folder.join("new"));
     let topic = broker.yaml(&name("failover"), ", partitions: 3");
     let yaml = format!(
         "pipelines:\n- {{name: apply, src: {topic}, dst: {}}}\n- {{name: capture, src: {}, dst: {topic}}}",
@@ -61,7 +59,8 @@ fn add(db: &SqliteDb, prefix: &str) {
 #[test]
 #[ignore = "make test-long"]
 fn a_cluster_fails_over_and_back_without_its_broker() {
-    let (broker, folder) = (KafkaServer::start(), tempfile::tempdir().unwrap());
+    let broker = KafkaServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let (old, new, sites, mut running) = chain(&broker, folder.path());
     let site = &sites[0];
     assert_eq!(

@@ -92,14 +92,12 @@ fn a_delete_that_compaction_has_removed_is_a_gap() {
     let chain = KafkaFixture::new("compacted");
     let (_capture, applier) = chain.start();
     assert!(applier.stop(PATIENCE).success());
-    let (broker, eager) = (
-        kafka::shared(),
-        [
-            ("segment.ms", "50"),
-            ("delete.retention.ms", "0"),
-            ("min.cleanable.dirty.ratio", "0"),
-        ],
-    );
+    let broker = kafka::shared();
+    let eager = [
+        ("segment.ms", "50"),
+        ("delete.retention.ms", "0"),
+        ("min.cleanable.dirty.ratio", "0"),
+    ];
     broker.configure(
         &chain.topic,
         &[&eager[..], &[("cleanup.policy", "compact")]].concat(),
@@ -134,7 +132,8 @@ fn a_topic_that_has_lost_records_empties_no_copy_and_is_filled_again() {
     let chain = KafkaFixture::new("retention");
     let (capture, applier) = chain.start();
     assert!(applier.stop(PATIENCE).success());
-    let (broker, before) = (kafka::shared(), chain.sink.dump(now_us()));
+    let broker = kafka::shared();
+    let before = chain.sink.dump(now_us());
     chain.change(1);
     chain.capture.until_caught_up(PATIENCE);
     assert!(capture.stop(PATIENCE).success());
@@ -207,10 +206,8 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
     }
     assert!(applier.stop(PATIENCE).success() && capture.stop(PATIENCE).success());
 
-    let (more, refusal) = (
-        broker.yaml(&chain.topic, ", partitions: 5"),
-        "began with 3 partitions, but `partitions` is 5",
-    );
+    let more = broker.yaml(&chain.topic, ", partitions: 5");
+    let refusal = "began with 3 partitions, but `partitions` is 5";
     let capture = site(
         &chain.topic,
         &chain.source.yaml_by(postgres::primary().port),
@@ -231,7 +228,8 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
 #[test]
 #[ignore = "make test-long"]
 fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
-    let (chain, broker) = (KafkaFixture::new("large"), kafka::shared());
+    let chain = KafkaFixture::new("large");
+    let broker = kafka::shared();
     broker.create(
         &chain.topic,
         3,
@@ -268,7 +266,8 @@ fn a_record_that_is_too_large_is_refused_by_name_and_blocks_no_consumer() {
 #[test]
 #[ignore = "make test-long"]
 fn a_copied_file_gets_its_own_group_and_records_of_other_programs_are_skipped() {
-    let (chain, broker) = (KafkaFixture::new("copied"), kafka::shared());
+    let chain = KafkaFixture::new("copied");
+    let broker = kafka::shared();
     let _running = chain.start();
     let folder = tempfile::tempdir().unwrap();
     let forged = folder.path().join("forged");

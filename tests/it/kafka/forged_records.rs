@@ -87,10 +87,8 @@ fn compact(site: &TestSite, topic: &str, gone: &[RawRecord]) {
 /// Checks that a new replica gets exactly the source's items from the topic.
 fn assert_new_replica_is_equal(chain: &KafkaFixture, key: &str) {
     let folder = tempfile::tempdir().unwrap();
-    let (side, sink) = (
-        shared().yaml(&chain.topic, &format!(", partitions: 3{key}")),
-        SqliteDb::at(folder.path()),
-    );
+    let side = shared().yaml(&chain.topic, &format!(", partitions: 3{key}"));
+    let sink = SqliteDb::at(folder.path());
     site("new", &side, &sink.yaml(), "").done("clone", &[]);
     assert_same(&chain.source.dump(now_us()), &sink.dump(now_us()));
 }
@@ -99,10 +97,8 @@ fn assert_new_replica_is_equal(chain: &KafkaFixture, key: &str) {
 #[ignore = "make test-long"]
 fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
     for key in ["", KEY] {
-        let (chain, listen) = (
-            KafkaFixture::with(shared(), "forged", key),
-            format!("127.0.0.1:{}", port::free()),
-        );
+        let chain = KafkaFixture::with(shared(), "forged", key);
+        let listen = format!("127.0.0.1:{}", port::free());
         let config = std::fs::read_to_string(chain.applier.config()).unwrap();
         std::fs::write(
             chain.applier.config(),
@@ -114,7 +110,8 @@ fn forged_moved_and_replayed_records_are_counted_and_reach_no_replica() {
             .put(&item("/tokens/planted-token", b"planted-value"));
         let (capture, applier) = chain.start();
         let state_topic = format!("{}.driftless", chain.topic);
-        let (old, states) = (records(&chain.topic), shared().raw_records(&state_topic, 0));
+        let old = records(&chain.topic);
+        let states = shared().raw_records(&state_topic, 0);
         let mut parts = old
             .iter()
             .chain(&states)
@@ -185,7 +182,8 @@ fn rows_that_were_compacted_away_stay_in_the_replica_and_are_written_again() {
     let chain = KafkaFixture::with(shared(), "displaced", KEY);
     let (capture, applier) = chain.start();
     assert!(applier.stop(PATIENCE).success());
-    let (before, old) = (chain.sink.dump(now_us()), records(&chain.topic));
+    let before = chain.sink.dump(now_us());
+    let old = records(&chain.topic);
     chain.source.run("update kv set value = 'newer'");
     chain.capture.until_caught_up(PATIENCE);
     assert!(capture.stop(PATIENCE).success());
@@ -229,10 +227,8 @@ fn rows_that_were_compacted_away_stay_in_the_replica_and_are_written_again() {
 #[test]
 #[ignore = "make test-long"]
 fn a_running_capture_writes_covered_rows_and_tables_again_before_compaction() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "covered"),
-        PgDb::empty(postgres::secondary(), "covered"),
-    );
+    let source = PgDb::empty(postgres::primary(), "covered");
+    let sink = PgDb::empty(postgres::secondary(), "covered");
     source.run("create table t (id int primary key); insert into t values (1), (2), (3)");
     let db = |db: &PgDb, more| {
         format!(
@@ -240,11 +236,10 @@ fn a_running_capture_writes_covered_rows_and_tables_again_before_compaction() {
             db.url()
         )
     };
-    let (broker, topic) = (shared(), name("covered"));
-    let (side, state_topic) = (
-        broker.yaml(&topic, &format!(", partitions: 1, layout: raw{KEY}")),
-        format!("{topic}.driftless"),
-    );
+    let broker = shared();
+    let topic = name("covered");
+    let side = broker.yaml(&topic, &format!(", partitions: 1, layout: raw{KEY}"));
+    let state_topic = format!("{topic}.driftless");
     let capture = site(&topic, &db(&source, ", tables: ['public.*']"), &side, "");
     let running = capture.start("run", &[]);
     capture.until_caught_up(PATIENCE);
@@ -291,7 +286,8 @@ fn a_running_capture_writes_covered_rows_and_tables_again_before_compaction() {
 #[test]
 #[ignore = "make test-long"]
 fn a_replay_of_an_aborted_transaction_hides_no_later_change() {
-    let (chain, broker) = (KafkaFixture::with(shared(), "aborted", KEY), shared());
+    let chain = KafkaFixture::with(shared(), "aborted", KEY);
+    let broker = shared();
     broker.create(
         &chain.topic,
         3,
@@ -334,10 +330,8 @@ fn a_wrong_or_missing_key_is_refused_and_not_taken_for_an_empty_topic() {
     for (right, wrong) in [(KEY, OTHER_KEY), (KEY, ""), ("", KEY)] {
         let chain = KafkaFixture::with(shared(), "wrong", right);
         drop(chain.start());
-        let (side, before) = (
-            shared().yaml(&chain.topic, &format!(", partitions: 3{wrong}")),
-            records(&chain.topic),
-        );
+        let side = shared().yaml(&chain.topic, &format!(", partitions: 3{wrong}"));
+        let before = records(&chain.topic);
         let capture = site(
             &chain.topic,
             &chain.source.yaml_by(postgres::primary().port),

@@ -6,7 +6,8 @@ use driftless_testkit::teleport::{SqliteDb, assert_same, items, now_us};
 #[test]
 #[ignore = "make test-long"]
 fn every_login_works_and_a_wrong_one_is_named() {
-    let (broker, folder) = (kafka::shared(), tempfile::tempdir().unwrap());
+    let broker = kafka::shared();
+    let folder = tempfile::tempdir().unwrap();
     let source = SqliteDb::create(folder.path().join("src"), &items(30));
     let file = |name| broker.certificates.file(name);
     let side = |topic: &str, port: u16, ca, login: &str| {
@@ -58,15 +59,15 @@ fn every_login_works_and_a_wrong_one_is_named() {
             "check `tls_ca_file`",
         ),
     ];
-    let (source, folder, side) = (&source, folder.path(), &side);
+    let source = &source;
+    let folder = folder.path();
+    let side = &side;
     std::thread::scope(|scope| {
         for (port, login) in logins {
             scope.spawn(move || {
                 let topic = name("login");
-                let (side, sink) = (
-                    side(&topic, port, "ca.crt", &login),
-                    SqliteDb::at(folder.join(&topic)),
-                );
+                let side = side(&topic, port, "ca.crt", &login);
+                let sink = SqliteDb::at(folder.join(&topic));
                 site("into", &source.yaml(), &side, "").done("clone", &[]);
                 site("from", &side, &sink.yaml(), "").done("clone", &[]);
                 assert_same(&source.dump(now_us()), &sink.dump(now_us()));

@@ -51,15 +51,11 @@ impl KafkaFixture {
 
     /// `more` has further keys of the topic, each after a comma.
     fn with(broker: &kafka::KafkaServer, hint: &str, more: &str) -> Self {
-        let (source, topic) = (
-            PgDb::create(postgres::primary(), hint, &items(60)),
-            name(hint),
-        );
+        let source = PgDb::create(postgres::primary(), hint, &items(60));
+        let topic = name(hint);
         let folder = tempfile::tempdir().unwrap();
-        let (sink, side) = (
-            SqliteDb::at(folder.path()),
-            broker.yaml(&topic, &format!(", partitions: 3{more}")),
-        );
+        let sink = SqliteDb::at(folder.path());
+        let side = broker.yaml(&topic, &format!(", partitions: 3{more}"));
         let capture = site(&topic, &source.yaml_by(postgres::primary().port), &side, "");
         let applier = site("apply", &side, &sink.yaml(), "");
         Self {
@@ -216,10 +212,8 @@ fn a_cluster_goes_through_a_topic_in_debeziums_envelope() {
 fn the_partitions_of_a_topic_share_every_kind_of_destination() {
     let chain = KafkaFixture::new("kinds");
     let side = kafka::shared().yaml(&chain.topic, ", partitions: 3");
-    let (postgres, etcd) = (
-        PgDb::empty(postgres::secondary(), "kinds"),
-        EtcdDb::empty(etcd::sink(), "kinds"),
-    );
+    let postgres = PgDb::empty(postgres::secondary(), "kinds");
+    let etcd = EtcdDb::empty(etcd::sink(), "kinds");
     let dynamodb = DynamoDb::absent_at(boto::simulated(&json!({})), "kinds");
     let sinks = [
         ("pg", postgres.yaml_by(postgres::secondary().port)),
@@ -276,11 +270,9 @@ fn clone_works_in_every_format_and_compression() {
         ("json_with_schema", "gzip"),
         ("json", "snappy"),
     ] {
-        let (broker, topic, sink) = (
-            kafka::shared(),
-            name(format),
-            SqliteDb::at(folder.path().join(format)),
-        );
+        let broker = kafka::shared();
+        let topic = name(format);
+        let sink = SqliteDb::at(folder.path().join(format));
         let dst = broker.yaml(
             &topic,
             &format!(", partitions: 2, format: {format}, compression: {compression}"),
@@ -314,10 +306,8 @@ fn clone_works_in_every_format_and_compression() {
 #[ignore = "make test-long"]
 fn the_past_goes_from_a_journal_into_a_topic_and_from_a_topic_into_a_journal() {
     let chain = KafkaFixture::new("past");
-    let (broker, source) = (
-        kafka::shared(),
-        chain.source.yaml_by(postgres::primary().port),
-    );
+    let broker = kafka::shared();
+    let source = chain.source.yaml_by(postgres::primary().port);
     let aim = |site: &TestSite, name: &str, src: &str, dst: &str| {
         site.configure(&format!(
             "name: {name}\nsrc: {src}\ndst: {dst}\njournal: {{ enabled: true }}\n"

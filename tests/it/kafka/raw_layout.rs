@@ -35,10 +35,8 @@ fn tables(hint: &str, source: &PgDb, sink: &PgDb) -> (TestSite, TestSite, String
 #[test]
 #[ignore = "make test-long"]
 fn tables_follow_partial_updates_truncation_and_new_columns() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "tables"),
-        PgDb::empty(postgres::secondary(), "tables"),
-    );
+    let source = PgDb::empty(postgres::primary(), "tables");
+    let sink = PgDb::empty(postgres::secondary(), "tables");
     source.run(
         "create table t (id serial primary key, flag bool, price numeric(12, 3), day date, at timestamptz, doc jsonb,
            tags text[], raw bytea, large text);
@@ -116,10 +114,8 @@ fn tables_follow_partial_updates_truncation_and_new_columns() {
 #[test]
 #[ignore = "make test-long"]
 fn a_second_unique_index_needs_a_topic_of_one_partition() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "unique"),
-        PgDb::empty(postgres::secondary(), "unique"),
-    );
+    let source = PgDb::empty(postgres::primary(), "unique");
+    let sink = PgDb::empty(postgres::secondary(), "unique");
     source.run("create table users (id int primary key, mail text unique); insert into users values (1, 'a')");
     let (capture, applier, _) = tables("unique", &source, &sink);
     capture.done("clone", &[]);
@@ -151,7 +147,8 @@ fn a_second_unique_index_needs_a_topic_of_one_partition() {
 #[test]
 #[ignore = "make test-long"]
 fn keys_of_etcd_keep_their_bytes() {
-    let (from, to) = (etcd::prefix("topic-from"), etcd::prefix("topic-to"));
+    let from = etcd::prefix("topic-from");
+    let to = etcd::prefix("topic-to");
     let key = |name: &[u8]| [from.as_bytes(), name].concat();
     etcd::source().write(&[
         (key(b"a"), Some(b"1".into())),
@@ -188,11 +185,9 @@ fn keys_of_etcd_keep_their_bytes() {
 #[test]
 #[ignore = "make test-long"]
 fn items_of_dynamodb_keep_their_types() {
-    let (server, from, to): (&DynamoServer, _, _) = (
-        boto::simulated(&json!({})),
-        boto::name("from"),
-        boto::name("to"),
-    );
+    let server: &DynamoServer = boto::simulated(&json!({}));
+    let from = boto::name("from");
+    let to = boto::name("to");
     let table = json!({"TableName": from, "BillingMode": "PAY_PER_REQUEST",
         "KeySchema": [{"AttributeName": "id", "KeyType": "HASH"}],
         "AttributeDefinitions": [{"AttributeName": "id", "AttributeType": "N"}]});
@@ -303,15 +298,11 @@ fn records_are_exact_at_the_ends_of_each_type() {
 #[test]
 #[ignore = "make test-long"]
 fn a_mirrored_topic_is_refused() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "mirrored"),
-        PgDb::empty(postgres::secondary(), "mirrored"),
-    );
+    let source = PgDb::empty(postgres::primary(), "mirrored");
+    let sink = PgDb::empty(postgres::secondary(), "mirrored");
     source.run("create table t (id int primary key); insert into t select generate_series(1, 20)");
-    let ((capture, applier, topic), other) = (
-        tables("mirrored", &source, &sink),
-        kafka::KafkaServer::start(),
-    );
+    let (capture, applier, topic) = tables("mirrored", &source, &sink);
+    let other = kafka::KafkaServer::start();
     capture.done("clone", &[]);
     for (topic, partitions) in [(format!("{topic}.driftless"), 1), (topic, 3)] {
         other.create(&topic, partitions, &[("cleanup.policy", "compact")]);
@@ -338,10 +329,8 @@ fn a_mirrored_topic_is_refused() {
 #[test]
 #[ignore = "make test-long"]
 fn a_record_has_a_large_value_once_and_a_larger_one_is_named() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "once"),
-        PgDb::empty(postgres::secondary(), "once"),
-    );
+    let source = PgDb::empty(postgres::primary(), "once");
+    let sink = PgDb::empty(postgres::secondary(), "once");
     source.run(
         r#"create table t (id int primary key, a text, b bytea, c jsonb, z int default 9);
            insert into t (id, a) values (1, repeat('twenty letters, ä "\', 215000));
@@ -373,10 +362,8 @@ fn a_record_has_a_large_value_once_and_a_larger_one_is_named() {
 #[test]
 #[ignore = "make test-long"]
 fn the_topic_is_read_for_a_partial_update_while_no_transaction_is_open() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "unread"),
-        PgDb::empty(postgres::secondary(), "unread"),
-    );
+    let source = PgDb::empty(postgres::primary(), "unread");
+    let sink = PgDb::empty(postgres::secondary(), "unread");
     source.run(
         "create table t (id int primary key, n int, large text); alter table t alter large set storage external;
          insert into t values (0, 0, repeat('x', 5000))",
@@ -392,7 +379,8 @@ fn the_topic_is_read_for_a_partial_update_while_no_transaction_is_open() {
             .map(|partition| kafka::shared().raw_records(&topic, partition).len())
             .sum::<usize>()
     };
-    let (before, program) = (written(), capture.start_until("kafka-index-begun", 1));
+    let before = written();
+    let program = capture.start_until("kafka-index-begun", 1);
     assert_eq!(written(), before, "consumers wait for an open transaction");
     program.kill();
     let _running = capture.start("run", &[]);
@@ -405,10 +393,8 @@ fn the_topic_is_read_for_a_partial_update_while_no_transaction_is_open() {
 #[test]
 #[ignore = "make test-long"]
 fn an_altered_table_stays_in_the_state_while_its_resync_begins() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "stays"),
-        PgDb::empty(postgres::secondary(), "stays"),
-    );
+    let source = PgDb::empty(postgres::primary(), "stays");
+    let sink = PgDb::empty(postgres::secondary(), "stays");
     source.run(
         "create table beside (id int primary key); create table t (id int primary key); insert into t values (1), (2)",
     );

@@ -77,10 +77,8 @@ fn a_migration_within_a_large_transaction_loses_no_row() {
 
 /// Restores the state `at` a time into a new database. Returns that, and the command's summary.
 fn restore((source, _, site): &(PgDb, PgDb, TestSite), name: &str, at: &str) -> (PgDb, Value) {
-    let (restored, yaml) = (
-        PgDb::empty(postgres::secondary(), "restored"),
-        std::fs::read(site.config()).unwrap(),
-    );
+    let restored = PgDb::empty(postgres::secondary(), "restored");
+    let yaml = std::fs::read(site.config()).unwrap();
     site.configure(&format!(
         "name: {name}\nsrc: {}\ndst: {}\n{JOURNAL}",
         side(source, ALL),
@@ -165,7 +163,9 @@ fn the_moment_before_a_migration_is_restored_although_nothing_was_written_since(
         "alter v type text using 'damaged'",
     ] {
         others_continue(route);
-        let (rows, before, at) = (source.run(ROWS), snapshots(), rfc3339(now_us()));
+        let rows = source.run(ROWS);
+        let before = snapshots();
+        let at = rfc3339(now_us());
         source.run(&format!("alter table t {migration}"));
         until_alike(route, ROWS);
         site.wait("a snapshot follows", PATIENCE, || snapshots() > before);
@@ -381,10 +381,8 @@ fn the_brake_judges_the_resync_of_one_table() {
 #[test]
 #[ignore = "make test-long"]
 fn a_migration_stops_only_its_table_behind_a_topic() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "topic_alone"),
-        PgDb::empty(postgres::secondary(), "topic_alone"),
-    );
+    let source = PgDb::empty(postgres::primary(), "topic_alone");
+    let sink = PgDb::empty(postgres::secondary(), "topic_alone");
     source.run(&TABLES.replace(" unique", ""));
     let name = kafka::name("alone");
     let topic = kafka::shared().yaml(&name, ", partitions: 2, layout: raw");

@@ -49,10 +49,8 @@ fn a_missing_destination_database_is_created_as_teleport_does() {
 #[test]
 #[ignore = "make test-long"]
 fn a_table_excluded_by_a_pattern_is_not_copied() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "left_out"),
-        PgDb::empty(postgres::secondary(), "left_out"),
-    );
+    let source = PgDb::empty(postgres::primary(), "left_out");
+    let sink = PgDb::empty(postgres::secondary(), "left_out");
     source.run("create table kept (id int primary key); insert into kept values (1); create table left_out (id int)");
     let [src, dst] =
         [&source, &sink].map(|db| db.yaml_by(db.server.port).replace(" }", ", layout: raw }"));

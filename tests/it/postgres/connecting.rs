@@ -13,7 +13,8 @@ use driftless_testkit::program::TestSite;
 fn a_remote_server_is_verified_with_the_systems_roots() {
     let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("clone.yaml");
-    let (src, state) = (elsewhere(secure().pg.port, ""), dir.path().join("state"));
+    let src = elsewhere(secure().pg.port, "");
+    let state = dir.path().join("state");
     let yaml = format!(
         "name: system-roots\nsrc: {{type: postgresql, conn_string: {src:?}}}\ndst: {{type: sqlite, path: copy}}\nstate_dir: {state:?}\n"
     );
@@ -42,7 +43,8 @@ fn a_remote_server_is_verified_with_the_systems_roots() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotated_password_is_read_from_its_file() {
-    let (server, folder) = (postgres::primary(), tempfile::tempdir().unwrap());
+    let server = postgres::primary();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("password");
     std::fs::write(&file, "planted-old").unwrap();
     let url = server
@@ -80,7 +82,8 @@ async fn a_rotated_password_is_read_from_its_file() {
 #[test]
 #[ignore = "make test-long"]
 fn the_schema_is_copied_over_verified_tls() {
-    let (server, roots) = (&secure().pg, secure().certs.join("ca.crt"));
+    let server = &secure().pg;
+    let roots = secure().certs.join("ca.crt");
     let [from, to] = ["tls_from", "tls_to"].map(|hint| server.database(hint));
     server.psql(
         &from,

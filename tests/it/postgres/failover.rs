@@ -212,10 +212,8 @@ fn a_rotated_password_is_awaited_while_running_and_at_startup() {
 #[test]
 #[ignore = "make test-long"]
 fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "taken"),
-        PgDb::empty(postgres::secondary(), "taken"),
-    );
+    let source = PgDb::empty(postgres::primary(), "taken");
+    let sink = PgDb::empty(postgres::secondary(), "taken");
     source.run("create table t (id int primary key)");
     // Without a takeover, the first process would keep the slot for longer than the test waits.
     source.run(&format!(
@@ -228,10 +226,8 @@ fn a_frozen_process_loses_its_slot_but_a_foreign_reader_keeps_it() {
         source.url(),
         sink.url()
     );
-    let (first, second) = (
-        TestSite::new("taken-first", &yaml),
-        TestSite::new("taken-second", &yaml),
-    );
+    let first = TestSite::new("taken-first", &yaml);
+    let second = TestSite::new("taken-second", &yaml);
     let frozen = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     frozen.freeze();

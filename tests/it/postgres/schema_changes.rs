@@ -16,10 +16,8 @@ fn route(name: &str) -> (PgDb, PgDb, TestSite) {
 }
 
 fn route_from(server: &'static PostgresServer, name: &str) -> (PgDb, PgDb, TestSite) {
-    let (source, sink) = (
-        PgDb::empty(server, name),
-        PgDb::empty(postgres::secondary(), name),
-    );
+    let source = PgDb::empty(server, name);
+    let sink = PgDb::empty(postgres::secondary(), name);
     source.run("create table t (id int primary key, v text); insert into t values (1, 'a')");
     let yaml = format!(
         "name: {}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
@@ -388,10 +386,8 @@ fn a_table_that_loses_its_key_leaves_the_publication() {
     site.wait("the table is locked", PATIENCE, || {
         source.run(&format!("select count(*) {sleeping}")) == "1"
     });
-    let (publication, program) = (
-        source.run("select oid from pg_publication"),
-        site.start("run", &[]),
-    );
+    let publication = source.run("select oid from pg_publication");
+    let program = site.start("run", &[]);
     site.until("the status names the table again", PATIENCE, told);
     program.kill();
     assert_eq!(source.run("select oid from pg_publication"), publication);

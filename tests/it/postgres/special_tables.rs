@@ -6,10 +6,8 @@ use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 pub(super) fn route(name: &str) -> (PgDb, PgDb, TestSite) {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), name),
-        PgDb::empty(postgres::secondary(), name),
-    );
+    let source = PgDb::empty(postgres::primary(), name);
+    let sink = PgDb::empty(postgres::secondary(), name);
     let yaml = format!(
         "name: {name}\nsrc: {{ type: postgresql, conn_string: {:?}, layout: raw, tables: [\"public.*\"] }}\n\
          dst: {{ type: postgresql, conn_string: {:?}, layout: raw }}\n",

@@ -409,10 +409,8 @@ fn a_column_that_the_operator_adds_or_drops_gets_the_values_of_the_source() {
     source.run(&format!(
         "{TABLES}; alter table t add note text; update t set note = v"
     ));
-    let (migration, drop) = (
-        "alter table t add at timestamptz not null default now()",
-        "alter table t drop note",
-    );
+    let migration = "alter table t add at timestamptz not null default now()";
+    let drop = "alter table t drop note";
     for step in [
         &[][..],
         &[(source, migration), (sink, migration)],

@@ -11,10 +11,8 @@ use driftless_testkit::until::PATIENCE;
 #[test]
 #[ignore = "make test-long"]
 fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "unique"),
-        PgDb::empty(postgres::secondary(), "unique"),
-    );
+    let source = PgDb::empty(postgres::primary(), "unique");
+    let sink = PgDb::empty(postgres::secondary(), "unique");
     let each = |sql: &str| {
         ["u", "lowered", "partial", "excluded"]
             .map(|table| sql.replace("$t", table))
@@ -105,10 +103,8 @@ fn a_unique_value_that_moved_during_an_interrupted_copy_is_copied() {
 #[test]
 #[ignore = "make test-long"]
 fn an_index_whose_build_failed_is_not_enforced() {
-    let (source, sink) = (
-        PgDb::empty(postgres::primary(), "invalid"),
-        PgDb::empty(postgres::secondary(), "invalid"),
-    );
+    let source = PgDb::empty(postgres::primary(), "invalid");
+    let sink = PgDb::empty(postgres::secondary(), "invalid");
     source.run(
         "create table u (id int primary key, mail text); insert into u values (1, 'a'), (2, 'a')",
     );

@@ -42,7 +42,8 @@ impl WalRetentionFixture {
     /// Writes about this many MiB of log, in ten transactions.
     fn write(&self, mib: u32) {
         for _ in 0..10 {
-            let (from, rows) = (self.written.get(), mib * 80);
+            let from = self.written.get();
+            let rows = mib * 80;
             self.source.run(&format!(
                 "insert into kv (key, value, revision) select convert_to('/apps/' || n % 9999, 'UTF8'), \
                  convert_to(repeat('x', 1000) || n, 'UTF8'), gen_random_uuid() from generate_series({from} + 1, {from} + {rows}) n \
@@ -70,7 +71,9 @@ impl WalRetentionFixture {
 #[ignore = "make test-long"]
 fn a_journal_releases_the_slot_while_the_sink_is_down() {
     let setting = WalRetentionFixture::new();
-    let (site, source, sink) = (&setting.site, &setting.source, &setting.sink);
+    let site = &setting.site;
+    let source = &setting.source;
+    let sink = &setting.sink;
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
 

@@ -44,12 +44,11 @@ fn events_from_and_to_files_survive_kills() {
 }
 
 fn route(from: AuditBackend, to: AuditBackend) {
-    let (count, kills) = (pick(100, 20_000), pick(1, 10));
-    let (source, sink, all) = (
-        TestAuditLog::create(from),
-        TestAuditLog::absent(to),
-        events(0..count),
-    );
+    let count = pick(100, 20_000);
+    let kills = pick(1, 10);
+    let source = TestAuditLog::create(from);
+    let sink = TestAuditLog::absent(to);
+    let all = events(0..count);
     let (first, later) = all.split_at(all.len() / 2);
     source.emit(first);
     let site = TestSite::new("audit", &source.pipeline(&sink));
@@ -78,7 +77,8 @@ fn route(from: AuditBackend, to: AuditBackend) {
     }
     let running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let (seconds, memory) = (begun.elapsed().as_secs_f64(), running.peak_memory() >> 20);
+    let seconds = begun.elapsed().as_secs_f64();
+    let memory = running.peak_memory() >> 20;
     let verified = site.done("verify", &[]);
     assert_eq!(verified["equal"], true);
     assert!(running.stop(PATIENCE).success());

@@ -110,10 +110,8 @@ fn worst(browser: &Browser, truth: impl Fn() -> f64) -> f64 {
 #[test]
 fn page_says_within_two_seconds_what_would_be_lost() {
     let server = postgres::own("page", &[]);
-    let (source, sink) = (
-        PgDb::empty(server, "page"),
-        PgDb::empty(postgres::secondary(), "page"),
-    );
+    let source = PgDb::empty(server, "page");
+    let sink = PgDb::empty(postgres::secondary(), "page");
     source.run("create table t (id bigint generated always as identity primary key, v text)");
     let address = port::address();
     let site = TestSite::new(

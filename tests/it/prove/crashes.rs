@@ -359,7 +359,8 @@ impl KillFixture {
                 assert!(client.wait().unwrap().success());
             }
             _ => {
-                let (program, proxy) = (self.start(), self.sink.way());
+                let program = self.start();
+                let proxy = self.sink.way();
                 proxy.silent_at("/hot/");
                 self.site
                     .wait("the proxy holds a commit back", PATIENCE, || {

@@ -133,7 +133,8 @@ fn route(name: &str, folder: &Path, source: RouteSide, journal: &str, number: u6
     let observers: Vec<DestinationObserver> =
         case.sinks.iter().map(DestinationObserver::start).collect();
     let before = writer.versions.load(Ordering::Relaxed);
-    let (kills, harms) = (pick(6, 125), pick(4, 50));
+    let kills = pick(6, 125);
+    let harms = pick(4, 50);
     let mut program = Some(program);
     for left in (1..=kills).rev() {
         let harmed: u32 = case.tally.harms.values().sum();
@@ -237,11 +238,9 @@ impl CrashFixture {
         }
         let site = TestSite::new(&format!("damage-{word}"), &yaml);
         let journal: PathBuf = site.folder().join("state").join(&names[0]).join("journal");
-        let (vandal, dice, tally) = (
-            JournalCorruptor::new(&journal, seed),
-            CorruptionRng::new(seed + 1_000_000),
-            CrashCounts::default(),
-        );
+        let vandal = JournalCorruptor::new(&journal, seed);
+        let dice = CorruptionRng::new(seed + 1_000_000);
+        let tally = CrashCounts::default();
         Self {
             name: name.to_owned(),
             site,
@@ -271,8 +270,10 @@ impl CrashFixture {
 
     /// The periods in which a stream had a gap, from its log, in milliseconds since 1970.
     fn gaps(&self, stream: &str) -> Vec<(i64, i64)> {
-        let (log, named) = (self.site.log(), format!("pipeline=\"{stream}\""));
-        let (mut found, mut open) = (Vec::new(), None);
+        let log = self.site.log();
+        let named = format!("pipeline=\"{stream}\"");
+        let mut found = Vec::new();
+        let mut open = None;
         for line in log.lines().filter(|line| line.contains(&named)) {
             let at = || {
                 line.split(' ')

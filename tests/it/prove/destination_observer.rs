@@ -143,7 +143,9 @@ impl DestinationObserver {
     /// history leads to the versions that the destination has now: an observer that is blind must not pass.
     pub fn finish(self) -> HistoryVerdict {
         let (history, are_whole) = self.history();
-        let (mut state, mut went_back, mut halves) = (self.first, Vec::new(), Vec::new());
+        let mut state = self.first;
+        let mut went_back = Vec::new();
+        let mut halves = Vec::new();
         for (index, commit) in history.iter().enumerate() {
             // Readers see only the last write of a key in a transaction.
             for (key, version) in commit.writes.iter().cloned().collect::<HotKeyVersions>() {
@@ -378,7 +380,8 @@ pub fn revisions(
     let mut watch = watch.stdout(std::process::Stdio::piped()).spawn().unwrap();
     let decode =
         |text: &str| String::from_utf8_lossy(&BASE64_STANDARD.decode(text).unwrap()).into_owned();
-    let (mut all, mut has_ended) = (BTreeMap::<i64, Vec<_>>::new(), false);
+    let mut all = BTreeMap::<i64, Vec<_>>::new();
+    let mut has_ended = false;
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     while !has_ended && let Some(line) = lines.next() {
         let said: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
@@ -388,10 +391,8 @@ pub fn revisions(
             .flatten()
             .map(|event| &event["kv"])
         {
-            let (key, revision) = (
-                decode(kv["key"].as_str().unwrap()),
-                kv["mod_revision"].as_i64().unwrap(),
-            );
+            let key = decode(kv["key"].as_str().unwrap());
+            let revision = kv["mod_revision"].as_i64().unwrap();
             has_ended |= key == END && revision > earlier;
             if let Some(key) = key
                 .strip_prefix(&db.prefix)

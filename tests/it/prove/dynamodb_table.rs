@@ -16,7 +16,8 @@ use super::route_side::{HotKeyVersions, kept_alive, number, turn};
 
 /// Each turn is one transaction. As in Teleport, a keep-alive is a separate call that changes only the expiry.
 pub fn turns(db: &Arc<DynamoDb>) -> Box<dyn FnMut(u64)> {
-    let (db, client) = (Arc::clone(db), BotoClient::at(&db.server.url()));
+    let db = Arc::clone(db);
+    let client = BotoClient::at(&db.server.url());
     let attributes = |text: &str, n: u64| {
         let mut all = value(text.as_bytes());
         all["Revision"] = json!({"S": uuid(n)});

@@ -196,11 +196,13 @@ impl<'a> FailoverDirection<'a> {
     fn promote(&self, trouble: PromotionTrouble) -> (Value, f64) {
         let elsewhere = (trouble == PromotionTrouble::Asleep)
             .then(|| TestSite::new("failover-elsewhere", &self.yaml));
-        let (site, begun) = (elsewhere.as_ref().unwrap_or(&self.site), Instant::now());
+        let site = elsewhere.as_ref().unwrap_or(&self.site);
+        let begun = Instant::now();
         let promote = || site.run("promote", &["--source-lost", "--json"]);
         let finished = std::thread::scope(|scope| {
             let second = (trouble == PromotionTrouble::TwoOperators).then(|| scope.spawn(promote));
-            let (first, second) = (promote(), second.map(|second| second.join().unwrap()));
+            let first = promote();
+            let second = second.map(|second| second.join().unwrap());
             second.filter(|_| first.code != Some(0)).unwrap_or(first)
         });
         (receipt(&finished), begun.elapsed().as_secs_f64())
@@ -213,10 +215,8 @@ impl<'a> FailoverDirection<'a> {
         control: &WorkloadControl,
         trouble: PromotionTrouble,
     ) {
-        let (live, is_file) = (
-            &self.live.side,
-            matches!(self.live.side, RouteSide::Sqlite(_)),
-        );
+        let live = &self.live.side;
+        let is_file = matches!(self.live.side, RouteSide::Sqlite(_));
         // SQLite takes one writer at a time. Beside a second one at full speed, the first would never get the lock.
         let _load =
             (!is_file).then(|| ClusterWorkload::start(live, Duration::from_millis(pick(20, 0))));
@@ -248,13 +248,15 @@ impl<'a> FailoverDirection<'a> {
 
     /// Loses the live store under load, and promotes the copy. Then brings the lost store back.
     fn fail_over(&self, round: usize, trouble: PromotionTrouble) -> RoundResult {
-        let (running, control) = (self.follow(), Arc::new(WorkloadControl::default()));
+        let running = self.follow();
+        let control = Arc::new(WorkloadControl::default());
         // However far the copy lags behind the load, the receipt must cover this write.
         let early = format!("{ONCE}{round}/early");
         self.live.side.set(&early, "planted-once");
         let acknowledged = now_us();
         self.site.until_caught_up(PATIENCE);
-        let (side, shared) = (self.live.side.clone(), Arc::clone(&control));
+        let side = self.live.side.clone();
+        let shared = Arc::clone(&control);
         let writer = std::thread::spawn(move || write(&side, round, &shared));
         self.lose_under_load(&writer, &control, trouble);
         if trouble == PromotionTrouble::Asleep {
@@ -348,7 +350,8 @@ fn failover(
     }: ProofSize,
 ) {
     let name = format!("failover-{from}-{to}-{count}");
-    let (folder, hint) = (tempfile::tempdir().unwrap(), name.replace('-', "_"));
+    let folder = tempfile::tempdir().unwrap();
+    let hint = name.replace('-', "_");
     let is_other =
         |item: &TeleportItem| item.expires.is_none() && !item.key.starts_with("/authorities/");
     let all: Vec<TeleportItem> = items(count * 3 / 2)

@@ -35,7 +35,8 @@ impl Drop for TimestampWriter {
 impl TimestampWriter {
     pub(super) fn start(source: &RouteSide) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (side, told) = (source.clone(), Arc::clone(&stop));
+        let side = source.clone();
+        let told = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             let mut client = side.client();
             let mut input = client.stdin.take().unwrap();
@@ -92,7 +93,9 @@ pub(super) fn delay(sink: &RouteSide, span: Duration) -> i128 {
         answers.next().unwrap().unwrap().trim().parse().unwrap()
     };
     // The first value does not count: it may have arrived long ago.
-    let (begun, mut last, mut delays) = (Instant::now(), read(), Vec::new());
+    let begun = Instant::now();
+    let mut last = read();
+    let mut delays = Vec::new();
     while begun.elapsed() < span || delays.len() <= 50 {
         let is_late = begun.elapsed() >= span + pick(PATIENCE, Duration::ZERO);
         assert!(
@@ -132,7 +135,8 @@ struct MemorySampler(Arc<AtomicBool>, JoinHandle<Vec<u64>>);
 
 impl MemorySampler {
     fn watch(program: &RunningProgram) -> Self {
-        let (ends, pid) = (Arc::new(AtomicBool::new(false)), program.pid());
+        let ends = Arc::new(AtomicBool::new(false));
+        let pid = program.pid();
         let told = Arc::clone(&ends);
         let watching = std::thread::spawn(move || {
             let mut seen = Vec::new();
@@ -233,10 +237,8 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     }
     let site = TestSite::new("fanout", &yaml);
     let program = site.start("run", &[]);
-    let (clock, writer) = (
-        TimestampWriter::start(&source),
-        ClusterWorkload::start(&source, Duration::from_millis(2)),
-    );
+    let clock = TimestampWriter::start(&source);
+    let writer = ClusterWorkload::start(&source, Duration::from_millis(2));
     until_all_consistent(&site, 3);
     sinks[..2]
         .iter()

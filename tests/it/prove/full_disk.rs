@@ -237,7 +237,8 @@ impl FullDiskFixture {
         self.site.wait("the snapshot is given up", PATIENCE, || {
             self.log(0).contains("at most half of the free")
         });
-        let (copied, begun) = (self.rows, Instant::now());
+        let copied = self.rows;
+        let begun = Instant::now();
         while (self.rows - copied) >> 10 < pick(1, 8) * u64::from(DISK_MIB) {
             // driftless reads everything written at once as one part of SQLite's log, which must fit on the
             // disk as a whole.
@@ -303,7 +304,8 @@ impl FullDiskFixture {
 
     /// Commits one transaction of new rows.
     fn write(&mut self) {
-        let (from, to) = (self.rows, self.rows + ROWS);
+        let from = self.rows;
+        let to = self.rows + ROWS;
         self.rows = to;
         match &self.source {
             RouteSide::Sqlite(db) => db.run(&format!(

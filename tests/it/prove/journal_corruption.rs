@@ -322,7 +322,8 @@ impl JournalCorruptor {
         let length = path.metadata().unwrap().len();
         let how = match self.dice.roll(3) {
             0 => {
-                let (at, bit) = (self.dice.roll(length), self.dice.roll(8));
+                let at = self.dice.roll(length);
+                let bit = self.dice.roll(8);
                 flip(&path, at, bit);
                 "a bit flipped"
             }
@@ -361,7 +362,8 @@ fn open(path: &Path) -> File {
 }
 
 fn flip(path: &Path, at: u64, bit: u64) {
-    let (file, mut byte) = (open(path), [0]);
+    let file = open(path);
+    let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ (1 << bit)], at).unwrap();
 }

@@ -110,7 +110,9 @@ fn assert_balanced(transactions: &[Vec<String>]) -> (usize, usize) {
         ["public.pgbench_branches:", "bid", "bbalance"],
         ["public.pgbench_history:", "id", "delta"],
     ];
-    let (mut amounts, mut sums, mut states) = (<[HashMap<&str, i64>; 4]>::default(), [0; 4], 0);
+    let mut amounts = <[HashMap<&str, i64>; 4]>::default();
+    let mut sums = [0; 4];
+    let mut states = 0;
     for rows in transactions {
         let before = sums;
         for row in rows {
@@ -196,9 +198,12 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let stop = Arc::new(AtomicBool::new(false));
-    let (told, copy, name) = (Arc::clone(&stop), sink.server, sink.name.clone());
+    let told = Arc::clone(&stop);
+    let copy = sink.server;
+    let name = sink.name.clone();
     let observer = std::thread::spawn(move || {
-        let (mut looks, mut counts) = (0u64, std::collections::BTreeSet::new());
+        let mut looks = 0u64;
+        let mut counts = std::collections::BTreeSet::new();
         while !told.load(Ordering::Relaxed) {
             counts.insert(copy.psql(&name, "select count(*) from big"));
             looks += 1;
@@ -206,7 +211,8 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
         }
         (looks, counts)
     });
-    let (third, lost) = (rows / 3, rows / 5);
+    let third = rows / 3;
+    let lost = rows / 5;
     let begun = Instant::now();
     source.run(&format!(
         "begin;
@@ -267,7 +273,8 @@ fn table_made_later_is_copied_within_a_minute() {
     let site = site("later", &source, &sink, "");
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let (bench, name) = (source.server, source.name.clone());
+    let bench = source.server;
+    let name = source.name.clone();
     let load = std::thread::spawn(move || {
         pgbench(bench, &name, &["-c", "2", "-T", "40", "-R", "50", "-n"])
     });
@@ -336,10 +343,8 @@ fn table_made_later_is_copied_within_a_minute() {
 fn new_tables_that_need_an_operator_block_only_a_first_start() {
     // On a shared server, a long transaction of another test would postpone the copy of a new table.
     let source = PgDb::empty(postgres::own("blocked", &[]), "blocked");
-    let (sink, other) = (
-        PgDb::empty(postgres::secondary(), "blocked"),
-        PgDb::empty(postgres::secondary(), "refused"),
-    );
+    let sink = PgDb::empty(postgres::secondary(), "blocked");
+    let other = PgDb::empty(postgres::secondary(), "refused");
     source.run("create table public.old (id int primary key); insert into old values (1)");
     let running = site("blocked", &source, &sink, "");
     let program = running.start("run", &[]);

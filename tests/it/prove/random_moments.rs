@@ -68,7 +68,8 @@ fn transaction(
             expires: None,
             revision: uuid(number * 16 + statement),
         };
-        let (value, revision) = (hex(item.value.as_deref().unwrap()), &item.revision);
+        let value = hex(item.value.as_deref().unwrap());
+        let revision = &item.revision;
         writeln!(
             sql,
             "insert into kv (key, value, expires, revision) values ('\\x{at}', '\\x{value}', null, '{revision}') \
@@ -106,7 +107,9 @@ impl WorkloadLog {
             .stdout(std::fs::File::create(&told).unwrap());
         let mut client = command.spawn().unwrap();
         let mut input = client.stdin.take().unwrap();
-        let (deadline, mut done, mut sql) = (Instant::now() + span, Vec::new(), String::new());
+        let deadline = Instant::now() + span;
+        let mut done = Vec::new();
+        let mut sql = String::new();
         while Instant::now() < deadline {
             sql.clear();
             for _ in 0..20 {
@@ -155,7 +158,8 @@ impl WorkloadLog {
     fn instant(&self, chance: &mut SplitMix64, since: i128) -> (usize, i128) {
         loop {
             let number = chance.below(self.done.len() as u64 - 1) as usize;
-            let (low, high) = (self.clock[number].1, self.clock[number + 1].0);
+            let low = self.clock[number].1;
+            let high = self.clock[number + 1].0;
             // `low` is the clock after a commit, and `high` the clock before the next transaction.
             if low > since && high > low {
                 return (number, low + chance.below((high - low) as u64) as i128);
@@ -196,7 +200,8 @@ fn restore_at_random_moments_matches_the_writers_log() {
 
     let all = snapshots(&site);
     let ended: jiff::Timestamp = all[0]["ended"].as_str().unwrap().parse().unwrap();
-    let (count, mut took) = (pick(4, 20), Vec::new());
+    let count = pick(4, 20);
+    let mut took = Vec::new();
     for number in 0..count {
         let (transaction, instant) = log.instant(&mut chance, i128::from(ended.as_microsecond()));
         let side = match number % 4 {
@@ -326,13 +331,15 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         };
         let site = TestSite::watched(&format!("past-{route}"), "");
         let aim = |side: &RouteSide, rest: &str| {
-            let (src, dst) = (source.yaml(), side.yaml());
+            let src = source.yaml();
+            let dst = side.yaml();
             let journal = "{ enabled: true, snapshot_every: 1s }";
             site.configure(&format!(
                 "name: past_{route}\nsrc: {src}\ndst: {dst}\njournal: {journal}\n{rest}"
             ));
         };
-        let (restored, replayed) = (sink("restored"), sink("replayed"));
+        let restored = sink("restored");
+        let replayed = sink("replayed");
         aim(&restored, "");
         let capture = site.capture();
         let journal = site.folder().join(format!("state/past_{route}/journal"));

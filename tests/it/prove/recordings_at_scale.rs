@@ -34,12 +34,10 @@ fn fill(folder: &Path, count: u64, large: u64) -> u64 {
 #[test]
 #[ignore = "make test-long"]
 fn recordings_survive_crashes_in_little_memory() {
-    let (source, count, large, kills) = (
-        S3Server::start(),
-        pick(150, 100_000),
-        pick(20, 5 << 10),
-        pick(3, 50),
-    );
+    let source = S3Server::start();
+    let count = pick(150, 100_000);
+    let large = pick(20, 5 << 10);
+    let kills = pick(3, 50);
     source.create("source");
     let bytes = fill(&source.folder("source"), count, large);
     let yaml = |sink: &S3Server| pipeline("recordings", &source.uri("source"), &sink.uri("copy"));
@@ -89,7 +87,8 @@ fn recordings_survive_crashes_in_little_memory() {
     let sink = S3Server::start();
     let site = site("kills", &yaml(&sink), &[]);
     for kill in 0..kills {
-        let (running, begun) = (site.start("run", &[]), Instant::now());
+        let running = site.start("run", &[]);
+        let begun = Instant::now();
         // Crash after a share of the objects, or in the middle of the large one.
         let is_due = |copied: Option<u64>| {
             copied > Some(count / (kills + 5)) || begun.elapsed().as_secs() > 4 + kill % 3
@@ -107,7 +106,8 @@ fn recordings_survive_crashes_in_little_memory() {
     });
     memory = memory.max(running.peak_memory());
     assert_same(&source.remote("source"), &sink.remote("copy"));
-    let (size, memory) = (bytes >> 20, memory >> 20);
+    let size = bytes >> 20;
+    let memory = memory >> 20;
     let what =
         format!("{count} recordings and one of {large} MiB, {size} MiB in all, {kills} × kill -9");
     figure(
@@ -123,13 +123,12 @@ fn recordings_survive_crashes_in_little_memory() {
 #[test]
 #[ignore = "make test-long"]
 fn announced_recording_arrives_within_seconds_without_a_listing() {
-    let (source, sink, log, log_copy) = (
-        S3Server::start(),
-        S3Server::start(),
-        TestAuditLog::create(AuditBackend::Dynamodb),
-        TestAuditLog::absent(AuditBackend::Dynamodb),
-    );
-    let (others, announced) = (pick(200, 1_000_000), pick(10, 100));
+    let source = S3Server::start();
+    let sink = S3Server::start();
+    let log = TestAuditLog::create(AuditBackend::Dynamodb);
+    let log_copy = TestAuditLog::absent(AuditBackend::Dynamodb);
+    let others = pick(200, 1_000_000);
+    let announced = pick(10, 100);
     source.create("source");
     let indented = |yaml: String| yaml.trim_end().replace('\n', "\n  ");
     let audit = format!(
@@ -180,7 +179,8 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
         (announced, &seen["heads"])
     );
     delays.sort_by(f64::total_cmp);
-    let (median, p99) = (delays[delays.len() / 2], delays[delays.len() * 99 / 100]);
+    let median = delays[delays.len() / 2];
+    let p99 = delays[delays.len() * 99 / 100];
     figure(
         "9.3",
         "announced",
@@ -200,7 +200,8 @@ const AZURITE_KEY: &str =
 #[test]
 fn other_clouds_pass_recordings_on() {
     use std::process::{Command, Stdio};
-    let (s3, port) = (S3Server::start(), driftless_testkit::port::free());
+    let s3 = S3Server::start();
+    let port = driftless_testkit::port::free();
     let azurite = Path::new(env!("CARGO_TARGET_TMPDIR"))
         .with_file_name("fixtures/azurite/node_modules/.bin/azurite-blob");
     let mut server = Command::new("setpriv");
@@ -228,10 +229,8 @@ fn other_clouds_pass_recordings_on() {
     s3.put("first", &format!("{}.metadata", session(0)), b"metadata");
     crate::recordings::put_with_attributes(&s3, "first");
     let (mut gcs, gcs_port) = s3.as_gcs();
-    let (azure, google) = (
-        format!("azblob-http://{account}"),
-        format!("gs://google?path=records&endpoint=http://127.0.0.1:{gcs_port}"),
-    );
+    let azure = format!("azblob-http://{account}");
+    let google = format!("gs://google?path=records&endpoint=http://127.0.0.1:{gcs_port}");
     for pair in [
         [s3.uri("first"), azure.clone()],
         [azure, google.clone()],

@@ -426,14 +426,12 @@ impl RouteSide {
     /// Commits one transaction: `count` new items of half a KiB, this key, and `count` more items.
     pub fn put_much(&self, count: usize, key: &str) {
         let mut client = self.client();
-        let (begin, value) = (
-            if matches!(self, RouteSide::Sqlite(_)) {
-                "begin immediate;"
-            } else {
-                "begin;"
-            },
-            "v".repeat(500),
-        );
+        let begin = if matches!(self, RouteSide::Sqlite(_)) {
+            "begin immediate;"
+        } else {
+            "begin;"
+        };
+        let value = "v".repeat(500);
         let mut input = std::io::BufWriter::new(client.stdin.take().unwrap());
         writeln!(input, "{begin}").unwrap();
         for n in 0..2 * count {
@@ -515,11 +513,11 @@ impl Drop for ClusterWorkload {
 
 impl ClusterWorkload {
     pub fn start(side: &RouteSide, pause: Duration) -> Self {
-        let (stop, versions) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicU64::new(0)),
-        );
-        let (side, told, count) = (side.clone(), Arc::clone(&stop), Arc::clone(&versions));
+        let stop = Arc::new(AtomicBool::new(false));
+        let versions = Arc::new(AtomicU64::new(0));
+        let side = side.clone();
+        let told = Arc::clone(&stop);
+        let count = Arc::clone(&versions);
         let thread = std::thread::spawn(move || {
             let mut write = turns(&side);
             // A copy that becomes the source already has the turns of the earlier source, so the writer
@@ -603,7 +601,8 @@ fn turns(side: &RouteSide) -> Box<dyn FnMut(u64)> {
         RouteSide::Dynamo(db, _) => dynamodb_table::turns(db),
         RouteSide::Firestore(db, _) => firestore_turns(Arc::clone(db)),
         _ => {
-            let (side, mut client) = (side.clone(), StatementClient::of(side));
+            let mut client = StatementClient::of(side);
+            let side = side.clone();
             Box::new(move |n| {
                 let mut sql = String::from(if matches!(side, RouteSide::Sqlite(_)) {
                     "begin immediate;"

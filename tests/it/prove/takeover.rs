@@ -20,10 +20,8 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     let folder = tempfile::tempdir().unwrap();
     let source = RouteSide::sqlite(&folder.path().join("src"), Some(&items(500)));
     let sink = RouteSide::pg(postgres::secondary(), "standby", None);
-    let (first, second) = (
-        TestSite::new("first", &yaml(&source, &sink)),
-        TestSite::new("second", &yaml(&source, &sink)),
-    );
+    let first = TestSite::new("first", &yaml(&source, &sink));
+    let second = TestSite::new("second", &yaml(&source, &sink));
     let owner = first.start("run", &[]);
     first.until_caught_up(PATIENCE);
     let waiting = second.start("run", &[]);
@@ -117,10 +115,8 @@ impl LargeTransactionFixture {
         };
         let sink = RouteSide::pg(postgres::secondary(), "staging", None);
         let yaml = format!("{}\nmemory: 16MiB", yaml(&source, &sink));
-        let (first, second) = (
-            TestSite::new("staging-first", &yaml),
-            TestSite::new("staging-second", &yaml),
-        );
+        let first = TestSite::new("staging-first", &yaml);
+        let second = TestSite::new("staging-second", &yaml);
         let owner = first.start("run", &[]);
         first.until_caught_up(PATIENCE);
         let waiting = second.start("run", &[]);

@@ -37,7 +37,8 @@ fn aws(servers: [(&'static str, String); 4]) -> String {
         let (_, url) = servers.iter().find(is_signed_for).unwrap_or(&servers[0]);
         let mut server = TcpStream::connect(url.strip_prefix("http://")?).ok()?;
         server.write_all(&head).ok()?;
-        let (back_from, back_to) = (server.try_clone().ok()?, client.try_clone().ok()?);
+        let back_from = server.try_clone().ok()?;
+        let back_to = client.try_clone().ok()?;
         std::thread::spawn(move || pipe(back_from, back_to));
         pipe(client, server);
         Some(())
@@ -54,11 +55,10 @@ fn aws(servers: [(&'static str, String); 4]) -> String {
 #[test]
 #[ignore = "make test-long"]
 fn helm_values_become_three_pipelines_that_fail_over_together() {
-    let (east_s3, west_s3) = (S3Server::start(), S3Server::start_in("us-west-2"));
-    let (east_log, west_log) = (
-        TestAuditLog::create(AuditBackend::Dynamodb),
-        TestAuditLog::absent(AuditBackend::Dynamodb),
-    );
+    let east_s3 = S3Server::start();
+    let west_s3 = S3Server::start_in("us-west-2");
+    let east_log = TestAuditLog::create(AuditBackend::Dynamodb);
+    let west_log = TestAuditLog::absent(AuditBackend::Dynamodb);
     let (TestAuditLog::Dynamodb(east), TestAuditLog::Dynamodb(west)) = (&east_log, &west_log)
     else {
         panic!("both logs are tables")
@@ -75,7 +75,8 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
         ("/us-west-2/s3/", west_s3.url()),
     ]);
     let site = site("cluster", "", &[format!("AWS_ENDPOINT_URL={endpoint}")]);
-    let (values, table) = (site.folder().join("values.yaml"), &state.table);
+    let values = site.folder().join("values.yaml");
+    let table = &state.table;
     let aws = format!(
         "region: us-east-1, backendTable: {table}, auditLogTable: events, sessionRecordingBucket: recordings"
     );
@@ -86,10 +87,8 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
     .unwrap();
     std::fs::remove_file(site.config()).unwrap();
 
-    let (begun, mut init) = (
-        Instant::now(),
-        Command::new(env!("CARGO_BIN_EXE_driftless")),
-    );
+    let begun = Instant::now();
+    let mut init = Command::new(env!("CARGO_BIN_EXE_driftless"));
     init.args([
         "init",
         "--standby",
@@ -172,10 +171,8 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
         &west_s3.remote("recordings-us-west-2"),
     );
 
-    let (file, mut reverse) = (
-        site.folder().join("back.yaml"),
-        site.command("init --reverse", &[]),
-    );
+    let file = site.folder().join("back.yaml");
+    let mut reverse = site.command("init --reverse", &[]);
     assert!(
         reverse
             .stdout(std::fs::File::create(&file).unwrap())

@@ -176,10 +176,8 @@ impl<R: CheckpointStore> ConditionalSink<R> {
         Option<StoredPipeline<R::Own>>,
         Option<R::Proof>,
     )> {
-        let (stored, target) = (
-            self.records.read(&claim.pipeline).await?,
-            self.records.target(),
-        );
+        let stored = self.records.read(&claim.pipeline).await?;
+        let target = self.records.target();
         let Some(found) = &stored else {
             let takeover = LaneTakeover::of(claim, target.name, None, false)?;
             let proof = if claim.foreign {

@@ -92,7 +92,8 @@ pub(super) fn start<R: CheckpointStore>(
         positions,
         lane,
     } = claimed;
-    let (pipeline, highest_commit) = (claim.pipeline.clone(), AtomicU64::new(record.number));
+    let pipeline = claim.pipeline.clone();
+    let highest_commit = AtomicU64::new(record.number);
     let shared = Arc::new(CommitContext {
         records: Arc::clone(records),
         lane,
@@ -161,7 +162,9 @@ impl<R: CheckpointStore> SinkWriter for ConditionalWriter<R> {
                 .send_until_done(&commit, positions.as_deref(), before)
                 .await;
             report.send_replace(Some(result.is_ok()));
-            let (number, lane, pipeline) = (commit.number, shared.number, &shared.pipeline);
+            let number = commit.number;
+            let lane = shared.number;
+            let pipeline = &shared.pipeline;
             result.map_err(|error| {
                 error.during(format!(
                     "apply commit {number} on lane {lane} of pipeline {pipeline}"

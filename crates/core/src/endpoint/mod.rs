@@ -61,7 +61,8 @@ pub struct SourceEndpoint {
 impl SourceEndpoint {
     /// Returns a source without further capabilities.
     pub fn new(place: String, source: Arc<dyn Source>, store: Arc<dyn RowStore>) -> Self {
-        let (followed, inspector) = (Arc::clone(&store), Arc::new(NothingToInspect));
+        let followed = Arc::clone(&store);
+        let inspector = Arc::new(NothingToInspect);
         Self {
             place,
             source,

@@ -375,7 +375,8 @@ impl ChangeBatch {
             "a resume point must not be before the previous one: {upto} after {}",
             self.upto()
         );
-        let (changes, index) = (self.len(), self.buffers.points.len());
+        let changes = self.len();
+        let index = self.buffers.points.len();
         match self.buffers.points.last_mut() {
             Some(last) if last.changes == changes => {
                 let before = std::mem::replace(&mut last.upto, upto);

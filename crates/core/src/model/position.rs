@@ -175,7 +175,8 @@ impl FromStr for Position {
                         .and_then(|d| char::from(d).to_digit(16))
                         .ok_or_else(broken)
                 };
-                let (high, low) = (digit()?, digit()?);
+                let high = digit()?;
+                let low = digit()?;
                 at.push(u8::try_from(high * 16 + low).map_err(|_| broken())?);
             } else {
                 at.push(byte);

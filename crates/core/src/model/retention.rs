@@ -34,7 +34,8 @@ impl EventRetention {
             return Some(Self::Forever);
         }
         let is_number = |c: char| c.is_ascii_digit() || c == '.';
-        let (mut rest, mut seconds) = (if text == "0" { "" } else { text }, 0.0);
+        let mut rest = if text == "0" { "" } else { text };
+        let mut seconds = 0.0;
         while !rest.is_empty() {
             let (number, tail) = rest.split_at(rest.find(|c| !is_number(c))?);
             let (unit, next) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));

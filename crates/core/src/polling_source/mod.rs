@@ -79,8 +79,8 @@ pub struct PollingInterval {
 impl PollingInterval {
     /// Describes passes that each `take` this long.
     pub fn feed(self, take: Duration) -> CaptureProfile {
-        let (delay_seconds, dollars_a_month) =
-            ((self.interval + take).as_secs_f64(), self.dollars_a_month);
+        let delay_seconds = (self.interval + take).as_secs_f64();
+        let dollars_a_month = self.dollars_a_month;
         CaptureProfile {
             way: CaptureMethod::Compare,
             evidence: CompletenessEvidence::Observed,
@@ -324,7 +324,8 @@ impl Source for PollingSource {
             if *at != series.sent || series.begun > series.finished {
                 series.digests.rewind(kept);
                 series.request_pass();
-                (series.sent, series.finished) = (at.clone(), finished);
+                series.sent = at.clone();
+                series.finished = finished;
             }
             drop(series);
             let next = |mut scanner: PollScanner| async move {
@@ -409,7 +410,8 @@ impl PollScanner {
         let mut due = self.series.lock().next_pass;
         loop {
             sleep_until(due).await;
-            let (began, PollingSource { backend, store, .. }) = (Instant::now(), &self.source);
+            let began = Instant::now();
+            let PollingSource { backend, store, .. } = &self.source;
             let (look, ()) = tokio::try_join!(backend.look(), backend.before_pass())?;
             if look.lineage != self.series.lock().lineage {
                 return Err(self.source.lost("it was replaced"));
@@ -424,8 +426,11 @@ impl PollScanner {
                 };
                 let range = store.ranges(1).await?.pop().ok_or_else(gone)?;
                 let mut series = self.series.lock();
-                (series.begun, series.version) = (series.begun + 1, look.version);
-                let (after, took, unsent) = (Position::Start, Duration::ZERO, VecDeque::new());
+                series.begun += 1;
+                series.version = look.version;
+                let after = Position::Start;
+                let took = Duration::ZERO;
+                let unsent = VecDeque::new();
                 return Ok(PollPass {
                     range,
                     after,
@@ -459,7 +464,8 @@ impl PollScanner {
         let digests = &mut self.series.lock().digests;
         pass.unsent
             .extend(digests.merge(after, page.rows(), *page.upto() == Position::End));
-        (pass.after, pass.bytes) = (page.upto().clone(), pass.bytes + page.bytes() as u64);
+        pass.after = page.upto().clone();
+        pass.bytes += page.bytes() as u64;
         pass.took += asked.elapsed();
         if digests.len() > MAX_ITEMS {
             let why = format!(
@@ -485,17 +491,16 @@ impl PollScanner {
         {
             self.read_page(&mut pass).await?;
         }
-        let (mut batch, mut series) = (self.pool.take().await, self.series.lock());
+        let mut batch = self.pool.take().await;
+        let mut series = self.series.lock();
         batch.begin(
             &series.partition,
             series.sent.clone(),
             PositionStepping::Ordinal,
         );
-        let (table, found, now) = (
-            batch.table(&pass.range.table),
-            series.digests.changes,
-            wall_clock(),
-        );
+        let table = batch.table(&pass.range.table);
+        let found = series.digests.changes;
+        let now = wall_clock();
         while let Some((key, body)) = pass.unsent.pop_front() {
             let op = if body.is_some() {
                 ChangeOp::Put
@@ -516,11 +521,10 @@ impl PollScanner {
             }
         }
         if pass.after == Position::End && pass.unsent.is_empty() {
-            let (pace, released) = (
-                self.source.backend.pace(pass.bytes, pass.took),
-                series.released,
-            );
-            (series.finished, series.next_pass) = (series.begun, pass.began + pace.interval);
+            let pace = self.source.backend.pace(pass.bytes, pass.took);
+            let released = series.released;
+            series.finished = series.begun;
+            series.next_pass = pass.began + pace.interval;
             series.feed = Some(pace.feed(pass.took));
             series.digests.trim(released);
             batch.resume_at(position(series.finished, found, &pass.stamp));

@@ -45,7 +45,8 @@ impl RowDigests {
         rows: impl Iterator<Item = RowChange<'r>>,
         is_last: bool,
     ) -> Vec<PolledChange> {
-        let (mut found, mut previous) = (Vec::new(), after);
+        let mut found = Vec::new();
+        let mut previous = after;
         for row in rows {
             self.delete((previous, Excluded(row.key)), &mut found);
             let held = ReplicatedRowState::of(row.body);

@@ -98,7 +98,8 @@ impl Drop for WaitGuard {
             ..
         }) = ended
         {
-            let (pipeline, seconds) = (pipeline.as_deref(), since.elapsed().as_secs());
+            let pipeline = pipeline.as_deref();
+            let seconds = since.elapsed().as_secs();
             tracing::info!(pipeline, seconds, "no longer waiting for {what}");
         }
     }
@@ -149,7 +150,8 @@ fn log_due_waits(now: Instant) {
             continue;
         }
         wait.logged = Some(lasted);
-        let (pipeline, seconds) = (pipeline.as_deref(), lasted.as_secs());
+        let pipeline = pipeline.as_deref();
+        let seconds = lasted.as_secs();
         tracing::warn!(pipeline, seconds, "still waiting for {}", wait.what);
     }
 }

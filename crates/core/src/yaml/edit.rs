@@ -24,7 +24,8 @@ pub fn set(file: &str, text: &str, path: &[&str], value: &Json) -> Result<String
             .starts_with('{')
             .then(|| format!("{expected:#}\n")),
     );
-    let (mut map, mut wanted) = (&top, &expected);
+    let mut map = &top;
+    let mut wanted = &expected;
     for key in path {
         let YamlValue::Map(entries) = map else { break };
         wanted = &wanted[key];

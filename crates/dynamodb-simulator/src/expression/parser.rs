@@ -452,7 +452,8 @@ impl<'a> ExpressionParser<'a> {
         let plus = self.take("+");
         if plus || self.take("-") {
             self.operator()?;
-            let (left, right) = (Box::new(left), Box::new(self.term()?));
+            let left = Box::new(left);
+            let right = Box::new(self.term()?);
             return Ok(if plus {
                 SetOperand::Plus(left, right)
             } else {

@@ -164,7 +164,9 @@ fn records_and_shards_beyond_the_retention_are_gone() {
 
 #[test]
 fn listing_may_be_wrong_until_the_lag_has_passed() {
-    let (mut childless, mut parentless, mut open_parent) = (0, 0, 0);
+    let mut childless = 0;
+    let mut parentless = 0;
+    let mut open_parent = 0;
     for seed in 0..200 {
         let options = SimulatorOptions {
             tree_lag_milliseconds: 10_000,

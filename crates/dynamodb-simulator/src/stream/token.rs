@@ -80,7 +80,8 @@ impl ShardIterator {
         } else {
             IteratorPosition::After(sequence)
         };
-        let (looked, issued) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let looked = parts.next()?.parse().ok()?;
+        let issued = parts.next()?.parse().ok()?;
         let reader = parts.next()?.parse().ok()?;
         Some(Self {
             stream: stream.to_owned(),

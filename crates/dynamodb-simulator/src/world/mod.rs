@@ -207,7 +207,8 @@ impl SimulatedService {
         for stream in self.streams.values_mut() {
             stream.trim(now, &self.options);
         }
-        let (options, tables) = (&self.options, &self.tables);
+        let options = &self.options;
+        let tables = &self.tables;
         self.streams
             .retain(|_, stream| !stream.is_gone(now, options));
         debug_assert!(tables.values().all(|t| {

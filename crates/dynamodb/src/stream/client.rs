@@ -100,7 +100,9 @@ impl StreamsClient {
     /// # Errors
     /// PositionLost if the stream does not exist.
     pub(crate) async fn list(&self, stream: &str) -> Result<ShardListing> {
-        let (mut shards, mut after, mut second) = (Vec::new(), None::<String>, None);
+        let mut shards = Vec::new();
+        let mut after = None::<String>;
+        let mut second = None;
         let asked = Instant::now();
         for _ in 0..PAGES {
             let (page, at) = self.describe(stream, after.take()).await?;
@@ -141,7 +143,8 @@ impl StreamsClient {
         let client = self.access.streams().await?;
         let attempt = || async {
             self.wait_for_turn().await;
-            let (clock, asked) = (ServerClockInterceptor::default(), Instant::now());
+            let clock = ServerClockInterceptor::default();
+            let asked = Instant::now();
             let request = client
                 .describe_stream()
                 .stream_arn(stream)

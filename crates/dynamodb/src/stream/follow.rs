@@ -196,7 +196,8 @@ impl DynamoStreamFollower {
                 continue;
             };
             self.lineage.drained(&shard);
-            let (at, seen) = (Instant::now(), offset.seen());
+            let at = Instant::now();
+            let seen = offset.seen();
             self.drained.insert(
                 shard,
                 DrainedShard {
@@ -238,7 +239,8 @@ impl DynamoStreamFollower {
 
     /// Looks for auth servers if that is due. Fails if they leave no room, and driftless may compare instead.
     fn mind_servers(&mut self) -> Result<()> {
-        let (options, now) = (self.streams.access().options(), Instant::now());
+        let options = self.streams.access().options();
+        let now = Instant::now();
         // The stream shows a server sooner, but not while the reader is behind or refused.
         if self.finding_servers.is_none() && now >= self.find_servers_at {
             self.find_servers_at = now + options.timing.periods.guard;
@@ -253,14 +255,13 @@ impl DynamoStreamFollower {
     }
 
     fn report_feed(&self) {
-        let (others, now) = (self.shared.readers.lock(), Instant::now());
+        let others = self.shared.readers.lock();
+        let now = Instant::now();
         let way = others
             .paused_until(now)
             .map_or(CaptureMethod::Stream, |_| CaptureMethod::Paused);
-        let (options, may_pause) = (
-            self.streams.access().options(),
-            others.is_wary(now) || way == CaptureMethod::Paused,
-        );
+        let options = self.streams.access().options();
+        let may_pause = others.is_wary(now) || way == CaptureMethod::Paused;
         let usual = cost::stream(options, self.readers.len(), others.is_crowded(), may_pause);
         *self.shared.feed.lock() = Some(CaptureProfile {
             way,
@@ -282,13 +283,12 @@ impl DynamoStreamFollower {
             .map(|(id, offset)| (id.to_owned(), offset.clone()))
             .collect();
         let options = self.streams.access().options();
-        let (least, quiet) = (options.reader_pause, options.timing.periods.quiet_shard);
+        let least = options.reader_pause;
+        let quiet = options.timing.periods.quiet_shard;
         for (id, offset) in ready {
-            let (latest, proven, seen) = (
-                self.latest.remove(&id),
-                self.iterators.remove(&id),
-                offset.seen(),
-            );
+            let latest = self.latest.remove(&id);
+            let proven = self.iterators.remove(&id);
+            let seen = offset.seen();
             let is_exact = latest.is_some();
             // A shard without an iterator was not ready when the stream was opened. Its parent has just ended, so the
             // shard has no records from before `seen`. The auth servers are about to move there, too.
@@ -308,7 +308,9 @@ impl DynamoStreamFollower {
             };
             let iterator = latest.or(proven);
             let schedule = ShardPollSchedule::new(Instant::now(), least, quiet);
-            let (is_asked, failures, throttled) = (false, 0, None);
+            let is_asked = false;
+            let failures = 0;
+            let throttled = None;
             self.readers.insert(
                 id,
                 ShardReader {
@@ -431,10 +433,8 @@ impl DynamoStreamFollower {
                     return Err(Error::transient(what).during(format!("follow shard {shard}")));
                 }
                 reader.empty_pages = EmptyPages::after(&reader.offset, self.created);
-                (reader.reach, reader.is_exact) = (
-                    ShardSearchTime::after(&reader.offset, &shard, self.created),
-                    false,
-                );
+                reader.reach = ShardSearchTime::after(&reader.offset, &shard, self.created);
+                reader.is_exact = false;
                 reader.schedule.renewed(now);
                 return Ok(());
             }
@@ -516,7 +516,8 @@ impl DynamoStreamFollower {
         } else {
             None
         };
-        let (quiet, is_last) = (quiet.filter(|_| page.next.is_some()), page.next.is_none());
+        let quiet = quiet.filter(|_| page.next.is_some());
+        let is_last = page.next.is_none();
         reader.iterator = page.next;
         let second = page.second.unwrap_or_else(local_time);
         let is_current = count == 0 && reader.reach.page(None, second, reader.schedule.least);
@@ -580,7 +581,8 @@ impl DynamoStreamFollower {
         }
         if is_last {
             self.filler.end_overlap(shard).await?;
-            let (offset, seen) = (reader.offset.clone(), reader.seen);
+            let offset = reader.offset.clone();
+            let seen = reader.seen;
             tracing::debug!(
                 shard,
                 "a shard was read to its end; looking for its children"

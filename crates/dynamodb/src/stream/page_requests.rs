@@ -63,7 +63,8 @@ impl PendingPageRequests {
         offset: ShardOffset,
         iterator: Option<String>,
     ) {
-        let (streams, arn) = (self.streams.clone(), self.arn.clone());
+        let streams = self.streams.clone();
+        let arn = self.arn.clone();
         self.asked.spawn(async move {
             if due > Instant::now() + TICK {
                 sleep_until(due).await;

@@ -87,7 +87,8 @@ impl ShardPollSchedule {
     /// Schedules the next request after a page has arrived.
     pub(crate) fn answered(&mut self, now: Instant, size: PageSize) {
         if now >= self.backoff_changed + HALF_LIFE {
-            (self.backoff, self.backoff_changed) = (self.backoff / 2, now);
+            self.backoff /= 2;
+            self.backoff_changed = now;
         }
         self.pause = match size {
             PageSize::Plenty => Duration::ZERO,
@@ -100,8 +101,8 @@ impl ShardPollSchedule {
 
     /// Backs off after DynamoDB has throttled a request.
     pub(crate) fn throttled(&mut self, now: Instant) {
-        (self.backoff, self.backoff_changed) =
-            ((self.min_pause() * 2).clamp(THROTTLED, LONGEST), now);
+        self.backoff = (self.min_pause() * 2).clamp(THROTTLED, LONGEST);
+        self.backoff_changed = now;
         self.delay_until(now + self.min_pause());
     }
 
@@ -117,7 +118,8 @@ impl ShardPollSchedule {
     }
 
     fn delay_until(&mut self, until: Instant) {
-        (self.due, self.not_before) = (until, until);
+        self.due = until;
+        self.not_before = until;
     }
 }
 

@@ -111,7 +111,8 @@ impl OtherStreamReaders {
 
     pub(crate) fn refused(&mut self, now: Instant) {
         if self.is_crowded() {
-            (self.refusals, self.steady_since) = (self.refusals + 1, Some(now));
+            self.refusals += 1;
+            self.steady_since = Some(now);
         }
     }
 
@@ -131,11 +132,9 @@ mod tests {
     /// Plays one event a minute. A letter is a server's heartbeat, its capital the end of that server, `-` a refusal and
     /// `+` a page. Returns `p` for each event that pauses, and `n` while there is no room.
     fn play(events: &str) -> String {
-        let (mut readers, mut servers, start) = (
-            OtherStreamReaders::new(Duration::from_secs(12)),
-            AuthServerExpiries::new(),
-            Instant::now(),
-        );
+        let mut readers = OtherStreamReaders::new(Duration::from_secs(12));
+        let mut servers = AuthServerExpiries::new();
+        let start = Instant::now();
         let outcome = |(minute, event): (u32, char)| {
             let now = start + Duration::from_secs(60) * minute;
             match event {

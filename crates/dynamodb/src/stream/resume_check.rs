@@ -139,7 +139,8 @@ fn advice(options: &DynamoOptions) -> String {
 }
 
 fn stream_of(options: &DynamoOptions, table: &DescribedTable) -> Result<String> {
-    let (name, advice) = (&options.table, advice(options));
+    let name = &options.table;
+    let advice = advice(options);
     match (table.shape.stream.as_deref(), &table.stream) {
         (Some("NEW_IMAGE" | "NEW_AND_OLD_IMAGES"), Some(arn)) => Ok(arn.clone()),
         (Some(view), _) => Err(Error::refused(format!(
@@ -170,10 +171,8 @@ pub(crate) async fn snapshot_position(
     shared: &StreamState,
     again: bool,
 ) -> Result<Option<Checkpoint>> {
-    let (arn, table) = (
-        stream_arn(streams.access(), again).await?,
-        streams.access().table(),
-    );
+    let arn = stream_arn(streams.access(), again).await?;
+    let table = streams.access().table();
     let first = streams.list(&arn).await?;
     if !first.is_on {
         return Err(Error::transient(format!(
@@ -263,7 +262,8 @@ pub(super) async fn open(streams: &StreamsClient, from: &Checkpoint) -> Result<O
         }
     };
     let seen = known.values().filter_map(seen_of).max();
-    let (mut pause, mut looks) = (access.options().stream_settle, 0);
+    let mut pause = access.options().stream_settle;
+    let mut looks = 0;
     let stale = i64::try_from((pause * STALE).as_secs()).unwrap_or(i64::MAX);
     let lineage = loop {
         match ShardLineage::open(&known, &listing.shards, listing.second) {
@@ -277,7 +277,8 @@ pub(super) async fn open(streams: &StreamsClient, from: &Checkpoint) -> Result<O
             Err(_) => {}
         }
         sleep(pause).await;
-        (pause, looks) = ((pause * 2).min(PAUSE), looks + 1);
+        pause = (pause * 2).min(PAUSE);
+        looks += 1;
         listing = streams.list(&arn).await?;
     };
     for (id, offset) in lineage.open_shards() {

@@ -379,14 +379,17 @@ impl ShardLineage {
             .get_mut(id)
             .filter(|node| node.stage == ShardStage::Found)
         {
-            (node.offset, node.stage) = (offset, ShardStage::Announced);
+            node.offset = offset;
+            node.stage = ShardStage::Announced;
         }
     }
 
     /// Notes that the end of a shard was sent. `seen` is a Unix time in seconds: everything written before it was read.
     pub(crate) fn end(&mut self, id: &str, seen: i64) {
         if let Some(node) = self.0.get_mut(id) {
-            (node.stage, node.keep_end, node.is_ours) = (ShardStage::Ended, true, true);
+            node.stage = ShardStage::Ended;
+            node.keep_end = true;
+            node.is_ours = true;
             node.offset = ShardOffset::begin(seen);
         }
     }

@@ -438,7 +438,8 @@ fn read(world: &mut World, lineage: &mut ShardLineage, log: &mut Log, steps: usi
             let (id, from) = ready[world.dice.below(ready.len())].clone();
             let shard = &world.shards[world.find(&id)];
             let from: u64 = from.number().map_or(0, |number| number.parse().unwrap());
-            let (records, open) = (shard.records, shard.open);
+            let records = shard.records;
+            let open = shard.open;
             let to = (from + world.dice.below(3) as u64).min(records);
             for number in from + 1..=to {
                 log.push((id.clone(), at(number)));

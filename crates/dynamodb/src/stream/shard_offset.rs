@@ -254,20 +254,21 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn positions_sort_by_sequence_number(a in 1u128.., b in 1u128.., at in 0i64..2_000_000_000) {
-            let offset = |number: u128| ShardOffset::after(&format!("{number:021}"), at).unwrap();
-            let (one, two) = (offset(a), offset(b));
-            prop_assert_eq!(one.position().cmp(&two.position()), a.cmp(&b));
-            prop_assert_eq!(one.cmp(&two), a.cmp(&b));
-            prop_assert!(Position::Start < ShardOffset::begin(at).position() && ShardOffset::begin(at).position() < one.position());
-            prop_assert_eq!(ShardOffset::read(&one.position()).unwrap(), Some(one));
-        }
+            #[test]
+            fn positions_sort_by_sequence_number(a in 1u128.., b in 1u128.., at in 0i64..2_000_000_000) {
+                let offset = |number: u128| ShardOffset::after(&format!("{number:021}"), at).unwrap();
+                let one = offset(a);
+    let two = offset(b);
+                prop_assert_eq!(one.position().cmp(&two.position()), a.cmp(&b));
+                prop_assert_eq!(one.cmp(&two), a.cmp(&b));
+                prop_assert!(Position::Start < ShardOffset::begin(at).position() && ShardOffset::begin(at).position() < one.position());
+                prop_assert_eq!(ShardOffset::read(&one.position()).unwrap(), Some(one));
+            }
 
-        #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
-            drop(ShardOffset::read(&Position::at(&bytes)));
-            drop(ShardOffset::after(&String::from_utf8_lossy(&bytes), 0));
+            #[test]
+            fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
+                drop(ShardOffset::read(&Position::at(&bytes)));
+                drop(ShardOffset::after(&String::from_utf8_lossy(&bytes), 0));
+            }
         }
-    }
 }

@@ -32,7 +32,8 @@ pub(crate) async fn open(
         opened.latest = latest;
     }
     let (ask, head_requests) = mpsc::unbounded_channel();
-    let (number, at_end) = (shared.begin(ask), Arc::clone(shared));
+    let number = shared.begin(ask);
+    let at_end = Arc::clone(shared);
     let follow =
         |out| DynamoStreamFollower::new(streams, shared, pool, opened, head_requests, out).run();
     Ok(TaskTail::start(follow, move || at_end.end(number)))

@@ -9,7 +9,9 @@ use driftless_testkit::conformance::{ConformanceRig, pipeline};
 use crate::options_at;
 
 async fn rig() -> ConformanceRig {
-    let (server, from, to) = (server(), name("contracts"), name("copied"));
+    let server = server();
+    let from = name("contracts");
+    let to = name("copied");
     server.teleport(&from);
     let access = TableClient::new(&options_at(server, DynamoRole::Source, &from));
     let copied = TableClient::new(&options_at(server, DynamoRole::Sink, &to));

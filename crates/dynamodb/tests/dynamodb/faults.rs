@@ -73,7 +73,8 @@ async fn history(server: &'static DynamoServer, table: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_survive_temporary_faults_and_apply_once() {
-    let (server, table) = (simulator().await, name("through"));
+    let server = simulator().await;
+    let table = name("through");
     let sink = sink(server, &table);
     let (_, mut writer) = sink.claim(&claim("through", None)).await.unwrap();
     let faults = [
@@ -108,7 +109,8 @@ async fn commits_survive_temporary_faults_and_apply_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
-    let (server, table) = (simulator().await, name("unknown"));
+    let server = simulator().await;
+    let table = name("unknown");
     let sink = sink(server, &table);
     let stream = PipelineId::new("unknown");
     let (_, mut writer) = sink.claim(&claim("unknown", None)).await.unwrap();
@@ -189,7 +191,8 @@ async fn a_commit_with_unknown_outcome_is_retried_and_applied_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unprocessed_keys_are_requested_again() {
-    let (server, table) = (simulator().await, name("unread"));
+    let server = simulator().await;
+    let table = name("unread");
     let filled = table.clone();
     let keys: Vec<String> = (0..1500).map(|n| format!("/k/{n:04}")).collect();
     // These keys are too far apart to be read by one query.
@@ -225,7 +228,8 @@ async fn unprocessed_keys_are_requested_again() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn scans_return_each_row_once_despite_refused_and_short_pages() {
-    let (server, table) = (simulator().await, name("pages"));
+    let server = simulator().await;
+    let table = name("pages");
     let filled = table.clone();
     blocking(move || {
         server.teleport(&filled);
@@ -270,7 +274,8 @@ async fn scans_return_each_row_once_despite_refused_and_short_pages() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
-    let (server, table) = (simulator().await, name("namespaces"));
+    let server = simulator().await;
+    let table = name("namespaces");
     let mut options = options_at(server, DynamoRole::Sink, &name("beside"));
     options.checkpoints = format!("{table}_driftless");
     let sinks = [
@@ -302,15 +307,15 @@ async fn redpanda_4319_streams_that_share_a_checkpoint_table_stay_separate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forgetting_a_stream_removes_only_its_own_records() {
-    let (server, table) = (simulator().await, name("left"));
+    let server = simulator().await;
+    let table = name("left");
     let ours = format!("{table}_driftless");
     let mut options = options_at(server, DynamoRole::Sink, &name("beside"));
     options.checkpoints.clone_from(&ours);
-    let (one, other) = (
-        sink(server, &table),
-        DynamoSink::new(&TableClient::new(&options)),
-    );
-    let (first, second) = (PipelineId::new("first"), PipelineId::new("second"));
+    let one = sink(server, &table);
+    let other = DynamoSink::new(&TableClient::new(&options));
+    let first = PipelineId::new("first");
+    let second = PipelineId::new("second");
     for (sink, name) in [(&one, "first"), (&other, "second")] {
         let (record, mut writer) = sink.claim(&claim(name, None)).await.unwrap();
         writer

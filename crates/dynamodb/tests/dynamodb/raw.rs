@@ -14,7 +14,8 @@ use crate::options_at;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_limits_shrink_after_the_table_was_created() {
-    let (from, to) = (name("events"), name("events"));
+    let from = name("events");
+    let to = name("events");
     let made = from.clone();
     blocking(move || audit(&made)).await;
     let side = |role, table: &str| {

@@ -51,14 +51,18 @@ async fn a_page_takes_at_most_two_queries() {
     const BYTES: usize = 128 << 10;
     let (server, store) = filled("pages").await;
     let range = store.ranges(1).await.unwrap().remove(0);
-    let (before, mut pages, mut rows, mut after) =
-        (calls(server, "Query").await, 0, 0, Position::Start);
+    let before = calls(server, "Query").await;
+    let mut pages = 0;
+    let mut rows = 0;
+    let mut after = Position::Start;
     while after != Position::End {
         let mut page = ChangeBatch::unpooled();
         page.begin(&PartitionId::new("p"), after.clone(), PositionStepping::Key);
         let page = store.scan(&range, &after, page, BYTES).await.unwrap();
         assert!(page.bytes() < 2 * BYTES, "{} bytes", page.bytes());
-        (pages, rows, after) = (pages + 1, rows + page.len(), page.upto().clone());
+        pages += 1;
+        rows += page.len();
+        after = page.upto().clone();
     }
     let questions = calls(server, "Query").await - before;
     assert_eq!(rows, COUNT);

@@ -12,7 +12,8 @@ use crate::options_at;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_replacement_of_a_raw_table_created_after_the_claim_is_detected() {
-    let (from, to) = (name("raw-from"), name("raw-to"));
+    let from = name("raw-from");
+    let to = name("raw-to");
     let made = from.clone();
     blocking(move || server().teleport(&made)).await;
     let side = |role, table: &str| {

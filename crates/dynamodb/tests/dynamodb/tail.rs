@@ -789,7 +789,8 @@ async fn a_refused_third_reader_backs_off_and_catches_up_later() {
             .as_u64()
             .unwrap()
     };
-    let (begun, before) = (std::time::Instant::now(), refused());
+    let begun = std::time::Instant::now();
+    let before = refused();
     while refused() < before + 3 {
         assert!(begun.elapsed() < PATIENCE, "the reader must try again");
         tokio::time::sleep(Duration::from_millis(20)).await;

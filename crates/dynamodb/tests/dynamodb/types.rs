@@ -28,7 +28,8 @@ async fn told(store: &DynamoStore, key: &[u8], number: u64) -> Arc<LaneCommit> {
         let index = batch.table(&table);
         batch.push(ChangeOp::Delete, false, index, key, b"", 0);
     }
-    let (batch, mut changes) = (Arc::new(batch), ChangeSelection::default());
+    let batch = Arc::new(batch);
+    let mut changes = ChangeSelection::default();
     let held = changes.hold(&batch);
     changes.pick(held, 0);
     Arc::new(LaneCommit {
@@ -42,26 +43,23 @@ async fn told(store: &DynamoStore, key: &[u8], number: u64) -> Arc<LaneCommit> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_update_is_copied_as_the_whole_item() {
     for (at, server) in blocking(servers).await {
-        let (from, to) = (name("changed"), name("changed"));
+        let from = name("changed");
+        let to = name("changed");
         let options = |role, table: &str| {
             let mut options = options_at(server, role, table);
             options.layout = DataLayout::Raw;
             TableClient::new(&options)
         };
-        let (made, key) = (
-            from.clone(),
-            json!({"h": {"N": "1.50"}, "r": {"B": {"bytes": "AP8="}}}),
-        );
+        let made = from.clone();
+        let key = json!({"h": {"N": "1.50"}, "r": {"B": {"bytes": "AP8="}}});
         let whole = item(&key["h"], &key["r"], 1);
         blocking(move || {
             table(server, &made, "N", "B");
             put_at(server, &made, &[whole]);
         })
         .await;
-        let (store, sink) = (
-            DynamoStore::new(&options(DynamoRole::Source, &from)),
-            DynamoSink::new(&options(DynamoRole::Sink, &to)),
-        );
+        let store = DynamoStore::new(&options(DynamoRole::Source, &from));
+        let sink = DynamoSink::new(&options(DynamoRole::Sink, &to));
         let scope = PipelineScope {
             layout: "raw".into(),
             extent: String::new(),
@@ -113,7 +111,8 @@ async fn every_update_is_copied_as_the_whole_item() {
                 .commit(told(&store, &key_bytes, number).await)
                 .await
                 .unwrap();
-            let (one, other) = (from.clone(), to.clone());
+            let one = from.clone();
+            let other = to.clone();
             let (source, copy) =
                 blocking(move || (sorted_at(server, &one), sorted_at(server, &other))).await;
             assert_eq!(source, copy, "{at}, change {number}");

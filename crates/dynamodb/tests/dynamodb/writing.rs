@@ -23,7 +23,8 @@ pub fn claim(pipeline: &str, seen_epoch: Option<u64>) -> LaneClaim {
         lanes: 1,
         history: None,
     };
-    let (pipeline, owner) = (PipelineId::new(pipeline), OwnerId("test".into()));
+    let pipeline = PipelineId::new(pipeline);
+    let owner = OwnerId("test".into());
     LaneClaim {
         pipeline,
         lane: 0,
@@ -55,7 +56,8 @@ pub fn row(value: &[u8], expires_us: Option<i128>) -> Vec<u8> {
 }
 
 pub fn commit(number: u64, rows: &[(ChangeOp, &str, Vec<u8>)]) -> Arc<LaneCommit> {
-    let (mut batch, mut changes) = (ChangeBatch::unpooled(), ChangeSelection::default());
+    let mut batch = ChangeBatch::unpooled();
+    let mut changes = ChangeSelection::default();
     let table = batch.table(&Arc::default());
     for (op, key, body) in rows {
         batch.push(*op, false, table, key.as_bytes(), body, 0);
@@ -311,10 +313,12 @@ async fn only_one_of_two_concurrent_new_pipelines_gets_the_table() {
             .forget(&PipelineId::new("earlier"), &seen)
             .await
             .unwrap();
-        let (one, two) = (sink(&table), sink(&table));
+        let one = sink(&table);
+        let two = sink(&table);
         one.inspect(&PipelineId::new("one")).await.unwrap();
         two.inspect(&PipelineId::new("two")).await.unwrap();
-        let (a, b) = (claim("one", None), claim("two", None));
+        let a = claim("one", None);
+        let b = claim("two", None);
         let (a, b) = tokio::join!(one.claim(&a), two.claim(&b));
         let taken = [a.map(|claimed| claimed.0), b.map(|claimed| claimed.0)];
         assert_eq!(
@@ -363,7 +367,8 @@ async fn only_one_of_two_concurrent_claims_succeeds() {
     let first = sink(&table);
     first.claim(&claim("raced", None)).await.unwrap();
     for seen_epoch in 1..6 {
-        let (one, two) = (sink(&table), sink(&table));
+        let one = sink(&table);
+        let two = sink(&table);
         let wanted = claim("raced", Some(seen_epoch));
         let (a, b) = tokio::join!(one.claim(&wanted), two.claim(&wanted));
         let taken = [a.map(|claimed| claimed.0), b.map(|claimed| claimed.0)];

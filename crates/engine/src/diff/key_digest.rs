@@ -25,7 +25,8 @@ impl KeyDigest {
     ) -> Result<()> {
         for row in page.rows() {
             if let Some(hash) = hash(row, converter, from_sink)? {
-                (self.count, self.sum) = (self.count.wrapping_add(1), self.sum.wrapping_add(hash));
+                self.count = self.count.wrapping_add(1);
+                self.sum = self.sum.wrapping_add(hash);
             }
         }
         Ok(())
@@ -39,7 +40,8 @@ impl KeyDigest {
         from_sink: bool,
     ) -> Result<()> {
         if let Some(hash) = hash(row, converter, from_sink)? {
-            (self.count, self.sum) = (self.count.wrapping_sub(1), self.sum.wrapping_sub(hash));
+            self.count = self.count.wrapping_sub(1);
+            self.sum = self.sum.wrapping_sub(hash);
         }
         Ok(())
     }

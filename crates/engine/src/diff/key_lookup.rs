@@ -100,7 +100,9 @@ mod tests {
     /// Requests all keys of a page. Returns the bytes of the heaviest answer, and the number of answers.
     fn ask(count: usize, weigh: impl Fn(usize) -> usize) -> (usize, usize) {
         let mut chunks = LookupChunker::new(count);
-        let (mut seen, mut heaviest, mut answers) = (vec![false; count], 0, 0);
+        let mut seen = vec![false; count];
+        let mut heaviest = 0;
+        let mut answers = 0;
         loop {
             let slice = chunks.next();
             if slice.is_empty() {
@@ -115,7 +117,8 @@ mod tests {
             }
             let bytes = slice.iter().map(|&index| weigh(index)).sum();
             chunks.answered(slice.len(), bytes);
-            (heaviest, answers) = (heaviest.max(bytes), answers + 1);
+            heaviest = heaviest.max(bytes);
+            answers += 1;
         }
         assert!(seen.iter().all(|seen| *seen), "every key is requested");
         (heaviest, answers)

@@ -62,10 +62,12 @@ pub(super) fn step(
 ) -> Result<Option<MergedPage>> {
     let mut source_ends_first = source.is_some();
     if let (Some(source), Some(sink)) = (source.as_mut(), sink.as_mut()) {
-        let (by_key, mut met) = (compare::by_key(&sink.rows), Vec::new());
+        let by_key = compare::by_key(&sink.rows);
+        let mut met = Vec::new();
         for index in source.unpaired().0 {
             if let Some(&counterpart) = by_key.get(source.rows.key(index)) {
-                (source.paired[index], sink.paired[counterpart]) = (true, true);
+                source.paired[index] = true;
+                sink.paired[counterpart] = true;
                 met.push(index);
             }
         }
@@ -124,8 +126,9 @@ mod tests {
         mut sources: impl Iterator<Item = ScanPage>,
         mut sinks: impl Iterator<Item = ScanPage>,
     ) -> [Vec<u8>; 3] {
-        let (mut source, mut sink, mut keys) =
-            (sources.next(), sinks.next(), [const { Vec::new() }; 3]);
+        let mut source = sources.next();
+        let mut sink = sinks.next();
+        let mut keys = [const { Vec::new() }; 3];
         while let Some(finished) = step(&mut source, &mut sink, &*memory::converter(), 0).unwrap() {
             match finished {
                 MergedPage::Source(page) => {

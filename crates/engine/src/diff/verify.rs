@@ -175,7 +175,8 @@ pub async fn verify(sides: &ComparedStores, show: usize) -> Result<ComparisonRes
             .iter()
             .position(|of_sink| of_sink.table.name == range.table.name);
         let of_sink = of_sink.map(|index| sink_ranges.remove(index));
-        let (parts, live) = (parts(sides, range, of_sink).await?, verdict.live);
+        let parts = parts(sides, range, of_sink).await?;
+        let live = verdict.live;
         match try_join_all(
             parts
                 .iter()
@@ -296,7 +297,8 @@ async fn compare_part(
             live,
             ..ComparisonResult::default()
         };
-        let (mut source, mut sink) = (sources.recv().await, sinks.recv().await);
+        let mut source = sources.recv().await;
+        let mut sink = sinks.recv().await;
         while let Some(finished) = merge_join::step(
             &mut source,
             &mut sink,
@@ -367,7 +369,8 @@ async fn suspects_of_source(
     table: &Arc<SourceTable>,
     page: ScanPage,
 ) -> Result<Vec<SuspectKey>> {
-    let ((unpaired, keys), mut suspects) = (page.unpaired(), page.differing.clone());
+    let (unpaired, keys) = page.unpaired();
+    let mut suspects = page.differing.clone();
     let mut others = KeyLookup::new(sides.sink_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
@@ -399,7 +402,8 @@ async fn suspects_of_sink(
     table: &Arc<SourceTable>,
     page: ScanPage,
 ) -> Result<Vec<SuspectKey>> {
-    let ((unpaired, keys), mut suspects) = (page.unpaired(), Vec::new());
+    let (unpaired, keys) = page.unpaired();
+    let mut suspects = Vec::new();
     let mut others = KeyLookup::new(sides.source_store.as_ref(), table, keys);
     while let Some((asked, held)) = others.next().await? {
         let asked: Vec<usize> = asked.into_iter().map(|index| unpaired[index]).collect();
@@ -660,7 +664,8 @@ mod tests {
         for body in [b"one", b"two"] {
             rows.push(ChangeOp::Put, false, table, b"k", body, 0);
         }
-        let (one, two) = (Some(rows.row(0)), Some(rows.row(1)));
+        let one = Some(rows.row(0));
+        let two = Some(rows.row(1));
         let converter = memory::converter();
         let check_once = |before, differed, both, live| {
             let suspect = SuspectKey {

@@ -153,7 +153,8 @@ mod tests {
     fn open_dispatches_stay_bounded_during_a_sink_outage() {
         let lane = LaneProgress::default();
         let mut frontier = CommitFrontier::new(vec![lane.clone()], Checkpoint::default());
-        let (partition, other) = (PartitionId::new("p"), PartitionId::new("q"));
+        let partition = PartitionId::new("p");
+        let other = PartitionId::new("q");
         let at = |n: u64| Position::at(n.to_be_bytes());
         let last = 10 * OPEN_MAX as u64;
         for n in 1..=last {

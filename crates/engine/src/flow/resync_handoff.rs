@@ -149,7 +149,9 @@ impl ResyncHandoff {
 
 fn close_window(dispatcher: &mut LaneDispatcher, mut rows: ChangeBatch) -> Result<Vec<u32>> {
     let window = dispatcher.window.take().unwrap_or_default();
-    let (mut keep, mut again, mut patched) = (Vec::new(), Vec::new(), HashSet::new());
+    let mut keep = Vec::new();
+    let mut again = Vec::new();
+    let mut patched = HashSet::new();
     for (index, row) in rows.rows().enumerate() {
         match window.row_state(&row.table.name, row.key) {
             RowState::Clean => keep.push(index as u32),

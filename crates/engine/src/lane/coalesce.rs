@@ -180,7 +180,9 @@ impl ChangeCoalescer {
 
     fn clear(&mut self, table: u16) {
         self.dead.resize(self.changes.len(), false);
-        let (changes, dead, tables) = (&self.changes, &mut self.dead, &self.tables);
+        let changes = &self.changes;
+        let dead = &mut self.dead;
+        let tables = &self.tables;
         let name = &tables[usize::from(table)].name;
         for (index, dead) in dead.iter_mut().enumerate() {
             *dead |= changes.row(index).table.name == *name;
@@ -260,7 +262,8 @@ mod tests {
                 0,
             );
         }
-        let (batch, mut coalescer) = (Arc::new(batch), ChangeCoalescer::default());
+        let batch = Arc::new(batch);
+        let mut coalescer = ChangeCoalescer::default();
         let held = coalescer.hold(&batch);
         let taken = |at: &usize| {
             coalescer
@@ -281,10 +284,8 @@ mod tests {
 
     #[test]
     fn moved_row_is_found_before_its_delete() {
-        let (moved, gone) = (
-            (ChangeOp::Patch, "b", Some("a")),
-            (ChangeOp::Delete, "a", None),
-        );
+        let moved = (ChangeOp::Patch, "b", Some("a"));
+        let gone = (ChangeOp::Delete, "a", None);
         assert_eq!(
             coalesced(&[moved, gone]),
             (vec!["Patch b".into(), "Delete a".into()], 2)
@@ -307,10 +308,8 @@ mod tests {
 
     #[test]
     fn moved_row_merges_with_its_put_or_ends_the_commit() {
-        let (moved, gone) = (
-            (ChangeOp::Patch, "b", Some("a")),
-            (ChangeOp::Delete, "a", None),
-        );
+        let moved = (ChangeOp::Patch, "b", Some("a"));
+        let gone = (ChangeOp::Delete, "a", None);
         let put = (ChangeOp::Put, "a", None);
         assert_eq!(
             coalesced(&[put, moved, gone]),

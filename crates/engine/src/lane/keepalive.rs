@@ -46,7 +46,8 @@ impl LaneKeepalive {
         clock: Arc<dyn Clock>,
         timing: &TimingSettings,
     ) -> Self {
-        let (interval, timeout) = (timing.periods.keepalive(), timing.limits.keepalive_answer());
+        let interval = timing.periods.keepalive();
+        let timeout = timing.limits.keepalive_answer();
         Self {
             sink,
             pipeline,
@@ -96,12 +97,10 @@ impl LaneKeepalive {
                 .sleep(self.due().saturating_sub(self.clock.now()))
                 .await;
             self.last_change = self.clock.now();
-            let (sink, pipeline, lane, epoch) = (
-                Arc::clone(&self.sink),
-                self.pipeline.clone(),
-                self.lane,
-                self.epoch,
-            );
+            let sink = Arc::clone(&self.sink);
+            let pipeline = self.pipeline.clone();
+            let lane = self.lane;
+            let epoch = self.epoch;
             self.pending = Some(Box::pin(async move {
                 sink.keepalive(&pipeline, lane, epoch).await
             }));
@@ -141,10 +140,8 @@ mod tests {
             stage: true,
             in_flight: 4,
         };
-        let (converter, periods) = (
-            Arc::from(memory::converter()),
-            TimingSettings::default().periods,
-        );
+        let converter = Arc::from(memory::converter());
+        let periods = TimingSettings::default().periods;
         let mut lane = LaneStateMachine::new(
             limits,
             converter,
@@ -152,7 +149,8 @@ mod tests {
             periods,
             Duration::ZERO,
         );
-        let (mut moved, mut seq) = (Duration::ZERO, 0_u8);
+        let mut moved = Duration::ZERO;
+        let mut seq = 0_u8;
         for tick in 1..10_000_u32 {
             let now = Duration::from_millis(10) * tick;
             // First no work at all, then positions that arrive late in the time between two commits.

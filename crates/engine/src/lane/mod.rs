@@ -368,8 +368,11 @@ impl LaneStateMachine {
     /// Returns the collected changes, in the sink's encoding.
     fn changes(&mut self, wall: UnixMicros) -> Result<ChangeSelection> {
         let mut changes = self.coalescer.finish();
-        (self.cut, self.first_share_at, self.mid_transaction) = (None, None, false);
-        (self.taken, self.newest) = (0, 0);
+        self.cut = None;
+        self.first_share_at = None;
+        self.mid_transaction = false;
+        self.taken = 0;
+        self.newest = 0;
         for index in 0..changes.len() {
             let row = changes.row(index);
             if row.op != ChangeOp::Put {

@@ -162,7 +162,8 @@ impl PatchResolver {
         patches: Vec<usize>,
         staged: &StagedKeys,
     ) -> Result<Vec<usize>> {
-        let (mut missing, mut unknown) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut unknown = Vec::new();
         for index in patches {
             match staged.has(&table.name, changes.row(index).key) {
                 Some(true) => {}

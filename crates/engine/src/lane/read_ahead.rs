@@ -68,13 +68,15 @@ impl ReadAheadTracker {
     /// Sets whether the sink is consistent, when a session or a resync starts.
     pub(crate) fn set_consistent(&self, consistent: bool) {
         let mut state = self.state();
-        (state.consistent, state.only) = (consistent, None);
+        state.consistent = consistent;
+        state.only = None;
     }
 
     /// Declares only these `tables` of a consistent sink not consistent.
     pub(crate) fn unsettle(&self, tables: BTreeSet<String>) {
         let mut state = self.state();
-        (state.consistent, state.only) = (false, Some(tables));
+        state.consistent = false;
+        state.only = Some(tables);
     }
 
     /// Returns false for a table that [`Self::unsettle`] has left consistent.

@@ -53,7 +53,9 @@ pub struct LaneSignals {
 impl LaneSignals {
     /// Creates the signals of a new session.
     pub fn new(stop: CancellationToken) -> Self {
-        let (progress, changes, over) = (Arc::default(), Arc::default(), Arc::default());
+        let progress = Arc::default();
+        let changes = Arc::default();
+        let over = Arc::default();
         Self {
             progress,
             read_ahead: ReadAheadTracker::default(),
@@ -307,7 +309,9 @@ impl LaneRunner {
     /// unchanged. `unsent` is how many of the newest commits were built but never sent; the retry skips them.
     /// With `or_ready`, returns early if the next commit becomes full before anything has failed.
     async fn wait_for_answer(&mut self, unsent: usize, or_ready: bool) -> Result<()> {
-        let (mut attempt, mut refused, grace) = (0, None, self.timing.limits.stop_grace);
+        let mut attempt = 0;
+        let mut refused = None;
+        let grace = self.timing.limits.stop_grace;
         while let Some(answer) = self.answers.front_mut() {
             let status = self.report.status.clone();
             let answer = Box::pin(status.confirmed(RequestKind::Write, self.clock.now(), answer));

@@ -232,7 +232,8 @@ fn full_commit_takes_no_more_changes() {
 #[test]
 fn lagging_stream_collects_hot_rows_for_half_a_second() {
     let mut lane = lane();
-    let (old, wall) = (NOW, NOW + 10_000_000);
+    let old = NOW;
+    let wall = NOW + 10_000_000;
     let mut at = |n: u64, now: Duration| {
         lane.push(puts(n, n as u8 - 1, &["a", "a", "a"], old, true));
         lane.next(now, wall).unwrap()
@@ -528,7 +529,8 @@ fn straddling(seq: u8, base: Position, closing: u8) -> LaneBatchShare {
 #[test]
 fn commit_goes_on_across_batches_only_if_the_open_transaction_has_ended_and_fits() {
     for (closing, changes, upto) in [(&[2][..], 2, 1), (&[2, 2, 2], 8, 3), (&[2, 9], 2, 1)] {
-        let (mut lane, mut base) = (lane(), Position::Start);
+        let mut lane = lane();
+        let mut base = Position::Start;
         for (seq, &closing) in (1..).zip(closing) {
             let share = straddling(seq, base, closing);
             base = share.batch.position(closing.into());

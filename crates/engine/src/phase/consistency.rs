@@ -132,7 +132,8 @@ pub(super) fn publish_state(claimed: &ClaimedLanes<'_>, consistency: &Consistenc
         status.reason = None;
         if let ConsistencyTracker::Walking { generation } = consistency {
             let (phase, reason) = PipelinePhase::of_resync(*generation);
-            (status.phase, status.reason) = (phase, Some(reason));
+            status.phase = phase;
+            status.reason = Some(reason);
         } else {
             // A consistent copy stays consistent while the source does not answer, even if a new session begins.
             let is_away = status.consistent && !status.silence.is_zero();

@@ -63,7 +63,8 @@ pub(crate) async fn run(
     claimed.set_phase(PipelinePhase::Snapshot, StatusReason::Copying);
     snapshot::align_lanes(claimed, lanes).await?;
     let newest = session_plan::newest_clone(lanes);
-    let (last, entry) = (WalkId::Clone(newest), WalkId::Clone(newest).id());
+    let last = WalkId::Clone(newest);
+    let entry = WalkId::Clone(newest).id();
     let resumes = newest > 0
         && lanes
             .iter()
@@ -105,7 +106,8 @@ pub(crate) async fn run(
     // If the comparison reads all rows of the source, it counts them again, and replaces the counts of the copy.
     let compares_all = resumes || is_seeded;
     let mut copied = CopyOutcome::default();
-    let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
+    let converter = pipeline.converter.as_ref();
+    let now = pipeline.clock.wall();
     claimed.signals.set_fills_empty_sink(first);
     snapshot::copy(claimed, walk, &store, &mut |page| {
         count(converter, now, page, &mut copied)
@@ -256,10 +258,8 @@ pub(crate) async fn refuse_added_items(
     may_keep: bool,
 ) -> Result<()> {
     let pipeline = claimed.pipeline;
-    let (extent, may_remove) = (
-        &pipeline.settings.scope.extent,
-        pipeline.permissions().removes_added_items(),
-    );
+    let extent = &pipeline.settings.scope.extent;
+    let may_remove = pipeline.permissions().removes_added_items();
     if claimed.foreign
         || may_remove
         || session_plan::is_replaced(lanes)
@@ -290,7 +290,8 @@ pub(crate) async fn refuse_added_items(
 /// Returns the digest of the sink's keys, for the tables that the source has.
 async fn keys(pipeline: &EnginePipeline) -> Result<KeyDigest> {
     let tables = pipeline.source_store.tables().await?;
-    let (store, mut keys) = (pipeline.sink_store.as_ref(), KeyDigest::default());
+    let store = pipeline.sink_store.as_ref();
+    let mut keys = KeyDigest::default();
     for (range, _) in swept_ranges(pipeline).await? {
         if !tables.iter().any(|table| table.name == range.table.name) {
             continue;

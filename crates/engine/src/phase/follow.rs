@@ -247,21 +247,22 @@ impl<'p> SideTasks<'p> {
             && self.comparer.is_none()
             && self.judging.is_none();
         tokio::select! {
-            biased;
-            tally = wait(&mut self.comparer) => Ok(FollowWakeup::Compared(tally)),
-            () = self.handoff.placed() => Ok(FollowWakeup::Noted),
-            head = wait(&mut self.target) => {
-                (self.target, self.answer) = (None, Some(head));
-                Ok(FollowWakeup::Noted)
-            }
-            hold = wait(&mut self.judging) => Ok(FollowWakeup::Judged(hold)),
-            built = wait(&mut self.building) => Ok(FollowWakeup::Built(built)),
-            refitted = wait(&mut self.refitting) => Ok(FollowWakeup::Refitted(refitted)),
-            tables = &mut self.tables => Ok(FollowWakeup::Tables(tables)),
-            () = self.lineage.found() => Ok(FollowWakeup::Noted),
-            batch = tail.next() => Ok(FollowWakeup::Batch(batch?)),
-            request = repairs.recv(), if may_ask => Ok(FollowWakeup::Repair(request)),
-        }
+                    biased;
+                    tally = wait(&mut self.comparer) => Ok(FollowWakeup::Compared(tally)),
+                    () = self.handoff.placed() => Ok(FollowWakeup::Noted),
+                    head = wait(&mut self.target) => {
+                        self.target = None;
+        self.answer = Some(head);
+                        Ok(FollowWakeup::Noted)
+                    }
+                    hold = wait(&mut self.judging) => Ok(FollowWakeup::Judged(hold)),
+                    built = wait(&mut self.building) => Ok(FollowWakeup::Built(built)),
+                    refitted = wait(&mut self.refitting) => Ok(FollowWakeup::Refitted(refitted)),
+                    tables = &mut self.tables => Ok(FollowWakeup::Tables(tables)),
+                    () = self.lineage.found() => Ok(FollowWakeup::Noted),
+                    batch = tail.next() => Ok(FollowWakeup::Batch(batch?)),
+                    request = repairs.recv(), if may_ask => Ok(FollowWakeup::Repair(request)),
+                }
     }
 
     /// Begins the repair of a difference that the status shows. No operator has looked at it, and it may be the source
@@ -372,7 +373,8 @@ impl<'p> SideTasks<'p> {
                     finish_resync(claimed, generation, tally, requester)?;
                     self.consistency = ConsistencyTracker::NeedsHead;
                 } else if let ConsistencyTracker::WalkingTables = self.consistency {
-                    let (pipeline, tally) = (claimed.pipeline.settings.id.as_str(), tally?);
+                    let pipeline = claimed.pipeline.settings.id.as_str();
+                    let tally = tally?;
                     gauges::compared(pipeline, &tally);
                     gauges::kept(pipeline, tally.kept);
                     self.consistency = ConsistencyTracker::NeedsHead;
@@ -505,10 +507,8 @@ fn forget_ended(claimed: &mut ClaimedLanes<'_>) -> Result<()> {
     if claimed.dispatcher.is_open() {
         return Ok(());
     }
-    let (frontier, routed) = (
-        claimed.dispatcher.frontier().checkpoint(),
-        claimed.dispatcher.routed(),
-    );
+    let frontier = claimed.dispatcher.frontier().checkpoint();
+    let routed = claimed.dispatcher.routed();
     let ended = &claimed.ended;
     let step = claimed
         .pipeline

@@ -37,7 +37,8 @@ pub(crate) async fn wait(
     tripped: &mut Option<BrakeHold>,
     repairs: &mut mpsc::Receiver<RepairRequest>,
 ) -> Result<bool> {
-    let (pipeline, pool) = (claimed.pipeline, claimed.pool.clone());
+    let pipeline = claimed.pipeline;
+    let pool = claimed.pool.clone();
     let epochs = claimed.epochs.clone();
     // The first claim has no earlier owner.
     if let (Some(control), Some(_)) = (&pipeline.control, pipeline.settings.brake)
@@ -76,7 +77,8 @@ pub(crate) async fn wait(
     }
     Ok(pipeline.status.update(|status| {
         if status.phase == PipelinePhase::Held {
-            (status.phase, status.reason) = (PipelinePhase::Starting, None);
+            status.phase = PipelinePhase::Starting;
+            status.reason = None;
         }
         status
             .hold
@@ -160,7 +162,8 @@ async fn until_accepted(
             .wall()
             .saturating_sub(hold.since.as_microsecond());
         pipeline.status.update(|status| {
-            (status.phase, status.consistent) = (PipelinePhase::Held, false);
+            status.phase = PipelinePhase::Held;
+            status.consistent = false;
             status.lag = Some(Duration::from_micros(age.max(0).unsigned_abs()));
             status.problem = pipeline.source.problem();
             gauges::status(&gauges, status);
@@ -187,7 +190,8 @@ async fn keep_capturing(
     lanes: &[Checkpoint],
     pool: &BatchPool,
 ) -> Result<Infallible> {
-    let (from, mut gap_in) = (Checkpoint::meet(lanes).tail(), hold.gap_in);
+    let from = Checkpoint::meet(lanes).tail();
+    let mut gap_in = hold.gap_in;
     pipeline
         .status
         .update(|status| (status.lag_changes, status.reason) = (None, None));
@@ -218,7 +222,8 @@ async fn count_changes(
     from: &Checkpoint,
     pool: &BatchPool,
 ) -> Result<Infallible> {
-    let (mut tail, mut changes) = (pipeline.source.tail(from, pool).await?, 0);
+    let mut tail = pipeline.source.tail(from, pool).await?;
+    let mut changes = 0;
     loop {
         let batch = tail.next().await?;
         changes += batch.rows_after(from.get(&batch.partition)).count() as u64;
@@ -335,7 +340,8 @@ pub(crate) fn on_harm(
 /// Reads the source, and returns a hold if a resync would destroy the replica. That is known before the first write, so
 /// the held replica is still a state that the source had.
 pub(crate) fn judge_resync<'p>(claimed: &ClaimedLanes<'p>) -> BoxedFuture<'p, Option<BrakeHold>> {
-    let (pipeline, brake) = (claimed.pipeline, brake_for_resync(claimed).cloned());
+    let pipeline = claimed.pipeline;
+    let brake = brake_for_resync(claimed).cloned();
     let gap_in = Some(session_plan::generation(std::slice::from_ref(
         claimed.dispatcher.routed(),
     )));

@@ -261,10 +261,8 @@ impl<'a> ResyncComparer<'a> {
         on_page: &mut OnPage<'_>,
     ) -> Result<Position> {
         let page = self.scan(self.source.as_ref(), range, after).await?;
-        let (sink, converter) = (
-            self.pipeline.sink_store.as_ref(),
-            self.pipeline.converter.as_ref(),
-        );
+        let sink = self.pipeline.sink_store.as_ref();
+        let converter = self.pipeline.converter.as_ref();
         let mut others =
             KeyLookup::new(sink, &range.table, page.rows().map(|row| row.key).collect());
         let mut found = Vec::new();

@@ -47,7 +47,8 @@ pub(crate) async fn align_lanes(
     claimed: &mut ClaimedLanes<'_>,
     lanes: &[Checkpoint],
 ) -> Result<()> {
-    let (pipeline, slowest) = (claimed.pipeline, Checkpoint::meet(lanes));
+    let pipeline = claimed.pipeline;
+    let slowest = Checkpoint::meet(lanes);
     let is_uneven = |(name, at): &(&PartitionId, &Position)| {
         matches!(CheckpointEntry::of(name), Some(CheckpointEntry::Range(..)))
             && lanes.iter().all(|lane| lane.names(name))

@@ -37,10 +37,8 @@ use crate::{gauges, preflight};
 
 /// Returns whether a table may become stale now. The walks of a generation need all their tables.
 pub(crate) fn may_isolate(claimed: &ClaimedLanes<'_>) -> bool {
-    let (settings, routed) = (
-        &claimed.pipeline.settings,
-        slice::from_ref(claimed.dispatcher.routed()),
-    );
+    let settings = &claimed.pipeline.settings;
+    let routed = slice::from_ref(claimed.dispatcher.routed());
     settings.isolates_tables
         && session_plan::plan(routed, &settings.scope.extent, false, claimed.foreign)
             == SessionPlan::Follow
@@ -80,14 +78,12 @@ fn add<'n>(
     names: impl IntoIterator<Item = &'n str>,
     why: &str,
 ) -> Vec<&'n str> {
-    let (stale, table) = (
-        pipeline.status.get().stale_tables,
-        StaleTable {
-            since: pipeline.clock.now(),
-            error: None,
-            is_due: true,
-        },
-    );
+    let stale = pipeline.status.get().stale_tables;
+    let table = StaleTable {
+        since: pipeline.clock.now(),
+        error: None,
+        is_due: true,
+    };
     let (old, new): (Vec<_>, Vec<_>) = BTreeSet::from_iter(names)
         .into_iter()
         .partition(|name| stale.contains_key(*name));
@@ -291,10 +287,8 @@ pub(crate) async fn refit(
 }
 
 fn is_overdue(pipeline: &EnginePipeline, names: &BTreeSet<String>) -> bool {
-    let (stale, limit) = (
-        pipeline.status.get().stale_tables,
-        pipeline.settings.timing.limits.progress,
-    );
+    let stale = pipeline.status.get().stale_tables;
+    let limit = pipeline.settings.timing.limits.progress;
     names
         .iter()
         .filter_map(|name| stale.get(name))
@@ -334,10 +328,8 @@ async fn try_refit(
     }
     // Take the stamps at once: they must not be newer than the definitions.
     let stamp = |tables| Checkpoint::from_iter(covered_tables::entries(store, tables));
-    let (others, stamps) = (
-        stamp(&others),
-        tables.chunks(1).map(stamp).collect::<Vec<_>>(),
-    );
+    let others = stamp(&others);
+    let stamps = tables.chunks(1).map(stamp).collect::<Vec<_>>();
     // The sink may drop partitions.
     if let Some(brake) = brake
         && let Some(damage) = judge(pipeline, &tables, brake).await?
@@ -345,7 +337,8 @@ async fn try_refit(
         return Ok(Err(damage));
     }
     let all_fit = tables.len() > 1 && pipeline.sink.refit(&tables).await.is_ok();
-    let (mut fitting, mut entries) = (Vec::new(), Checkpoint::default());
+    let mut fitting = Vec::new();
+    let mut entries = Checkpoint::default();
     for (table, stamp) in tables.into_iter().zip(stamps) {
         match if all_fit {
             Ok(())

@@ -35,7 +35,8 @@ pub(crate) struct SampleComparison {
 impl SampleComparison {
     /// Compares a sample of the destination's rows with the source.
     pub(crate) async fn of(pipeline: &EnginePipeline) -> Result<Self> {
-        let (source, sink) = (pipeline.source_store.as_ref(), pipeline.sink_store.as_ref());
+        let source = pipeline.source_store.as_ref();
+        let sink = pipeline.sink_store.as_ref();
         let tables: HashMap<_, _> = source
             .tables()
             .await?
@@ -55,7 +56,8 @@ impl SampleComparison {
             let mut there = 0;
             while let Some((asked, rows)) = others.next().await? {
                 let all: Vec<usize> = (0..rows.len()).collect();
-                let (converter, now) = (pipeline.converter.as_ref(), pipeline.clock.wall());
+                let converter = pipeline.converter.as_ref();
+                let now = pipeline.clock.wall();
                 there += rows.len();
                 let extras = compare::extras(&page, &asked, &rows, converter, now)?;
                 found.expired += extras.iter().filter(|(_, is_expired)| *is_expired).count();

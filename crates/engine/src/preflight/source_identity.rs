@@ -249,7 +249,8 @@ async fn missing(
         return Ok(None);
     }
     let keys: Vec<_> = vital.iter().map(String::as_bytes).collect();
-    let ([source, sink], mut lost) = (get_both(pipeline, table, &keys).await?, Vec::new());
+    let [source, sink] = get_both(pipeline, table, &keys).await?;
+    let mut lost = Vec::new();
     for key in vital {
         let is_intact = |rows: &ChangeBatch, from_sink| {
             rows.rows()

@@ -251,7 +251,8 @@ impl SimExecutor {
             .as_mut()
             .poll(&mut Context::from_waker(&waker))
             .is_ready();
-        let (pid, is_lane) = (slot.pid, slot.is_lane);
+        let pid = slot.pid;
+        let is_lane = slot.is_lane;
         if ended {
             drop(self.slots.swap_remove(index));
         }

@@ -140,7 +140,8 @@ fn simulate(prepare: fn(u64, bool) -> SimRun, seeds: &[u64]) {
             });
         }
     });
-    let (total, failed) = (total.into_inner().unwrap(), failed.into_inner().unwrap());
+    let total = total.into_inner().unwrap();
+    let failed = failed.into_inner().unwrap();
     assert!(
         failed.is_empty(),
         "these seeds failed, and later ones may not have run: {failed:?}"

@@ -142,7 +142,9 @@ impl ReplicationOracle {
             let pins = std::mem::take(&mut lane.pins);
             let mut passed = pins.get(&generation).cloned().unwrap_or_default();
             passed.merge(&stands.checkpoint);
-            let (epoch, number, checkpoint) = (stands.epoch, stands.number, stands.checkpoint);
+            let epoch = stands.epoch;
+            let number = stands.number;
+            let checkpoint = stands.checkpoint;
             *lane = LaneModel {
                 epoch,
                 number,
@@ -350,7 +352,8 @@ impl ReplicationOracle {
         let stale = foreign || self.stale.is_some_and(|stale| self.generation() <= stale);
         for lane in &mut self.lanes {
             if stale {
-                (lane.settling, lane.consistent) = (None, false);
+                lane.settling = None;
+                lane.consistent = false;
                 continue;
             }
             let settling = lane.settling.get_or_insert_with(|| head.clone());
@@ -373,11 +376,15 @@ impl ReplicationOracle {
         let lane = &self.lanes[number];
         let resyncs = lane.checkpoint.names(&WalkId::Sweep(lane.generation).id());
         self.consistent_looks += u64::from(lane.consistent);
-        let (mirror, seen, meddled) = (&self.mirror, &mut self.seen, &mut self.meddled);
-        let (router, tables) = (&self.router, &self.tables);
+        let mirror = &self.mirror;
+        let seen = &mut self.seen;
+        let meddled = &mut self.meddled;
+        let router = &self.router;
+        let tables = &self.tables;
         self.world.history(|history| {
             for (row, versions) in history {
-                let (table, key) = (&tables[usize::from(row.0)], &row.1);
+                let table = &tables[usize::from(row.0)];
+                let key = &row.1;
                 if router.lane(table, key) != number {
                     continue;
                 }
@@ -463,7 +470,9 @@ impl ReplicationOracle {
 
     /// Drops damaged rows from the list if they equal the source again, although the engine has not written them.
     pub fn forgive(&mut self) {
-        let (source, mirror, tables) = (self.world.rows(), &self.mirror, &self.tables);
+        let source = self.world.rows();
+        let mirror = &self.mirror;
+        let tables = &self.tables;
         self.meddled.retain(|row| {
             source.get(&(tables[usize::from(row.0)].clone(), row.1.clone())) != mirror.get(row)
         });
@@ -496,7 +505,8 @@ impl ReplicationOracle {
 
     /// P1: the sink equals the source.
     pub fn equal(&self) -> Result<(), String> {
-        let (source, sink) = (self.world.rows(), self.sink.rows());
+        let source = self.world.rows();
+        let sink = self.sink.rows();
         let seen = sink
             .iter()
             .map(|((table, key), body)| (self.row(table, key), body));
@@ -507,10 +517,12 @@ impl ReplicationOracle {
         }
         let keys: BTreeSet<_> = source.keys().chain(sink.keys()).collect();
         for row in keys {
-            let (is, due) = (sink.get(row), source.get(row));
+            let is = sink.get(row);
+            let due = source.get(row);
             if is != due {
                 let key = String::from_utf8_lossy(&row.1);
-                let (is, due) = (describe(is.map(|b| &b[..])), describe(due.map(|b| &b[..])));
+                let is = describe(is.map(|b| &b[..]));
+                let due = describe(due.map(|b| &b[..]));
                 return Err(format!(
                     "P1: {}{key} is {is} at the sink and {due} at the source",
                     row.0

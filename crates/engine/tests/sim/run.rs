@@ -241,7 +241,8 @@ impl SimRun {
         let writer = SourceWorkload::new(&mut rng, shape.tables.len(), shape.shards == 1);
         if writer.is_partial() {
             // Patches and clears need one order of all changes, so use one lane and split no shard.
-            (shape.lanes, shape.rates.split) = (1, 0);
+            shape.lanes = 1;
+            shape.rates.split = 0;
         }
         (shape, writer, rng)
     }
@@ -798,7 +799,9 @@ impl SimRun {
     fn sink_back(&mut self) {
         match &self.sink_backup {
             Some((backup, meddled, passed)) if self.rng.coin() => {
-                let (backup, meddled, passed) = (backup.clone(), meddled.clone(), passed.clone());
+                let backup = backup.clone();
+                let meddled = meddled.clone();
+                let passed = passed.clone();
                 self.restore_sink(&backup);
                 self.oracle.meddled.extend(meddled);
                 self.oracle.recall(&passed);
@@ -911,7 +914,8 @@ impl SimRun {
         };
         let status: Vec<_> = self.processes.iter().map(status).collect();
         let free = self.world.pool().map(|pool| (pool.free(), pool.count()));
-        let (head, late) = (self.world.newest(), self.sink.late());
+        let head = self.world.newest();
+        let late = self.sink.late();
         Err(format!(
             "P1: not quiet after {polls} polls; {why}; head {head}; late {late}, free {free:?}; {status:?}"
         ))

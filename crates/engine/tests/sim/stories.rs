@@ -183,7 +183,8 @@ fn staging_owner_keeps_its_lanes_until_it_is_suspended() {
             .record(&PipelineId::new("simulated"))
             .map(|record| record.lanes[0].epoch)
     };
-    let (before, begun) = (epoch(&run), run.machine.clock.now());
+    let before = epoch(&run);
+    let begun = run.machine.clock.now();
     let number = run
         .sink
         .record(&PipelineId::new("simulated"))

@@ -135,7 +135,8 @@ impl LeaseExpiryReader {
         let mut open = Vec::new();
         {
             let cache = self.0.cache();
-            let (known, now) = (cache.known.lock(), Instant::now());
+            let known = cache.known.lock();
+            let now = Instant::now();
             for lease in leases {
                 match known.get(lease) {
                     Some(known) if now < known.stale => drop(answers.insert(*lease, known.ends)),
@@ -275,7 +276,8 @@ mod tests {
     fn lease_end_is_late_by_up_to_three_seconds() {
         for micros in [0, 1, 499_999, 999_999] {
             for cut_off in [0, 1, 999_999] {
-                let (now, left) = (T + micros, 600);
+                let now = T + micros;
+                let left = 600;
                 let truth = now + left * SECOND + cut_off;
                 let told = end(now, left);
                 assert!(
@@ -317,7 +319,8 @@ mod tests {
         // are.
         let mut told = None;
         for step in 0..200 {
-            let (now, granted) = (T + step * 300_000, 10 * SECOND);
+            let now = T + step * 300_000;
+            let granted = 10 * SECOND;
             let truth = now + granted;
             let asked = end(now, (truth - now) / SECOND);
             let now_told = stable_end(told, LeaseEnd::At(asked, 10));

@@ -199,7 +199,9 @@ impl EtcdCluster {
                 && at.elapsed() < RECENT
                 && options.connects_like(self.options())
             {
-                (state.made, state.next, state.cluster) = (live.number, *index, Some(live.cluster));
+                state.made = live.number;
+                state.next = *index;
+                state.cluster = Some(live.cluster);
                 state.live = Some(live.clone());
             }
             if let Some(live) = &state.live {
@@ -211,7 +213,8 @@ impl EtcdCluster {
         // succeed.
         let endpoints = tls::endpoints(self.options()).map_err(Error::blame_server)?;
         let user = user(self.options()).map_err(Error::blame_server)?;
-        let (mut failure, mut others): (Option<Error>, Vec<u64>) = (None, Vec::new());
+        let mut failure: Option<Error> = None;
+        let mut others: Vec<u64> = Vec::new();
         for step in 0..endpoints.len() {
             let index = (next + step) % endpoints.len();
             let Some(endpoint) = endpoints.get(index) else {
@@ -238,7 +241,8 @@ impl EtcdCluster {
                     state.made += 1;
                     state.other_cluster_since = None;
                     live.number = state.made;
-                    (state.next, state.cluster) = (index, Some(live.cluster));
+                    state.next = index;
+                    state.cluster = Some(live.cluster);
                     *self.0.recent.0.lock() = Some(CachedConnection {
                         at: Instant::now(),
                         options: self.options().clone(),
@@ -276,7 +280,8 @@ impl EtcdCluster {
         let since = *state.other_cluster_since.get_or_insert_with(Instant::now);
         let replaced = others.len() == peers || since.elapsed() > REPLACED_AFTER;
         if replaced {
-            (state.cluster, state.other_cluster_since) = (None, None);
+            state.cluster = None;
+            state.other_cluster_since = None;
         }
         replaced
     }
@@ -293,7 +298,8 @@ impl EtcdCluster {
             .as_ref()
             .is_some_and(|held| held.number == live.number)
         {
-            (state.live, *self.0.recent.0.lock()) = (None, None);
+            state.live = None;
+            *self.0.recent.0.lock() = None;
             state.next = (state.next + 1) % self.options().peers.len();
         }
     }

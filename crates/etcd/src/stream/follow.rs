@@ -93,11 +93,9 @@ impl WatchFollower {
         newest: i64,
         partial: bool,
     ) -> TaskTail {
-        let (tail, now, cursor) = (
-            shared.begin(newest),
-            Instant::now(),
-            link.assembler.cursor(),
-        );
+        let tail = shared.begin(newest);
+        let now = Instant::now();
+        let cursor = link.assembler.cursor();
         shared.set_watch_warning(link.watch_warning.clone());
         let follower = |out: mpsc::Sender<Result<ChangeBatch>>| Self {
             reader: reader.clone(),
@@ -236,7 +234,8 @@ impl WatchFollower {
             .observe_term(answer.header.as_ref().map_or(0, |header| header.raft_term));
         let newest = answer.header.as_ref().map_or(0, |header| header.revision);
         let update = self.link.assembler.take(answer)?;
-        let (now, cursor) = (Instant::now(), self.link.assembler.cursor());
+        let now = Instant::now();
+        let cursor = self.link.assembler.cursor();
         self.health.on_answer(now, cursor);
         self.newest = self.newest.max(newest);
         self.switch_watch(now);
@@ -332,12 +331,10 @@ impl WatchFollower {
         self.send_batch().await?;
         self.ahead = ReadAheadWatches::new(Instant::now());
         self.reader.cluster.forget(&self.link.live);
-        let (reader, cluster, out, cursor) = (
-            &self.reader,
-            self.cluster,
-            &self.out,
-            self.link.assembler.cursor(),
-        );
+        let reader = &self.reader;
+        let cluster = self.cluster;
+        let out = &self.out;
+        let cursor = self.link.assembler.cursor();
         let backoff = RetryBackoff::new(Duration::from_millis(50), Duration::from_secs(1))
             .within(self.timing().limits.rewatch());
         let should_retry = |link: &Result<_>| {
@@ -376,7 +373,8 @@ impl WatchFollower {
             .leases
             .ends_within(&leases, self.timing().limits.rewatch())
             .await?;
-        let (now, mut at) = (Instant::now(), wall_clock());
+        let now = Instant::now();
+        let mut at = wall_clock();
         for (lease, ends) in &ends {
             self.refresh.due.delivered(*lease, *ends, now, at);
         }
@@ -449,7 +447,8 @@ impl WatchFollower {
     /// Adds rows of renewed leases at the stream's present position. Each row gets its own mark (resume position), so
     /// that it does not count as part of the next transaction.
     async fn push_renewed(&mut self, found: RefreshedRows) -> Result<()> {
-        let (at, revision) = (wall_clock(), self.link.assembler.cursor());
+        let at = wall_clock();
+        let revision = self.link.assembler.cursor();
         for row in &found.rows {
             let mut body = Vec::new();
             if !self.reader.body(row, &found.ends, &mut body)? {
@@ -516,7 +515,8 @@ impl WatchFollower {
     /// polls no leases, so a key that was renewed at the source may expire at the destination. If leases become
     /// overdue, `Source::head` blocks until the task has polled them.
     async fn wait_for_consumer<T>(&mut self, wait: impl Future<Output = T>) -> T {
-        let (since, mut wait) = (Instant::now(), pin!(wait));
+        let since = Instant::now();
+        let mut wait = pin!(wait);
         let done = loop {
             if let Ok(done) = timeout(COUNT_EVERY, &mut wait).await {
                 break done;

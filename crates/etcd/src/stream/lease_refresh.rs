@@ -198,7 +198,8 @@ impl LeaseRefresher {
         self.reading = match self.jobs.front() {
             None => None,
             Some(LeaseRefreshJob::Walk(from, only)) => {
-                let (from, only) = (from.clone(), only.clone());
+                let from = from.clone();
+                let only = only.clone();
                 Some(Box::pin(async move {
                     walk(&reader, &from, only.as_ref()).await
                 }))
@@ -233,7 +234,8 @@ impl LeaseRefresher {
         found: Result<ReadResult>,
         cursor: i64,
     ) -> Result<Option<RefreshedRows>> {
-        let (now, wall) = (Instant::now(), wall_clock());
+        let now = Instant::now();
+        let wall = wall_clock();
         match found {
             Ok(ReadResult::Asked(answers)) => {
                 for (lease, listed, info) in answers {

@@ -244,7 +244,8 @@ mod tests {
 
     #[test]
     fn lease_is_read_again_at_half_of_its_time() {
-        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
+        let mut due = LeaseSchedule::default();
+        let begin = Instant::now();
         due.delivered(7, at(60), begin, T);
         assert!(due.take(begin + secs(29), 9).is_empty());
         assert_eq!(due.next(), Some(begin + secs(30)));
@@ -270,7 +271,8 @@ mod tests {
 
     #[test]
     fn changed_lease_end_is_read_again_for_all_its_keys() {
-        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
+        let mut due = LeaseSchedule::default();
+        let begin = Instant::now();
         due.delivered(7, at(60), begin, T);
         due.delivered(7, at(60), begin, T);
         assert_eq!(due.next(), Some(begin + secs(30)));
@@ -288,7 +290,8 @@ mod tests {
 
     #[test]
     fn ended_lease_is_checked_once_more_then_forgotten() {
-        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
+        let mut due = LeaseSchedule::default();
+        let begin = Instant::now();
         due.delivered(7, at(1), begin, T);
         let mut now = begin + secs(5);
         assert_eq!(due.take(now, 9), [7]);
@@ -317,7 +320,8 @@ mod tests {
 
     #[test]
     fn leases_beyond_the_limit_are_overdue_until_there_is_room() {
-        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
+        let mut due = LeaseSchedule::default();
+        let begin = Instant::now();
         due.delivered(0, at(1), begin, T);
         for lease in (1..=MAX_TRACKED as i64).chain([MAX_TRACKED as i64]) {
             due.delivered(lease, at(600), begin, T);
@@ -327,7 +331,8 @@ mod tests {
             1,
             "a lease must count once, however many keys it has"
         );
-        let (ended, now) = (begin + secs(1), begin + secs(1) + GONE);
+        let ended = begin + secs(1);
+        let now = begin + secs(1) + GONE;
         for asked in [ended, now] {
             assert_eq!(due.take(asked, 9), [0]);
             due.answered(0, LeaseEnd::Gone, asked, T);
@@ -342,7 +347,8 @@ mod tests {
 
     #[test]
     fn election_makes_all_leases_due_within_the_budget() {
-        let (mut due, begin) = (LeaseSchedule::default(), Instant::now());
+        let mut due = LeaseSchedule::default();
+        let begin = Instant::now();
         for lease in 0..10 {
             due.delivered(lease, at(600), begin, T);
         }

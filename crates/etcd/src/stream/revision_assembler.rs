@@ -321,29 +321,31 @@ mod tests {
     }
 
     proptest! {
-        /// However answers are cut into fragments, every revision comes whole, once and in order.
-        #[test]
-        fn fragments_never_split_a_revision(sizes in proptest::collection::vec(1usize..6, 1..12),
-            cuts in proptest::collection::vec((1usize..5, any::<bool>()), 1..60))
-        {
-            let all: Vec<i64> = (1..).zip(&sizes).flat_map(|(at, size)| vec![at; *size]).collect();
-            let (mut assembler, mut from, mut got) = (RevisionAssembler::new(0, true, false), 0, Vec::new());
-            let mut cuts = cuts.into_iter();
-            while from < all.len() {
-                let (size, _) = cuts.next().unwrap_or((all.len(), true));
-                let to = (from + size).min(all.len());
-                // The server marks an answer as a fragment if it ends within a revision.
-                let within = all.get(to).is_some_and(|next| *next == all[to - 1]);
-                let update = assembler.take(answer(&all[from..to], within)).unwrap();
-                let part = given(&update);
-                if let Some(last) = part.last() {
-                    let whole = got.len() + part.len();
-                    prop_assert!(all.get(whole).is_none_or(|next| next > last), "a revision must not be split");
+            /// However answers are cut into fragments, every revision comes whole, once and in order.
+            #[test]
+            fn fragments_never_split_a_revision(sizes in proptest::collection::vec(1usize..6, 1..12),
+                cuts in proptest::collection::vec((1usize..5, any::<bool>()), 1..60))
+            {
+                let all: Vec<i64> = (1..).zip(&sizes).flat_map(|(at, size)| vec![at; *size]).collect();
+                let mut assembler = RevisionAssembler::new(0, true, false);
+    let mut from = 0;
+    let mut got = Vec::new();
+                let mut cuts = cuts.into_iter();
+                while from < all.len() {
+                    let (size, _) = cuts.next().unwrap_or((all.len(), true));
+                    let to = (from + size).min(all.len());
+                    // The server marks an answer as a fragment if it ends within a revision.
+                    let within = all.get(to).is_some_and(|next| *next == all[to - 1]);
+                    let update = assembler.take(answer(&all[from..to], within)).unwrap();
+                    let part = given(&update);
+                    if let Some(last) = part.last() {
+                        let whole = got.len() + part.len();
+                        prop_assert!(all.get(whole).is_none_or(|next| next > last), "a revision must not be split");
+                    }
+                    got.extend(part);
+                    from = to;
                 }
-                got.extend(part);
-                from = to;
+                prop_assert_eq!(got, all);
             }
-            prop_assert_eq!(got, all);
         }
-    }
 }

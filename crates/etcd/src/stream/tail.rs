@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn checkpoint_of_another_cluster_is_a_lost_position() {
-        let (ours, other) = (position::partition(1), position::partition(2));
+        let ours = position::partition(1);
+        let other = position::partition(2);
         let walk = PartitionId::new("!snapshot/1");
         let stand = |named: &PartitionId| {
             [

@@ -88,7 +88,9 @@ impl WatchConnection {
         reader: &KeyReader,
         cursor: i64,
     ) -> BoxedFuture<'static, Box<Self>> {
-        let (reader, live, all_keys) = (reader.clone(), self.live.clone(), self.all_keys);
+        let reader = reader.clone();
+        let live = self.live.clone();
+        let all_keys = self.all_keys;
         Box::pin(async move {
             Self::open_at(&reader, &live, cursor, all_keys)
                 .await?

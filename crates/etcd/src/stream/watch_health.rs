@@ -74,7 +74,8 @@ impl WatchHealth {
 
     /// Notes that the watch answered, and has reached the revision `cursor`.
     pub(crate) fn on_answer(&mut self, now: Instant, cursor: i64) {
-        (self.last_answer, self.unanswered_since) = (now, None);
+        self.last_answer = now;
+        self.unanswered_since = None;
         if cursor > self.cursor {
             self.cursor = cursor;
             self.behind = (self.target > cursor).then_some(now);
@@ -106,7 +107,8 @@ impl WatchHealth {
 
     /// Restarts the timeouts after a slow consumer blocked the task, which did not read the watch meanwhile.
     pub(crate) fn resume(&mut self, now: Instant) {
-        (self.last_answer, self.unanswered_since) = (now, None);
+        self.last_answer = now;
+        self.unanswered_since = None;
         self.behind = self.behind.map(|_| now);
     }
 

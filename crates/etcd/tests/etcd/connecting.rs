@@ -29,14 +29,12 @@ async fn refused(options: &EtcdOptions) -> Error {
 #[tokio::test]
 async fn a_server_reports_its_cluster_and_its_version() {
     for release in EtcdRelease::tested() {
-        let (server, version) = (
-            etcd::own("version", release, &[]),
-            if release == EtcdRelease::New {
-                "3.6."
-            } else {
-                "3.4."
-            },
-        );
+        let server = etcd::own("version", release, &[]);
+        let version = if release == EtcdRelease::New {
+            "3.6."
+        } else {
+            "3.4."
+        };
         let cluster = EtcdCluster::new(&options(server, "/t/")).unwrap();
         let live = cluster.live().await.unwrap();
         assert!(
@@ -68,10 +66,8 @@ async fn a_user_logs_in_and_login_errors_hide_the_password() {
         let lease = server.grant(600);
         server.put_leased("/app//leased", &etcd::base64(b"v"), &lease);
         server.ask_for_users("reader", "/app/", false);
-        let (right, wrong) = (
-            password_file(&format!("{PASSWORD}\n")),
-            password_file("planted-wrong"),
-        );
+        let right = password_file(&format!("{PASSWORD}\n"));
+        let wrong = password_file("planted-wrong");
         let with = |file: &tempfile::NamedTempFile, prefix: &str| EtcdOptions {
             user: Some(("reader".into(), file.path().to_owned())),
             ..options(&server, prefix)
@@ -273,10 +269,8 @@ async fn certificates_are_verified_on_both_sides_unless_insecure_is_set() {
 /// Clients in Go and C accept such a certificate: <https://github.com/lightningnetwork/lnd/issues/5450>
 #[tokio::test]
 async fn a_self_signed_certificate_can_be_its_own_authority() {
-    let (own, other) = (
-        TestCertificates::self_signed(),
-        TestCertificates::self_signed(),
-    );
+    let own = TestCertificates::self_signed();
+    let other = TestCertificates::self_signed();
     let setup = EtcdSetup {
         certificates: Some(&own),
         ..EtcdSetup::default()
@@ -347,7 +341,8 @@ async fn a_member_that_reports_its_status_only_to_root_is_usable() {
     let server = EtcdServer::start("secretive", EtcdRelease::usual(), &EtcdSetup::default());
     server.put("/app//k", &etcd::base64(b"v"));
     server.ask_for_users("reader", "/app/", false);
-    let (file, port) = (password_file(PASSWORD), secretive(server.port).await);
+    let file = password_file(PASSWORD);
+    let port = secretive(server.port).await;
     let with = |prefix: &str| EtcdOptions {
         peers: vec![format!("http://127.0.0.1:{port}")],
         user: Some(("reader".into(), file.path().to_owned())),
@@ -378,7 +373,8 @@ async fn each_peer_is_tried_and_a_lost_one_is_replaced() {
     let server = etcd::source();
     let prefix = etcd::prefix("peers");
     server.put(&format!("{prefix}k"), "v");
-    let (first, second) = (FaultProxy::to(server.port), FaultProxy::to(server.port));
+    let first = FaultProxy::to(server.port);
+    let second = FaultProxy::to(server.port);
     let peers = ["http://127.0.0.1:1".to_owned(), first.url(), second.url()];
     let reads = store(&EtcdOptions {
         peers: peers.to_vec(),
@@ -405,7 +401,8 @@ async fn a_silent_peer_is_abandoned() {
     let server = etcd::source();
     let prefix = etcd::prefix("silent");
     server.put(&format!("{prefix}k"), "v");
-    let (first, second) = (FaultProxy::to(server.port), FaultProxy::to(server.port));
+    let first = FaultProxy::to(server.port);
+    let second = FaultProxy::to(server.port);
     let mut options = EtcdOptions {
         peers: vec![first.url(), second.url()],
         ..raw(server, &prefix)
@@ -455,7 +452,8 @@ async fn reads_continue_on_another_member_after_a_kill() {
 
 #[tokio::test]
 async fn peers_of_two_clusters_are_an_error() {
-    let (new, old) = (etcd::source(), etcd::old());
+    let new = etcd::source();
+    let old = etcd::old();
     let way = FaultProxy::to(new.port);
     let both = EtcdOptions {
         peers: vec![way.url(), old.url()],
@@ -477,8 +475,10 @@ async fn peers_of_two_clusters_are_an_error() {
 /// unreachable for a moment, the stream must not end.
 #[tokio::test]
 async fn peers_that_all_moved_to_another_cluster_are_accepted_on_retry() {
-    let (new, old) = (etcd::source(), etcd::old());
-    let (one, other) = (FaultProxy::to(new.port), FaultProxy::to(new.port));
+    let new = etcd::source();
+    let old = etcd::old();
+    let one = FaultProxy::to(new.port);
+    let other = FaultProxy::to(new.port);
     let peers = vec![one.url(), other.url()];
     let cluster = EtcdCluster::new(&EtcdOptions {
         peers,
@@ -503,7 +503,8 @@ async fn a_certificate_error_is_temporary_once_another_peer_has_answered() {
         ..EtcdSetup::default()
     };
     let server = EtcdServer::start("expired", EtcdRelease::usual(), &setup);
-    let (way, unknown) = (FaultProxy::to(etcd::source().port), server.url());
+    let way = FaultProxy::to(etcd::source().port);
+    let unknown = server.url();
     let peers = EtcdOptions {
         peers: vec![way.url(), unknown],
         ..options(etcd::source(), "/t/")

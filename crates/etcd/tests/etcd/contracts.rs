@@ -25,7 +25,8 @@ fn held(body: &[u8]) -> Vec<u8> {
 }
 
 fn rig_of(server: &'static EtcdServer, layout: DataLayout) -> ConformanceRig {
-    let (prefix, copy) = (etcd::prefix("contracts"), etcd::prefix("copied"));
+    let prefix = etcd::prefix("contracts");
+    let copy = etcd::prefix("copied");
     let cluster = EtcdCluster::new(&EtcdOptions {
         layout,
         ..options(server, &prefix)

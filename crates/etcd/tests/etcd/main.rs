@@ -15,10 +15,8 @@ use driftless_testkit::etcd::EtcdServer;
 use driftless_testkit::timing::timing;
 
 fn options(server: &EtcdServer, prefix: &str) -> EtcdOptions {
-    let (timing, usual) = (
-        timing(),
-        EtcdOptions::new("test", EtcdRole::Source, &[server.url()], prefix),
-    );
+    let timing = timing();
+    let usual = EtcdOptions::new("test", EtcdRole::Source, &[server.url()], prefix);
     EtcdOptions {
         timing,
         dial_timeout: timing.limits.connect,

@@ -181,7 +181,8 @@ async fn every_key_is_scanned_once_for_any_number_of_ranges() {
                     .await
                     .unwrap();
                 assert_eq!(*page.upto(), Position::End);
-                let (most, least) = (2 * wanted.len() / ranges, wanted.len() / ranges / 3);
+                let most = 2 * wanted.len() / ranges;
+                let least = wanted.len() / ranges / 3;
                 assert!(
                     page.len() <= most && page.len() >= least,
                     "{ranges}: {} of {}",
@@ -419,7 +420,8 @@ async fn an_election_never_extends_a_lease_beyond_its_grant() {
 async fn a_key_that_moved_to_a_newer_lease_is_not_lost() {
     for server in etcd::each_version() {
         let prefix = etcd::prefix("moved");
-        let (first, second) = (server.grant(600), server.grant(1_200));
+        let first = server.grant(600);
+        let second = server.grant(1_200);
         for name in ["moved", "gone"] {
             server.put_leased(&format!("{prefix}{name}"), "old", &first);
         }

@@ -26,7 +26,9 @@ async fn up_to(
     head: impl Future<Output = driftless_core::error::Result<Checkpoint>>,
     tail: &mut dyn ChangeStream,
 ) -> Vec<ScannedRow> {
-    let (mut head, mut given, mut rows) = (pin!(head), None, Vec::new());
+    let mut head = pin!(head);
+    let mut given = None;
+    let mut rows = Vec::new();
     let mut reached = Checkpoint::default();
     while given.as_ref().is_none_or(|head| !reached.covers(head)) {
         tokio::select! {
@@ -68,10 +70,8 @@ async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
     const KEYS: usize = 5_000;
     let server = EtcdServer::start("told", EtcdRelease::usual(), &EtcdSetup::default());
     let source = source(&server, "/told/");
-    let (pinned, pool) = (
-        source.snapshot_position().await.unwrap(),
-        BatchPool::new(2, 16 << 10),
-    );
+    let pinned = source.snapshot_position().await.unwrap();
+    let pool = BatchPool::new(2, 16 << 10);
     put_each(&server, "/told/", KEYS).await;
     let mut tail = source.tail(&pinned, &pool).await.unwrap();
     until("the server has sent everything to the watch", || {
@@ -89,12 +89,14 @@ async fn a_compaction_does_not_affect_a_backlog_that_was_already_sent() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "make test-long"]
 async fn no_head_is_reported_before_overdue_leases_are_read_again() {
-    let (server, prefix) = (etcd::source(), etcd::prefix("deaf"));
+    let server = etcd::source();
+    let prefix = etcd::prefix("deaf");
     let lease = server.grant(3);
     server.put_leased(&format!("{prefix}alive"), "v", &lease);
     let mut keeper = server.ctl_command(&["lease", "keep-alive", &lease]);
     let mut keeper = keeper.stdout(std::process::Stdio::null()).spawn().unwrap();
-    let (source, pool) = (source(server, &prefix), BatchPool::new(1, 16 << 10));
+    let source = source(server, &prefix);
+    let pool = BatchPool::new(1, 16 << 10);
     let mut tail = source
         .tail(&source.snapshot_position().await.unwrap(), &pool)
         .await

@@ -93,7 +93,8 @@ fn changes(rows: &[TestChange<'_>]) -> ChangeSelection {
         .encode(&mut body);
         batch.push(*op, false, table, key.as_bytes(), &body, 0);
     }
-    let (batch, mut changes) = (Arc::new(batch), ChangeSelection::default());
+    let batch = Arc::new(batch);
+    let mut changes = ChangeSelection::default();
     let held = changes.hold(&batch);
     for index in 0..rows.len() {
         changes.pick(held, u32::try_from(index).unwrap());
@@ -232,7 +233,8 @@ async fn a_commit_that_arrives_too_early_lands_after_its_predecessor() {
         let rig = into(server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         for round in 0..20u64 {
-            let (first, second) = (round * 2 + 1, round * 2 + 2);
+            let first = round * 2 + 1;
+            let second = round * 2 + 2;
             // The first commit needs new leases before it can be sent, so the second one arrives first.
             let at = now() + 600_000_000 + i64::try_from(round).unwrap() * 10_000_000;
             let older = [
@@ -383,7 +385,8 @@ async fn keys_get_their_own_expiry_back_after_an_election() {
         let rig = into(&server, |_| ());
         let (_, mut writer) = rig.claim(None).await;
         let names: Vec<String> = (0..30).map(|n| format!("/node/{n:02}")).collect();
-        let (begun, at) = (now(), now() + 600_000_000);
+        let begun = now();
+        let at = now() + 600_000_000;
         let rows: Vec<TestChange<'_>> = names
             .iter()
             .map(|name| (ChangeOp::Put, name.as_str(), &b"v"[..], Some(at)))
@@ -608,7 +611,8 @@ async fn a_full_cluster_is_a_temporary_error_with_advice() {
     let rig = into(&server, |_| ());
     let (_, mut writer) = rig.claim(None).await;
     let large = vec![b'v'; 200_000];
-    let (mut number, told) = (1, loop_until_refused(&mut writer, &large).await);
+    let mut number = 1;
+    let told = loop_until_refused(&mut writer, &large).await;
     number += told.0;
     let told = told.1;
     assert_eq!(told.kind(), ErrorKind::Transient, "{told}");

@@ -206,7 +206,8 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     async fn read_from(&mut self, number: u64) -> Result<()> {
-        let (after, end) = (before(number), std::mem::replace(&mut self.start, number));
+        let after = before(number);
+        let end = std::mem::replace(&mut self.start, number);
         let id = self.id.clone();
         let mut log = self
             .repository
@@ -369,10 +370,8 @@ impl<'r> BackupLogSearch<'r> {
 
     /// Returns the listed part `index` of a snapshot.
     pub(super) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<ListedObject> {
-        let (all, name) = (
-            self.parts.get(&snapshot.name)?,
-            part_name(&snapshot.name, index),
-        );
+        let all = self.parts.get(&snapshot.name)?;
+        let name = part_name(&snapshot.name, index);
         all.binary_search_by(|object| object.name.cmp(&name))
             .ok()
             .map(|found| all[found].clone())
@@ -445,7 +444,8 @@ impl<'r> BackupLogSearch<'r> {
             let Some(pages) = part else { return Ok(None) };
             append(&writer, pages, Some(consistent), now).await?;
         }
-        let (mut decoder, mut offset) = (BackupLineDecoder::default(), snapshot.start.offset);
+        let mut decoder = BackupLineDecoder::default();
+        let mut offset = snapshot.start.offset;
         let mut all = stream::iter(0..entries.len())
             .map(|index| self.lines(entries[index].number))
             .buffered(OBJECTS);
@@ -547,10 +547,9 @@ fn begin(
         Error::config("cannot download the backup; set TMPDIR to a folder with room").because(error)
     };
     let folder = TempDir::with_prefix("driftless-").map_err(failed)?;
-    let (disk, keys): (Arc<dyn JournalDisk>, _) = (
-        Arc::new(LocalDisk::temporary(&folder.path().join("journal"))?),
-        JournalKeyring::new(JournalKey::parse(crate::generate_key()?.reveal())?),
-    );
+    let disk: Arc<dyn JournalDisk> =
+        Arc::new(LocalDisk::temporary(&folder.path().join("journal"))?);
+    let keys = JournalKeyring::new(JournalKey::parse(crate::generate_key()?.reveal())?);
     // To compress the rows again would make a restore a quarter slower.
     let (writer, _) = JournalWriter::open(
         Arc::clone(&disk),

@@ -162,10 +162,8 @@ mod tests {
     fn catalog(log: &str) -> BackupLogCatalog {
         let mut catalog = BackupLogCatalog::default();
         for (number, letter) in (1..).zip(log.chars()) {
-            let (series, time) = (
-                letter.to_lowercase().to_string(),
-                Timestamp::from_second(number as i64).unwrap(),
-            );
+            let series = letter.to_lowercase().to_string();
+            let time = Timestamp::from_second(number as i64).unwrap();
             let before = catalog
                 .entries
                 .values()

@@ -158,7 +158,8 @@ impl BackupKeyring {
     /// # Errors
     /// Config, if it is authentic, and has an unknown format.
     pub(super) fn manifest(&self, head: &[u8]) -> Result<Option<(ObjectManifest, u64)>> {
-        let (found, mut rest) = (ManifestStanza(Cell::new(None)), head);
+        let found = ManifestStanza(Cell::new(None));
+        let mut rest = head;
         drop(
             Decryptor::new_buffered(&mut rest)
                 .and_then(|file| file.decrypt([&found as _].into_iter())),

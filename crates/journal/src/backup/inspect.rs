@@ -174,7 +174,8 @@ impl BackupRepository {
             report.damage.push(format!("{name} is {harm}"));
             damaged.insert(snapshot.name.clone());
         }
-        (report.snapshots, search.catalog.damaged_snapshots) = (snapshots.len(), damaged);
+        report.snapshots = snapshots.len();
+        search.catalog.damaged_snapshots = damaged;
         let newest = self.newest_among(&search.parts).await?;
         search.catalog.timeline = newest.as_ref().map(LogEntryManifest::timeline);
         search.read().await?;
@@ -208,8 +209,11 @@ impl BackupRepository {
         after: &str,
         report: &mut BackupVerifyReport,
     ) -> Result<BTreeMap<String, SnapshotInfo>> {
-        let (mut log, mut snapshots) = (self.entries(Some(id), self.log(after)), BTreeMap::new());
-        let (mut first, mut last, mut damaged) = (None, None::<(u64, String)>, BTreeSet::new());
+        let mut log = self.entries(Some(id), self.log(after));
+        let mut snapshots = BTreeMap::new();
+        let mut first = None;
+        let mut last = None::<(u64, String)>;
+        let mut damaged = BTreeSet::new();
         while let Some(logged) = log.try_next().await? {
             let (entry, header, hash) = match logged {
                 LogObject::Entry(entry, header, hash) => (entry, header, hash),
@@ -223,7 +227,8 @@ impl BackupRepository {
                     continue;
                 }
             };
-            let (name, first) = (&header.object.name, *first.get_or_insert(entry.number));
+            let name = &header.object.name;
+            let first = *first.get_or_insert(entry.number);
             report.entries += 1;
             report
                 .warnings

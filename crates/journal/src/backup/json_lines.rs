@@ -109,10 +109,8 @@ impl<'de> Deserialize<'de> for Base64Bytes {
 
 impl<'a> BackupLine<'a> {
     fn new(op: BackupLineKind, key: &'a [u8], body: &[u8], value: Option<&'a [u8]>) -> Self {
-        let (name, text) = (
-            str::from_utf8(key).ok(),
-            value.and_then(|value| str::from_utf8(value).ok()),
-        );
+        let name = str::from_utf8(key).ok();
+        let text = value.and_then(|value| str::from_utf8(value).ok());
         let is_object =
             |text: &&str| text.starts_with('{') && text.ends_with('}') && !text.contains('\n');
         let value = text
@@ -180,7 +178,8 @@ impl BackupLineEncoder {
 
     /// Lets a decoder begin at the next line. Returns its offset.
     pub(super) fn restart(&mut self) -> usize {
-        (self.table, self.partition) = (None, None);
+        self.table = None;
+        self.partition = None;
         self.lines.len()
     }
 
@@ -249,7 +248,8 @@ impl BackupLineEncoder {
 
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
     pub(super) fn row(&mut self, row: RowChange<'_>, partition: Option<&PartitionId>) -> bool {
-        let (mut value, mut expires) = (None, None);
+        let mut value = None;
+        let mut expires = None;
         if let (Some(items), ChangeOp::Put | ChangeOp::Patch) = (&self.items, row.op) {
             if items.is_heartbeat(row) {
                 return false;
@@ -270,10 +270,8 @@ impl BackupLineEncoder {
             ChangeOp::Delete => BackupLineKind::Delete,
             ChangeOp::Clear => BackupLineKind::Clear,
         };
-        let (time, from) = (
-            commit_time(row.at),
-            row.from.map(|from| Base64Bytes(from.to_vec())),
-        );
+        let time = commit_time(row.at);
+        let from = row.from.map(|from| Base64Bytes(from.to_vec()));
         self.rows += u64::from(!row.table.is_pseudo());
         self.latest = self.latest.max(time);
         let line = BackupLine {
@@ -327,7 +325,9 @@ impl BackupLineDecoder {
     }
 
     fn parse(&mut self, lines: &[u8]) -> Option<(Vec<ChangeBatch>, Vec<SavedFile>)> {
-        let (mut batches, mut files, mut table) = (Vec::new(), Vec::new(), Arc::default());
+        let mut batches = Vec::new();
+        let mut files = Vec::new();
+        let mut table = Arc::default();
         let mut batch = ChangeBatch::unpooled();
         for line in serde_json::Deserializer::from_str(str::from_utf8(lines).ok()?)
             .into_iter::<BackupLine<'_>>()
@@ -376,7 +376,8 @@ impl BackupLineDecoder {
                 .as_deref()
                 .map(str::as_bytes)
                 .or(line.key_base64.as_ref().map(|key| &*key.0))?;
-            let (table, from) = (batch.table(&table), line.from.as_ref().map(|from| &*from.0));
+            let table = batch.table(&table);
+            let from = line.from.as_ref().map(|from| &*from.0);
             batch.push_moved(
                 op,
                 false,

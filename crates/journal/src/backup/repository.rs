@@ -152,7 +152,8 @@ impl BackupRepository {
     }
 
     pub(super) async fn parts(&self) -> Result<SnapshotParts> {
-        let (mut parts, mut listing) = (SnapshotParts::new(), self.store.list(SNAPSHOTS, ""));
+        let mut parts = SnapshotParts::new();
+        let mut listing = self.store.list(SNAPSHOTS, "");
         while let Some(object) = listing.try_next().await? {
             let folder = object.name.trim_end_matches(|c| c != '/');
             parts.entry(folder.to_owned()).or_default().push(object);

@@ -146,7 +146,8 @@ impl JournalShipper {
         loop {
             if std::mem::take(&mut session.resume.is_at_gap) {
                 session.entry = self.uploader.new_series();
-                (session.resume.start, session.resume.is_in_transaction) = (None, false);
+                session.resume.start = None;
+                session.resume.is_in_transaction = false;
             }
             let items = self.uploader.items.clone();
             let number = self.uploader.next_number();
@@ -310,7 +311,8 @@ impl JournalShipper {
             self.losses += 1;
         }
 
-        let ((disk, keys), first) = (journal, self.uploader.new_series());
+        let (disk, keys) = journal;
+        let first = self.uploader.new_series();
         let recipients = self.uploader.repository.keys.digest();
         blocking("read the journal", move || {
             let continued = recent.into_iter().find_map(|mut last| {
@@ -356,10 +358,8 @@ impl JournalShipper {
         snapshot: JournalSnapshot,
         start: ReplayStart,
     ) -> Result<()> {
-        let (disk, keys) = (
-            Arc::clone(&session.reader.disk),
-            session.reader.keys.clone(),
-        );
+        let disk = Arc::clone(&session.reader.disk);
+        let keys = session.reader.keys.clone();
         let pages = blocking("read the journal", move || {
             Ok((
                 SnapshotStore::open(&disk, &keys, snapshot, &[])?,
@@ -372,7 +372,9 @@ impl JournalShipper {
         }) {
             self.damaged = Some(snapshot.began);
         }
-        let ((pages, coverage), uploader, mut cluster) = (pages?, &self.uploader, None);
+        let (pages, coverage) = pages?;
+        let uploader = &self.uploader;
+        let mut cluster = None;
         any_row(&pages, |row| {
             cluster = uploader.cluster_in(row);
             Ok(cluster.is_some() || uploader.identity_key().is_none())
@@ -516,7 +518,8 @@ impl ShipSession {
                     is_last: true,
                 });
             }
-            (resume.frame, resume.salt) = (frame, hex::encode(reader.salt()));
+            resume.frame = frame;
+            resume.salt = hex::encode(reader.salt());
         }
         Ok(LogEntryFrames {
             encoder,

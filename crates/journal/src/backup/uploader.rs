@@ -125,8 +125,9 @@ impl BackupUploader {
         let snapshot = self
             .snapshot(frozen.as_deref().unwrap_or(store), start, time)
             .await?;
-        (entry.cluster, entry.snapshot, entry.complete) =
-            (cluster, Some(snapshot.clone()), Some(time));
+        entry.cluster = cluster;
+        entry.snapshot = Some(snapshot.clone());
+        entry.complete = Some(time);
         entry.earliest = Some(time);
         judge(&mut entry.brake, time);
         if entry.brake.hold.is_none() {
@@ -370,11 +371,9 @@ impl BackupUploader {
 
     /// Writes one part. Returns its number of items, and its bytes.
     async fn part(&self, name: String, pages: Vec<ChangeBatch>) -> Result<(u64, u64)> {
-        let (keys, mut encoder, own) = (
-            Arc::clone(&self.repository.keys),
-            BackupLineEncoder::new(self.items.clone()),
-            name.clone(),
-        );
+        let keys = Arc::clone(&self.repository.keys);
+        let mut encoder = BackupLineEncoder::new(self.items.clone());
+        let own = name.clone();
         let (items, object) = blocking("write a backup", move || {
             pages.into_iter().for_each(|page| encoder.page(&page));
             Ok((encoder.rows, keys.seal(&own, None, &encoder.lines)?))
@@ -426,16 +425,15 @@ impl BackupUploader {
                 .cluster
                 .or_else(|| self.head.as_ref()?.0.cluster.clone());
             entry.written = Timestamp::now();
-            let (keys, own, lines) = (
-                Arc::clone(&self.repository.keys),
-                entry.clone(),
-                Arc::clone(&lines),
-            );
+            let keys = Arc::clone(&self.repository.keys);
+            let own = entry.clone();
+            let lines = Arc::clone(&lines);
             let object = blocking("write a backup", move || {
                 keys.seal(&entry_name(own.number), Some(own), &lines)
             })
             .await?;
-            let (name, hash) = (entry_name(entry.number), hash(&object));
+            let name = entry_name(entry.number);
+            let hash = hash(&object);
             if self.repository.create(&name, object).await? {
                 self.head = Some((entry, hash));
                 return Ok(());
@@ -455,7 +453,8 @@ impl BackupUploader {
                 .ok_or_else(conflict)?
             {
                 LogObject::Entry(other, _, Some(found)) => {
-                    let (is_own, is_same) = (other.series == entry.series, found == hash);
+                    let is_own = other.series == entry.series;
+                    let is_same = found == hash;
                     self.head = Some((*other, found));
                     // A request was repeated, or that of a killed process has arrived late.
                     if is_own {

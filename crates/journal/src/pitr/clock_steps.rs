@@ -127,7 +127,8 @@ struct ClockStepTracker {
 impl ClockStepTracker {
     /// Reads the segment at which `reader` begins, up to the frame `last`.
     fn read(&mut self, mut reader: JournalReader, last: u64) -> Result<()> {
-        (self.here.segment, self.here.changes) = (reader.needs(), 0);
+        self.here.segment = reader.needs();
+        self.here.changes = 0;
         if let Some(head) =
             head_of(&*reader.disk, reader.needs())?.filter(|head| went_back(self.latest, head.made))
         {
@@ -164,7 +165,9 @@ impl ClockStepTracker {
 
     fn step_back(&mut self, to: UnixMicros) {
         self.steps.push((self.latest, to));
-        (self.latest, self.here.before, self.previous) = (to, to, None);
+        self.latest = to;
+        self.here.before = to;
+        self.previous = None;
     }
 
     fn advance(&mut self, to: UnixMicros) {

@@ -87,11 +87,9 @@ struct PastState {
 impl ReplaySource {
     /// Creates a source that replays `span`. Reads nothing yet.
     pub fn new(span: ReplaySpan, speed: ReplaySpeed) -> Arc<Self> {
-        let (polled, done, last_error) = (
-            AtomicBool::new(false),
-            CancellationToken::new(),
-            Mutex::default(),
-        );
+        let polled = AtomicBool::new(false);
+        let done = CancellationToken::new();
+        let last_error = Mutex::default();
         Arc::new(Self(Arc::new(PastState {
             span,
             speed,
@@ -169,8 +167,10 @@ impl Source for ReplaySource {
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
-            let (span, from) = (self.0.span.clone(), from.tail());
-            let (own, fill) = (from.clone(), pool.batch_bytes());
+            let span = self.0.span.clone();
+            let from = from.tail();
+            let own = from.clone();
+            let fill = pool.batch_bytes();
             let opened =
                 tokio::task::spawn_blocking(move || SpanReader::open(&span, own, fill)).await;
             let opened =

@@ -151,10 +151,8 @@ fn before_gap(
     time: UnixMicros,
     found: &RecoveryPoint,
 ) -> Result<Option<RecoveryPoint>> {
-    let (at_segment, mut earliest) = (
-        |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first),
-        None,
-    );
+    let at_segment = |first| JournalReader::at_segment(Arc::clone(disk), keys.clone(), first);
+    let mut earliest = None;
     for (index, first) in all.iter().enumerate().rev() {
         let Some(state) = at_segment(*first).initial_state()? else {
             continue;
@@ -171,7 +169,8 @@ fn before_gap(
     let Some((index, state)) = earliest else {
         return Ok(None);
     };
-    let (first, continued) = (all[index], continued_at(disk, keys, all[index]));
+    let first = all[index];
+    let continued = continued_at(disk, keys, all[index]);
     let observed = observed_before(disk, keys, first).filter(|_| index > 0);
     let is_observed = observed.is_some_and(|until| time <= until.max(state.latest));
     if is_observed || (index > 0 && !continued.is_empty()) {
@@ -303,7 +302,8 @@ fn refuse_gap(
     } else {
         instant(state.latest)
     };
-    let (time, to) = (instant(time), instant(made));
+    let time = instant(time);
+    let to = instant(made);
     Err(Error::config(format!(
         "cannot find {time} in the journal: driftless captured nothing between {from} and {to}, so the state at that \
          time is unknown"

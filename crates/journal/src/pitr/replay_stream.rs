@@ -63,8 +63,9 @@ impl PastTail {
         pool: &BatchPool,
         from: Checkpoint,
     ) -> Self {
-        let (pool, span_reader, durable) =
-            (pool.clone(), Some(Box::new(span_reader)), from.clone());
+        let pool = pool.clone();
+        let span_reader = Some(Box::new(span_reader));
+        let durable = from.clone();
         Self {
             shared,
             pool,

@@ -48,7 +48,8 @@ impl SnapshotStore {
         tables: &[Arc<SourceTable>],
     ) -> Result<Self> {
         let mut walk = SnapshotScan::open(disk, keys, snapshot.began)?;
-        let (mut all, mut items) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut items = 0;
         while let Some((page, _)) = walk.next(&snapshot, FILL)? {
             items += page.rows().filter(|row| !row.table.is_pseudo()).count() as u64;
             // An empty page comes from an empty table. The page does not name that table, but the segment defines it.
@@ -61,7 +62,8 @@ impl SnapshotStore {
         }
         // Later changes may have newer definitions of the snapshot's tables. List only the newer ones.
         add_tables(&mut all, tables);
-        let (disk, keys) = (Arc::clone(disk), keys.clone());
+        let disk = Arc::clone(disk);
+        let keys = keys.clone();
         Ok(Self(Arc::new(SnapshotStoreInner {
             disk,
             keys,
@@ -166,7 +168,8 @@ impl SnapshotScan {
                 ReadOutcome::Page(id) if id == snapshot.id => {
                     let frame = self.reader.sequence();
                     if frame != self.frame {
-                        (self.frame, self.rows) = (frame, 0);
+                        self.frame = frame;
+                        self.rows = 0;
                     }
                     let first = self.rows + 1;
                     self.rows += page.len() as u64;
@@ -215,7 +218,8 @@ impl RowStore for SnapshotStore {
         batch: ChangeBatch,
         fill_bytes: usize,
     ) -> BoxedFuture<'a, ChangeBatch> {
-        let (pages, after) = (self.clone(), after.clone());
+        let pages = self.clone();
+        let after = after.clone();
         Box::pin(async move {
             let read =
                 tokio::task::spawn_blocking(move || pages.fill(&after, batch, fill_bytes)).await;

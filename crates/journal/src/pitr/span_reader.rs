@@ -47,7 +47,9 @@ impl SpanReader {
         let mut reader =
             JournalReader::at_segment(Arc::clone(&span.disk), span.keys.clone(), *first);
         reader.from = Some(from.clone());
-        let (through, end, delivered) = (span.through, span.end.clone(), from.clone());
+        let through = span.through;
+        let end = span.end.clone();
+        let delivered = from.clone();
         Ok(Self {
             reader,
             through,

@@ -114,7 +114,8 @@ proptest! {
             all.iter().position(|(at, changes)| *changes > 0 && *at > time).unwrap_or(all.len()) as u32
         };
         let (from, until) = (from.min(until), from.max(until));
-        let (begin, end) = (find(&faulty, &RecoveryTarget::Time(from)), find(&faulty, &RecoveryTarget::Time(until)));
+        let begin = find(&faulty, &RecoveryTarget::Time(from));
+let end = find(&faulty, &RecoveryTarget::Time(until));
         prop_assert_eq!(&begin.at, &at(spot(before(from))));
         prop_assert_eq!(&end.at, &at(spot(before(until))));
         prop_assert_eq!(end.has_more, (before(until) as usize) < all.len());
@@ -183,13 +184,11 @@ fn internal_tables_have_no_time_and_are_not_listed() {
     let writer = open(&faulty, options(400, None));
     let mut batch = ChangeBatch::unpooled();
     batch.begin(&partition(), spot(0), PositionStepping::Ordinal);
-    let (own, beside) = (
-        batch.table(&Arc::default()),
-        batch.table(&Arc::new(SourceTable {
-            name: "!beside".into(),
-            shape: vec![],
-        })),
-    );
+    let own = batch.table(&Arc::default());
+    let beside = batch.table(&Arc::new(SourceTable {
+        name: "!beside".into(),
+        shape: vec![],
+    }));
     batch.push(ChangeOp::Put, false, own, b"0", b"", 5);
     batch.push(ChangeOp::Put, false, beside, b"s", b"7", 0);
     batch.resume_at(spot(1));
@@ -250,7 +249,8 @@ fn replay_can_start_after_a_gap_but_not_within_it() {
     let (faulty, writer) = with_a_gap(&[(1, 1), (2, 1), (3, 1)], "the log was trimmed", 9);
     let other = PartitionId::new("other/2");
     for number in 0..20 {
-        let (key, at) = (number.to_string(), 11 + i64::from(number));
+        let key = number.to_string();
+        let at = 11 + i64::from(number);
         writer
             .append(
                 &put(&other, spot(number), number + 1, key.as_bytes(), b"", at),
@@ -303,7 +303,8 @@ fn a_time_within_a_gap_falls_back_to_the_last_one_that_was_observed() {
     writer.append(&later, 10).unwrap();
     writer.commit().unwrap();
 
-    let (disk, keys) = (disk(&faulty), keys(None));
+    let disk = disk(&faulty);
+    let keys = keys(None);
     for (time, known) in [(1, 1), (4, 4), (5, 5), (6, 5), (8, 5), (11, 11)] {
         assert_eq!(last_observed_time(&disk, &keys, time).unwrap(), known);
         find_point(&disk, &keys, &RecoveryTarget::Time(known), ALL).unwrap();
@@ -459,7 +460,8 @@ async fn snapshot_read_resumes_after_any_row() {
         assert_eq!(rest.upto(), &Position::End);
     }
     for fill in [1, 60, 1000] {
-        let (mut after, mut found) = (Position::Start, Vec::new());
+        let mut after = Position::Start;
+        let mut found = Vec::new();
         while after != Position::End {
             let next = page(&pages, &after, fill).await;
             found.extend(keys_of(&next));
@@ -567,7 +569,8 @@ async fn replay_keeps_the_original_pace_or_a_multiple() {
         );
         let mut tail = past.tail(&at(spot(0)), &pool()).await.unwrap();
         let begun = tokio::time::Instant::now();
-        let (mut upto, mut changes) = (spot(0), 0);
+        let mut upto = spot(0);
+        let mut changes = 0;
         while upto != spot(3) {
             // If the caller drops a wait, nothing is lost. The next call returns all changes that are due by then.
             let Ok(batch) = tokio::time::timeout(Duration::from_millis(1), tail.next()).await
@@ -575,7 +578,8 @@ async fn replay_keeps_the_original_pace_or_a_multiple() {
                 continue;
             };
             let batch = batch.unwrap();
-            (upto, changes) = (batch.upto().clone(), changes + batch.len());
+            upto = batch.upto().clone();
+            changes += batch.len();
         }
         assert_eq!(changes, 4, "{times}x");
         // Changes that are due very soon are returned early.

@@ -218,7 +218,8 @@ impl JournalAppender {
     fn begin(&mut self) {
         let mut round = std::mem::take(&mut self.round);
         self.round.last = round.last;
-        (round.sequence, round.reached) = (self.writer.take(), self.writer.reached());
+        round.sequence = self.writer.take();
+        round.reached = self.writer.reached();
         self.under_way = Some(round);
     }
 
@@ -403,7 +404,8 @@ impl JournalAppender {
         let now = (self.now)();
         match step {
             SnapshotStep::Begin(head, bytes) => {
-                (self.snapshot_bytes, self.unchecked_bytes) = (0, 0);
+                self.snapshot_bytes = 0;
+                self.unchecked_bytes = 0;
                 self.require_room(*bytes)?;
                 self.hub.reset_changes();
                 self.writer.begin_snapshot(head, now)

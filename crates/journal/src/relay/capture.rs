@@ -59,9 +59,11 @@ async fn follow(
     let mut releases = hub.releases();
     let mut look = tokio::time::interval(tick);
     releases.mark_changed();
-    let (mut head_request, mut looks): (Option<PendingHeadRequest<'_>>, u32) = (None, 0);
-    let (mut returning, mut returned, mut is_open) =
-        (pin!(left_out.returning(source, hub, tick)), None, false);
+    let mut head_request: Option<PendingHeadRequest<'_>> = None;
+    let mut looks: u32 = 0;
+    let mut returning = pin!(left_out.returning(source, hub, tick));
+    let mut returned = None;
+    let mut is_open = false;
     loop {
         if let Some(tables) = returned.take_if(|_| !is_open) {
             left_out

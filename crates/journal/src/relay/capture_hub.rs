@@ -106,13 +106,18 @@ impl CaptureHub {
         let release = watch::Sender::new(releases.upto(reached));
         let mut index = FrameIndex::default();
         index.note(reached, sequence);
-        let (ring, reached) = (RecentBatchRing::new(keep), reached.clone());
+        let ring = RecentBatchRing::new(keep);
+        let reached = reached.clone();
         let closed = reached
             .iter()
             .filter(|(_, at)| at.ordinal() == 0)
             .map(|(p, at)| (p.clone(), at.clone()))
             .collect();
-        let (unlisted, end, paused, stopped, snapshot) = (Vec::new(), None, None, false, None);
+        let unlisted = Vec::new();
+        let end = None;
+        let paused = None;
+        let stopped = false;
+        let snapshot = None;
         let state = HubState {
             ring,
             sequence,

@@ -150,17 +150,13 @@ impl JournalRelay {
         snapshot: Option<JournalSnapshot>,
         tail: Box<dyn ChangeStream>,
     ) -> Result<RunningCapture> {
-        let (now, next) = (
-            self.left_out.now.lock().clone(),
-            self.left_out.next.lock().clone(),
-        );
+        let now = self.left_out.now.lock().clone();
+        let next = self.left_out.next.lock().clone();
         if now == next {
             return self.begin(writer, snapshot, tail);
         }
-        let (reached, tables) = (
-            writer.reached(),
-            Vec::from_iter(now.union(&next).map(String::as_str)).join(", "),
-        );
+        let reached = writer.reached();
+        let tables = Vec::from_iter(now.union(&next).map(String::as_str)).join(", ");
         let why = format!("the source's schema has changed in {tables}");
         writer.gap(&partitions(&reached), &why, (self.settings.now)())?;
         self.write_positions(&writer, reached, true).await?;
@@ -197,11 +193,9 @@ impl JournalRelay {
         from: Checkpoint,
         is_continued: bool,
     ) -> Result<()> {
-        let (writer, now, next) = (
-            writer.clone(),
-            (self.settings.now)(),
-            self.left_out.next.lock().clone(),
-        );
+        let writer = writer.clone();
+        let now = (self.settings.now)();
+        let next = self.left_out.next.lock().clone();
         let without = Vec::from_iter(next.iter().cloned());
         blocking("begin the journal", move || {
             if is_continued || !without.is_empty() {

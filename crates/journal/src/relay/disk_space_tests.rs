@@ -20,7 +20,8 @@ const PAGE: usize = 512 << 10;
 /// Creates a table of `COUNT` large rows, one per page. `read` gets the number of pages read so far, including repeated
 /// reads. While `held` is true, the first read of the table does not end.
 fn heap<const COUNT: u64>(read: &Arc<AtomicU64>, held: &Arc<AtomicBool>) -> Arc<dyn RowStore> {
-    let (read, held) = (Arc::clone(read), Arc::clone(held));
+    let read = Arc::clone(read);
+    let held = Arc::clone(held);
     let event = move |page| {
         read.store(page, SeqCst);
         Ok(page != COUNT || !held.load(SeqCst))
@@ -72,7 +73,8 @@ async fn follow(tail: &mut dyn ChangeStream, mut from: u64, upto: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_only_segments_that_no_sink_needs() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, &["a", "b"], None);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
@@ -96,7 +98,9 @@ async fn full_disk_frees_only_segments_that_no_sink_needs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn too_large_snapshot_is_given_up_and_tried_again_later() {
     const FREE: usize = 24 << 20;
-    let (source, disk, read) = (Numbers::new(), FaultyDisk::default(), Arc::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
+    let read = Arc::default();
     disk.room(Some(FREE));
     let relay = relay(
         &source,
@@ -130,7 +134,8 @@ async fn too_large_snapshot_is_given_up_and_tried_again_later() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_a_complete_snapshot() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(
         &source,
         &disk,
@@ -151,7 +156,8 @@ async fn full_disk_frees_a_complete_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_keeps_data_for_a_sink_not_yet_connected() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, &["a", "late"], None);
     let mut a = stream(&relay, "a", 0).await;
     disk.room(Some(20_000));
@@ -167,7 +173,8 @@ async fn full_disk_keeps_data_for_a_sink_not_yet_connected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_sink_can_connect_on_a_full_disk() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, &["a", "new"], None);
     let mut a = stream(&relay, "a", 0).await;
     source.write(300);
@@ -187,8 +194,10 @@ async fn new_sink_can_connect_on_a_full_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_frees_an_unfinished_snapshot() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
-    let (read, held) = (Arc::default(), Arc::new(AtomicBool::new(true)));
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
+    let read = Arc::default();
+    let held = Arc::new(AtomicBool::new(true));
     let relay = relay(&source, &disk, &["a"], Some(heap::<6>(&read, &held)));
     let mut a = stream(&relay, "a", 0).await;
     until("the snapshot has read all rows but the end", || {

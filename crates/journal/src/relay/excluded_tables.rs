@@ -56,7 +56,8 @@ impl ExcludedTables {
         pool: &BatchPool,
     ) -> Result<Box<dyn ChangeStream>> {
         loop {
-            let (mut without, next) = (from.clone(), self.next.lock().clone());
+            let mut without = from.clone();
+            let next = self.next.lock().clone();
             if from.is_within_transaction() && !next.is_subset(&self.now.lock()) {
                 return Err(Error::position_lost(
                     "a table was altered in the middle of a large transaction",

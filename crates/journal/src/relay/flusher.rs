@@ -99,7 +99,8 @@ impl FlushThread {
 
 /// Writes the collected frames, and measures how fast the disk is.
 fn put(writer: &JournalWriter) -> Result<u64> {
-    let (bytes, began) = (writer.under_way(), Instant::now());
+    let bytes = writer.under_way();
+    let began = Instant::now();
     let last = writer.put()?;
     if bytes >= MEASURABLE_BYTES {
         writer.disk_is_quick(bytes as f64 / began.elapsed().as_secs_f64() > PACKING);

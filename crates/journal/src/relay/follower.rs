@@ -87,10 +87,8 @@ impl JournalFollower {
         pool: &BatchPool,
         from: &Checkpoint,
     ) -> Result<Self> {
-        let (stale, from) = (
-            from.stale_tables().map(str::to_owned).collect(),
-            &from.tail(),
-        );
+        let stale = from.stale_tables().map(str::to_owned).collect();
+        let from = &from.tail();
         let mut follower = Self {
             hub: Arc::clone(hub),
             news: hub.news(),
@@ -106,11 +104,9 @@ impl JournalFollower {
             resume_point: None,
             stale,
         };
-        let (disk, keys, start) = (
-            Arc::clone(&follower.disk),
-            follower.keys.clone(),
-            from.clone(),
-        );
+        let disk = Arc::clone(&follower.disk);
+        let keys = follower.keys.clone();
+        let start = from.clone();
         let through = hub.durable().1;
         let found = blocking("find a position in the journal", move || {
             aliases(&disk, &keys, &start, through)
@@ -276,7 +272,8 @@ impl JournalFollower {
                 batch.recount(old, new);
             }
         }
-        let (partition, delivered) = (&batch.partition, self.delivered.get(&batch.partition));
+        let partition = &batch.partition;
+        let delivered = self.delivered.get(&batch.partition);
         if batch.base() > delivered {
             self.read_from = ReadFrom::Nowhere;
             let base = batch.base();
@@ -291,11 +288,9 @@ impl JournalFollower {
     /// Starts to search the journal for the first change that was not returned yet.
     fn start_seek(&self) -> JournalSeekTask {
         let (last, through) = self.hub.durable();
-        let (disk, keys, delivered) = (
-            Arc::clone(&self.disk),
-            self.keys.clone(),
-            self.delivered.clone(),
-        );
+        let disk = Arc::clone(&self.disk);
+        let keys = self.keys.clone();
+        let delivered = self.delivered.clone();
         let resume_point = self.resume_point.clone();
         let joiner = self.aliases.is_empty().then(RunJoiner::default);
         tokio::task::spawn_blocking(move || {

@@ -39,7 +39,8 @@ fn position(change: usize) -> Position {
 
 impl Chain {
     fn new() -> Self {
-        let (written, unnamed) = (watch::Sender::new(0), Mutex::new(0));
+        let written = watch::Sender::new(0);
+        let unnamed = Mutex::new(0);
         Self(Arc::new(Inner {
             written,
             unnamed,
@@ -60,7 +61,8 @@ impl Chain {
 fn batches(written: usize) -> Vec<(PartitionId, Position, Position, Option<usize>)> {
     let mut all = vec![(partition(0), Position::Start, position(0), None)];
     for change in 0..written {
-        let (shard, place) = (change / EACH, change % EACH);
+        let shard = change / EACH;
+        let place = change % EACH;
         all.push((
             partition(shard),
             position(place),
@@ -228,10 +230,12 @@ async fn age(source: &Chain, tail: &mut dyn ChangeStream, sink: &mut Sink) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
-    let (source, disk) = (Chain::new(), FaultyDisk::default());
+    let source = Chain::new();
+    let disk = FaultyDisk::default();
     let lasting = Arc::new(disk.clone()) as Arc<dyn JournalDisk>;
     let of_disk = || reached(&lasting, &JournalKeyring::default()).unwrap();
-    let (relayed, mut sink) = (relay(&source, &disk), Sink::default());
+    let relayed = relay(&source, &disk);
+    let mut sink = Sink::default();
     let journaled = relayed.source("a");
     sink.ledger = journaled.snapshot_position().await.unwrap();
     let mut tail = journaled.tail(&sink.ledger, &pool()).await.unwrap();
@@ -300,7 +304,8 @@ async fn closed_partitions_are_forgotten_after_their_frames_are_removed() {
     );
     // A destination was restored from a backup and does not know these partitions. It cannot continue, but the journal
     // can.
-    let (relayed, before) = (relay(&source, &disk), of_disk());
+    let relayed = relay(&source, &disk);
+    let before = of_disk();
     let mut old = sink.ledger.clone();
     old.retain(|name| *name == partition(4));
     old.advance(&partition(3), &position(4));

@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn forgotten_partition_holds_back_no_frames() {
         let mut index = FrameIndex::default();
-        let (ended, mut with) = (PartitionId::new("a"), at(3));
+        let ended = PartitionId::new("a");
+        let mut with = at(3);
         with.advance(&ended, &Position::End);
         index.note(&with, 10);
         assert_eq!(index.needs(&at(4)), None);

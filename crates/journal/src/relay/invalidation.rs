@@ -63,11 +63,9 @@ impl JournalRelay {
         if let Some((name, from)) = except {
             self.valid_starts.allow(name, from);
         }
-        let (disk, cursor_lock, except) = (
-            self.disk()?,
-            Arc::clone(&self.cursor_lock),
-            except.map(|(name, _)| name.to_owned()),
-        );
+        let disk = self.disk()?;
+        let cursor_lock = Arc::clone(&self.cursor_lock);
+        let except = except.map(|(name, _)| name.to_owned());
         blocking("mark the journal's readers after a gap", move || {
             let _alone = cursor_lock.lock();
             let mut readers = ReaderCursor::all(&*disk)?;
@@ -91,12 +89,10 @@ impl JournalRelay {
         &self,
         (name, from): DestinationCheckpoint<'_>,
     ) -> Result<()> {
-        let (valid_starts, disk, name, from) = (
-            self.valid_starts.clone(),
-            self.disk()?,
-            name.to_owned(),
-            from.clone(),
-        );
+        let valid_starts = self.valid_starts.clone();
+        let disk = self.disk()?;
+        let name = name.to_owned();
+        let from = from.clone();
         let check = move || valid_starts.check(ReaderCursor::of(&*disk, &name)?.as_ref(), &from);
         blocking("find a reader of the journal", check).await
     }
@@ -112,9 +108,11 @@ impl JournalRelay {
         (name, from): DestinationCheckpoint<'_>,
         needs: Option<u64>,
     ) -> Result<()> {
-        let (disk, cursor_lock, name) =
-            (self.disk()?, Arc::clone(&self.cursor_lock), name.to_owned());
-        let (valid_starts, from) = (self.valid_starts.clone(), from.clone());
+        let disk = self.disk()?;
+        let cursor_lock = Arc::clone(&self.cursor_lock);
+        let name = name.to_owned();
+        let valid_starts = self.valid_starts.clone();
+        let from = from.clone();
         blocking("register with the journal", move || {
             let _alone = cursor_lock.lock();
             let reader = ReaderCursor::of(&*disk, &name)?;

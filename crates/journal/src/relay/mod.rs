@@ -342,11 +342,9 @@ impl JournalRelay {
         if let Some((error_kind, why)) = self.broken.get() {
             return Err(Error::new(*error_kind, why.clone()));
         }
-        let (disk, options, keys) = (
-            self.disk()?,
-            (self.settings.options)(),
-            self.settings.keys.clone(),
-        );
+        let disk = self.disk()?;
+        let options = (self.settings.options)();
+        let keys = self.settings.keys.clone();
         let (writer, found, snapshot) = blocking("open the journal", move || {
             let (writer, found) = JournalWriter::open(Arc::clone(&disk), options)?;
             let newest = found.snapshots.last().copied();
@@ -431,11 +429,9 @@ impl JournalRelay {
         let snapshots = self
             .snapshotter(&hub, &requests)
             .map(|snapshotter| tokio::spawn(snapshotter.run()));
-        let (source, left_out, tick) = (
-            Arc::clone(&self.source),
-            Arc::clone(&self.left_out),
-            self.settings.periods.tick,
-        );
+        let source = Arc::clone(&self.source);
+        let left_out = Arc::clone(&self.left_out);
+        let tick = self.settings.periods.tick;
         let capture = tokio::spawn(capture::run(
             source,
             tail,
@@ -490,7 +486,8 @@ impl JournalRelay {
         }
         let begun = self.start_capture(requester).await?;
         let hub = Arc::clone(&running.insert(begun).hub);
-        let (name, pause) = (self.settings.name.clone(), self.settings.periods.retry);
+        let name = self.settings.name.clone();
+        let pause = self.settings.periods.retry;
         tokio::spawn(restart::watch(
             Arc::downgrade(self),
             name,

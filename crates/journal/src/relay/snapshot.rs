@@ -161,15 +161,13 @@ impl SnapshotTaker {
     /// Takes a snapshot whenever the newest one is too old, or lacks a migration.
     async fn keep_fresh(&self) {
         // `needs` is the expected size of the next snapshot, which begins only when there is that much room.
-        let (mut failures, mut needs, mut look) = (
-            0,
-            0,
-            if self.left_out.is_allowed {
-                TableComparisonSchedule::First
-            } else {
-                TableComparisonSchedule::Never
-            },
-        );
+        let mut failures = 0;
+        let mut needs = 0;
+        let mut look = if self.left_out.is_allowed {
+            TableComparisonSchedule::First
+        } else {
+            TableComparisonSchedule::Never
+        };
         let mut rows = 0;
         let mut scanned_at = self.scanned_at().await;
         let mut next_roll_up = 0;
@@ -292,11 +290,9 @@ impl SnapshotTaker {
             .iter()
             .filter_map(|table| Some((table.name.clone(), self.store.stamp(table)?)))
             .collect();
-        let (disk, keys, known) = (
-            Arc::clone(&self.disk),
-            self.keys.clone(),
-            self.hub.snapshot(),
-        );
+        let disk = Arc::clone(&self.disk);
+        let keys = self.keys.clone();
+        let known = self.hub.snapshot();
         let newest = super::blocking("read the newest snapshot", move || {
             // The hub knows none from before a gap.
             let newest = if known.is_some() {
@@ -318,7 +314,8 @@ impl SnapshotTaker {
 
     /// Warns once if two `snapshot_every` intervals pass without a new snapshot.
     async fn warn_if_stale(&self) {
-        let (begun, mut warned) = ((self.now)(), false);
+        let begun = (self.now)();
+        let mut warned = false;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let last = self
@@ -429,7 +426,8 @@ impl SnapshotTaker {
             *taken = SnapshotSize::default();
             match self.take(taken, needs).await? {
                 SnapshotReadOutcome::Whole(_) => {
-                    let (SnapshotSize { rows, bytes, .. }, source) = (*taken, &self.name);
+                    let SnapshotSize { rows, bytes, .. } = *taken;
+                    let source = &self.name;
                     tracing::info!(source, rows, bytes, took = ?begun.elapsed(), "the journal has a new snapshot");
                     return Ok(());
                 }
@@ -543,7 +541,8 @@ impl SnapshotTaker {
         snapshot: u64,
         taken: &mut SnapshotSize,
     ) -> Result<()> {
-        let (pool, mut fill) = (BatchPool::new(1, PAGE_BYTES), PAGE_BYTES);
+        let pool = BatchPool::new(1, PAGE_BYTES);
+        let mut fill = PAGE_BYTES;
         for range in store.ranges(1).await? {
             let partition = PartitionId::new(format!("!snapshot/{snapshot}/{}", range.name));
             let mut after = Position::Start;

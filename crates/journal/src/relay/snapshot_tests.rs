@@ -49,7 +49,9 @@ impl Shelf {
                 .into_iter()
                 .find(|(key, _)| Position::at(key) > *after)
         };
-        let (numbers, pages, event) = (numbers.clone(), AtomicU64::new(0), Arc::new(event));
+        let numbers = numbers.clone();
+        let pages = AtomicU64::new(0);
+        let event = Arc::new(event);
         Arc::new(Self(Arc::new(Board {
             numbers,
             rows,
@@ -64,7 +66,9 @@ impl Shelf {
 
 /// Creates a store with the same `rows` at all times.
 pub(super) fn fixed(rows: Rows, event: Event) -> Arc<dyn RowStore> {
-    let (numbers, pages, event) = (Numbers::new(), AtomicU64::new(0), Arc::new(event));
+    let numbers = Numbers::new();
+    let pages = AtomicU64::new(0);
+    let event = Arc::new(event);
     Arc::new(Shelf(Arc::new(Board {
         numbers,
         rows,
@@ -172,7 +176,9 @@ impl RowStore for Shelf {
                 event,
                 ..
             } = &*self.0;
-            let (numbers, pages, event) = (numbers.clone(), AtomicU64::new(0), Arc::clone(event));
+            let numbers = numbers.clone();
+            let pages = AtomicU64::new(0);
+            let event = Arc::clone(event);
             let board = Board {
                 numbers,
                 rows: *rows,
@@ -226,7 +232,9 @@ fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
         )
         .unwrap()
     };
-    let (mut reader, mut map, mut ended) = (open(), BTreeMap::new(), None);
+    let mut reader = open();
+    let mut map = BTreeMap::new();
+    let mut ended = None;
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     while ended.is_none() {
         let mut batch = ChangeBatch::unpooled();
@@ -246,7 +254,8 @@ fn states(disk: &FaultyDisk, snapshot: JournalSnapshot) -> u64 {
             _ => {}
         }
     }
-    let (mut reader, mut compared) = (open(), 0);
+    let mut reader = open();
+    let mut compared = 0;
     loop {
         let mut batch = ChangeBatch::unpooled();
         match reader.next(&mut batch, usize::MAX, u64::MAX).unwrap() {
@@ -298,7 +307,8 @@ pub(super) fn notes(disk: &FaultyDisk) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_and_later_changes_restore_every_state() {
     for freezes in [false, true] {
-        let (source, disk) = (Numbers::new(), FaultyDisk::default());
+        let source = Numbers::new();
+        let disk = FaultyDisk::default();
         source.write(30);
         // During the snapshot, keys before and after the current page change.
         let event = writes(&source, |page| if page < 8 { 3 } else { 0 });
@@ -318,7 +328,8 @@ async fn snapshot_and_later_changes_restore_every_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_snapshot_is_taken_only_when_the_last_is_old() {
     static NOW: AtomicI64 = AtomicI64::new(1);
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     let begin = || {
         let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
@@ -352,7 +363,8 @@ async fn next_snapshot_is_taken_only_when_the_last_is_old() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_source_ends_only_the_snapshot() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     let broken = Arc::new(AtomicBool::new(true));
     let is = Arc::clone(&broken);
@@ -380,7 +392,8 @@ async fn unreadable_source_ends_only_the_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_change_before_the_view_invalidates_the_snapshot() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     // Change 6 happens between the beginning and the first view, change 9 after the second view.
     source.with(|state| state.moves = [6, 9].into());
@@ -404,7 +417,8 @@ async fn key_change_before_the_view_invalidates_the_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncate_during_the_read_invalidates_the_snapshot() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     source.with(|state| state.clears = [6].into());
     let event = writes(&source, |page| u64::from(page == 2));
@@ -426,7 +440,8 @@ async fn truncate_during_the_read_invalidates_the_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_of_a_view_is_valid_from_its_start() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     let relay = relay(
         &source,
@@ -455,9 +470,11 @@ async fn snapshot_of_a_view_is_valid_from_its_start() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(20);
-    let (reached, full) = (Arc::new(AtomicBool::new(false)), disk.clone());
+    let reached = Arc::new(AtomicBool::new(false));
+    let full = disk.clone();
     let told = Arc::clone(&reached);
     let event: Event = Box::new(move |page| {
         if page == 3 && !told.swap(true, SeqCst) {
@@ -514,7 +531,8 @@ async fn full_disk_delays_a_snapshot_and_a_stop_cancels_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gap_causes_a_new_snapshot_at_once() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     let store = |broken: bool| {
         let event: Event = Box::new(move |_| {
@@ -559,7 +577,8 @@ async fn gap_causes_a_new_snapshot_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let snapshots = Some(SnapshotSettings {
         is_vital: None,
         store: Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true))),
@@ -607,7 +626,8 @@ async fn snapshot_is_skipped_if_it_would_outrun_a_sink() {
 async fn retention_keeps_only_the_snapshots_it_needs() {
     static NOW: AtomicI64 = AtomicI64::new(1);
     const PERIOD: i64 = 3_600_000_000;
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     let store = Shelf::store(&source, false, |_| {}, Box::new(|_| Ok(true)));
     let settings = RelaySettings {

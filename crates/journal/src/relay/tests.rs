@@ -104,7 +104,8 @@ impl Source for Numbers {
         pool: &'a BatchPool,
     ) -> BoxedFuture<'a, Box<dyn ChangeStream>> {
         Box::pin(async move {
-            let (from, head) = (number(from), *self.0.head.borrow());
+            let from = number(from);
+            let head = *self.0.head.borrow();
             let lost = self.with(|state| state.lost.max(state.released));
             if from < lost || from > head {
                 return Err(Error::position_lost(format!(
@@ -148,7 +149,8 @@ impl ChangeStream for Counting {
             batch.begin(&partition(), position(self.at), PositionStepping::Ordinal);
             let table = batch.table(&Arc::new(SourceTable::default()));
             self.at += 1;
-            let (key, value) = (format!("{}", self.at % 7), format!("value-{}", self.at));
+            let key = format!("{}", self.at % 7);
+            let value = format!("value-{}", self.at);
             let at = self.at;
             let (moves, clears) = self
                 .numbers
@@ -293,10 +295,12 @@ async fn refused(relay: &Arc<JournalRelay>, name: &str, from: u64) -> ErrorKind 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_streams_share_one_reader_of_the_source() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(3);
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
-    let (a, b) = (relay.source("a"), relay.source("b"));
+    let a = relay.source("a");
+    let b = relay.source("b");
     assert_eq!(a.snapshot_position().await.unwrap(), at(3));
     source.write(2);
     let snapshot_position = b.snapshot_position().await.unwrap();
@@ -304,10 +308,8 @@ async fn two_streams_share_one_reader_of_the_source() {
         (3..=5).contains(&number(&snapshot_position)),
         "the journal has this position: {snapshot_position}"
     );
-    let (mut a, mut b) = (
-        a.tail(&at(3), &pool()).await.unwrap(),
-        b.tail(&snapshot_position, &pool()).await.unwrap(),
-    );
+    let mut a = a.tail(&at(3), &pool()).await.unwrap();
+    let mut b = b.tail(&snapshot_position, &pool()).await.unwrap();
     source.write(5);
     take(a.as_mut(), 3, 10).await;
     take(b.as_mut(), number(&snapshot_position), 10).await;
@@ -328,7 +330,8 @@ async fn two_streams_share_one_reader_of_the_source() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_stream_delays_no_other_and_resumes_from_the_journal() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
@@ -352,7 +355,8 @@ async fn stalled_stream_delays_no_other_and_resumes_from_the_journal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn capture_resumes_at_the_end_of_the_journal() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let first = relay(&source, &disk, AckPolicy::Journal, &["a"]);
     let mut a = stream(&first, "a", 0).await;
     source.write(50);
@@ -375,7 +379,8 @@ async fn capture_resumes_at_the_end_of_the_journal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sink_ahead_of_the_journal_resumes_from_its_own_position() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(5);
     let first = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     drop(stream(&first, "a", 5).await);
@@ -392,7 +397,8 @@ async fn sink_ahead_of_the_journal_resumes_from_its_own_position() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_that_lost_changes_after_the_journal_is_a_gap() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let first = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let mut a = stream(&first, "a", 0).await;
     source.write(10);
@@ -426,7 +432,8 @@ async fn source_that_lost_changes_after_the_journal_is_a_gap() {
 /// The new history soon reaches positions that a destination already had in the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_source_is_a_gap_for_every_stream() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let first = relay(&source, &disk, AckPolicy::Journal, &["a", "b"]);
     source.write(20);
     for name in ["a", "b"] {
@@ -472,7 +479,8 @@ async fn restored_source_is_a_gap_for_every_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_capture_ends_its_followers_and_restarts_on_demand() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "b"]);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
@@ -493,7 +501,8 @@ async fn failed_capture_ends_its_followers_and_restarts_on_demand() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_pauses_reading_until_there_is_room() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let a = relay.source("a");
     let mut tail = a.tail(&at(0), &pool()).await.unwrap();
@@ -518,7 +527,8 @@ async fn full_disk_pauses_reading_until_there_is_room() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strained_source_is_released_by_the_journal() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a", "away"]);
     let mut a = stream(&relay, "a", 0).await;
     source.write(20);
@@ -538,7 +548,8 @@ async fn strained_source_is_released_by_the_journal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_fsync_ends_the_stream_without_a_retry() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let mut a = stream(&relay, "a", 0).await;
     source.write(1);
@@ -557,7 +568,8 @@ async fn failed_fsync_ends_the_stream_without_a_retry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_capture_without_followers_is_retried_until_stopped() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Journal, &["a"]);
     let a = relay.source("a");
     let snapshot_position = a.snapshot_position().await.unwrap();
@@ -600,7 +612,8 @@ async fn failed_capture_without_followers_is_retried_until_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tail_can_be_reopened_while_its_position_is_saved() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let mut first = stream(&relay, "a", 0).await;
     for round in 0..3 {
@@ -623,7 +636,8 @@ async fn tail_can_be_reopened_while_its_position_is_saved() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_get_only_what_the_journal_holds() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = relay(&source, &disk, AckPolicy::Sink, &["a"]);
     let mut a = stream(&relay, "a", 0).await;
     source.write(3);
@@ -641,7 +655,8 @@ async fn followers_get_only_what_the_journal_holds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_during_a_sync_are_delivered_once_and_in_order() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     // The frames are small, and little memory is left for them, so that every code path runs.
     let options = || JournalOptions {
         frame_bytes: 300,
@@ -655,7 +670,8 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
     let relay = JournalRelay::new(Arc::new(source.clone()), settings);
     let mut a = stream(&relay, "a", 0).await;
     let mut b = stream(&relay, "b", 0).await;
-    let (mut a_has, mut b_has) = (0, 0);
+    let mut a_has = 0;
+    let mut b_has = 0;
     for round in 1..=20 {
         disk.hold(true);
         source.write(3);
@@ -687,7 +703,8 @@ async fn changes_during_a_sync_are_delivered_once_and_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_reads_from_a_slow_disk_still_advance() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     let relay = JournalRelay::new(
         Arc::new(source.clone()),
         settings(&disk, AckPolicy::Sink, &["a", "b"]),
@@ -725,7 +742,8 @@ async fn interrupted_reads_from_a_slow_disk_still_advance() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sink_at_an_unknown_idle_position_gets_all_later_changes() {
-    let (source, disk) = (Numbers::new(), FaultyDisk::default());
+    let source = Numbers::new();
+    let disk = FaultyDisk::default();
     source.write(10);
     source.with(|state| state.is_near_limit = true);
     let a = relay(&source, &disk, AckPolicy::Sink, &["a"]);

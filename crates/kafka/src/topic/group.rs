@@ -95,7 +95,8 @@ fn has(list: &TopicPartitionList, index: usize) -> bool {
 impl GroupConsumer {
     /// Joins the group of `topic`, on a thread that runs until [`GroupConsumer::leave`].
     pub(crate) fn join(topic: &KafkaTopic) -> Result<Arc<Self>> {
-        let (name, options) = (topic.cluster.group(), &topic.options);
+        let name = topic.cluster.group();
+        let options = &topic.options;
         let attempt = format!(
             "join consumer group {name} at {}",
             options.connection.brokers
@@ -121,7 +122,8 @@ impl GroupConsumer {
         consumer
             .subscribe(&[&options.topic])
             .map_err(|error| consumer.context().translate_error(&attempt, &error))?;
-        let (member, topic) = (Arc::clone(&group), options.topic.clone());
+        let member = Arc::clone(&group);
+        let topic = options.topic.clone();
         drop(connect::blocking(move || {
             member.serve(&consumer, &topic);
             drop(consumer);
@@ -132,8 +134,9 @@ impl GroupConsumer {
     }
 
     fn serve(&self, consumer: &BaseConsumer<ClientCallbacks<RebalanceContext>>, topic: &str) {
-        let (context, mut committed, mut logged) =
-            (consumer.context(), Instant::now(), String::new());
+        let context = consumer.context();
+        let mut committed = Instant::now();
+        let mut logged = String::new();
         while self
             .assignments
             .iter()

@@ -284,11 +284,14 @@ impl KafkaTopic {
 
     /// Counts a record that a reader skips, unless another reader has got that far. Logs fewer and fewer of them.
     pub(crate) fn reject(&self, record: &BorrowedMessage<'_>) {
-        let (topic, partition, offset) = (record.topic(), record.partition(), record.offset());
+        let topic = record.topic();
+        let partition = record.partition();
+        let offset = record.offset();
         let mut rejected = self.rejected.lock();
         let (next, count) = rejected.entry((topic.to_owned(), partition)).or_default();
         if offset >= *next {
-            (*next, *count) = (offset + 1, *count + 1);
+            *next = offset + 1;
+            *count += 1;
             self.count_rejected(1);
             if count.is_power_of_two() {
                 let what = "skipping records of another program, which are forged, malformed or replayed; revoke its \
@@ -370,8 +373,10 @@ impl KafkaTopic {
                 .during(self.cluster.attempt("read", &name)));
         }
         // Decode only the last state: there may be thousands that compaction has not removed yet.
-        let (mut newest, mut seal, mut plain, mut has_rejected) =
-            (Vec::new(), self.state_seal(), Vec::new(), false);
+        let mut newest = Vec::new();
+        let mut seal = self.state_seal();
+        let mut plain = Vec::new();
+        let mut has_rejected = false;
         reader.read_to(&[(0, end)], |record| {
             let key = std::str::from_utf8(record.key().unwrap_or_default()).unwrap_or_default();
             let table = key

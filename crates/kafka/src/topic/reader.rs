@@ -72,7 +72,8 @@ impl PartitionReader {
         from: &[PartitionOffset],
         prefetch: usize,
     ) -> Result<Self> {
-        let (mut cursors, mut list) = (BTreeMap::new(), TopicPartitionList::new());
+        let mut cursors = BTreeMap::new();
+        let mut list = TopicPartitionList::new();
         for &(partition, next) in from {
             let (first, end_at_open) = cluster.offsets(topic, partition)?;
             let next = next.max(first);
@@ -87,10 +88,8 @@ impl PartitionReader {
             let added = list.add_partition_offset(topic, partition, Offset::Offset(next));
             added.map_err(|_| Error::bug("cannot set the offset at which a consumer starts"))?;
         }
-        let (queued, fetched) = (
-            (prefetch >> 10).max(1024).to_string(),
-            (prefetch / 2).max(1 << 20).to_string(),
-        );
+        let queued = (prefetch >> 10).max(1024).to_string();
+        let fetched = (prefetch / 2).max(1 << 20).to_string();
         let properties = [
             ("auto.offset.reset", "earliest"),
             ("enable.partition.eof", "true"),
@@ -109,7 +108,8 @@ impl PartitionReader {
                 .context()
                 .translate_error(&cluster.attempt("read", topic), &error)
         })?;
-        let (cluster, topic) = (Arc::clone(cluster), topic.to_owned());
+        let cluster = Arc::clone(cluster);
+        let topic = topic.to_owned();
         Ok(Self {
             cluster,
             topic,
@@ -154,7 +154,8 @@ impl PartitionReader {
     ) -> Result<PollResult> {
         match self.consumer.poll(wait) {
             Some(Ok(record)) => {
-                let (partition, offset) = (record.partition(), record.offset());
+                let partition = record.partition();
+                let offset = record.offset();
                 let attempt = || {
                     format!(
                         "read offset {offset} in partition {partition} of topic {}",
@@ -163,14 +164,16 @@ impl PartitionReader {
                 };
                 each(&record).map_err(|error| error.during(attempt()))?;
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
-                    (cursor.next, cursor.is_at_end) = (offset + 1, false);
+                    cursor.next = offset + 1;
+                    cursor.is_at_end = false;
                 }
                 self.waiting_since = None;
                 return Ok(PollResult::Record);
             }
             Some(Err(KafkaError::PartitionEOF(partition))) => {
                 if let Some(cursor) = self.cursors.get_mut(&partition) {
-                    (cursor.next, cursor.is_at_end) = (cursor.next.max(cursor.end_at_open), true);
+                    cursor.next = cursor.next.max(cursor.end_at_open);
+                    cursor.is_at_end = true;
                 }
             }
             Some(Err(error))
@@ -241,7 +244,9 @@ pub(crate) fn open<'r>(
     record: &'r BorrowedMessage<'_>,
     plain: &'r mut Vec<u8>,
 ) -> Option<UnsealedRecord<'r>> {
-    let (mut headers, mut value, mut size) = (ptr::null_mut(), ptr::null(), 0);
+    let mut headers = ptr::null_mut();
+    let mut value = ptr::null();
+    let mut size = 0;
     // SAFETY: each call fills its results if it succeeds. The record owns the value, and nothing changes its headers.
     let found = unsafe {
         (rd_kafka_message_headers(record.ptr(), &mut headers) == NO_ERROR

@@ -127,10 +127,9 @@ impl CloudSigner {
         &self,
         attributes: &ObjectAttributes,
     ) -> (object_store::Attributes, TagSet) {
-        let ([mut headers, mut metadata], mut tags) = (
-            [&attributes.headers, &attributes.metadata].map(|pairs| self.sendable(pairs)),
-            TagSet::default(),
-        );
+        let [mut headers, mut metadata] =
+            [&attributes.headers, &attributes.metadata].map(|pairs| self.sendable(pairs));
+        let mut tags = TagSet::default();
         attributes
             .tags
             .iter()

@@ -194,7 +194,9 @@ impl ListingRequest {
         requests: &BucketHttpClient,
         marker: &ListingMarker,
     ) -> Result<(Vec<ListedVersion>, Option<ListingMarker>)> {
-        let (from, after, mut headers) = (given(&marker.0), given(&self.after), Vec::new());
+        let from = given(&marker.0);
+        let after = given(&self.after);
+        let mut headers = Vec::new();
         let mut query = match requests.cloud {
             CloudSigner::S3 { .. } => {
                 headers.push((
@@ -264,7 +266,8 @@ mod tests {
             [version("a", "1"), marker, version("b", "3")].concat(),
             version("b", "2") + &version("c", "4"),
         ];
-        let (mut pending, mut objects) = (None, Vec::new());
+        let mut pending = None;
+        let mut objects = Vec::new();
         for page in pages {
             let page: ListingPage = quick_xml::de::from_str(&format!(
                 "<ListVersionsResult>{page}</ListVersionsResult>"

@@ -243,10 +243,8 @@ impl BucketStore {
 
     /// Reads a range of an object. Only that of an empty object may be empty.
     async fn get(&self, object: &ListedObject, range: Range<u64>) -> Result<(HeaderMap, Bytes)> {
-        let (attempt, key) = (
-            format!("read {}/{}", self.settings, object.name),
-            self.key(&object.name),
-        );
+        let attempt = format!("read {}/{}", self.settings, object.name);
+        let key = self.key(&object.name);
         let headers = [
             (
                 "if-match",
@@ -331,7 +329,8 @@ impl BucketStore {
 
     /// Completes an upload in Azure. `object_store` would send neither the attributes nor a condition.
     async fn put_block_list(&self, upload: &PartedUpload, blocks: Vec<String>) -> Result<bool> {
-        let (requests, key) = (&self.clients().await?.requests, &self.key(&upload.name));
+        let requests = &self.clients().await?.requests;
+        let key = &self.key(&upload.name);
         let blocks = blocks
             .iter()
             .map(|id| format!("<Latest>{}</Latest>", BASE64_STANDARD.encode(id)));
@@ -399,7 +398,8 @@ impl ObjectStorage for BucketStore {
                 .filter(|name| **name >= *after)
                 .map(|name| ListedObject { name, ..object })))
         };
-        let (attempt, layout) = (format!("list {}", self.settings), self.settings.layout);
+        let attempt = format!("list {}", self.settings);
+        let layout = self.settings.layout;
         let listing = ListingRequest {
             attempt,
             layout,
@@ -429,14 +429,10 @@ impl ObjectStorage for BucketStore {
         length: u64,
     ) -> BoxedFuture<'a, (Bytes, ObjectAttributes)> {
         Box::pin(async move {
-            let ((headers, bytes), requests) = (
-                self.get(object, 0..length).await?,
-                &self.clients().await?.requests,
-            );
-            let (attempt, key) = (
-                format!("read the tags of {}/{}", self.settings, object.name),
-                self.key(&object.name),
-            );
+            let (headers, bytes) = self.get(object, 0..length).await?;
+            let requests = &self.clients().await?.requests;
+            let attempt = format!("read the tags of {}/{}", self.settings, object.name);
+            let key = self.key(&object.name);
             Ok((
                 bytes,
                 requests
@@ -624,7 +620,8 @@ impl ObjectStorage for BucketStore {
     fn findings(&self) -> BoxedFuture<'_, Vec<CheckFinding>> {
         Box::pin(async {
             let name = self.settings.to_string();
-            let (exists, s3) = (self.exists().await?, &self.clients().await?.s3);
+            let exists = self.exists().await?;
+            let s3 = &self.clients().await?.s3;
             if let Some(s3) = s3
                 && let Some(error) = s3.try_write(&name, &self.settings.prefix).await
             {

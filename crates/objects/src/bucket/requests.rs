@@ -117,16 +117,14 @@ impl BucketHttpClient {
         attempt: &str,
         request: &BucketRequest<'_>,
     ) -> Result<(HeaderMap, Bytes)> {
-        let (
-            BucketRequest {
-                method,
-                key,
-                query,
-                headers,
-                body,
-            },
-            failed,
-        ) = (request, |error| translated(attempt, &error));
+        let BucketRequest {
+            method,
+            key,
+            query,
+            headers,
+            body,
+        } = request;
+        let failed = |error| translated(attempt, &error);
         let query = query.iter().filter_map(|(name, value)| {
             Some(format!("{name}={}", utf8_percent_encode((*value)?, QUERY)))
         });

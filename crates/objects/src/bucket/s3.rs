@@ -248,7 +248,8 @@ impl S3Extensions {
     /// Returns an error if the store denies a conditional `PUT`, or has none. Sends one that can have no effect: at AWS
     /// its condition cannot hold, and everywhere its checksums are wrong.
     pub(super) async fn try_write(&self, name: &str, prefix: &str) -> Option<CheckFinding> {
-        let (key, mut headers) = (format!("{prefix}{UNFINISHED}"), checksum_headers(""));
+        let key = format!("{prefix}{UNFINISHED}");
+        let mut headers = checksum_headers("");
         let (condition, tag) = if self.is_aws {
             ("if-match", "\"0\"")
         } else {

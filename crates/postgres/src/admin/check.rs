@@ -95,7 +95,8 @@ async fn try_destination(
         findings.push(missing);
         return Ok(());
     }
-    let (client, slot) = (endpoint.borrow().await?, options.slot());
+    let client = endpoint.borrow().await?;
+    let slot = options.slot();
     let (facts, writable) = tokio::try_join!(
         check_settings::ServerSettings::read(&client, &slot),
         check_sink::writable(&client)

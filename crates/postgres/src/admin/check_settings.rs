@@ -57,7 +57,8 @@ impl ServerSettings {
             for row in rows {
                 settings.insert(row.try_get(0)?, row.try_get(1)?);
             }
-            let (slots, senders) = (row.try_get(0)?, row.try_get(1)?);
+            let slots = row.try_get(0)?;
+            let senders = row.try_get(1)?;
             Ok(Self {
                 settings,
                 slots,
@@ -178,7 +179,8 @@ impl ServerSettings {
 /// Checks whether driftless supports the server's version.
 pub(crate) fn version(facts: &ServerSettings) -> CheckFinding {
     let number = facts.number("server_version_num");
-    let (major, minor) = (number / 10_000, number % 10_000);
+    let major = number / 10_000;
+    let minor = number % 10_000;
     if major >= 13 {
         CheckFinding::note(format!("the server is PostgreSQL {major}.{minor}"))
     } else {

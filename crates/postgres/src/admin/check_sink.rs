@@ -165,7 +165,8 @@ const REPLICA_TRIGGERS: &str = "\
 async fn replica_triggers(client: &Client) -> Result<Vec<CheckFinding>> {
     let rows = client.rows(REPLICA_TRIGGERS, &[]).await.map_err(failed)?;
     let finding = |row: &tokio_postgres::Row| {
-        let (what, fix): (String, String) = (row.try_get(0)?, row.try_get(1)?);
+        let what: String = row.try_get(0)?;
+        let fix: String = row.try_get(1)?;
         Ok(CheckFinding::warning(
             format!(
                 "{what} acts on the rows that driftless writes: it may change them, or refuse them"
@@ -241,10 +242,13 @@ pub(crate) async fn rights(
          from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace \
          where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' \
            and n.nspname not in ('information_schema', 'driftless') order by 1, 2";
-    let (mut findings, mut owners) = (Vec::new(), BTreeSet::new());
+    let mut findings = Vec::new();
+    let mut owners = BTreeSet::new();
     for row in client.rows(sql, &[]).await.map_err(failed)? {
         let get = |column: usize| row.try_get::<_, bool>(column).map_err(failed);
-        let (may, teleport, usage) = (get(2)?, get(3)?, get(4)?);
+        let may = get(2)?;
+        let teleport = get(3)?;
+        let usage = get(4)?;
         let table = TableName {
             schema: row.try_get(0).map_err(failed)?,
             name: row.try_get(1).map_err(failed)?,

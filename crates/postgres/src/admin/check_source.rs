@@ -269,10 +269,8 @@ async fn check_publication(
          pg_catalog.pg_is_in_recovery()";
     let failed = |error| translate(&error, "look up the role's rights on the database");
     let row = client.row(sql, &[]).await.map_err(failed)?;
-    let (create, standby): (bool, bool) = (
-        row.try_get(0).map_err(failed)?,
-        row.try_get(1).map_err(failed)?,
-    );
+    let create: bool = row.try_get(0).map_err(failed)?;
+    let standby: bool = row.try_get(1).map_err(failed)?;
     if standby {
         let what =
             format!("{outdated}, and this server is a standby: only `clone` can read from it");

@@ -68,7 +68,8 @@ pub(crate) async fn create_if_missing(
     let Some(client) = maintenance_session_if_missing(endpoint).await? else {
         return Ok(());
     };
-    let (name, statement) = (&endpoint.info().dbname, statement(endpoint, layout));
+    let name = &endpoint.info().dbname;
+    let statement = statement(endpoint, layout);
     let missing = format!("cannot open database {name:?} at the destination: it does not exist");
     if layout == DataLayout::Raw {
         let advice = "create it with the source's encoding and collation";
@@ -79,10 +80,8 @@ pub(crate) async fn create_if_missing(
         // Another process has just created it.
         Err(error) if error.code() == Some(&SqlState::DUPLICATE_DATABASE) => {}
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-            let (owner, why) = (
-                quoted(&endpoint.info().user),
-                format!("{missing}, and the role may not create it"),
-            );
+            let owner = quoted(&endpoint.info().user);
+            let why = format!("{missing}, and the role may not create it");
             return Err(Error::config(format!(
                 "{why}; run as a role with CREATEDB: {statement} owner {owner}"
             )));

@@ -76,7 +76,8 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<PublicationSt
         let name: QueryParameters<'_> = &[&name];
         let (row, published) = tokio::join!(client.first_row(own, name), client.rows(sql, name));
         let Some(row) = row? else { return Ok(None) };
-        let (mut tables, mut entries) = (BTreeMap::new(), BTreeMap::new());
+        let mut tables = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for row in published? {
             let table = TableName {
                 schema: row.try_get(0)?,
@@ -85,12 +86,10 @@ pub async fn inspect(client: &Client, name: &str) -> Result<Option<PublicationSt
             entries.insert(table.clone(), row.try_get(3)?);
             tables.insert(table, row.try_get(2)?);
         }
-        let (all_tables, complete, version, schemas) = (
-            row.try_get(0)?,
-            row.try_get(1)?,
-            row.try_get(2)?,
-            row.try_get(3)?,
-        );
+        let all_tables = row.try_get(0)?;
+        let complete = row.try_get(1)?;
+        let version = row.try_get(2)?;
+        let schemas = row.try_get(3)?;
         Ok(Some(PublicationState {
             all_tables,
             schemas,

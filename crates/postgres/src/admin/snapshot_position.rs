@@ -268,10 +268,8 @@ async fn wait_until_visible(client: &Client) -> Result<()> {
     let Some(next) = next_transaction_id(client).await? else {
         return Ok(());
     };
-    let (mut logged_at, waits) = (
-        Instant::now(),
-        WaitGuard::logged_by_caller("open transactions of the source to end"),
-    );
+    let mut logged_at = Instant::now();
+    let waits = WaitGuard::logged_by_caller("open transactions of the source to end");
     while !have_ended(client, next).await? {
         if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();

@@ -231,7 +231,8 @@ async fn check_generated_column(
     ours: &GeneratedColumn,
     count: bool,
 ) -> Result<Option<UncomparedData>> {
-    let (name, table) = (&ours.column.name, theirs.full_name());
+    let name = &ours.column.name;
+    let table = theirs.full_name();
     let quoted = theirs.table_name();
     let is_ordinary = theirs.column(name).is_some();
     let same = theirs

@@ -313,7 +313,8 @@ pub async fn sequences(
     tables: &[u32],
     patterns: &[TablePattern],
 ) -> Result<FoundSequences> {
-    let (mut found, mut readable) = (FoundSequences::default(), Vec::new());
+    let mut found = FoundSequences::default();
+    let mut readable = Vec::new();
     let mut all = read::sequences(client, tables).await?;
     all.extend(read::free_sequences(client, patterns).await?);
     for (sequence, may_read) in all {

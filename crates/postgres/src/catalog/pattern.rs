@@ -83,9 +83,11 @@ impl std::fmt::Display for TablePattern {
 /// Whether `pattern` matches the whole `text`. After a mismatch, the search backtracks only to the last `*`. So it
 /// takes at most as many steps as the product of both lengths.
 fn glob(pattern: &str, text: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) =
-        (pattern.chars().collect(), text.chars().collect());
-    let (mut p, mut t, mut star) = (0, 0, None);
+    let pattern: Vec<char> = pattern.chars().collect();
+    let text: Vec<char> = text.chars().collect();
+    let mut p = 0;
+    let mut t = 0;
+    let mut star = None;
     while t < text.len() {
         match pattern.get(p) {
             Some('*') => {
@@ -101,7 +103,8 @@ fn glob(pattern: &str, text: &str) -> bool {
                     return false;
                 };
                 star = Some((after, taken + 1));
-                (p, t) = (after + 1, taken + 1);
+                p = after + 1;
+                t = taken + 1;
             }
         }
     }

@@ -193,16 +193,20 @@ pub(super) async fn matching(
     patterns: &[TablePattern],
 ) -> Result<(Vec<u32>, Vec<UnsupportedTable>)> {
     let rows = query(client, NAMES, &[]).await?;
-    let (mut oids, mut refused) = (Vec::new(), Vec::new());
+    let mut oids = Vec::new();
+    let mut refused = Vec::new();
     let mut used = vec![false; patterns.len()];
     let mut excluded = Vec::new();
     for row in &rows {
-        let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
-        let (kind, partition): (char, bool) = (letter(row, 3)?, get(row, 4)?);
+        let schema: &str = get(row, 1)?;
+        let name: &str = get(row, 2)?;
+        let kind: char = letter(row, 3)?;
+        let partition: bool = get(row, 4)?;
         let mut exact = false;
         for (pattern, used) in patterns.iter().zip(&mut used) {
             if pattern.matches(schema, name) {
-                (*used, exact) = (true, exact || pattern.is_exact());
+                *used = true;
+                exact = exact || pattern.is_exact();
             }
         }
         if patterns
@@ -258,10 +262,13 @@ pub(super) async fn matching(
     add_children(&rows, &[], &mut excluded)?;
     let mut tables = Vec::with_capacity(oids.len());
     for row in &rows {
-        let (oid, schema, name): (u32, &str, &str) = (get(row, 0)?, get(row, 1)?, get(row, 2)?);
-        let (is_table, partition): (bool, bool) =
-            (matches!(letter(row, 3)?, 'r' | 'p'), get(row, 4)?);
-        let (covered, table) = (oids.contains(&oid), name::text(schema, name));
+        let oid: u32 = get(row, 0)?;
+        let schema: &str = get(row, 1)?;
+        let name: &str = get(row, 2)?;
+        let is_table: bool = matches!(letter(row, 3)?, 'r' | 'p');
+        let partition: bool = get(row, 4)?;
+        let covered = oids.contains(&oid);
+        let table = name::text(schema, name);
         if covered && is_table && !partition {
             tables.push(oid);
         }
@@ -294,8 +301,10 @@ fn add_children(rows: &[Row], patterns: &[TablePattern], oids: &mut Vec<u32>) ->
     loop {
         let before = oids.len();
         for row in rows {
-            let (oid, parents): (u32, Vec<u32>) = (get(row, 0)?, get(row, 5)?);
-            let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
+            let oid: u32 = get(row, 0)?;
+            let parents: Vec<u32> = get(row, 5)?;
+            let schema: &str = get(row, 1)?;
+            let name: &str = get(row, 2)?;
             if patterns
                 .iter()
                 .any(|pattern| pattern.excludes() && pattern.matches(schema, name))
@@ -317,7 +326,8 @@ pub(super) async fn named(client: &Client, shapes: &[TableShape]) -> Result<Vec<
     let rows = query(client, NAMES, &[]).await?;
     let mut oids = Vec::new();
     for row in &rows {
-        let (schema, name): (&str, &str) = (get(row, 1)?, get(row, 2)?);
+        let schema: &str = get(row, 1)?;
+        let name: &str = get(row, 2)?;
         let is_named = shapes
             .iter()
             .any(|shape| shape.schema == schema && shape.name == name);
@@ -346,14 +356,12 @@ pub(super) async fn tables(
         ask(TABLES),
         TypeCatalog::read(client, tables)
     );
-    let (columns, indexes, constraints, sequences, tables, types) = (
-        columns?,
-        indexes?,
-        constraints?,
-        sequences?,
-        tables?,
-        types?,
-    );
+    let columns = columns?;
+    let indexes = indexes?;
+    let constraints = constraints?;
+    let sequences = sequences?;
+    let tables = tables?;
+    let types = types?;
     let mut parts: BTreeMap<u32, PartialTableShape> = BTreeMap::new();
     let of = |row: &Row| get::<u32>(row, 0);
     for row in &columns {

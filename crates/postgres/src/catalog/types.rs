@@ -82,7 +82,8 @@ pub(crate) struct TypeCatalog(BTreeMap<u32, CatalogType>);
 impl TypeCatalog {
     /// Reads the types of the columns of `tables`, and the types that they consist of.
     pub(super) async fn read(client: &Client, mut tables: TableSelection<'_>) -> Result<Self> {
-        let (mut types, mut unread) = (BTreeMap::new(), Vec::<u32>::new());
+        let mut types = BTreeMap::new();
+        let mut unread = Vec::<u32>::new();
         for _ in 0..MAX_DEPTH {
             unread.retain(|oid| *oid != 0 && !types.contains_key(oid));
             if unread.is_empty() && matches!(tables, TableSelection::Oids([])) {
@@ -149,7 +150,8 @@ impl TypeCatalog {
         {
             self.add_needed(*part, types);
         }
-        let (schema, name) = (one.schema.clone(), one.name.clone());
+        let schema = one.schema.clone();
+        let name = one.name.clone();
         types.extend(one.definition.clone().map(|kind| UserType {
             oid,
             schema,
@@ -160,13 +162,16 @@ impl TypeCatalog {
 }
 
 fn of_row(row: &tokio_postgres::Row) -> Result<CatalogType> {
-    let (kind, is_of_extension, is_standalone) = (letter(row, 3)?, get(row, 10)?, get(row, 15)?);
+    let kind = letter(row, 3)?;
+    let is_of_extension = get(row, 10)?;
+    let is_standalone = get(row, 15)?;
     let definition = match kind {
         _ if is_of_extension => None,
         'e' => Some(UserTypeKind::Enum(get(row, 11)?)),
         'c' if is_standalone => {
-            let (names, kinds, collations): (Vec<String>, Vec<String>, Vec<_>) =
-                (get(row, 12)?, get(row, 13)?, get(row, 18)?);
+            let names: Vec<String> = get(row, 12)?;
+            let kinds: Vec<String> = get(row, 13)?;
+            let collations: Vec<_> = get(row, 18)?;
             let fields = names.into_iter().zip(kinds).zip(collations);
             Some(UserTypeKind::Composite(
                 fields

@@ -113,7 +113,8 @@ async fn scram(
     offered: &AuthenticationSaslBody,
     credentials: &LoginCredentials<'_>,
 ) -> Result<(), QueryError> {
-    let (mut plain, mut plus) = (false, false);
+    let mut plain = false;
+    let mut plus = false;
     let mut mechanisms = offered.mechanisms();
     while let Some(mechanism) = mechanisms.next().map_err(|_| protocol_violation())? {
         plain |= mechanism == sasl::SCRAM_SHA_256;

@@ -98,10 +98,8 @@ impl PostgresConnector {
             .find(|secret| dsn_parser::escaped(secret.first()) == conn_string)
             .cloned();
         let plain = Self::from_info(parse(conn_string)?, options.auth_mode, &options.pipeline);
-        let (pool, login) = (
-            options.pool.clone(),
-            format!("{} {conn_string}", options.pipeline).into(),
-        );
+        let pool = options.pool.clone();
+        let login = format!("{} {conn_string}", options.pipeline).into();
         Ok(Self(Arc::new(ConnectorInner {
             configured,
             pool,

@@ -447,11 +447,9 @@ impl ConnectionParameters {
                 .map(|v| v.split(',').map(|one| one.trim().to_owned()).collect())
                 .unwrap_or_default()
         };
-        let (hosts, addresses, ports) = (
-            list(self.take("host")),
-            list(self.take("hostaddr")),
-            list(self.take("port")),
-        );
+        let hosts = list(self.take("host"));
+        let addresses = list(self.take("hostaddr"));
+        let ports = list(self.take("port"));
         let count = hosts.len().max(addresses.len()).max(1);
         if count > HOSTS_MAX {
             return Err(wrong("host", "names more than 64 servers"));

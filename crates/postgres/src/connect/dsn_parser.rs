@@ -223,7 +223,8 @@ fn read_url(rest: &str) -> Result<DsnPairs> {
                 "a parameter after the question mark has a second `=`; write it as %3D",
             ));
         }
-        let (key, value) = (decode(key)?, decode(value)?);
+        let key = decode(key)?;
+        let value = decode(value)?;
         // This is JDBC's form, which libpq also accepts.
         match (key.as_str(), value.as_str()) {
             ("ssl", "true") => pairs.push(("sslmode".into(), "require".into())),
@@ -250,7 +251,8 @@ fn is_cut_within_password(path: &str, query: &str) -> bool {
 }
 
 fn read_hosts(text: &str, pairs: &mut DsnPairs) -> Result<()> {
-    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
     for one in text.split(',') {
         let (host, port) = if let Some(rest) = one.strip_prefix('[') {
             let (host, rest) = rest

@@ -27,14 +27,13 @@ impl PostgresConnector {
     }
 
     async fn pass_settings_to(&self, command: &mut Command) -> Result<()> {
-        let (info, tls) = (self.info(), &self.info().tls);
+        let info = self.info();
+        let tls = &self.info().tls;
         let list = |part: fn(&HostTarget) -> String| {
             Some(info.targets.iter().map(part).collect::<Vec<_>>().join(","))
         };
-        let (path, text) = (
-            |path: &Path| path.display().to_string(),
-            |text: &str| Some(text.to_owned()),
-        );
+        let path = |path: &Path| path.display().to_string();
+        let text = |text: &str| Some(text.to_owned());
         let roots = match &tls.roots {
             TrustedRoots::File(file) => Some(path(file)),
             TrustedRoots::DefaultFile(Some(file)) if file.exists() => Some(path(file)),

@@ -83,7 +83,8 @@ impl SessionPool {
         settings: SessionSettings,
         prepared: PreparedSession,
     ) -> PooledSession {
-        let (pool, expires) = (Arc::downgrade(&self.idle), Instant::now() + LIFE);
+        let pool = Arc::downgrade(&self.idle);
+        let expires = Instant::now() + LIFE;
         let session = PooledSession {
             client: prepared.client,
             pid: prepared.pid,

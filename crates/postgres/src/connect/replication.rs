@@ -133,7 +133,8 @@ impl ReplicationConn {
         frontend::query(sql, &mut message)
             .map_err(|_| Error::bug("the command holds a zero byte"))?;
         self.send(&message).await?;
-        let (mut rows, mut refused) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut refused = None;
         loop {
             match self.receive().await? {
                 Message::DataRow(body) => rows.push(text_row(&body)?),

@@ -103,10 +103,8 @@ impl PgDumpArchive {
         client: &Client,
         without: &[TableName],
     ) -> Result<Self> {
-        let (file, mut dump) = (
-            NamedTempFile::new().map_err(cannot_run)?,
-            command("pg_dump"),
-        );
+        let file = NamedTempFile::new().map_err(cannot_run)?;
+        let mut dump = command("pg_dump");
         database.configure(&mut dump).await?;
         let application = format!(
             "driftless pg_dump {}",
@@ -153,7 +151,8 @@ impl PgDumpArchive {
 
     /// Returns the command that reads only `entries`, and a file that must outlive it.
     fn reader_of(&self, entries: &[&TocEntry]) -> Result<(Command, NamedTempFile)> {
-        let (mut restore, list) = (self.reader(), NamedTempFile::new().map_err(cannot_run)?);
+        let mut restore = self.reader();
+        let list = NamedTempFile::new().map_err(cannot_run)?;
         let numbers: Vec<_> = entries.iter().map(|entry| entry.id.to_string()).collect();
         std::fs::write(&list, numbers.join("\n")).map_err(cannot_run)?;
         restore.arg("--use-list").arg(list.path());
@@ -206,7 +205,9 @@ impl PgDumpArchive {
             .spawn()
             .map_err(cannot_run)?;
         let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).split(b'\n');
-        let (mut refused, mut done, mut failure) = (Vec::new(), 0, None);
+        let mut refused = Vec::new();
+        let mut done = 0;
+        let mut failure = None;
         loop {
             let _waits = WaitGuard::on(format!(
                 "pg_restore, which has finished {done} of {} objects",

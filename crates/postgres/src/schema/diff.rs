@@ -231,7 +231,8 @@ pub(crate) fn to_fit(source: &TableShape, sink: &TableShape) -> Option<String> {
         .collect();
     let mut all = Vec::new();
     for column in &source.columns {
-        let (name, kind) = (quoted(&column.name), &column.type_name);
+        let name = quoted(&column.name);
+        let kind = &column.type_name;
         let is_twin = |old: &&ColumnShape| {
             old.type_name == *kind && place(sink, old) == place(source, column)
         };
@@ -327,10 +328,8 @@ pub(super) fn alterations(source: &TableShape, sink: &TableShape) -> Option<Stri
         }
     }
     for column in &source.columns {
-        let (name, other) = (
-            quoted(&column.name),
-            &sink.columns[sink.column(&column.name)?],
-        );
+        let name = quoted(&column.name);
+        let other = &sink.columns[sink.column(&column.name)?];
         if column.default != other.default {
             let how = column.default.as_ref().map_or_else(
                 || "drop default".to_owned(),
@@ -360,14 +359,10 @@ pub(super) fn alterations(source: &TableShape, sink: &TableShape) -> Option<Stri
         .iter()
         .filter(|one| !is_kept(&one.column.name));
     all.extend(added.map(|GeneratedColumn { column, is_virtual }| {
-        let (name, collation) = (
-            quoted(&column.name),
-            name::collate(column.collation.as_deref()),
-        );
-        let (formula, kind) = (
-            column.default.as_deref().unwrap_or_default(),
-            if *is_virtual { "virtual" } else { "stored" },
-        );
+        let name = quoted(&column.name);
+        let collation = name::collate(column.collation.as_deref());
+        let formula = column.default.as_deref().unwrap_or_default();
+        let kind = if *is_virtual { "virtual" } else { "stored" };
         let required = if column.not_null { " not null" } else { "" };
         format!(
             "add {name} {}{collation} generated always as ({formula}) {kind}{required}",

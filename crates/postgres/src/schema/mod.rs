@@ -140,10 +140,8 @@ impl DumpCache {
             .iter()
             .map(|(name, one)| (name.text(), one.oid))
             .collect();
-        let (state, major) = (
-            format!("{} {oids:?} {listed:?}", get::<i64>(&row, 0)?),
-            get(&row, 1)?,
-        );
+        let state = format!("{} {oids:?} {listed:?}", get::<i64>(&row, 0)?);
+        let major = get(&row, 1)?;
         if let Some((_, archive)) = self.1.lock().clone().filter(|(known, _)| *known == state) {
             return Ok((archive, major));
         }
@@ -165,7 +163,8 @@ impl DumpCache {
             .filter(|entry| entry.kind == "TABLE")
         {
             if let Some(table) = tables.get(&entry.oid) {
-                (entry.schema, entry.name) = (table.schema.clone(), table.name.clone());
+                entry.schema = table.schema.clone();
+                entry.name = table.name.clone();
             }
         }
         archive.others = toc::select(&mut archive.entries, patterns, |entry| match &*entry.kind {
@@ -368,10 +367,8 @@ impl SchemaSync {
         session: &WriterSession,
         entries: &[&TocEntry],
     ) -> Result<Vec<CheckFinding>> {
-        let (source, oids) = (
-            self.source.0.borrow().await?,
-            entries.iter().map(|entry| entry.oid).collect::<Vec<_>>(),
-        );
+        let source = self.source.0.borrow().await?;
+        let oids = entries.iter().map(|entry| entry.oid).collect::<Vec<_>>();
         let roles: Vec<String> = source.values(ROLES, &[&oids]).await.map_err(failed)?;
         source.give_back();
         let names = |name: fn(&TocEntry) -> Option<&str>| {
@@ -403,7 +400,8 @@ impl SchemaSync {
         shapes: &[Arc<TableShape>],
         may_drop: bool,
     ) -> Result<bool> {
-        let (sink, mut all) = (&*session.client, self.inventory(session, shapes).await?);
+        let sink = &*session.client;
+        let mut all = self.inventory(session, shapes).await?;
         all.refuse_repartitioned()?;
         let stale: Vec<_> = all
             .stale()
@@ -440,10 +438,8 @@ impl SchemaSync {
             .restore(session, shapes, SchemaStage::Tables)
             .await?
             .unwrap_or_default();
-        let (all, source) = (
-            self.inventory(session, shapes).await?,
-            self.source.0.borrow().await?,
-        );
+        let all = self.inventory(session, shapes).await?;
+        let source = self.source.0.borrow().await?;
         if let Some((name, _)) = all
             .missing()
             .iter()

@@ -183,7 +183,8 @@ fn statement(entry: &TocEntry) -> String {
         }
         // The server checks the right to create a schema before it sees that there is one.
         ("SCHEMA", _) => {
-            let (name, sql) = (literal(&quoted(&entry.name)), literal(sql));
+            let name = literal(&quoted(&entry.name));
+            let sql = literal(sql);
             unless(
                 &format!("to_regnamespace({name}) is not null"),
                 &format!("execute {sql}"),

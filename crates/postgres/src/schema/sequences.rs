@@ -46,10 +46,8 @@ impl SchemaSync {
         how: SchemaAlignment,
         with_missing: bool,
     ) -> Result<Vec<CheckFinding>> {
-        let (source, oids) = (
-            self.source.0.borrow().await?,
-            shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>(),
-        );
+        let source = self.source.0.borrow().await?;
+        let oids = shapes.iter().map(|shape| shape.oid).collect::<Vec<_>>();
         let all = catalog::sequences(&source, &oids, &self.patterns)
             .await
             .inspect(|_| source.give_back())?;
@@ -92,8 +90,9 @@ impl SchemaSync {
             }
         }
         for row in ask(OBSTACLES, |one| one.last).await? {
-            let (what, advice, exists): (String, String, bool) =
-                (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+            let what: String = get(&row, 0)?;
+            let advice: String = get(&row, 1)?;
+            let exists: bool = get(&row, 2)?;
             let level = if exists {
                 FindingSeverity::Error
             } else {

@@ -165,7 +165,8 @@ pub(super) fn select(
     let by_id: HashMap<_, _> = all.iter().map(|entry| (entry.id, entry)).collect();
     // Only `*` matches the empty name. The catalog does not know which extensions the bodies of functions need.
     let has_whole_schema = all.iter().any(|entry| covers(patterns, &entry.schema, ""));
-    let (mut chosen, mut count) = (BTreeSet::<u32>::new(), None);
+    let mut chosen = BTreeSet::<u32>::new();
+    let mut count = None;
     while count.replace(chosen.len()) != Some(chosen.len()) {
         for entry in all.iter().filter(|entry| !left_out.contains(&entry.id)) {
             let mut parents = entry

@@ -23,10 +23,8 @@ pub(crate) async fn align(
     let Some(schema) = destination.source_schema() else {
         return Ok(Vec::new());
     };
-    let (session, mut shapes) = (
-        WriterSession::for_schema(destination).await?,
-        build::shapes(tables)?,
-    );
+    let session = WriterSession::for_schema(destination).await?;
+    let mut shapes = build::shapes(tables)?;
     if destination.is_schema_manual {
         return schema.align_sequences(&session, &shapes, how, true).await;
     }
@@ -54,14 +52,12 @@ pub(crate) async fn align(
     if shapes.is_empty() {
         return Ok(Vec::new());
     }
-    let (stage, mut found) = (
-        if how == SchemaAlignment::Live {
-            SchemaStage::Live
-        } else {
-            SchemaStage::Consistent
-        },
-        Vec::new(),
-    );
+    let stage = if how == SchemaAlignment::Live {
+        SchemaStage::Live
+    } else {
+        SchemaStage::Consistent
+    };
+    let mut found = Vec::new();
     let mut note = |result: Result<bool>| match result {
         Err(error)
             if matches!(

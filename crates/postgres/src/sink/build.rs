@@ -46,10 +46,8 @@ pub(crate) async fn lost(
     let shapes = shapes(tables)?;
     destination.load_fits(&session.client).await?;
     for (shape, target) in shapes.iter().zip(targets(&session, &shapes).await) {
-        let (target, before) = (
-            target.map_err(|error| error.in_tables([shape.full_name()]))?,
-            destination.fitted(&shape.full_name()),
-        );
+        let target = target.map_err(|error| error.in_tables([shape.full_name()]))?;
+        let before = destination.fitted(&shape.full_name());
         let is_unfilled = |target: &DestinationTable| {
             before.is_some_and(|before| !unfilled(target, shape, &before).is_empty())
         };
@@ -123,7 +121,8 @@ pub(super) async fn prepare(
         } else {
             next
         };
-    let (load, shapes) = (next == UpcomingRowOrigin::Load, shapes(tables)?);
+    let load = next == UpcomingRowOrigin::Load;
+    let shapes = shapes(tables)?;
     if let Some(schema) = destination
         .schema()
         .filter(|_| next == UpcomingRowOrigin::Resync)
@@ -340,7 +339,8 @@ pub(crate) async fn settle(
             )
             .in_tables([shape.full_name()])
         };
-        let (mut refused, table_sql) = (Vec::new(), shape.table_name().to_string());
+        let mut refused = Vec::new();
+        let table_sql = shape.table_name().to_string();
         for statement in create::keys(&shape)
             .into_iter()
             .chain([format!("analyze {table_sql}")])

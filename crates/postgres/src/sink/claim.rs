@@ -166,7 +166,8 @@ async fn raise_epoch(
     layout: DataLayout,
     claim: &LaneClaim,
 ) -> Result<LaneTakeover> {
-    let (client, begun) = (&session.client, Instant::now());
+    let client = &session.client;
+    let begun = Instant::now();
     let broken = |error| translate(&error, claim);
     loop {
         let known = ledger::inspect(client, &claim.pipeline).await?;
@@ -177,7 +178,8 @@ async fn raise_epoch(
         let taken = under_lock(session, layout, claim).await;
         match taken.inspect_err(|_| client.send("rollback")) {
             Ok(taken) => {
-                let (pipeline, lane) = (claim.pipeline.as_str(), i32::from(claim.lane));
+                let pipeline = claim.pipeline.as_str();
+                let lane = i32::from(claim.lane);
                 client
                     .run_all(&[
                         ("commit", &[]),
@@ -226,7 +228,8 @@ async fn under_lock(
     layout: DataLayout,
     claim: &LaneClaim,
 ) -> Result<LaneTakeover> {
-    let (client, pipeline) = (&session.client, claim.pipeline.as_str());
+    let client = &session.client;
+    let pipeline = claim.pipeline.as_str();
     let broken = |error| translate(&error, claim);
     let text = "select from driftless.lane where pipeline = $1 and lane = $2 for update";
     let lock = async {
@@ -265,11 +268,9 @@ async fn record_claim(
     claim: &LaneClaim,
     takeover: &LaneTakeover,
 ) -> Result<(), tokio_postgres::Error> {
-    let (pipeline, lane, epoch) = (
-        claim.pipeline.as_str(),
-        i32::from(claim.lane),
-        takeover.lane.epoch.cast_signed(),
-    );
+    let pipeline = claim.pipeline.as_str();
+    let lane = i32::from(claim.lane);
+    let epoch = takeover.lane.epoch.cast_signed();
     if takeover.resets {
         ledger::delete_lanes(client, pipeline).await?;
     }
@@ -309,9 +310,8 @@ pub(crate) async fn swap_control(
     new: &str,
 ) -> Result<bool> {
     let session = destination.endpoint.borrow().await?;
-    let (client, broken) = (&*session, |error| {
-        translate(&error, "write the control record")
-    });
+    let client = &*session;
+    let broken = |error| translate(&error, "write the control record");
     // With this lock, `forget` cannot drop the schema in the meantime.
     let (primary, begun, locked, is_complete) = tokio::join!(
         refuse_standby(client),

@@ -69,7 +69,9 @@ impl KeepaliveSession {
                 client
             }
         };
-        let (name, lane, epoch) = (pipeline.as_str(), i32::from(lane), epoch.cast_signed());
+        let name = pipeline.as_str();
+        let lane = i32::from(lane);
+        let epoch = epoch.cast_signed();
         client
             .query_typed(
                 INCREMENT,

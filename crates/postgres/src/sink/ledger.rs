@@ -125,7 +125,8 @@ pub async fn inspect(client: &Client, pipeline: &PipelineId) -> Result<Option<Pi
         return Ok(None);
     };
     for row in keepalives.map_err(broken)? {
-        let (lane, epoch): (i32, i64) = (get(&row, 0)?, get(&row, 1)?);
+        let lane: i32 = get(&row, 0)?;
+        let epoch: i64 = get(&row, 1)?;
         let lane = usize::try_from(lane)
             .ok()
             .and_then(|lane| record.lanes.get_mut(lane));
@@ -157,17 +158,16 @@ pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<Pipel
             name
         ),
     );
-    let (manifest, lanes, positions) = (
-        manifest.map_err(broken)?,
-        lanes.map_err(broken)?,
-        positions.map_err(broken)?,
-    );
+    let manifest = manifest.map_err(broken)?;
+    let lanes = lanes.map_err(broken)?;
+    let positions = positions.map_err(broken)?;
     let Some(row) = manifest else { return Ok(None) };
     let record = PipelineRecord::from_manifest(get::<String>(&row, 0)?.as_bytes());
     let mut record =
         record.map_err(|error| error.during(format!("read the record of pipeline {pipeline}")))?;
     for row in lanes {
-        let (epoch, number) = (unsigned(get(&row, 1)?)?, unsigned(get(&row, 2)?)?);
+        let epoch = unsigned(get(&row, 1)?)?;
+        let number = unsigned(get(&row, 2)?)?;
         *record.lane_mut(get::<i32>(&row, 0)?)? = LaneRecord {
             epoch,
             number,
@@ -175,8 +175,9 @@ pub async fn read(client: &Client, pipeline: &PipelineId) -> Result<Option<Pipel
         };
     }
     for row in positions {
-        let (lane, partition, position): (i32, String, String) =
-            (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+        let lane: i32 = get(&row, 0)?;
+        let partition: String = get(&row, 1)?;
+        let position: String = get(&row, 2)?;
         record
             .lane_mut(lane)?
             .checkpoint

@@ -155,7 +155,8 @@ impl<'a> DestinationSurvey<'a> {
             }
             _ => {}
         }
-        let (mut misfits, ordinary) = (target.misfits(shape, &[]), not_generated(&target, shape));
+        let mut misfits = target.misfits(shape, &[]);
+        let ordinary = not_generated(&target, shape);
         if next == UpcomingRowOrigin::Load {
             misfits.extend(ordinary);
         } else if !ordinary.is_empty() {

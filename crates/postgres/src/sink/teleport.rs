@@ -110,7 +110,8 @@ pub(crate) async fn create_tables(session: &WriterSession) -> Result<()> {
             .batch_execute(&create::table(&kv(schema), true)?)
             .await
             .map_err(broken)?;
-        let (entry, end) = (CheckpointEntry::Replaced.id(), Position::End.to_string());
+        let entry = CheckpointEntry::Replaced.id();
+        let end = Position::End.to_string();
         client
             .rows(REPLACED, &[&qualified(schema, "kv"), &entry.as_str(), &end])
             .await

@@ -333,7 +333,8 @@ impl PgStore {
         }
         let sampled_pages = SAMPLE * count as u64;
         let percent = (sampled_pages as f64 * 100.0 / pages.max(1) as f64).min(100.0);
-        let (mut stream, mut cursors) = (self.select(&plan.sample(percent)).await?, Vec::new());
+        let mut stream = self.select(&plan.sample(percent)).await?;
+        let mut cursors = Vec::new();
         while let Some(row) = stream.next().await? {
             plan.order
                 .cursor_of_all(|index| field(&row, index), cursors.push_mut(Vec::new()))?;
@@ -422,7 +423,8 @@ impl PgStore {
             Some(stream) => stream,
             None => self.open(&plan, &bounds, after, limit).await?,
         };
-        let (before, index) = (batch.len(), batch.table(&plan.table));
+        let before = batch.len();
+        let index = batch.table(&plan.table);
         let mut scratch = RowBuffers::default();
         let mut ended = false;
         // If the store is not frozen, each page has its own statement. Read its answer to the end, unless the rows are

@@ -393,30 +393,31 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn number_cursors_preserve_order(a: (i64, i32, i16), b: (i64, i32, i16)) {
-            let order = order(&[INT8, INT4, INT2]);
-            let cursor = |(x, y, z): (i64, i32, i16)| cursor(&order, &[&x.to_be_bytes(), &y.to_be_bytes(), &z.to_be_bytes()]);
-            prop_assert_eq!(cursor(a).cmp(&cursor(b)), a.cmp(&b));
-        }
+            #[test]
+            fn number_cursors_preserve_order(a: (i64, i32, i16), b: (i64, i32, i16)) {
+                let order = order(&[INT8, INT4, INT2]);
+                let cursor = |(x, y, z): (i64, i32, i16)| cursor(&order, &[&x.to_be_bytes(), &y.to_be_bytes(), &z.to_be_bytes()]);
+                prop_assert_eq!(cursor(a).cmp(&cursor(b)), a.cmp(&b));
+            }
 
-        #[test]
-        fn byte_cursors_preserve_order(
-            a in (proptest::collection::vec(0u8..3, 0..4), proptest::collection::vec(0u8..3, 0..4)),
-            b in (proptest::collection::vec(0u8..3, 0..4), proptest::collection::vec(0u8..3, 0..4)),
-        ) {
-            let order = order(&[BYTEA, BYTEA]);
-            let (ca, cb) = (cursor(&order, &[&a.0, &a.1]), cursor(&order, &[&b.0, &b.1]));
-            prop_assert_eq!(ca.cmp(&cb), a.cmp(&b));
-            let literals = [&a.0, &a.1].map(|part| format!("'\\x{}'::pg_catalog.bytea", hex::encode(part)));
-            prop_assert_eq!(order.literals(&ca).unwrap(), literals);
-        }
+            #[test]
+            fn byte_cursors_preserve_order(
+                a in (proptest::collection::vec(0u8..3, 0..4), proptest::collection::vec(0u8..3, 0..4)),
+                b in (proptest::collection::vec(0u8..3, 0..4), proptest::collection::vec(0u8..3, 0..4)),
+            ) {
+                let order = order(&[BYTEA, BYTEA]);
+                let ca = cursor(&order, &[&a.0, &a.1]);
+    let cb = cursor(&order, &[&b.0, &b.1]);
+                prop_assert_eq!(ca.cmp(&cb), a.cmp(&b));
+                let literals = [&a.0, &a.1].map(|part| format!("'\\x{}'::pg_catalog.bytea", hex::encode(part)));
+                prop_assert_eq!(order.literals(&ca).unwrap(), literals);
+            }
 
-        #[test]
-        fn arbitrary_cursor_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
-            for oids in [&[INT8, TEXT][..], &[TEXT, DATE], &[BYTEA, BOOL], &[TIMESTAMPTZ], &[TIME, OID], &[1700]] {
-                drop(order(oids).compare(">", &bytes));
+            #[test]
+            fn arbitrary_cursor_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+                for oids in [&[INT8, TEXT][..], &[TEXT, DATE], &[BYTEA, BOOL], &[TIMESTAMPTZ], &[TIME, OID], &[1700]] {
+                    drop(order(oids).compare(">", &bytes));
+                }
             }
         }
-    }
 }

@@ -197,8 +197,10 @@ impl TableReadPlan {
     /// key, counted from 1. The server sorts first, and only then reads each row's large values. So a caller that stops
     /// early spares the server the large values of the remaining rows.
     pub(crate) fn get(&self, in_order: bool) -> (String, Vec<Type>) {
-        let (mut parameters, mut names, mut conditions, mut types) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut parameters = Vec::new();
+        let mut names = Vec::new();
+        let mut conditions = Vec::new();
+        let mut types = Vec::new();
         for (index, column) in self.key_columns().enumerate() {
             let cast = if column.binary {
                 String::new()

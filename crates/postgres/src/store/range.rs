@@ -23,10 +23,8 @@ impl RangeBounds {
     /// Returns the name of this range of `table`.
     pub(crate) fn name(&self, table: &str) -> String {
         let table = if table.is_empty() { TELEPORT } else { table };
-        let (from, to) = (
-            self.from.as_deref().unwrap_or_default(),
-            self.to.as_deref().unwrap_or_default(),
-        );
+        let from = self.from.as_deref().unwrap_or_default();
+        let to = self.to.as_deref().unwrap_or_default();
         format!("{table}/{}", store::between(from, to))
     }
 

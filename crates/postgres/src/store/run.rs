@@ -178,8 +178,11 @@ impl PgStore {
             .await
             .map_err(failed)?;
         let mut rows = std::pin::pin!(rows);
-        let (before, table) = (batch.len(), batch.table(&plan.table));
-        let (mut scratch, mut passed, mut skipped) = (RowBuffers::default(), 0, 0);
+        let before = batch.len();
+        let table = batch.table(&plan.table);
+        let mut scratch = RowBuffers::default();
+        let mut passed = 0;
+        let mut skipped = 0;
         while let Some(row) = rows.try_next().await.map_err(failed)? {
             if batch.len() > before && batch.bytes() >= most {
                 skipped += row.raw_size_bytes();

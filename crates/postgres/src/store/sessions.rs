@@ -146,7 +146,8 @@ impl Drop for SnapshotSession {
             }
             return;
         }
-        let (endpoint, pid) = (self.sessions.0.endpoint.clone(), member.pid);
+        let endpoint = self.sessions.0.endpoint.clone();
+        let pid = member.pid;
         // Without a runtime, the process is about to exit. The server then ends the query at its next write.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {

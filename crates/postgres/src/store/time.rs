@@ -18,7 +18,8 @@ pub(crate) fn date(days: i64) -> String {
 /// Writes a time of day, given in microseconds since midnight.
 pub(crate) fn time(micros: i64) -> String {
     let seconds = micros.div_euclid(1_000_000);
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     format!(
         "{hours:02}:{minutes:02}:{:02}.{:06}",
         seconds % 60,

@@ -223,13 +223,15 @@ impl ChangeAssembler {
         at: UnixMicros,
         batch: &mut ChangeBatch,
     ) -> Result<()> {
-        let (mut new_space, mut old_space) = (Vec::new(), Vec::new());
+        let mut new_space = Vec::new();
+        let mut old_space = Vec::new();
         let new = followed.normalize(new, &mut new_space)?;
         let older = old
             .tuple()
             .map(|older| followed.normalize(older, &mut old_space))
             .transpose()?;
-        let (mut body, mut has_omitted) = (new.body, new.has_omitted);
+        let mut body = new.body;
+        let mut has_omitted = new.has_omitted;
         if let (true, Some(older)) = (has_omitted, older) {
             // If the server sent only the old key, all other columns of `older` are null. Then `older` can supply only
             // missing values of key columns.
@@ -326,7 +328,8 @@ fn fill(
     body::begin(out, count);
     let mut has_omitted = false;
     for (index, (value, older)) in pairs.enumerate() {
-        let (mut value, older) = (value?, older?);
+        let mut value = value?;
+        let older = older?;
         if value == ColumnValue::Unchanged && (all || followed.shape.key.contains(&index)) {
             value = older;
         }

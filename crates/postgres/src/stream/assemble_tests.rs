@@ -403,7 +403,8 @@ fn text_rows_of_kv_become_binary_rows() {
         ]
     );
     let kv = kv_row::KvColumnIndexes::of(&kv_row::shape("public")).unwrap();
-    let (mut first, mut second) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut second = Vec::new();
     let mut item = kv.to_item(batch.row(0).body).unwrap();
     assert_eq!(
         (item.value.as_slice(), item.expires),

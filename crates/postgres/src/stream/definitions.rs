@@ -86,8 +86,9 @@ impl StreamCatalogReader {
 
     /// Reads the table `oid` as it is now. The future can be kept and polled again later.
     fn read(&self, oid: u32) -> BoxedFuture<'static, Option<TableShape>> {
-        let (session, binary, scripts) =
-            (Arc::clone(&self.session), self.binary, self.scripts.clone());
+        let session = Arc::clone(&self.session);
+        let binary = self.binary;
+        let scripts = self.scripts.clone();
         let flat_key = self.scope == TableScope::Teleport;
         Box::pin(async move {
             let client = session.get().await?;

@@ -211,7 +211,8 @@ impl<T: ReplicationSocket> WalReceiver<T> {
     async fn follow(&mut self) -> Result<(), DisconnectReason> {
         // Frames may have arrived together with the CopyBothResponse.
         self.scan_frames()?;
-        let (mut quick_reads, mut more) = (0, false);
+        let mut quick_reads = 0;
+        let mut more = false;
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             if self.link.close_requested() {

@@ -63,38 +63,38 @@ fn a_lost_slot_is_a_gap_and_a_busy_one_is_not() {
         .kind()
     };
     assert_eq!(
-        translate_error("42704", "replication slot \"x\" does not exist"),
+        error_kind("42704", "replication slot \"x\" does not exist"),
         ErrorKind::PositionLost
     );
     assert_eq!(
-        translate_error(
+        error_kind(
             "55000",
             "can no longer get changes from replication slot \"x\""
         ),
         ErrorKind::Transient
     );
     assert_eq!(
-        translate_error(
+        error_kind(
             "58P01",
             "requested WAL segment 0001 has already been removed"
         ),
         ErrorKind::PositionLost
     );
     assert_eq!(
-        translate_error("42704", "publication \"x\" does not exist"),
+        error_kind("42704", "publication \"x\" does not exist"),
         ErrorKind::PositionLost,
         "the next pin creates the publication"
     );
     assert_eq!(
-        translate_error("42704", "Publikation »x« existiert nicht"),
+        error_kind("42704", "Publikation »x« existiert nicht"),
         ErrorKind::PositionLost
     );
     assert_eq!(
-        translate_error("55006", "replication slot \"x\" is active for PID 7"),
+        error_kind("55006", "replication slot \"x\" is active for PID 7"),
         ErrorKind::Transient
     );
     assert_eq!(
-        translate_error(
+        error_kind(
             "57P01",
             "terminating connection due to administrator command"
         ),

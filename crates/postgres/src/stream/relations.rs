@@ -189,8 +189,10 @@ impl RelationCache {
             .shape_at_open(relation.oid)
             .or_else(|| before.map(|before| &before.shape));
         let (schema, table) = known.map_or(logged, |known| (&known.schema, &known.name));
-        let (is_renamed, name) = ((schema, table) != logged, name::text(schema, table));
-        let (schema, table) = (schema.to_owned(), table.to_owned());
+        let is_renamed = (schema, table) != logged;
+        let name = name::text(schema, table);
+        let schema = schema.to_owned();
+        let table = table.to_owned();
         if !definitions.is_replicated(&schema, &table) || self.stale.contains(&name) {
             self.known.insert(relation.oid, None);
             return Ok(());
@@ -259,7 +261,8 @@ impl RelationCache {
             columns.push(definition(column, &now, before, definitions).await?);
         }
         let mut shape = with_columns(now, columns, relation).map_err(named)?;
-        (shape.schema, shape.name) = (schema, table);
+        shape.schema = schema;
+        shape.name = table;
         let text = if shape.flat_key && !shape.binary {
             Some(KvColumnIndexes::of(&shape)?)
         } else {
@@ -422,7 +425,8 @@ fn with_columns(
         .filter(|_| is_keyed_by(&now, relation));
     // The next changes were logged with the old key, but the destination already identifies rows by the new one.
     let indexes = indexes.ok_or_else(|| key_changed(&key(&now)))?;
-    (now.key, now.columns) = (indexes, columns);
+    now.key = indexes;
+    now.columns = columns;
     Ok(now)
 }
 

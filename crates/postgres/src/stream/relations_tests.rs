@@ -222,10 +222,8 @@ async fn table_that_lost_its_key_is_skipped() {
 
 #[tokio::test]
 async fn renaming_a_followed_table_is_a_gap() {
-    let (older, newer) = (
-        relation("public", "older", b'd', "*a:1"),
-        relation("public", "u", b'd', "*a:1"),
-    );
+    let older = relation("public", "older", b'd', "*a:1");
+    let newer = relation("public", "u", b'd', "*a:1");
     let Catalog(t, _) = catalog("*a:1");
     let u = t.clone().map(|shape| TableShape {
         name: "u".into(),
@@ -254,10 +252,8 @@ async fn renaming_a_followed_table_is_a_gap() {
 
 #[tokio::test]
 async fn column_missing_from_the_description_is_a_gap() {
-    let (before, now) = (
-        relation("public", "t", b'd', "*a:1 b:2 c:2"),
-        catalog("*a:1 c:2 b:2"),
-    );
+    let before = relation("public", "t", b'd', "*a:1 b:2 c:2");
+    let now = catalog("*a:1 c:2 b:2");
     for after in ["*a:1 c:2 b:2", "*a:1 c:2"] {
         let mut relations = RelationCache::default();
         describe(&mut relations, &before, &now).await.unwrap();
@@ -271,7 +267,8 @@ async fn column_missing_from_the_description_is_a_gap() {
 #[tokio::test]
 async fn a_dropped_table_is_followed_to_its_end_if_its_definition_is_known() {
     for known in [None, catalog("*a:1").0] {
-        let (mut relations, is_known) = (RelationCache::default(), known.is_some());
+        let mut relations = RelationCache::default();
+        let is_known = known.is_some();
         describe(
             &mut relations,
             &relation("public", "t", b'd', "*a:1"),
@@ -285,7 +282,8 @@ async fn a_dropped_table_is_followed_to_its_end_if_its_definition_is_known() {
 
 #[tokio::test]
 async fn changed_key_stops_the_stream_even_with_full_replica_identity() {
-    let (before, after) = (catalog("*a:1 b:2"), catalog("*a:1 *b:2"));
+    let before = catalog("*a:1 b:2");
+    let after = catalog("*a:1 *b:2");
     let whole = relation("public", "t", b'f', "*a:1 *b:2");
     let mut relations = RelationCache::default();
     describe(&mut relations, &whole, &before).await.unwrap();

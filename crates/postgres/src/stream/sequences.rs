@@ -151,7 +151,9 @@ pub(super) fn spawn_reader(
     every: Duration,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let (mut drawn, mut warned, mut failing) = (LastValues::default(), BTreeSet::new(), false);
+        let mut drawn = LastValues::default();
+        let mut warned = BTreeSet::new();
+        let mut failing = false;
         loop {
             match definitions.sequences().await {
                 Ok((at, found)) => {
@@ -195,10 +197,8 @@ impl LastValues {
         let last = value.last?;
         let name = name::text(&value.schema, &value.name);
         let before = self.0.insert(name.clone(), last).unwrap_or(last);
-        let (least, much) = (
-            value.increment.saturating_mul(MIN_STEPS),
-            last.saturating_sub(before).saturating_mul(MARGIN_INTERVALS),
-        );
+        let least = value.increment.saturating_mul(MIN_STEPS);
+        let much = last.saturating_sub(before).saturating_mul(MARGIN_INTERVALS);
         let share = |end: i64| end.saturating_sub(last) / MARGIN_DIVISOR;
         let margin = if value.increment < 0 {
             much.max(share(value.min)).min(least)
@@ -221,7 +221,8 @@ mod tests {
     use super::*;
 
     fn value(last_value: i64, increment: i64, is_called: bool) -> SequenceValue {
-        let (schema, name) = ("public".to_owned(), "s".to_owned());
+        let schema = "public".to_owned();
+        let name = "s".to_owned();
         SequenceValue {
             schema,
             name,

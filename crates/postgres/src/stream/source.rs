@@ -67,10 +67,8 @@ impl PostgresSource {
     /// # Errors
     /// Config, for a connection string or a pattern that cannot be read.
     pub fn new(options: &PostgresOptions) -> Result<Self> {
-        let (endpoint, feed) = (
-            PostgresConnector::new(options)?,
-            PostgresConnector::feed(options)?,
-        );
+        let endpoint = PostgresConnector::new(options)?;
+        let feed = PostgresConnector::feed(options)?;
         Ok(Self {
             scripts: options
                 .records_schema
@@ -93,7 +91,8 @@ impl PostgresSource {
     }
 
     async fn partition(&self, client: &Client) -> Result<PartitionId> {
-        let (known, slot) = (self.identity.lock().clone(), self.options.slot());
+        let known = self.identity.lock().clone();
+        let slot = self.options.slot();
         Ok(match known {
             Some(identity) => identity.partition(&slot),
             None => match head::database_id(client).await? {

@@ -74,7 +74,9 @@ impl TransactionSpool {
             return Ok(());
         }
         let block = std::mem::replace(&mut self.unwritten, std::mem::take(&mut self.spare));
-        let (file, dir, at) = (self.file.take(), self.dir.clone(), self.written);
+        let file = self.file.take();
+        let dir = self.dir.clone();
+        let at = self.written;
         self.written += block.len() as u64;
         self.work = Some(tokio::task::spawn_blocking(move || {
             let file = file.map_or_else(|| nameless(&dir).map(Arc::new), Ok)?;
@@ -184,7 +186,8 @@ impl SpoolReader {
 
     /// Starts to read the next block, if there is one. Does nothing while another read is in progress.
     fn request_block(&mut self) {
-        let (at, left) = (self.at, self.spool.written - self.at);
+        let at = self.at;
+        let left = self.spool.written - self.at;
         let Some(file) = self.spool.file.take_if(|_| left > 0) else {
             return;
         };

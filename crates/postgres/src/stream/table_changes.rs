@@ -175,7 +175,8 @@ impl<'a> PublishedTableState<'a> {
         let Some(state) = publication::inspect(client, name).await? else {
             return Ok(None);
         };
-        let (mut found, refused) = (states(&found.tables), &found.refused[..]);
+        let refused = &found.refused[..];
+        let mut found = states(&found.tables);
         found
             .iter_mut()
             .for_each(|(name, table)| table.published = state.fingerprint(name));
@@ -235,7 +236,8 @@ impl<'a> PublishedTableState<'a> {
     }
 
     fn compare(&self, known: &TableStates) -> CatalogDifferences {
-        let (missing, blocked) = (self.missing(), self.blocked());
+        let missing = self.missing();
+        let blocked = self.blocked();
         let mut why: Vec<String> = self
             .refused
             .iter()
@@ -263,7 +265,8 @@ impl<'a> PublishedTableState<'a> {
             } else {
                 "manage.publication is off"
             };
-            let (tables, publication) = (list(by_hand), quoted(self.publication));
+            let tables = list(by_hand);
+            let publication = quoted(self.publication);
             why.push(format!(
                 "{tables}: not in the publication, and {reason}; run: alter publication {publication} add table \
                  {tables}"
@@ -281,7 +284,9 @@ impl<'a> PublishedTableState<'a> {
                 .keys()
                 .any(|table| table.text() == refusal.table)
         };
-        let (mut incomplete, mut renamed, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        let mut incomplete = Vec::new();
+        let mut renamed = Vec::new();
+        let mut added = Vec::new();
         for (table, now) in &self.found {
             let same_oid = known.iter().find(|(_, known)| known.oid == now.oid);
             if let (None, Some((before, _))) = (known.get(table), same_oid) {

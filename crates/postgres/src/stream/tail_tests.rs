@@ -49,12 +49,11 @@ fn tail(link: &Arc<ReplicationLink>, state_dir: &std::path::Path) -> PostgresTai
         key: vec![0],
         ..TableShape::default()
     };
-    let (partition, pool, catalog) = (
-        PartitionId::new("pg"),
-        BatchPool::new(4, 1 << 20),
-        Arc::new(One(shape)),
-    );
-    let (link, state_dir) = (Arc::clone(link), state_dir.to_owned());
+    let partition = PartitionId::new("pg");
+    let pool = BatchPool::new(4, 1 << 20);
+    let catalog = Arc::new(One(shape));
+    let link = Arc::clone(link);
+    let state_dir = state_dir.to_owned();
     PostgresTail::new(
         link,
         partition,

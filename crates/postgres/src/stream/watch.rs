@@ -225,7 +225,9 @@ impl Drop for SlotMonitor {
 }
 
 async fn run(shared: Arc<SlotWatchState>) {
-    let (mut held, mut failing, mut published) = (None, false, None);
+    let mut held = None;
+    let mut failing = false;
+    let mut published = None;
     let mut before = LastCheck {
         retention: WalRetentionLevel::Fine,
         confirmed: None,
@@ -418,8 +420,10 @@ impl SlotWatchState {
     /// Ends the stream, then drops the slot, and only then passes the error to the tail. If `manage.slot` is off, only
     /// logs the statement that drops the slot.
     async fn give_up(&self, client: &Client, retained: u64) -> Result<()> {
-        let (slot, pipeline) = (self.options.slot(), &self.options.pipeline);
-        let (held, limit) = (retained >> 20, self.options.max_retained >> 20);
+        let slot = self.options.slot();
+        let pipeline = &self.options.pipeline;
+        let held = retained >> 20;
+        let limit = self.options.max_retained >> 20;
         if !self.options.manage_slot {
             tracing::error!(
                 pipeline,
@@ -479,7 +483,8 @@ impl SlotWatchState {
         client: &Client,
         found: &FoundTables,
     ) -> Result<CatalogDifferences> {
-        let (publication, manage) = (self.options.publication(), self.options.manage_publication);
+        let publication = self.options.publication();
+        let manage = self.options.manage_publication;
         let mut known = self.known.lock().await;
         if self.scope == TableScope::Teleport {
             // Teleport has one table, and the stream follows it from the first pin on.
@@ -638,10 +643,8 @@ mod tests {
                     confirmed,
                     ..SlotState::default()
                 };
-                let (now, doubled) = (
-                    WalRetentionLevel::of(retained, limit),
-                    before.doubles_limit(&state, limit),
-                );
+                let now = WalRetentionLevel::of(retained, limit);
+                let doubled = before.doubles_limit(&state, limit);
                 let step = SlotCheckAction::of(before.retention, now, doubled);
                 before = LastCheck {
                     retention: now,

@@ -193,7 +193,8 @@ mod tests {
     #[test]
     fn each_copy_message_is_parsed() {
         let stream = stream();
-        let (mut rest, mut seen) = (&stream[..], Vec::new());
+        let mut rest = &stream[..];
+        let mut seen = Vec::new();
         while let Some((frame, length)) = next(rest).unwrap() {
             seen.push(frame);
             rest = &rest[length..];
@@ -244,34 +245,35 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn incomplete_message_waits_for_more_bytes(cut in 0usize..1000) {
-            let stream = stream();
-            let cut = cut % stream.len();
-            let (mut rest, mut whole) = (&stream[..cut], 0);
-            while let Some((_, length)) = next(rest).unwrap() {
-                rest = &rest[length..];
-                whole += length;
+            #[test]
+            fn incomplete_message_waits_for_more_bytes(cut in 0usize..1000) {
+                let stream = stream();
+                let cut = cut % stream.len();
+                let mut rest = &stream[..cut];
+    let mut whole = 0;
+                while let Some((_, length)) = next(rest).unwrap() {
+                    rest = &rest[length..];
+                    whole += length;
+                }
+                prop_assert!(whole <= cut);
             }
-            prop_assert!(whole <= cut);
-        }
 
-        #[test]
-        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), tag in 0usize..6) {
-            drop(next(&bytes));
-            drop(next(&frame(b"dWcEkw"[tag], &bytes)));
-            ErrorResponseFields::parse(&bytes);
-        }
+            #[test]
+            fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80), tag in 0usize..6) {
+                drop(next(&bytes));
+                drop(next(&frame(b"dWcEkw"[tag], &bytes)));
+                ErrorResponseFields::parse(&bytes);
+            }
 
-        #[test]
-        fn corrupted_stream_does_not_panic(at in 0usize..1000, byte: u8) {
-            let mut stream = stream();
-            let at = at % stream.len();
-            stream[at] = byte;
-            let mut rest = &stream[..];
-            while let Ok(Some((_, length))) = next(rest) {
-                rest = &rest[length..];
+            #[test]
+            fn corrupted_stream_does_not_panic(at in 0usize..1000, byte: u8) {
+                let mut stream = stream();
+                let at = at % stream.len();
+                stream[at] = byte;
+                let mut rest = &stream[..];
+                while let Ok(Some((_, length))) = next(rest) {
+                    rest = &rest[length..];
+                }
             }
         }
-    }
 }

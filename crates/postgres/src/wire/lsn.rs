@@ -117,12 +117,13 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn lsn_texts_are_lossless_and_positions_keep_their_order(a: u64, b: u64) {
-            let (a, b) = (Lsn(a), Lsn(b));
-            prop_assert_eq!(a.to_string().parse::<Lsn>().unwrap(), a);
-            prop_assert_eq!(Lsn::of(&a.position()).unwrap(), Some(a));
-            prop_assert_eq!(a.cmp(&b), a.position().cmp(&b.position()));
+            #[test]
+            fn lsn_texts_are_lossless_and_positions_keep_their_order(a: u64, b: u64) {
+                let a = Lsn(a);
+    let b = Lsn(b);
+                prop_assert_eq!(a.to_string().parse::<Lsn>().unwrap(), a);
+                prop_assert_eq!(Lsn::of(&a.position()).unwrap(), Some(a));
+                prop_assert_eq!(a.cmp(&b), a.position().cmp(&b.position()));
+            }
         }
-    }
 }

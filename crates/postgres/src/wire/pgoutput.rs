@@ -324,8 +324,11 @@ fn truncate<'a>(rest: &mut WireReader<'a>) -> Option<PgoutputMessage<'a>> {
 }
 
 fn relation<'a>(rest: &mut WireReader<'a>) -> Option<RelationMessage<'a>> {
-    let (oid, schema, name) = (rest.u32()?, rest.text()?, rest.text()?);
-    let (identity, columns) = (rest.u8()?, rest.u16()?);
+    let oid = rest.u32()?;
+    let schema = rest.text()?;
+    let name = rest.text()?;
+    let identity = rest.u8()?;
+    let columns = rest.u16()?;
     let bytes = rest.0;
     for _ in 0..columns {
         relation_column(rest)?;

@@ -37,10 +37,8 @@ pub(crate) async fn widen(
     target: &DestinationTable,
     shape: &Arc<TableShape>,
 ) -> Result<bool> {
-    let (new, before) = (
-        additions(destination, target, shape, false)?,
-        destination.fitted(&target.name),
-    );
+    let new = additions(destination, target, shape, false)?;
+    let before = destination.fitted(&target.name);
     if let Some((column, _)) = new.iter().find(|(one, _)| {
         before
             .as_ref()
@@ -477,8 +475,9 @@ mod tests {
 
     #[test]
     fn existing_column_is_unfilled_if_older_rows_differ() {
-        let (before, mut now, mut target) =
-            (shape(&["a"]), shape(&["a", "c"]), target(&["a", "c"]));
+        let before = shape(&["a"]);
+        let mut now = shape(&["a", "c"]);
+        let mut target = target(&["a", "c"]);
         assert_eq!(
             unfilled(&target, &now, &before),
             [""; 0],
@@ -508,7 +507,8 @@ mod tests {
     fn value_in_older_rows_is_unknown_after_a_rewrite() {
         let mut defaulted = column("c");
         defaulted.default = Some("0".into());
-        let (then, mut now) = (shape(&["a"]), shape(&["a", "c"]));
+        let then = shape(&["a"]);
+        let mut now = shape(&["a", "c"]);
         assert_eq!(older(&defaulted, &now, Some(&then)), Some(None));
         assert_eq!(
             older(&defaulted, &now, None),
@@ -532,7 +532,8 @@ mod tests {
 
     #[test]
     fn missing_column_may_be_a_renamed_one() {
-        let (old, new) = (shape(&["a", "v"]), shape(&["a", "u"]));
+        let old = shape(&["a", "v"]);
+        let new = shape(&["a", "u"]);
         for before in [None, Some(&old)] {
             let why = renamed(&target(&["a", "v"]), &new, before).unwrap();
             assert!(
@@ -553,7 +554,8 @@ mod tests {
 
     #[test]
     fn older_rows_get_the_sources_values_for_later_columns() {
-        let (old, mut new) = (shape(&["a"]), shape(&["a", "b", "c", "d"]));
+        let old = shape(&["a"]);
+        let mut new = shape(&["a", "b", "c", "d"]);
         new.columns[1].older = Some("5".into());
         new.columns[2].default = Some("0".into());
         let found = backfills(&target(&["a", "b", "c", "d"]), &old, &new);

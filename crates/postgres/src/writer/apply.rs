@@ -97,7 +97,8 @@ impl OutgoingRows for RowProjection<'_> {
         value: &mut dyn FnMut(usize, ColumnValue<'_>) -> Result<()>,
     ) -> Result<usize> {
         let index = self.rows[index];
-        let (mut position, mut bytes) = (0, 0);
+        let mut position = 0;
+        let mut bytes = 0;
         if let Some(which) = self.key {
             let row = self.sorted.changes.row(index as usize);
             let key = if which == KeyVersion::Old {
@@ -430,7 +431,8 @@ impl RowSender<'_> {
             key: None,
             columns: &columns,
         };
-        let (key, overriding) = (&binding.shape.key, binding.overriding());
+        let key = &binding.shape.key;
+        let overriding = binding.overriding();
         let text = |feed: &sql::StatementInput<'_>| {
             sql::upsert(
                 &binding.target.sql,

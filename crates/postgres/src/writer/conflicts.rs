@@ -98,7 +98,8 @@ impl RowSender<'_> {
         sorted: &SortedChanges<'_>,
         group: &TableChangeGroup,
     ) -> Result<Vec<u32>, TransactionFailure> {
-        let (binding, mut rows) = (&*group.binding, group.written());
+        let binding = &*group.binding;
+        let mut rows = group.written();
         for constraint in self.constraints(binding).await? {
             let columns: Option<Vec<usize>> = constraint
                 .columns
@@ -117,7 +118,8 @@ impl RowSender<'_> {
             if pairs.is_empty() {
                 continue;
             }
-            let (mut outdated, mut left_out) = (Vec::new(), HashSet::new());
+            let mut outdated = Vec::new();
+            let mut left_out = HashSet::new();
             for pairs in pairs.chunks(PAIRS) {
                 let keys: HashSet<&[u8]> = pairs
                     .iter()
@@ -178,7 +180,8 @@ impl RowSender<'_> {
             .await;
         let found = self.pipeline.check(found, StatementPurpose::Data).await?;
         let constraint = |row: &tokio_postgres::Row| {
-            let (expressions, operators): (Vec<String>, Vec<String>) = (get(row, 1)?, get(row, 2)?);
+            let expressions: Vec<String> = get(row, 1)?;
+            let operators: Vec<String> = get(row, 2)?;
             let elements = expressions.into_iter().zip(operators).collect();
             Ok(UniqueConstraint {
                 name: get(row, 0)?,
@@ -208,7 +211,8 @@ impl RowSender<'_> {
         };
         let key = &binding.shape.key;
         let selected = binding.selection(&[&key[..], columns].concat());
-        let (elements, within) = (&constraint.elements, constraint.predicate.as_deref());
+        let elements = &constraint.elements;
+        let within = constraint.predicate.as_deref();
         let text = |feed: &sql::StatementInput<'_>| {
             sql::conflicts(&binding.target.rows, feed, elements, within, &selected)
         };

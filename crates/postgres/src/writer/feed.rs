@@ -111,7 +111,8 @@ impl RowSender<'_> {
             .iter()
             .map(|_| ColumnArray::new(&self.buffers))
             .collect();
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while from + count < rows.count() && bytes < limit {
             bytes += rows.each(
                 from + count,

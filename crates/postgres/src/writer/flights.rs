@@ -111,7 +111,8 @@ async fn send(
             out_of_sync: false,
         };
     };
-    let (whole, out_of_sync) = (sent.applied.is_ok(), sent.out_of_sync);
+    let whole = sent.applied.is_ok();
+    let out_of_sync = sent.out_of_sync;
     let answer: BoxedFuture<'static, SentCommitOutcome> = Box::pin(async move {
         Ok(match sent.answer().await {
             Ok(()) => SentCommitOutcome::Landed,
@@ -155,7 +156,8 @@ async fn handle_answer(
         drop(flight.done.send(Ok(())));
         return;
     }
-    let (mut sent, mut out_of_sync) = (false, false);
+    let mut sent = false;
+    let mut out_of_sync = false;
     for (position, flight) in flights.iter_mut().enumerate() {
         sent |= flight.answer.is_some();
         out_of_sync |= flight.out_of_sync;

@@ -258,7 +258,8 @@ impl PgLane {
 
     /// Applies changes in the open transaction.
     async fn apply_staged(&mut self, changes: &ChangeSelection) -> Result<()> {
-        let (mut way, mut wait) = (WriteMethod::Direct, LockWait::begin());
+        let mut way = WriteMethod::Direct;
+        let mut wait = LockWait::begin();
         loop {
             let next = match self.attempt(changes, None, way).await {
                 Ok(()) => return Ok(()),

@@ -196,7 +196,8 @@ async fn poll_blockers(
     what: &'static str,
     holder: &mut Option<String>,
 ) -> Infallible {
-    let (begun, mut waits) = (Instant::now(), None);
+    let begun = Instant::now();
+    let mut waits = None;
     tokio::time::sleep(FIRST_CHECK).await;
     loop {
         let why = match tokio::time::timeout(CHECK_TIMEOUT, describe_blocker(destination)).await {

@@ -144,7 +144,8 @@ impl TransactionFailure {
 
 /// Returns the statement that removes the constraint which has refused a row.
 fn removal(error: &DbError, target: &DestinationTable) -> Option<String> {
-    let (table, schema) = (&target.sql, error.table().and(error.schema())?);
+    let table = &target.sql;
+    let schema = error.table().and(error.schema())?;
     Some(match *error.code() {
         SqlState::NOT_NULL_VIOLATION => {
             format!(
@@ -162,7 +163,8 @@ fn removal(error: &DbError, target: &DestinationTable) -> Option<String> {
 
 /// The same for a unique constraint or index.
 pub(super) fn unique_removal(target: &DestinationTable, schema: &str, name: &str) -> String {
-    let (schema, name) = (quoted(schema), quoted(name));
+    let schema = quoted(schema);
+    let name = quoted(name);
     format!(
         "alter table {} drop constraint if exists {name}; drop index if exists {schema}.{name}",
         target.sql

@@ -117,12 +117,11 @@ impl WriterSession {
                 .row("select coalesce(current_schema(), ''), has_database_privilege(current_database(), 'temp')", &[]),
             async { client.rows("select name, setting from pg_settings where name = any($1)", &[&names]).await },
         );
-        let (logs_parameters, (), row) = (
-            prepared.and(logs_parameters).map_err(broken)?,
-            primary?,
-            row.map_err(broken)?,
-        );
-        let (schema, temporaries) = (get(&row, 0)?, get(&row, 1)?);
+        let logs_parameters = prepared.and(logs_parameters).map_err(broken)?;
+        let () = primary?;
+        let row = row.map_err(broken)?;
+        let schema = get(&row, 0)?;
+        let temporaries = get(&row, 1)?;
         let set: HashMap<String, String> = settings
             .map_err(broken)?
             .iter()
@@ -133,7 +132,9 @@ impl WriterSession {
         let refused = privileged(destination.has_secrets)
             .filter(|(name, value)| set.get(*name).map(String::as_str) != Some(*value));
         let refused = refused.map(|(name, _)| name).collect();
-        let (client, statements, temporary) = (Arc::new(client), HashMap::new(), Vec::new());
+        let client = Arc::new(client);
+        let statements = HashMap::new();
+        let temporary = Vec::new();
         Ok(Self {
             client,
             statements,

@@ -91,10 +91,8 @@ fn list(items: impl IntoIterator<Item = usize>, one: impl Fn(usize) -> String) -
 /// Returns the statement that inserts all rows of the feed. Their keys must not exist yet.
 pub(crate) fn insert(table: &str, feed: &StatementInput<'_>, overriding: bool) -> String {
     let all = || 0..feed.columns.len();
-    let (mut names, mut values) = (
-        list(all(), |i| feed.columns[i].name.to_owned()),
-        list(all(), |i| feed.value(i)),
-    );
+    let mut names = list(all(), |i| feed.columns[i].name.to_owned());
+    let mut values = list(all(), |i| feed.value(i));
     for (name, value) in feed.constants {
         names.push_str(&format!(", {name}"));
         values.push_str(&format!(", {value}"));

@@ -129,8 +129,9 @@ impl DestinationTable {
         else {
             return Ok(None);
         };
-        let (oid, kind, truncate): (u32, String, bool) =
-            (get(&row, 0)?, get(&row, 1)?, get(&row, 2)?);
+        let oid: u32 = get(&row, 0)?;
+        let kind: String = get(&row, 1)?;
+        let truncate: bool = get(&row, 2)?;
         let unlogged = get(&row, 3)?;
         if kind != "r" && kind != "p" {
             return Err(Error::config(format!(
@@ -170,7 +171,8 @@ impl DestinationTable {
                 equality: get(&row, 11)?,
             });
         }
-        let (unique, was_empty) = (unique.map_err(broken)?, was_empty.map_err(broken)?);
+        let unique = unique.map_err(broken)?;
+        let was_empty = was_empty.map_err(broken)?;
         Ok(Some(Self {
             name: full,
             sql,
@@ -264,7 +266,8 @@ pub(crate) async fn refuse_unlogged(
     for row in
         found.map_err(|error| translate(&error, "look for unlogged tables in the destination"))?
     {
-        let (schema, name): (String, String) = (get(&row, 0)?, get(&row, 1)?);
+        let schema: String = get(&row, 0)?;
+        let name: String = get(&row, 1)?;
         let Some(shape) = to.fitted(&name::text(&schema, &name)) else {
             continue;
         };

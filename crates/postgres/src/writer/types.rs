@@ -118,7 +118,8 @@ pub(crate) fn additions(
         .collect();
     let left = there.iter().find(|label| !labels.contains(label));
     if let (Some(new), Some(old)) = (missing.first(), left) {
-        let (new, old) = (literal(new), literal(old));
+        let new = literal(new);
+        let old = literal(old);
         return Err(format!(
             " has no label {new}, and the source has no label {old}: if the label was renamed at the source, run \
              `alter type {name} rename value {old} to {new}` at the destination; if not, run `alter type {name} add \

@@ -62,10 +62,8 @@ impl OneTableDatabase {
     }
 
     async fn prove(&self, from: &Checkpoint) -> Result<Lsn, Error> {
-        let (client, mut conn) = (
-            self.client().await,
-            self.endpoint.replication().await.unwrap(),
-        );
+        let client = self.client().await;
+        let mut conn = self.endpoint.replication().await.unwrap();
         let identity = head::identify(&mut conn).await.unwrap();
         let ancestors = head::ancestors(&mut conn, identity.timeline).await.unwrap();
         let server = resume_check::ServerResumeState {
@@ -208,7 +206,8 @@ async fn creating_a_slot_waits_for_an_old_transaction_and_names_it() {
         .await
         .unwrap()
         .get(0);
-    let (client, mut conn) = (f.client().await, f.endpoint.replication().await.unwrap());
+    let client = f.client().await;
+    let mut conn = f.endpoint.replication().await.unwrap();
     let lines = driftless_testkit::log_capture::CapturedLog::default();
     let made = lines.during(async {
         let create = slot::create(
@@ -432,7 +431,8 @@ async fn a_publication_has_the_wanted_tables_and_never_breaks_an_update() {
 async fn printed_statements_create_what_driftless_may_not() {
     let f = OneTableDatabase::new("by_hand");
     let client = f.client().await;
-    let (name, tables) = (f.options.publication(), names(&["a"]));
+    let name = f.options.publication();
+    let tables = names(&["a"]);
     let error = publication::ensure(&client, &name, &tables, false)
         .await
         .unwrap_err();

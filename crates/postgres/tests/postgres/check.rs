@@ -108,7 +108,8 @@ async fn a_missing_publication_is_a_warning_once_a_stream_exists() {
 #[tokio::test(flavor = "multi_thread")]
 async fn check_refuses_a_slot_of_another_database_as_run_does() {
     let server = postgres::primary();
-    let (database, other) = (server.database("check_slot"), server.database("check_slot"));
+    let database = server.database("check_slot");
+    let other = server.database("check_slot");
     server.psql(&database, "create table a (id int primary key)");
     let options = raw(&database, "postgres", postgres::PASSWORD);
     let slot = options.slot();

@@ -191,7 +191,8 @@ async fn a_remote_server_is_verified_by_default() {
             .encrypted
     );
 
-    let (port, certs) = (secure().pg.port, secure().certs.display());
+    let port = secure().pg.port;
+    let certs = secure().certs.display();
     let error = connect(&endpoint(&elsewhere(port, ""))).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Refused);
     assert!(
@@ -389,7 +390,8 @@ async fn an_unreachable_server_is_named_and_the_next_one_is_tried() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn target_session_attrs_picks_the_server() {
-    let (first, second) = (postgres::primary(), postgres::secondary());
+    let first = postgres::primary();
+    let second = postgres::secondary();
     let database = second.database("attrs");
     first.psql("postgres", &format!("create database {database}"));
     second.psql(

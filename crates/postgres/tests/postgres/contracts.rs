@@ -56,11 +56,10 @@ fn writes(all: &[SourceWrite]) -> String {
 }
 
 async fn rig() -> ConformanceRig {
-    let (source, sink) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (
-        source.database("contracts_from"),
-        sink.database("contracts_to"),
-    );
+    let source = postgres::primary();
+    let sink = postgres::secondary();
+    let from = source.database("contracts_from");
+    let to = sink.database("contracts_to");
     source.psql(&from, TELEPORT);
     let state = tempfile::tempdir().unwrap();
     let options = |server: &PostgresServer, database: &str| {
@@ -68,7 +67,8 @@ async fn rig() -> ConformanceRig {
         options.state_dir = state.path().to_owned();
         options
     };
-    let (source_options, sink_options) = (options(source, &from), options(sink, &to));
+    let source_options = options(source, &from);
+    let sink_options = options(sink, &to);
     let endpoint = PostgresConnector::new(&source_options).unwrap();
     let scope = TableScope::of(&source_options).unwrap();
     ConformanceRig {

@@ -525,7 +525,8 @@ async fn concurrent_commits_land_in_order() {
     let (_, mut writer) = claimed(&sink, None).await;
     let answers: Vec<_> = (1..=40u64)
         .map(|number| {
-            let (own, text) = ((100 + number).to_string(), number.to_string());
+            let own = (100 + number).to_string();
+            let text = number.to_string();
             let rows = vec![
                 put(&table, &[Some("1"), Some(&text)]),
                 put(&table, &[Some(&own), Some("x")]),
@@ -631,11 +632,9 @@ async fn partitions_are_forgotten_before_positions_are_written() {
     let (server, database, _) = plain_table();
     let sink = raw_sink(server, &database);
     let (_, mut writer) = claimed(&sink, None).await;
-    let (a, b, c) = (
-        PartitionId::new("a"),
-        PartitionId::new("b"),
-        PartitionId::new("c"),
-    );
+    let a = PartitionId::new("a");
+    let b = PartitionId::new("b");
+    let c = PartitionId::new("c");
     let to = |all: &[(&PartitionId, &str)]| -> Checkpoint {
         all.iter()
             .map(|(partition, at)| ((*partition).clone(), Position::at(at)))
@@ -737,7 +736,8 @@ async fn a_claim_ends_an_owner_with_an_open_transaction() {
 async fn only_one_of_two_concurrent_first_claims_succeeds() {
     let server = postgres::secondary();
     let database = server.database("sink");
-    let (one, two) = (raw_sink(server, &database), raw_sink(server, &database));
+    let one = raw_sink(server, &database);
+    let two = raw_sink(server, &database);
     let asked = claim(0, 1, None);
     let (a, b) = tokio::join!(one.claim(&asked), two.claim(&asked));
     let (won, mut lost) = if a.is_ok() { (a, b) } else { (b, a) };
@@ -1077,8 +1077,10 @@ async fn rows_with_values_no_longer_unique_at_the_source_are_kept() {
 
 #[tokio::test]
 async fn a_conflict_deletes_only_rows_that_the_source_no_longer_has() {
-    let (source, server) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("rivals"), server.database("rivals"));
+    let source = postgres::primary();
+    let server = postgres::secondary();
+    let from = source.database("rivals");
+    let to = server.database("rivals");
     source.psql(
         &from,
         "create table u (id int primary key, mail text); insert into u values (1, 'b'), (2, 'A')",
@@ -1673,7 +1675,8 @@ const ALL_VALUES: &str = "\
 /// Copies the table of all types with bodies of one form. Both sides must print the same.
 async fn all_types(binary: bool, rows: usize) {
     let server = postgres::secondary();
-    let (from, to) = (server.database("types"), server.database("types"));
+    let from = server.database("types");
+    let to = server.database("types");
     for database in [&from, &to] {
         server.psql(database, &ALL_TYPES.replace("mac_t", "macaddr"));
     }
@@ -1789,7 +1792,8 @@ fn kv_row(key: &str, value: &[u8]) -> (Vec<u8>, Vec<u8>) {
 #[tokio::test]
 async fn a_new_teleport_destination_has_teleports_own_schema() {
     let server = postgres::secondary();
-    let (ours, theirs) = (server.database("teleport"), server.database("teleport"));
+    let ours = server.database("teleport");
+    let theirs = server.database("teleport");
     server.psql(
         &theirs,
         "CREATE TABLE backend_version (version integer PRIMARY KEY CHECK (version > 0), created timestamptz NOT NULL DEFAULT now()); \
@@ -2016,7 +2020,8 @@ async fn locked(server: &PostgresServer, database: &str, table: &str) -> tokio_p
 /// A proxy that closes its connections to clients when `cut` changes. Its connections to the server stay open.
 async fn proxy(server: &PostgresServer) -> (u16, watch::Sender<u32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, to) = (listener.local_addr().unwrap().port(), server.port);
+    let port = listener.local_addr().unwrap().port();
+    let to = server.port;
     let (cut, watched) = watch::channel(0);
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
@@ -2137,8 +2142,10 @@ fn page(number: u64, all: Vec<ScriptedChange>) -> Arc<LaneCommit> {
 #[tokio::test]
 #[ignore = "make test-long"]
 async fn missing_tables_are_created_loaded_and_then_indexed() {
-    let (source, server) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("made"), server.database("made"));
+    let source = postgres::primary();
+    let server = postgres::secondary();
+    let from = source.database("made");
+    let to = server.database("made");
     source.psql(
         &from,
         "create type mood as enum ('sad', 'glad'); \
@@ -2216,8 +2223,10 @@ async fn missing_tables_are_created_loaded_and_then_indexed() {
 
 #[tokio::test]
 async fn tables_with_arrays_keep_separate_temporary_tables() {
-    let (source, server) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("arrays"), server.database("arrays"));
+    let source = postgres::primary();
+    let server = postgres::secondary();
+    let from = source.database("arrays");
+    let to = server.database("arrays");
     source.psql(
         &from,
         "create table a (id int primary key, hits bigint, tags text[]); insert into a values (1, 7, '{x}'); \
@@ -2260,8 +2269,10 @@ async fn tables_with_arrays_keep_separate_temporary_tables() {
 
 #[tokio::test]
 async fn all_mismatched_tables_are_named_before_any_is_created() {
-    let (source, server) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("misfit"), server.database("misfit"));
+    let source = postgres::primary();
+    let server = postgres::secondary();
+    let from = source.database("misfit");
+    let to = server.database("misfit");
     source.psql(&from, "create table a (id int primary key, v text); create table b (id int primary key); create table c (id int primary key)");
     server.psql(
         &to,

@@ -128,8 +128,10 @@ alter table everything replica identity full;
 
 #[tokio::test]
 async fn a_table_recreated_from_its_shape_is_identical() {
-    let (source, sink) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("ddl_from"), sink.database("ddl_to"));
+    let source = postgres::primary();
+    let sink = postgres::secondary();
+    let from = source.database("ddl_from");
+    let to = sink.database("ddl_to");
     source.psql(&from, RICH);
     let tables = recorded_tables(source, &from).await;
     assert_eq!(tables.len(), 4);
@@ -188,8 +190,10 @@ async fn values_of_older_rows_in_added_columns_are_read_until_a_rewrite() {
 
 #[tokio::test]
 async fn a_new_kv_table_matches_teleports_own() {
-    let (source, sink) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("kv_from"), sink.database("kv_to"));
+    let source = postgres::primary();
+    let sink = postgres::secondary();
+    let from = source.database("kv_from");
+    let to = sink.database("kv_to");
     source.psql(&from, TELEPORT);
     let writer = PgSink::new(&pg_options("s", sink.url(&to))).unwrap();
     for seen_epoch in [None, Some(1)] {
@@ -237,7 +241,8 @@ async fn teleports_table_is_found_along_the_search_path() {
         .unwrap();
     let found = find(CatalogPurpose::Tail).await.unwrap().all().unwrap();
     assert_eq!(found.len(), 1);
-    let (shape, expected) = (&found[0], kv_row::shape("teleport"));
+    let shape = &found[0];
+    let expected = kv_row::shape("teleport");
     assert_eq!(
         (&shape.schema, &shape.name, shape.flat_key, shape.binary),
         (&"teleport".into(), &"kv".into(), true, true)
@@ -498,7 +503,9 @@ async fn scan(
     range: &ScanRange,
     fill: usize,
 ) -> (Vec<(Vec<u8>, Vec<u8>)>, usize) {
-    let (mut rows, mut pages, mut after) = (Vec::new(), 0, Position::Start);
+    let mut rows = Vec::new();
+    let mut pages = 0;
+    let mut after = Position::Start;
     while after != Position::End {
         let batch = page(store, range, &after, fill).await;
         let mut last = after.clone();
@@ -766,7 +773,8 @@ async fn a_page_stays_small_when_rows_are_unexpectedly_long() {
         );
         let store = raw_source(server, &database, &["public.t"]);
         let range = store.ranges(1).await.unwrap().remove(0);
-        let (mut after, mut rows) = (Position::Start, 0);
+        let mut after = Position::Start;
+        let mut rows = 0;
         while after != Position::End {
             let batch = page(&store, &range, &after, 200_000).await;
             assert!(batch.bytes() < 1_400_000, "{}", batch.bytes());
@@ -843,7 +851,9 @@ async fn rows_behind_sorted_keys_are_current_when_their_page_is_read() {
     let store = raw_source(server, &database, &["public.t"]);
     let range = store.ranges(1).await.unwrap().remove(0);
     let key = |key: &[u8]| String::from_utf8(key[4..].to_vec()).unwrap();
-    let (mut after, mut seen, mut pages) = (Position::Start, Vec::new(), 0);
+    let mut after = Position::Start;
+    let mut seen = Vec::new();
+    let mut pages = 0;
     while after != Position::End {
         let batch = page(&store, &range, &after, 4000).await;
         assert!(*batch.upto() > after);
@@ -1143,7 +1153,9 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
             .map(|(_, value)| format!(", {value}"))
             .collect();
         let names: Vec<_> = (0..types.len()).map(|i| format!(", c{i}")).collect();
-        let (columns, values, names) = (columns.concat(), values.concat(), names.concat());
+        let columns = columns.concat();
+        let values = values.concat();
+        let names = names.concat();
         // These settings of the database must not affect the rows.
         server.psql(
             &database,
@@ -1200,8 +1212,10 @@ async fn a_scanned_row_equals_the_streamed_row_byte_for_byte() {
 
 #[tokio::test]
 async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
-    let (source, sink) = (postgres::primary(), postgres::secondary());
-    let (from, to) = (source.database("like_from"), sink.database("like_to"));
+    let source = postgres::primary();
+    let sink = postgres::secondary();
+    let from = source.database("like_from");
+    let to = sink.database("like_to");
     let scope = || raw(&["public.*"]);
     let held = PgStore::raw_sink(&endpoint(sink, &to), &endpoint(source, &from), scope());
     let mood = "create type mood as enum ('a', 'b');";
@@ -1238,10 +1252,8 @@ async fn a_raw_sink_is_read_with_the_sources_keys_and_formats() {
         .await
         .unwrap();
     assert_eq!(found.len(), 3);
-    let (shape, like) = (
-        TableShape::of(&table).unwrap(),
-        TableShape::of(&held.tables().await.unwrap()[0]).unwrap(),
-    );
+    let shape = TableShape::of(&table).unwrap();
+    let like = TableShape::of(&held.tables().await.unwrap()[0]).unwrap();
     for row in found.rows() {
         let original = &originals[&("public.t".to_owned(), row.key.to_vec())];
         assert!(body::same((&shape, original), (&like, row.body)).unwrap());
@@ -1268,10 +1280,8 @@ async fn rows_read_with_a_newer_column_contain_it() {
         &database,
         "create table t (id int primary key); insert into t values (1)",
     );
-    let (store, other) = (
-        raw_source(server, &database, &["public.t"]),
-        raw_source(server, &database, &["public.t"]),
-    );
+    let store = raw_source(server, &database, &["public.t"]);
+    let other = raw_source(server, &database, &["public.t"]);
     let old = all(&store, 1, 100).await;
     server.psql(&database, "alter table t add v int default 7");
     let table = other.tables().await.unwrap().remove(0);

@@ -312,7 +312,8 @@ async fn a_stream_resumed_anywhere_continues_exactly_there() {
         .filter(|pair| pair[1].1 - pair[0].1 > 4)
         .step_by(7)
     {
-        let ((point, before), (_, after)) = (&pair[0], &pair[1]);
+        let (point, before) = &pair[0];
+        let (_, after) = &pair[1];
         stream.points.clear();
         stream
             .reopen(&stream.checkpoint(&point.plus(3)))

@@ -299,7 +299,8 @@ impl EventLogFollower {
             let why = "the file was set back to an older state while driftless followed it";
             return Err(self.shared.position_lost(why));
         }
-        (self.counter, self.first) = (Some(counter), first);
+        self.counter = Some(counter);
+        self.first = first;
         match verdict {
             EventLogContinuity::Lost(why) => Err(self.shared.position_lost(why)),
             EventLogContinuity::Emptied if self.since_point > 0 => Err(self

@@ -231,7 +231,11 @@ fn a_log_that_may_hide_a_change_is_a_gap() {
                     .replace("commit;", "")
                     + ";"
             ));
-            assert_eq!(followed.kind().await, ErrorKind::PositionLost, "{what}");
+            assert_eq!(
+                followed.error_kind().await,
+                ErrorKind::PositionLost,
+                "{what}"
+            );
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             let lost = restarted
                 .tail(&followed.at, &pool)
@@ -281,7 +285,7 @@ fn rows_changed_by_hand_without_an_event_are_a_gap() {
                 followed.reach(&source.head().await.unwrap()).await;
             }
             backend.sql("insert into kv (key, modified, value) values ('/by/hand', 1, 'v')");
-            assert_eq!(followed.kind().await, ErrorKind::PositionLost);
+            assert_eq!(followed.error_kind().await, ErrorKind::PositionLost);
             // No replicator ran while the file was edited.
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             assert_eq!(
@@ -317,7 +321,7 @@ fn a_replaced_or_restored_file_is_a_gap() {
                 if in_place { "cp" } else { "mv" },
                 &[&backup, &backend.file()],
             );
-            assert_eq!(followed.kind().await, ErrorKind::PositionLost);
+            assert_eq!(followed.error_kind().await, ErrorKind::PositionLost);
             let restarted = super::SqliteSource::open(&backend.options()).unwrap();
             assert_eq!(
                 restarted
@@ -628,9 +632,11 @@ fn following_an_idle_source_costs_almost_no_cpu() {
                 .await
                 .unwrap();
             drop(tokio::time::timeout(Duration::from_millis(200), tail.next()).await);
-            let (before, begun) = (following_threads(), std::time::Instant::now());
+            let before = following_threads();
+            let begun = std::time::Instant::now();
             tokio::time::sleep(Duration::from_secs(2)).await;
-            let (after, span) = (following_threads(), begun.elapsed().as_secs_f64());
+            let after = following_threads();
+            let span = begun.elapsed().as_secs_f64();
             // Other tests may follow files at the same time. The thread that did the least is an idle one.
             let used = before
                 .iter()
@@ -883,7 +889,8 @@ fn a_file_missing_for_a_moment_costs_no_change_and_no_gap() {
             followed.changes, 1,
             "the first batch has only one of the two changes"
         );
-        let (file, aside) = (backend.file(), backend.dir.join("aside"));
+        let file = backend.file();
+        let aside = backend.dir.join("aside");
         std::fs::rename(&file, &aside).unwrap();
         // The second change is sent, but never committed.
         let at = followed.at.clone();

@@ -341,7 +341,8 @@ fn a_copy_is_identical_even_for_odd_rows() {
 #[test]
 fn the_sink_creates_exactly_teleports_schema_and_file_modes() {
     use std::os::unix::fs::PermissionsExt;
-    let (wanted, ours) = (SqliteFixture::teleport("delete"), SqliteFixture::missing());
+    let wanted = SqliteFixture::teleport("delete");
+    let ours = SqliteFixture::missing();
     runtime().block_on(async {
         let sink = ours.sink();
         assert!(sink.inspect(&PipelineId::new("s")).await.unwrap().is_none());
@@ -581,7 +582,8 @@ fn a_replaced_writer_and_a_stale_claim_are_fenced() {
 fn the_writer_of_a_removed_pipeline_is_fenced() {
     let backend = SqliteFixture::missing();
     runtime().block_on(async {
-        let (sink, claim) = (backend.sink(), claim_of("s", 0, 1, None));
+        let sink = backend.sink();
+        let claim = claim_of("s", 0, 1, None);
         let (_, mut writer) = sink.claim(&claim).await.unwrap();
         writer.commit(commit(1, &[], "10")).await.unwrap();
         sink.forget(
@@ -668,10 +670,8 @@ fn a_change_of_the_journal_mode_waits_for_the_lock() {
         ..backend.options()
     })
     .unwrap();
-    let (_lock, begun) = (
-        SqliteLockHolder::by_another_process(&backend.file(), "begin immediate"),
-        std::time::Instant::now(),
-    );
+    let _lock = SqliteLockHolder::by_another_process(&backend.file(), "begin immediate");
+    let begun = std::time::Instant::now();
     let error = runtime()
         .block_on(sink.claim(&claim_of("s", 0, 1, None)))
         .map(drop)
@@ -878,7 +878,8 @@ fn teleport_writes(writes: &[driftless_testkit::conformance::SourceWrite]) -> St
 }
 
 fn rig(journal: &str) -> driftless_testkit::conformance::ConformanceRig {
-    let (source, sink) = (SqliteFixture::teleport(journal), SqliteFixture::missing());
+    let source = SqliteFixture::teleport(journal);
+    let sink = SqliteFixture::missing();
     let file = source.file();
     let (_, mode) = JournalMode::ALL
         .into_iter()
@@ -982,7 +983,8 @@ fn check_reports_problems_of_sources_and_sinks() {
     runtime()
         .block_on(async { drop(sink.sink().claim(&claim_of("s", 0, 1, None)).await.unwrap()) });
     assert_eq!(levels(check::sink(&sink.options())), []);
-    let (other, sqlite) = (claim_of("t", 0, 1, None), sink.sink());
+    let other = claim_of("t", 0, 1, None);
+    let sqlite = sink.sink();
     let refused = runtime()
         .block_on(sqlite.preflight(&other, &[], true))
         .unwrap_err();

@@ -151,7 +151,8 @@ impl RowConverter for AuditEventConverter {
 
     /// Keeps only the puts.
     fn rekey(&self, changes: &ChangeSelection) -> Option<ChangeSelection> {
-        let (mut batch, mut seen) = (ChangeBatch::unpooled(), HashSet::new());
+        let mut batch = ChangeBatch::unpooled();
+        let mut seen = HashSet::new();
         let table = batch.table(self.sink.table());
         for row in changes.iter().filter(|row| row.op == ChangeOp::Put) {
             // A sink takes each key once. Two rows of the source share a key only if they are copies of one event.
@@ -160,7 +161,8 @@ impl RowConverter for AuditEventConverter {
                 batch.push(ChangeOp::Put, row.fresh, table, key, row.body, row.at);
             }
         }
-        let (batch, mut puts) = (Arc::new(batch), ChangeSelection::default());
+        let batch = Arc::new(batch);
+        let mut puts = ChangeSelection::default();
         let held = puts.hold(&batch);
         for change in (0..).take(batch.len()) {
             puts.pick(held, change);

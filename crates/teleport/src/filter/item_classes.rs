@@ -343,7 +343,8 @@ mod tests {
                     "{prefix} is not in {line}"
                 );
             }
-            let (yes, last) = (class.is_for_tests(), line.rsplit('|').nth(1).unwrap());
+            let yes = class.is_for_tests();
+            let last = line.rsplit('|').nth(1).unwrap();
             assert_eq!(last.contains("**yes**"), yes, "{line}");
         }
     }

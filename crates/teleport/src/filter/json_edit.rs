@@ -50,7 +50,8 @@ struct JsonFieldSetter<'a> {
 impl JsonFieldSetter<'_> {
     /// Writes `value` with the field at `path` set. `left` is how many more levels the text may have.
     fn value(&mut self, value: &RawValue, path: &[String], left: usize) -> Result<bool, NotJson> {
-        let (text, left) = (value.get(), left.checked_sub(1).ok_or(NotJson)?);
+        let text = value.get();
+        let left = left.checked_sub(1).ok_or(NotJson)?;
         let Some((name, rest)) = path.split_first() else {
             let with = self.with.unwrap_or("null");
             // Teleport cannot decode a single value where it expects a list, and writes an empty list as null.

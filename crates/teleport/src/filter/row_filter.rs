@@ -179,10 +179,8 @@ impl RowFilter {
     ) -> Result<bool> {
         let mut drafted = renamed || masked;
         if drafted {
-            let (key, value) = (
-                renamed.then_some(&pass.key[..]),
-                masked.then_some(&pass.value[..]),
-            );
+            let key = renamed.then_some(&pass.key[..]);
+            let value = masked.then_some(&pass.value[..]);
             draft.body(|out| self.source.rewrite(row, key, value, out))?;
         }
         if let Some(from) = row.from {

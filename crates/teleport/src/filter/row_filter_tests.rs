@@ -47,7 +47,8 @@ impl ItemBodyEditor for Plain {
 }
 
 fn image(rules: FilterRules) -> RowFilter {
-    let (source, sink) = (Arc::new(Plain), Arc::new(Plain));
+    let source = Arc::new(Plain);
+    let sink = Arc::new(Plain);
     RowFilter {
         has_rules: !rules.is_empty(),
         filter: ItemFilter::new(&rules).unwrap(),

@@ -39,7 +39,8 @@ pub(super) fn candidates(config: &Value) -> BTreeSet<PathBuf> {
             .as_str()
             .unwrap_or("license.pem"),
     );
-    let (mut files, mut rest) = (BTreeSet::from(UNITS.map(PathBuf::from)), vec![config]);
+    let mut files = BTreeSet::from(UNITS.map(PathBuf::from));
+    let mut rest = vec![config];
     files.extend([license, data.join("host_uuid")]);
     while let Some(value) = rest.pop() {
         rest.extend(value.as_array().into_iter().flatten());

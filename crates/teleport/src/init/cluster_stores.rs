@@ -136,7 +136,8 @@ impl ClusterStores {
                 "`data_dir` must be an absolute path, so that driftless finds the same folder",
             ));
         }
-        let (defaults, storage) = (Self::in_folder(&data_dir), teleport.section("storage")?);
+        let defaults = Self::in_folder(&data_dir);
+        let storage = teleport.section("storage")?;
         let store = |part, key: &str, text: &str| {
             StoreDescription::parse(part, text, &storage)
                 .map_err(|error| error.about(format!("`{key}`")))

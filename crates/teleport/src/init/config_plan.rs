@@ -331,7 +331,8 @@ impl ConfigPlan {
                     });
                     lack = "only in the backup";
                 }
-                let (option, forms) = (part.option(), forms(layout));
+                let option = part.option();
+                let forms = forms(layout);
                 self.not_copied.push(format!(
                     "{lack}: {what}, because {why}; add `{option}` with {forms}"
                 ));

@@ -131,7 +131,8 @@ impl ChartCloudValues<'_> {
 }
 
 fn aws(aws: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
-    let (region, backend_table) = (aws.required("region")?, aws.required("backendTable")?);
+    let region = aws.required("region")?;
+    let backend_table = aws.required("backendTable")?;
     let audit = match (aws.keys.text("auditLogTable")?, aws.keys.text("athenaURL")?) {
         (None, Some(athena)) => vec![athena],
         (_, None) => vec![format!("dynamodb://{}", aws.required("auditLogTable")?)],
@@ -171,10 +172,8 @@ fn gcp(gcp: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
     // The chart mounts a secret with credentials, unless the secret's name is set to "".
     let has_secret =
         !gcp.keys.has("credentialSecretName") || gcp.keys.get("credentialSecretName").is_some();
-    let (project, file) = (
-        gcp.required("projectId")?,
-        has_secret.then_some("/etc/teleport-secrets/gcp-credentials.json"),
-    );
+    let project = gcp.required("projectId")?;
+    let file = has_secret.then_some("/etc/teleport-secrets/gcp-credentials.json");
     let query = format!(
         "?projectID={project}{}",
         file.map(|file| format!("&credentialsPath={file}"))
@@ -198,10 +197,8 @@ fn gcp(gcp: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
 }
 
 fn azure(azure: &ChartCloudValues<'_>) -> Result<OrderedSettings> {
-    let (user, host) = (
-        encode(&azure.required("databaseUser")?),
-        azure.required("databaseHost")?,
-    );
+    let user = encode(&azure.required("databaseUser")?);
+    let host = azure.required("databaseHost")?;
     let database = |key, default: &str| {
         let name = encode(azure.keys.text(key)?.as_deref().unwrap_or(default));
         Ok::<_, Error>(format!(

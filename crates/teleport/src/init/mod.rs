@@ -86,10 +86,8 @@ pub fn configuration(
     may_enable_streams: impl FnOnce() -> Result<bool>,
 ) -> Result<InitOutput> {
     let (format, file) = request.input;
-    let ((cluster, text), to) = (
-        read(file, Some(format))?,
-        request.standby.map(destination).transpose()?,
-    );
+    let (cluster, text) = read(file, Some(format))?;
+    let to = request.standby.map(destination).transpose()?;
     let plan = ConfigPlan::new(&cluster, to.as_ref(), request)?;
     if request.output.is_none() && config_text::has_password(&plan) {
         return Err(Error::config(

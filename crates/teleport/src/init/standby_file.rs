@@ -116,7 +116,8 @@ impl<'a> StandbyFileDraft<'a> {
             if !path.iter().fold(&top, |map, key| &map[key]).is_null()
                 || (may_add && !section.is_empty())
             {
-                (self.text, may_add) = (edit::set(self.file, &self.text, &path, value)?, false);
+                self.text = edit::set(self.file, &self.text, &path, value)?;
+                may_add = false;
             }
         }
         Ok(())
@@ -349,7 +350,8 @@ impl<'a> StandbyFileDraft<'a> {
         text: &str,
         source: &StoreDescription,
     ) -> Result<String> {
-        let (old, replica) = (StoreUri::parse(text)?, self.replica(part, source));
+        let old = StoreUri::parse(text)?;
+        let replica = self.replica(part, source);
         let is_converted = replica.is_some_and(|replica| replica.name() != source.name());
         let retention = replica.and_then(StoreDescription::retention).filter(|new| {
             Some(*new)

@@ -131,10 +131,8 @@ const EKS_RECORDINGS: &str = "recordings, src: {type: objects, layout: recording
 fn eks_with_dynamodb_gets_a_stream_only_with_consent() {
     let audit = "audit, src: {type: dynamodb, layout: audit, table_name: events, region: us-east-1}, \
                  dst: {type: dynamodb, layout: audit, table_name: events, region: us-west-2}";
-    let (values, recordings) = (
-        format!("{EKS}{TABLE}"),
-        format!("{EKS_RECORDINGS}, announced_by: audit"),
-    );
+    let values = format!("{EKS}{TABLE}");
+    let recordings = format!("{EKS_RECORDINGS}, announced_by: audit");
     assert_init(
         &values,
         "us-west-2",
@@ -232,7 +230,8 @@ fn azure_goes_to_the_stores_in_the_standbys_values() {
         )
     };
     let [state, audit] = [("state", "", "backend"), ("audit", "layout: audit, ", "audit")].map(|(name, layout, db)| {
-        let (src, dst) = (side("east", db), side("west", db));
+        let src = side("east", db);
+let dst = side("west", db);
         format!("{name}, src: {{type: postgresql, {layout}{src}}}, dst: {{type: postgresql, {layout}{dst}}}")
     });
     let recordings = "recordings, src: {type: objects, layout: recordings, uri: azblob://east.blob.core.windows.net}, \
@@ -266,10 +265,8 @@ fn gcp_is_copied_into_another_project() {
         ("audit", "firestore://a?projectID=q"),
         ("recordings", "gs://other?projectID=p"),
     ];
-    let (state, audit) = (
-        pipeline("state", "", "b"),
-        pipeline("audit", "layout: audit, ", "a"),
-    );
+    let state = pipeline("state", "", "b");
+    let audit = pipeline("audit", "layout: audit, ", "a");
     assert_init(
         GKE,
         "",
@@ -409,7 +406,8 @@ fn hostile_values_stay_values() {
 
 #[test]
 fn bad_input_is_named_without_its_value() {
-    let (eks, secret) = (format!("{EKS}{TABLE}"), "postgresql://u:planted-#1@h/d");
+    let eks = format!("{EKS}{TABLE}");
+    let secret = "postgresql://u:planted-#1@h/d";
     let long = eks.replace("tapes", &"t".repeat(60));
     assert!(try_init(&long, "us-west-2", &[]).unwrap().warnings[0].contains("63 characters"));
     let no_option = ("", "");

@@ -90,10 +90,8 @@ impl StandbyReview<'_> {
         Some(match key {
             KeyLocation::Backend => return None,
             KeyLocation::AwsKms(arn) => {
-                let (home, configured) = (
-                    arn.split(':').nth(3).unwrap_or_default(),
-                    params["aws_kms"]["region"].as_str(),
-                );
+                let home = arn.split(':').nth(3).unwrap_or_default();
+                let configured = params["aws_kms"]["region"].as_str();
                 let mut regions = self.replica["region"]
                     .as_str()
                     .into_iter()

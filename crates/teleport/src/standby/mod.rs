@@ -170,12 +170,10 @@ pub fn version_mismatch(settings: &ClusterSettings, version: &str) -> Option<Str
             .filter_map(|version| major(version.as_str()?))
             .max()
     };
-    let (cluster, server) = (
-        newest("/backend_info/", "teleport_version")
-            .or_else(|| newest("/backend_info/", "teleportVersion"))
-            .or_else(|| newest("/authservers/", "version"))?,
-        major(version)?,
-    );
+    let cluster = newest("/backend_info/", "teleport_version")
+        .or_else(|| newest("/backend_info/", "teleportVersion"))
+        .or_else(|| newest("/authservers/", "version"))?;
+    let server = major(version)?;
     (cluster.abs_diff(server) > 1).then(|| {
         format!(
             "has Teleport {server}, which refuses the backend of a cluster of version {cluster}"

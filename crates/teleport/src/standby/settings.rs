@@ -125,7 +125,8 @@ impl StandbyReview<'_> {
     /// Returns the settings that would change when an auth server starts with `file`.
     pub(super) fn replaced_settings(&self, file: &ClusterStores) -> Vec<CheckFinding> {
         const ADVICE: &str = "copy them from the cluster's own file, or run `driftless init` again";
-        let (service, cluster) = (&file.config["auth_service"], &self.contents.cluster);
+        let service = &file.config["auth_service"];
+        let cluster = &self.contents.cluster;
         let mut changed = Vec::new();
         for (path, field, key, defaults) in REPLACED {
             let resource = self.settings.get(path);

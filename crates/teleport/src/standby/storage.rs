@@ -73,10 +73,8 @@ impl StandbyReview<'_> {
                  (PostgreSQL)",
             ));
         }
-        let (now, next) = (
-            &self.settings.get(AUDIT)["spec"],
-            &file.config["teleport"]["storage"],
-        );
+        let now = &self.settings.get(AUDIT)["spec"];
+        let next = &file.config["teleport"]["storage"];
         let has_table = file
             .audit
             .iter()
@@ -185,10 +183,8 @@ pub fn with_audit_settings(
             .filter_map(|one| StoreUri::parse(one.as_str()?).ok())
             .collect::<Vec<_>>()
     };
-    let (old, mut new) = (
-        uris(&settings.get(AUDIT)["spec"]["audit_events_uri"]),
-        uris(&storage["audit_events_uri"]),
-    );
+    let old = uris(&settings.get(AUDIT)["spec"]["audit_events_uri"]);
+    let mut new = uris(&storage["audit_events_uri"]);
     let region = new
         .iter()
         .chain(&uris(&storage["audit_sessions_uri"]))
@@ -272,7 +268,8 @@ enum StorageMatch {
 }
 
 fn likeness(one: &StoreDescription, other: &StoreDescription) -> StorageMatch {
-    let ((name, hosts), (other_name, other_hosts)) = (place(one), place(other));
+    let (name, hosts) = place(one);
+    let (other_name, other_hosts) = place(other);
     if (one.name(), name) != (other.name(), other_name) {
         StorageMatch::Other
     } else if hosts.is_empty()

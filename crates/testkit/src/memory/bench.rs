@@ -217,7 +217,8 @@ struct SinkState {
 impl BenchSink {
     /// Creates the sink, with these limits for commits.
     pub fn new(mode: SinkMode, limits: CommitLimits) -> Self {
-        let (taken, records) = (AtomicU64::new(0), Mutex::default());
+        let taken = AtomicU64::new(0);
+        let records = Mutex::default();
         Self(Arc::new(SinkState {
             mode,
             limits,

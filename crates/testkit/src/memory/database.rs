@@ -284,7 +284,9 @@ impl MemoryDatabase {
             .filter(|shard| shard.can_split());
         let shard = wide.nth(pick).expect("the picked shard must exist");
         shard.closed = true;
-        let (parent, low, high) = (shard.id.clone(), shard.low, shard.high);
+        let parent = shard.id.clone();
+        let low = shard.low;
+        let high = shard.high;
         let middle = low + (high - low) / 2;
         state.data.open(vec![parent.clone()], low, middle);
         state.data.open(vec![parent], middle + 1, high);
@@ -306,12 +308,11 @@ impl MemoryDatabase {
         let [left, right, ..] = &mut open[..] else {
             return false;
         };
-        (left.closed, right.closed) = (true, true);
-        let (parents, low, high) = (
-            vec![left.id.clone(), right.id.clone()],
-            left.low,
-            right.high,
-        );
+        left.closed = true;
+        right.closed = true;
+        let parents = vec![left.id.clone(), right.id.clone()];
+        let low = left.low;
+        let high = right.high;
         state.data.open(parents, low, high);
         state.faults.changed();
         true
@@ -456,7 +457,10 @@ impl MemoryDatabaseData {
     fn open(&mut self, parents: Vec<PartitionId>, low: u8, high: u8) {
         let id = PartitionId::new(format!("memory/{}/{:04}", self.lineage, self.next_shard));
         self.next_shard += 1;
-        let (log, last, trimmed, closed) = (VecDeque::new(), 0, 0, false);
+        let log = VecDeque::new();
+        let last = 0;
+        let trimmed = 0;
+        let closed = false;
         self.shards.push(MemoryShard {
             id,
             parents,

@@ -257,7 +257,8 @@ impl MemorySinkState {
             .iter()
             .any(|changes| changes.iter().any(|row| row.op == ChangeOp::Patch));
         let mut rows = patched.then(|| self.data.rows.clone());
-        let (mut cleared, mut written) = (vec![], vec![]);
+        let mut cleared = vec![];
+        let mut written = vec![];
         let target = rows.as_mut().unwrap_or(&mut self.data.rows);
         for changes in all {
             apply(target, changes, &mut cleared, &mut written)?;
@@ -279,8 +280,11 @@ impl MemorySinkState {
             lane.checkpoint.advance(partition, position);
         }
         if let Some(landed) = &mut self.landed {
-            let (pipeline, checkpoint) = (sent.pipeline.clone(), lane.checkpoint.clone());
-            let (lane, epoch, number) = (sent.lane, sent.epoch, commit.number);
+            let pipeline = sent.pipeline.clone();
+            let checkpoint = lane.checkpoint.clone();
+            let lane = sent.lane;
+            let epoch = sent.epoch;
+            let number = commit.number;
             landed.push(AppliedCommit {
                 pipeline,
                 lane,

@@ -39,8 +39,10 @@ impl UnansweredCommit {
     /// Copies the commit's changes, so that the commit no longer holds the engine's batches. A sink must release those
     /// batches when it answers, because the source waits for free batches.
     fn owned(self) -> Self {
-        let (number, changes) = (self.commit.number, owned(&self.commit.changes));
-        let (forget, upto) = (self.commit.forget.clone(), self.commit.upto.clone());
+        let number = self.commit.number;
+        let changes = owned(&self.commit.changes);
+        let forget = self.commit.forget.clone();
+        let upto = self.commit.upto.clone();
         Self {
             commit: Arc::new(LaneCommit {
                 number,
@@ -153,8 +155,10 @@ pub(super) struct MemoryWriter {
 impl MemoryWriter {
     pub(super) fn new(sink: MemorySink, claim: &LaneClaim, taken: &LaneRecord) -> Self {
         let connection = sink.lock().connect();
-        let (pipeline, lane) = (claim.pipeline.clone(), claim.lane);
-        let (epoch, highest_sent) = (taken.epoch, taken.number);
+        let pipeline = claim.pipeline.clone();
+        let lane = claim.lane;
+        let epoch = taken.epoch;
+        let highest_sent = taken.number;
         Self {
             sink,
             pipeline,
@@ -232,7 +236,9 @@ impl SinkWriter for MemoryWriter {
         if let Err(error) = self.reconnect() {
             return Box::pin(async { Err(error) });
         }
-        let (sink, id, number) = (self.sink.clone(), self.connection, commit.number);
+        let sink = self.sink.clone();
+        let id = self.connection;
+        let number = commit.number;
         let mut state = sink.lock();
         let call = state.faults.begin(FaultPoint::Commit);
         let connection = state
@@ -247,12 +253,10 @@ impl SinkWriter for MemoryWriter {
             self.with_stage = Some(number);
         }
         self.highest_sent = self.highest_sent.max(number);
-        let (pipeline, lane, epoch, highest_sent) = (
-            self.pipeline.clone(),
-            self.lane,
-            self.epoch,
-            self.highest_sent,
-        );
+        let pipeline = self.pipeline.clone();
+        let lane = self.lane;
+        let epoch = self.epoch;
+        let highest_sent = self.highest_sent;
         let sent = UnansweredCommit {
             pipeline,
             lane,

@@ -168,7 +168,8 @@ fn round(
 /// Proves takeovers this many `times` for each source and moment. With SQLite, some have one lane and some have three.
 fn proved(name: &str, server: &'static DynamoServer, times: usize, sources: &[&str]) {
     let folder = tempfile::tempdir().unwrap();
-    let (mut rounds, mut longest) = (0, 0.0_f64);
+    let mut rounds = 0;
+    let mut longest = 0.0_f64;
     for n in 0..times {
         for kind in sources {
             for moment in [FreezeMoment::Copying, FreezeMoment::Following] {

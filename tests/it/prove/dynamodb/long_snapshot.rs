@@ -59,7 +59,8 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     // This limit keeps the copy from ending, however long the steps below take.
     let running = start(1);
     // Each step updates and deletes items, both those that the copy has passed and those that it has not reached.
-    let (hours, mut count) = (pick(32, 72), 0u64);
+    let hours = pick(32, 72);
+    let mut count = 0u64;
     for _ in 0..hours / 8 {
         for at in 0..200 {
             count += 1;
@@ -140,7 +141,8 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
     let site = TestSite::new("weeks", &yaml);
     let mut running = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
-    let (days, at) = (pick(4, 70), pick([2, 4], [7, 70]));
+    let days = pick(4, 70);
+    let at = pick([2, 4], [7, 70]);
     let mut sizes = Vec::new();
     for day in 1..=days {
         for hour in [4, 8, 12, 16, 20, 24] {

@@ -61,7 +61,8 @@ fn route(name: &str, middle: impl FnOnce(&'static DynamoServer) -> RouteSide) {
     let begun = Instant::now();
     let server = own();
     let source = RouteSide::dynamo(server, "first", Some(&items(pick(600, 100_000))));
-    let (middle, last) = (middle(server), RouteSide::dynamo(server, "last", None));
+    let middle = middle(server);
+    let last = RouteSide::dynamo(server, "last", None);
     let often = KillsByPhase {
         snapshot: pick(1, 3),
         tail: pick(1, 4),

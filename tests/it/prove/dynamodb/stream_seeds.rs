@@ -60,13 +60,15 @@ struct SeedTotals {
 
 #[test]
 fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
-    let (count, threads) = (pick(if long() { 12 } else { 1 }, 500), pick(4, 20));
+    let count = pick(if long() { 12 } else { 1 }, 500);
+    let threads = pick(4, 20);
     let first: u64 = std::env::var("DRIFTLESS_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(0);
     let begun = Instant::now();
-    let (next, total) = (AtomicUsize::new(0), Mutex::new(SeedTotals::default()));
+    let next = AtomicUsize::new(0);
+    let total = Mutex::new(SeedTotals::default());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -143,7 +145,9 @@ impl SeedFixture {
             if seed.is_multiple_of(4) { 3 } else { 1 },
         );
         let site = TestSite::new(&format!("seed-{seed}"), &yaml);
-        let (written, count, deletes) = (BTreeMap::new(), 0, 0);
+        let written = BTreeMap::new();
+        let count = 0;
+        let deletes = 0;
         Self {
             seed,
             dice,
@@ -288,7 +292,9 @@ impl SeedFixture {
             self.write(10);
             self.catch_up();
         }
-        let (begun, kill, mut over) = (Instant::now(), self.dice.below(3), before.len());
+        let begun = Instant::now();
+        let kill = self.dice.below(3);
+        let mut over = before.len();
         for round in 0.. {
             // Shards are listed only when one ends.
             self.source.service.advance(400);

@@ -69,7 +69,9 @@ fn watched(name: &str, release: EtcdRelease) {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     program.kill();
-    let (told, written, kills) = (AtomicBool::new(false), AtomicU64::new(0), pick(2, 12));
+    let told = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
+    let kills = pick(2, 12);
     let program = std::thread::scope(|scope| {
         scope.spawn(|| on_runtime(write(&source, &told, &written)));
         let _over = StopOnDrop(&told);
@@ -152,7 +154,9 @@ async fn write(db: &EtcdDb, told: &AtomicBool, written: &AtomicU64) {
 /// Fails unless each revision left a state of the source, never an older one, and at last the state after transaction
 /// `written`. Returns the number of revisions.
 fn assert_whole(revisions: Vec<Vec<(String, Option<String>)>>, written: u64) -> usize {
-    let (mut rows, mut last, count) = (BTreeMap::new(), 0, revisions.len());
+    let mut rows = BTreeMap::new();
+    let mut last = 0;
+    let count = revisions.len();
     for writes in revisions {
         rows.extend(writes);
         let found = sets(&rows);

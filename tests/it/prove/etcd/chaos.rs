@@ -106,7 +106,8 @@ impl EtcdChaosFixture {
     }
 
     fn run(mut self) {
-        let (told, count) = (AtomicBool::new(false), AtomicU64::new(0));
+        let told = AtomicBool::new(false);
+        let count = AtomicU64::new(0);
         let peers: Vec<String> = self.members.iter().map(EtcdServer::url).collect();
         let prefix = self.source.prefix.clone();
         std::thread::scope(|scope| {
@@ -123,8 +124,10 @@ impl EtcdChaosFixture {
             });
             // If a check in here fails, the writer must end, too. Otherwise the test would not end.
             let over = StopOnDrop(&told);
-            let (members, source, sink, site) =
-                (self.members, &self.source, &self.sink, &self.site);
+            let members = self.members;
+            let source = &self.source;
+            let sink = &self.sink;
+            let site = &self.site;
             for round in 0..pick(6, 100) {
                 trial(members, source, sink, site, round, &mut self.done);
             }
@@ -137,12 +140,11 @@ impl EtcdChaosFixture {
     /// The writer has ended, so both sides must become equal.
     fn settle(self, transactions: u64) {
         let program = self.site.start("run", &[]);
-        let (begun, revisions) = (
-            Instant::now(),
-            matches!(self.sink, ChaosDestination::Sqlite(_)),
-        );
+        let begun = Instant::now();
+        let revisions = matches!(self.sink, ChaosDestination::Sqlite(_));
         loop {
-            let (ours, theirs) = (self.source.dump(), self.sink.lines());
+            let ours = self.source.dump();
+            let theirs = self.sink.lines();
             if are_near(&ours, &theirs) || begun.elapsed() > PATIENCE {
                 if begun.elapsed() > PATIENCE {
                     println!("{}", self.site.log());
@@ -153,7 +155,8 @@ impl EtcdChaosFixture {
                     "some keys must have leases"
                 );
                 let leased = ours.values().filter(|line| line.1.is_some()).count();
-                let (keys, done) = (ours.len(), &self.done);
+                let keys = ours.len();
+                let done = &self.done;
                 figure(
                     "5.2",
                     "etcd-chaos",
@@ -247,7 +250,8 @@ const NO_BRAKE: &str = "brake: { enabled: false }";
 async fn write(db: &EtcdDb, peers: &[String], keys: u64, told: &AtomicBool, count: &AtomicU64) {
     let mut client = Client::connect(peers, None).await.unwrap();
     let mut leases: Vec<(i64, Instant)> = Vec::new();
-    let (mut n, mut dice) = (0u64, 7u64);
+    let mut n = 0u64;
+    let mut dice = 7u64;
     // Each lease costs a separate request when the sides are compared.
     let granted_every = pick(60, 100);
     while !told.load(Ordering::Relaxed) {

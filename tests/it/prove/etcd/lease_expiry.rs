@@ -159,7 +159,8 @@ impl ExpirySource {
 
     /// Puts a set of keys under a granted lease, or under none.
     fn put(&mut self, name: &str, lease: Option<&(String, i128, i128)>) {
-        let (words, begun) = (lease.map(|lease| lease.0.as_str()), now_us());
+        let words = lease.map(|lease| lease.0.as_str());
+        let begun = now_us();
         let (least, most) = lease.map_or((i128::MAX, i128::MAX), |lease| (lease.1, lease.2));
         let mut writes = Vec::new();
         for n in 0..KEYS {
@@ -211,7 +212,8 @@ fn leased_keys_expire_in_every_copy_neither_early_nor_twice() {
     let sites: Vec<TestSite> = sinks
         .iter()
         .map(|sink| {
-            let (name, src) = (sink.name(), ground.source.yaml());
+            let name = sink.name();
+            let src = ground.source.yaml();
             TestSite::watched(
                 &format!("etcd-expiry-{name}"),
                 &format!("name: expiry-{name}\nsrc: {src}\ndst: {}\n", sink.yaml()),
@@ -271,10 +273,8 @@ fn happen(
         let lease = ground.lease(unit(times).as_secs() as u32);
         ground.put(&format!("while-{times}"), Some(&lease));
     }
-    let (short, back) = (
-        ground.lease(unit(4.0).as_secs() as u32),
-        ground.lease(unit(3.0).as_secs() as u32),
-    );
+    let short = ground.lease(unit(4.0).as_secs() as u32);
+    let back = ground.lease(unit(3.0).as_secs() as u32);
     for name in ["moved", "freed"] {
         ground.put(name, Some(&short));
     }
@@ -377,7 +377,9 @@ struct KeyObservations {
 }
 
 fn judge(name: &str, lives: &KeyLifetimes, pause: (i128, i128), looks: &[CopyReading]) {
-    let (mut held, mut seen, mut latest) = (0u64, 0u64, 0i128);
+    let mut held = 0u64;
+    let mut seen = 0u64;
+    let mut latest = 0i128;
     for (key, lives) in lives {
         let mut past = KeyObservations::default();
         for look in looks {

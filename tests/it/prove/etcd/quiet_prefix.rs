@@ -25,10 +25,8 @@ const ALIVE: usize = 5;
 #[ignore = "make test-long"]
 fn after_a_long_quiet_time_a_put_arrives_and_live_leases_remain() {
     let folder = tempfile::tempdir().unwrap();
-    let (sqlite, etcd) = (
-        SqliteDb::at(folder.path().join("dst")),
-        EtcdDb::empty(etcd::sink(), "quiet"),
-    );
+    let sqlite = SqliteDb::at(folder.path().join("dst"));
+    let etcd = EtcdDb::empty(etcd::sink(), "quiet");
     std::thread::scope(|scope| {
         scope.spawn(|| {
             quiet("new-to-etcd", EtcdRelease::New, &etcd.yaml(), || {
@@ -71,8 +69,10 @@ fn quiet(name: &str, release: EtcdRelease, dst: &str, sink: impl Fn() -> EtcdDum
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     let before = (server.dump(&source.prefix), leases(server));
-    let (told, compactions) = (AtomicBool::new(false), AtomicU32::new(0));
-    let (begun, mut looks) = (Instant::now(), 0);
+    let told = AtomicBool::new(false);
+    let compactions = AtomicU32::new(0);
+    let begun = Instant::now();
+    let mut looks = 0;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !told.load(Ordering::Relaxed) {
@@ -85,7 +85,8 @@ fn quiet(name: &str, release: EtcdRelease, dst: &str, sink: impl Fn() -> EtcdDum
         let over = StopOnDrop(&told);
         // At the small size the lease would have ended twice.
         while begun.elapsed() < Duration::from_secs(pick(11, 900)) {
-            let (now, held) = (now_us(), sink());
+            let now = now_us();
+            let held = sink();
             for n in 0..ALIVE {
                 let line = held.get(&hex(alive(n).as_bytes()));
                 let at = line.and_then(|line| line.1);

@@ -165,7 +165,8 @@ fn disturb(
     broker: &KafkaServer,
     rounds: usize,
 ) -> usize {
-    let (mut seed, mut kills) = (0x2545_f491_4f6c_dd1d_u64, 0);
+    let mut seed = 0x2545_f491_4f6c_dd1d_u64;
+    let mut kills = 0;
     let mut random = || {
         seed = seed
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -206,7 +207,8 @@ fn disturb(
 #[test]
 #[ignore = "make test-long"]
 fn killed_and_frozen_appliers_apply_each_change_once() {
-    let (broker, folder) = (KafkaServer::start(), tempfile::tempdir().unwrap());
+    let broker = KafkaServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let source = PgDb::create(postgres::primary(), "chaos", &[]);
     source.run(&format!(
         "create sequence number; insert into kv (key, value, revision)
@@ -218,10 +220,8 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         &[],
     );
     table.stream(true);
-    let (file, topic) = (
-        SqliteDb::create(folder.path(), &[]),
-        broker.yaml("chaos", ""),
-    );
+    let file = SqliteDb::create(folder.path(), &[]);
+    let topic = broker.yaml("chaos", "");
     file.run(HISTORY);
     let capture = site(
         "chaos",
@@ -259,10 +259,8 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
     capture.until_caught_up(PATIENCE);
     groups.iter().for_each(|group| until_applied(&group.0[0].0));
 
-    let (now, history) = (
-        now_us(),
-        file.query("select key || ' ' || value from history order by id"),
-    );
+    let now = now_us();
+    let history = file.query("select key || ' ' || value from history order by id");
     assert_same(&source.dump(now), &file.dump(now));
     boto::assert_exact(&boto::lines(&source.dump(now)), &table.dump(now));
     let in_file = history.lines().map(|line| line.split_once(' ').unwrap());
@@ -275,11 +273,9 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         "{followed:?}"
     );
     let count = |text| groups.iter().map(|group| group.count(text)).sum::<usize>();
-    let (claims, fenced, gaps) = (
-        count("claimed the pipeline"),
-        count("has taken over this partition"),
-        count("starting a resync"),
-    );
+    let claims = count("claimed the pipeline");
+    let fenced = count("has taken over this partition");
+    let gaps = count("starting a resync");
     assert_eq!(gaps, 0);
     let memory = groups
         .iter()

@@ -26,19 +26,16 @@ fn connector(topic: &str, sink: &PgDb, table: &str, key: &str) -> String {
 
 #[test]
 fn debeziums_jdbc_sink_gets_the_same_rows() {
-    let (broker, folder) = (kafka::shared(), tempfile::tempdir().unwrap());
-    let (cluster, tables) = (
-        PgDb::create(postgres::primary(), "items", &items(5_000)),
-        PgDb::empty(postgres::primary(), "rows"),
-    );
+    let broker = kafka::shared();
+    let folder = tempfile::tempdir().unwrap();
+    let cluster = PgDb::create(postgres::primary(), "items", &items(5_000));
+    let tables = PgDb::empty(postgres::primary(), "rows");
     let rows = "select n, n % 2 = 0, n * 10000000000, n / 7.0, date '1960-01-01' + n, now() + n * interval '1.5 s',
         timestamp '2026-01-01' + n * interval '1 ms', jsonb_build_object('n', n), nullif('näme \"' || n, 'näme \"3'),
         sha256(n::text::bytea), gen_random_uuid() from generate_series";
     tables.run(&format!("{TABLE}; insert into t {rows}(1, 5000) n"));
-    let (sink, topics) = (
-        PgDb::empty(postgres::secondary(), "connect"),
-        [name("items"), name("rows")],
-    );
+    let sink = PgDb::empty(postgres::secondary(), "connect");
+    let topics = [name("items"), name("rows")];
     sink.run(TABLE);
     let raw = format!(
         "{{ type: postgresql, conn_string: '{}', layout: raw, tables: [public.t] }}",

@@ -74,11 +74,10 @@ async fn claim(topic: &str, format: &str) -> Box<dyn SinkWriter> {
         UNUSED,
         &kafka::shared().yaml(topic, &format!(", format: {format}")),
     );
-    let (pipeline, owner) = (&capture.pipelines[0], OwnerId("rates".into()));
-    let (sink, stream) = (
-        capture.open_sink(pipeline).unwrap().sink,
-        PipelineId::new(pipeline.name.as_str()),
-    );
+    let pipeline = &capture.pipelines[0];
+    let owner = OwnerId("rates".into());
+    let sink = capture.open_sink(pipeline).unwrap().sink;
+    let stream = PipelineId::new(pipeline.name.as_str());
     let scope = PipelineScope {
         layout: "cluster sqlite kafka".into(),
         extent: String::new(),
@@ -128,7 +127,8 @@ struct FilledTopic {
 
 impl FilledTopic {
     async fn new(format: &str, commits: &[Arc<LaneCommit>]) -> Self {
-        let (topic, mut pinned) = (name("rates"), Vec::new());
+        let topic = name("rates");
+        let mut pinned = Vec::new();
         let mut writer = claim(&topic, format).await;
         let applier = configured(&kafka::shared().yaml(&topic, ""), UNUSED);
         for pipeline in &applier.pipelines {
@@ -158,11 +158,10 @@ impl FilledTopic {
     async fn read(&self, count: usize) -> Duration {
         let begun = Instant::now();
         let read = self.pinned.iter().map(async |(snapshot_position, source)| {
-            let (head, pool) = (
-                source.head().await.unwrap(),
-                BatchPool::for_memory(self.memory),
-            );
-            let (mut tail, mut count) = (source.tail(snapshot_position, &pool).await.unwrap(), 0);
+            let head = source.head().await.unwrap();
+            let pool = BatchPool::for_memory(self.memory);
+            let mut tail = source.tail(snapshot_position, &pool).await.unwrap();
+            let mut count = 0;
             loop {
                 let batch = tail.next().await.unwrap();
                 count += batch.len();
@@ -184,11 +183,9 @@ impl FilledTopic {
 
 /// Reads `count` records with a bare consumer, and returns the duration.
 fn consume(topic: &str, count: usize, mut each: impl FnMut(&BorrowedMessage<'_>)) -> Duration {
-    let (mut config, mut list, begun) = (
-        ClientConfig::new(),
-        TopicPartitionList::new(),
-        Instant::now(),
-    );
+    let mut config = ClientConfig::new();
+    let mut list = TopicPartitionList::new();
+    let begun = Instant::now();
     config
         .set("bootstrap.servers", kafka::shared().address())
         .set("group.id", "bare")
@@ -209,7 +206,9 @@ fn consume(topic: &str, count: usize, mut each: impl FnMut(&BorrowedMessage<'_>)
 
 /// Writes the records with a bare idempotent producer, without transactions, and returns the duration.
 fn produce(records: &[OwnedMessage]) -> Duration {
-    let (broker, topic, mut config) = (kafka::shared(), name("bare"), ClientConfig::new());
+    let broker = kafka::shared();
+    let topic = name("bare");
+    let mut config = ClientConfig::new();
     broker.create(
         &topic,
         PARTITIONS,
@@ -272,17 +271,14 @@ fn rates<const N: usize>(
 
 #[test]
 fn both_halves_keep_up_with_bare_clients() {
-    let (runtime, commits) = (
-        tokio::runtime::Runtime::new().unwrap(),
-        (0..pick(1, 10)).map(commit).collect::<Vec<_>>(),
-    );
-    let (count, mut least) = (commits.len() * COMMIT, f64::MAX);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let commits = (0..pick(1, 10)).map(commit).collect::<Vec<_>>();
+    let count = commits.len() * COMMIT;
+    let mut least = f64::MAX;
     // The broker's compiler takes a part of a core for some hundred transactions.
     for (format, warm_up) in [("binary", 15), ("json", 1)] {
-        let (filled, mut presorted) = (
-            runtime.block_on(FilledTopic::new(format, &commits)),
-            Vec::new(),
-        );
+        let filled = runtime.block_on(FilledTopic::new(format, &commits));
+        let mut presorted = Vec::new();
         consume(&filled.topic, count, |record| {
             presorted.push(record.detach())
         });
@@ -337,16 +333,16 @@ fn narrow_link(target: u16) -> u16 {
 
 #[test]
 fn three_processes_apply_faster_than_one() {
-    let (source, rows) = (
-        PgDb::create(postgres::primary(), "scale", &items(100)),
-        pick(5_000, 100_000),
-    );
-    let (topic, port) = (name("scale"), postgres::secondary().port);
+    let source = PgDb::create(postgres::primary(), "scale", &items(100));
+    let rows = pick(5_000, 100_000);
+    let topic = name("scale");
+    let port = postgres::secondary().port;
     let side = kafka::shared().yaml(&topic, ", partitions: 6");
     let capture = site(&topic, &source.yaml_by(postgres::primary().port), &side, "");
     let _capture = capture.start("run", &[]);
     let [one, three] = [1, 3].map(|count: usize| {
-        let (sink, group) = (PgDb::empty(postgres::secondary(), "scale"), name("group"));
+        let sink = PgDb::empty(postgres::secondary(), "scale");
+let group = name("group");
         // Each process reaches the destination at another address, so their default groups would differ.
         let side = kafka::shared().yaml(&topic, &format!(", partitions: 6, group: {group}"));
         let sites: Vec<_> = (0..count)

@@ -52,7 +52,9 @@ impl ChangeDraft {
     }
 
     fn clear(&mut self) {
-        (self.key, self.body, self.from) = (None, None, None);
+        self.key = None;
+        self.body = None;
+        self.from = None;
         self.arena.clear();
     }
 }
@@ -102,7 +104,8 @@ impl ChangeBatch {
             "cannot remove changes: positions count them"
         );
         let before = self.buffers.changes.len();
-        let (mut kept, mut trailing) = (0, 0);
+        let mut kept = 0;
+        let mut trailing = 0;
         let mut of_point = points.iter_mut().peekable();
         let mut index = 0;
         self.buffers.changes.retain(|change| {
@@ -197,16 +200,20 @@ impl ChangeBatch {
             }
             ChangeEdit::Remove => {
                 change.key = take(draft.key).unwrap_or(change.key);
-                (change.op, change.fresh, change.body) =
-                    (ChangeOp::Delete, false, ArenaSpan::default());
+                change.op = ChangeOp::Delete;
+                change.fresh = false;
+                change.body = ArenaSpan::default();
             }
             ChangeEdit::LeaveOut => {
-                (change.op, change.fresh) = (ChangeOp::Delete, true);
-                (change.key, change.body) = (ArenaSpan::default(), ArenaSpan::default());
+                change.op = ChangeOp::Delete;
+                change.fresh = true;
+                change.key = ArenaSpan::default();
+                change.body = ArenaSpan::default();
             }
         }
         if change.moved && edit != ChangeEdit::Draft {
-            (change.moved, change.from) = (false, ArenaSpan::default());
+            change.moved = false;
+            change.from = ArenaSpan::default();
         }
     }
 
@@ -215,7 +222,8 @@ impl ChangeBatch {
         let old = &self.buffers.arena;
         let mut arena = Vec::with_capacity(old.len());
         for change in &mut self.buffers.changes {
-            let (key, cursor) = (change.key, change.from);
+            let key = change.key;
+            let cursor = change.from;
             change.key = ArenaSpan::append(&mut arena, key.of(old));
             change.body = ArenaSpan::append(&mut arena, change.body.of(old));
             // If a row keeps its key, its cursor is that key.
@@ -269,7 +277,8 @@ mod tests {
     #[test]
     fn edited_changes_keep_their_positions() {
         for steps in [PositionStepping::Ordinal, PositionStepping::Key] {
-            let (before, after) = (batch(steps), edited(steps));
+            let before = batch(steps);
+            let after = edited(steps);
             let rows: Vec<_> = after
                 .rows()
                 .map(|row| (row.op, row.fresh, row.key, row.body, row.from))

@@ -128,16 +128,18 @@ pub fn write(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result
 /// Answers a BatchGetItem request.
 pub fn get(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     input.required("RequestItems")?;
-    let (mut responses, mut left): (Map<String, Json>, Map<String, Json>) =
-        (Map::new(), Map::new());
-    let (mut count, mut bytes) = (0, 0);
+    let mut responses: Map<String, Json> = Map::new();
+    let mut left: Map<String, Json> = Map::new();
+    let mut count = 0;
+    let mut bytes = 0;
     let some_left = world.fault == Some(InjectedFault::Unprocessed);
     for (named, part) in input.map("RequestItems")?.into_iter().flatten() {
         let one = CallParameters::new(part)?;
         let paths = selected(&one)?;
         let table = world.table(named)?.name.clone();
         let mut seen = BTreeSet::new();
-        let (mut found, mut later) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut later = Vec::new();
         for json in one.list("Keys")? {
             count += 1;
             let key = world.table(&table)?.schema.named(&wire::item(json)?)?;

@@ -268,9 +268,11 @@ pub fn query(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result
         }
         .place()
     };
-    let (low, high) = (place(low), place(Some(high)));
+    let low = place(low);
+    let high = place(Some(high));
     let start = read.start.as_ref().map(|(_, place)| place);
-    let (mut from, mut to) = (Bound::Included(&low), Bound::Included(&high));
+    let mut from = Bound::Included(&low);
+    let mut to = Bound::Included(&high);
     match start {
         Some(start) if forward && *start >= low => from = Bound::Excluded(start),
         Some(start) if !forward && *start <= high => to = Bound::Excluded(start),

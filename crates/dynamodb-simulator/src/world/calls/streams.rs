@@ -193,7 +193,8 @@ pub fn iterator(world: &mut SimulatedService, input: &CallParameters<'_>) -> Res
         Some("LATEST") => world.now,
         _ => shard.before(from.next()).max(oldest),
     };
-    let (stream, shard) = (arn.to_owned(), id.to_owned());
+    let stream = arn.to_owned();
+    let shard = id.to_owned();
     let token = ShardIterator {
         stream,
         shard,
@@ -253,11 +254,10 @@ fn usable(world: &SimulatedService, text: &str) -> Result<ShardIterator> {
 pub fn records(world: &mut SimulatedService, input: &CallParameters<'_>) -> Result<Json> {
     let limit = input.number("Limit", 1, RECORDS)?.unwrap_or(RECORDS);
     let token = usable(world, input.required_text("ShardIterator")?)?;
-    let (now, fault) = (world.now, world.fault);
-    let (readers, calls) = (
-        world.options.readers_per_shard,
-        world.options.get_records_per_second,
-    );
+    let now = world.now;
+    let fault = world.fault;
+    let readers = world.options.readers_per_shard;
+    let calls = world.options.get_records_per_second;
     let gone = || {
         Error::new(
             ExceptionKind::ResourceNotFound,

@@ -107,7 +107,8 @@ pub fn create(world: &mut SimulatedService, input: &CallParameters<'_>) -> Resul
     }
     table.arn = arn(world, &name);
     table.id = {
-        let (a, b) = (mix(hash(name.as_bytes()) ^ world.now), world.rng.next());
+        let a = mix(hash(name.as_bytes()) ^ world.now);
+        let b = world.rng.next();
         format!(
             "{:08x}-{:04x}-4{:03x}-8{:03x}-{:012x}",
             a >> 32,

@@ -216,7 +216,8 @@ pub fn one(
         true,
     )?;
     let judged = prepared.judge(world)?;
-    let (old, new) = (judged.old.clone(), judged.new.clone());
+    let old = judged.old.clone();
+    let new = judged.new.clone();
     let consumed = prepared.units(&judged);
     prepared.apply(world, judged);
 

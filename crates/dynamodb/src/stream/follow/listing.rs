@@ -16,7 +16,8 @@ impl DynamoStreamFollower {
             return;
         }
         self.list_at = None;
-        let (streams, arn) = (self.streams.clone(), self.filler.arn.clone());
+        let streams = self.streams.clone();
+        let arn = self.filler.arn.clone();
         // If a shard still has no children, the stream may have been turned off. So look at the table, too.
         let is_odd = self
             .drained
@@ -31,7 +32,8 @@ impl DynamoStreamFollower {
     /// Processes a listing of the shards. When a listing first shows a child of a fully read shard, more children may
     /// still appear. So the task sends that shard's end only after another listing, at least `stream_settle` later.
     pub(super) async fn listed(&mut self, listing: ShardListing, is_on: bool) -> Result<()> {
-        let (asked, now) = (listing.asked, Instant::now());
+        let asked = listing.asked;
+        let now = Instant::now();
         let attempt = format!("follow table {}", self.streams.access().table());
         let long = i64::try_from(self.settle.as_millis())
             .unwrap_or(i64::MAX / 2)

@@ -15,10 +15,8 @@ fn runs_against(service: &DynamoService) {
         .arg(service.url())
         .output()
         .unwrap();
-    let (out, error) = (
-        String::from_utf8_lossy(&done.stdout),
-        String::from_utf8_lossy(&done.stderr),
-    );
+    let out = String::from_utf8_lossy(&done.stdout);
+    let error = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success(), "{out}\n{error}");
     assert!(out.contains("all found as expected"), "{out}\n{error}");
 }

@@ -122,12 +122,11 @@ struct DifferentialClient {
 
 impl DifferentialClient {
     fn call(&mut self, operation: &str, body: &Value) -> HttpResponse {
-        let (ours, theirs) = (
-            self.ours.call(operation, body),
-            self.theirs.call(operation, body),
-        );
+        let ours = self.ours.call(operation, body);
+        let theirs = self.theirs.call(operation, body);
         let unordered = operation == "Scan";
-        let (a, b) = (outcome(&ours, unordered), outcome(&theirs, unordered));
+        let a = outcome(&ours, unordered);
+        let b = outcome(&theirs, unordered);
         if a != b {
             self.different.push(format!(
                 "{operation} {body}\n  ours:   {a} {}\n  theirs: {b} {}",
@@ -290,12 +289,12 @@ fn values_are_accepted_and_rejected_alike() {
         409_500, 409_589, 409_590, 409_591, 409_592, 409_593, 409_594, 409_600,
     ] {
         let item = json!({"h": {"S": "a"}, "r": {"N": "1"}, "v": {"S": "x".repeat(size)}});
-        let (a, b) = (
-            both.ours
-                .call("PutItem", &json!({"TableName": "pair", "Item": item})),
-            both.theirs
-                .call("PutItem", &json!({"TableName": "pair", "Item": item})),
-        );
+        let a = both
+            .ours
+            .call("PutItem", &json!({"TableName": "pair", "Item": item}));
+        let b = both
+            .theirs
+            .call("PutItem", &json!({"TableName": "pair", "Item": item}));
         if a.status != b.status {
             both.different.push(format!(
                 "an item with {size} bytes: {} and {}",
@@ -801,7 +800,8 @@ fn the_same_writes_give_the_same_stream_records() {
         answers.push(plain(&description, ""));
         (records, answers)
     };
-    let (ours, theirs) = (read(&both.ours), read(&both.theirs));
+    let ours = read(&both.ours);
+    let theirs = read(&both.theirs);
     assert_eq!(ours.0.len(), theirs.0.len());
     for (ours, theirs) in ours
         .0

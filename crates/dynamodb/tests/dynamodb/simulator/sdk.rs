@@ -233,7 +233,8 @@ async fn a_shard_filter_returns_the_children_of_a_shard() {
 async fn errors_are_the_sdks_own_types() {
     let service = simulator(&json!({ "rotate_every_seconds": 0 }));
     let arn = table(&service).await;
-    let (tables, streams) = (service.tables(), service.streams());
+    let tables = service.tables();
+    let streams = service.streams();
     write(&tables, "teleport/a", 1).await;
 
     let put = tables
