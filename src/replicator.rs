@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use driftless_backup::ProductionClaim;
 use driftless_core::append_only::TamperAlarm;
 use driftless_core::error::{ErrorKind, Result};
 use driftless_core::model::{ConsentScope, TopicPartition};
 use driftless_engine::status::StatusHandle;
 use driftless_engine::status_reason::StatusReason;
-use driftless_journal::backup::ProductionClaim;
 use driftless_lifecycle::LifecycleCommand;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;

@@ -3,12 +3,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use driftless_backup::{BackupOrigin, BackupRepository, EventShipper, MemberKind, ObjectShipper};
 use driftless_core::error::Result;
 use driftless_core::model::commit_time;
 use driftless_core::store::RowStore;
-use driftless_journal::backup::{
-    BackupOrigin, BackupRepository, EventShipper, MemberKind, ObjectShipper,
-};
 use driftless_lifecycle::ReplicationDirection;
 use driftless_objects::store::ObjectStorage;
 use jiff::Timestamp;

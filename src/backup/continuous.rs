@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_backup::{BrakeState, JournalShipper, ProductionClaim, ShipRound, ShippedPeriod};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::commit_time;
 use driftless_core::source::BoxedFuture;
@@ -11,9 +12,6 @@ use driftless_core::telemetry::{names, timestamp_seconds};
 use driftless_core::timing::TimingSettings;
 use driftless_engine::status::{BackupStatus, EngineStatus, PipelinePhase, StatusHandle};
 use driftless_journal::JournalReader;
-use driftless_journal::backup::{
-    BrakeState, JournalShipper, ProductionClaim, ShipRound, ShippedPeriod,
-};
 use driftless_journal::relay::{JournalRelay, blocking};
 use driftless_lifecycle::SiteName;
 use futures_util::future::{join, join_all};

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use driftless_backup::BrakeState;
 use driftless_core::model::{BrakeHold, DetectedDamage, commit_time};
 use driftless_engine::session_plan;
 use driftless_engine::status::EngineStatus;
-use driftless_journal::backup::BrakeState;
 use jiff::Timestamp;
 
 use super::damage_scanner::{DamageReport, ReplicaConsent, merged};

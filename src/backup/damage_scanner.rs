@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use driftless_backup::BrakeState;
 use driftless_core::error::Result;
 use driftless_core::model::{
     BrakeHold, ChangeBatch, DetectedDamage, HeldBacklog, ItemCensus, Position, UnixMicros,
@@ -10,7 +11,6 @@ use driftless_core::model::{
 };
 use driftless_core::transform::RowTransform;
 use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake, WINDOW};
-use driftless_journal::backup::BrakeState;
 use driftless_journal::relay::blocking;
 use driftless_journal::{
     JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome, snapshots,

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use driftless_backup::SavedFile;
 use driftless_core::error::{Error, Result};
-use driftless_journal::backup::SavedFile;
 use driftless_teleport::init::below;
 use tempfile::NamedTempFile;
 

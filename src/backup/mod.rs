@@ -12,14 +12,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use driftless_backup::{
+    BackupOrigin, BackupUploader, BrakeState, MemberKind, ProductionClaim, SnapshotInfo,
+};
 use driftless_core::error::{Error, Result};
 use driftless_core::failpoint;
 use driftless_core::model::PipelineId;
 use driftless_core::model::{BrakeHold, CheckFinding, DataLayout, TopicPartition};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{
-    BackupOrigin, BackupUploader, BrakeState, MemberKind, ProductionClaim, SnapshotInfo,
-};
 use driftless_lifecycle::{PrimaryClaim, SiteName};
 use driftless_objects::layout::ObjectLayout;
 use driftless_teleport::cluster_summary::derived_id;

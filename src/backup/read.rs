@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use driftless_backup::{BackupOrigin, DownloadedJournal, RestoreWindow, WindowFit};
 use driftless_core::endpoint::{
     BackendRegistration, EndpointSettings, PipelineOptions, SinkEndpoint, SourceEndpoint,
 };
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DatasetKind};
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{BackupOrigin, DownloadedJournal, RestoreWindow, WindowFit};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
@@ -16,7 +16,7 @@ use crate::config::BackupConfig;
 use crate::pipeline::source_readers::ReadOnlyJournal;
 use crate::registry::BackendRegistry;
 
-/// Downloads a period of a backup; see [`driftless_journal::backup::BackupRepository::download`].
+/// Downloads a period of a backup; see [`driftless_backup::BackupRepository::download`].
 pub(crate) async fn download(
     backup: &BackupConfig,
     timeline: Option<TimelineId>,

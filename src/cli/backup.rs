@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use driftless_core::error::{Error, Result};
-use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{
+use driftless_backup::{
     BackupRepository, BackupVerifyReport, LogEntryManifest, ProductionClaim, SnapshotInfo,
 };
+use driftless_core::error::{Error, Result};
+use driftless_core::telemetry::waits::waiting;
 use driftless_teleport::change_freeze::shell_word;
 use jiff::Timestamp;
 use serde_json::json;

@@ -1,13 +1,13 @@
 //! `history` and `show`: chooses the journals, and prints. Both block on local files, because the process has nothing
 //! else to do.
 
+use driftless_backup::{RestoreWindow, WindowFit};
 use driftless_core::convert::columns::text;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::DataLayout;
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_core::yaml::write::printable;
-use driftless_journal::backup::{RestoreWindow, WindowFit};
 use driftless_journal::time_range;
 use driftless_lifecycle::{TimelineSpan, TimelineTree};
 use driftless_teleport::change_freeze::shell_word;

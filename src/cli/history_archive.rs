@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use driftless_backup::{BackupKeyring, DownloadedJournal, RestoreWindow};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{DataLayout, TopicPartition, commit_time};
 use driftless_core::yaml::variable_expansion::read_text;
-use driftless_journal::backup::{BackupKeyring, DownloadedJournal, RestoreWindow};
 use driftless_teleport::change_freeze::shell_word;
 use jiff::Timestamp;
 use tempfile::TempDir;

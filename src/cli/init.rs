@@ -2,8 +2,8 @@
 
 use std::io::Write as _;
 
+use driftless_backup::BackupKeyring;
 use driftless_core::error::{Error, Result};
-use driftless_journal::backup::BackupKeyring;
 use driftless_teleport::init::{BackupRequest, ClusterFileFormat, InitRequest};
 use serde_json::json;
 

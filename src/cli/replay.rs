@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DataLayout;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::DownloadedJournal;
 use driftless_lifecycle::{TimelineName, TimelineTree};
 use jiff::Timestamp;
 use serde::Serialize;

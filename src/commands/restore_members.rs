@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use driftless_backup::{BackupRepository, BackupVerifyReport, MemberKind};
 use driftless_core::convert::AuditEventCodec;
 use driftless_core::endpoint::{EndpointSettings, SinkEndpoint};
 use driftless_core::error::Result;
@@ -11,7 +12,6 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, LaneClaim, OwnerId, PipelineId, PipelineScope, RowChange,
 };
 use driftless_core::timing::wall_clock;
-use driftless_journal::backup::{BackupRepository, BackupVerifyReport, MemberKind};
 use driftless_objects::settings::ObjectSideSettings as ObjectSettings;
 use serde::Serialize;
 

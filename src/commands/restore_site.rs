@@ -7,6 +7,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use driftless_backup::{LogEntryManifest, RestoreWindow};
 use driftless_core::endpoint::{EndpointSettings, PipelineSide};
 use driftless_core::error::{CommandObjection, Error, ErrorKind, Result};
 use driftless_core::failpoint;
@@ -16,7 +17,6 @@ use driftless_core::page_reader::any_row;
 use driftless_core::timing::wall_clock;
 use driftless_engine::admission::Overrides;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::{LogEntryManifest, RestoreWindow};
 use driftless_lifecycle::{
     LifecycleCommand, Refusal, SiteName, SiteRole, TimelineFork, TimelineId, TimelineName,
     TimelineTree, TransitionAction,

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{BackendItem, ChangeBatch, LaneClaim, OwnerId, UnixMicros};
 use driftless_core::page_reader::each_row;
 use driftless_core::timing::wall_clock;
 use driftless_journal::JournalReader;
-use driftless_journal::backup::DownloadedJournal;
 use driftless_journal::relay::blocking;
 use driftless_teleport::rewind_review::{RewindChoices, RewindComparison, RewindReview};
 use tracing::subscriber::{NoSubscriber, with_default};

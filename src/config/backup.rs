@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Component, PathBuf};
 use std::sync::Arc;
 
+use driftless_backup::{BackupKeyring, MemberKind};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::yaml::ConfigSection;
-use driftless_journal::backup::{BackupKeyring, MemberKind};
 use driftless_lifecycle::SiteName;
 use driftless_objects::layout::ObjectLayout;
 use driftless_objects::settings::ObjectSideSettings;

@@ -1,8 +1,8 @@
 //! Opens the sides and the backup that a configuration names. Connects to nothing.
 
+use driftless_backup::BackupRepository;
 use driftless_core::endpoint::{PipelineOptions, SinkEndpoint, SourceEndpoint};
 use driftless_core::error::Result;
-use driftless_journal::backup::BackupRepository;
 
 use crate::config::{BackupConfig, Config, DestinationSlot, PipelineConfig};
 

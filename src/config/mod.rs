@@ -44,8 +44,8 @@ use crate::state_dir::StateDir;
 
 pub use backup::BackupConfig;
 pub(crate) use backup::{BackupMemberConfig, ObjectSides};
+pub use driftless_backup::BackupKeyring;
 pub use driftless_engine::brake::BrakeThreshold;
-pub use driftless_journal::backup::BackupKeyring;
 pub use driftless_teleport::filter::item_classes::ItemClass;
 pub use driftless_teleport::filter::rules::FilterRules;
 pub use notify::NotifyConfig;

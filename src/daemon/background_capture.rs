@@ -6,13 +6,13 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use driftless_backup::BackupRepository;
 use driftless_core::error::Result;
 use driftless_core::model::{DataLayout, PipelineId};
 use driftless_core::sink::Sink;
 use driftless_core::timing::TimingSettings;
 use driftless_engine::status::{EngineStatus, PipelinePhase, StatusHandle};
 use driftless_engine::status_reason::StatusReason;
-use driftless_journal::backup::BackupRepository;
 use driftless_journal::relay::JournalRelay;
 use driftless_lifecycle::TimelineId;
 use tokio::time::{Instant, sleep, timeout};

@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, Result};
 use driftless_core::model::{
@@ -17,7 +18,6 @@ use driftless_core::model::{
 use driftless_core::timing::wall_clock;
 use driftless_journal::JournalItemReader;
 use driftless_journal::QuietStretch;
-use driftless_journal::backup::DownloadedJournal;
 use driftless_journal::relay::{
     AckPolicy, CapturePause, HeadObservation, JournalRelay, ObservationLog, RelaySettings,
     SnapshotSettings, blocking,

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use driftless_backup::{DownloadedJournal, LogEntryManifest, RestoreWindow, WindowFit};
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BrakeHold, UnixMicros, commit_time};
 use driftless_core::telemetry::waits::waiting;
 use driftless_core::timing::wall_clock;
 use driftless_journal::JournalReader;
-use driftless_journal::backup::{DownloadedJournal, LogEntryManifest, RestoreWindow, WindowFit};
 use driftless_journal::pitr::{RecoveryPoint, last_observed_time};
 use driftless_journal::relay::{CapturePause, blocking};
 use driftless_lifecycle::{TimelineName, TimelineSpan, TimelineTree};

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use driftless_backup::LogEntryManifest;
 use driftless_core::control_record::{self, ControlRecord};
 use driftless_core::endpoint::SinkEndpoint;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{BrakeHold, DetectedDamage, OwnerId};
 use driftless_core::page_reader::any_row;
-use driftless_journal::backup::LogEntryManifest;
 use driftless_lifecycle::{
     AdvisedCommand, BySite, ClusterObservation, ClusterTopology, LifecycleCommand, PrimaryClaim,
     Refusal, ReplicationDirection, SiteContent, SiteName, SiteReading, SiteRecord, SiteRole,

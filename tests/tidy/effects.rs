@@ -76,16 +76,8 @@ fn is_pure(path: &str) -> bool {
         ]
         .contains(&file),
         "dynamodb-simulator" => !["main.rs", "server.rs"].contains(&name),
-        "journal"
-            if [
-                "backup/json_lines.rs",
-                "backup/download_plan.rs",
-                "encryption.rs",
-            ]
-            .contains(&file) =>
-        {
-            true
-        }
+        "backup" => ["download_plan.rs", "format.rs", "json_lines.rs"].contains(&file),
+        "journal" if file == "encryption.rs" => true,
         "lifecycle" => true,
         "objects" => file == "layout.rs",
         "kafka" if file == "ledger.rs" => true,

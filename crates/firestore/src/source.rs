@@ -340,11 +340,7 @@ impl StepSender {
     }
 
     async fn send(&mut self, batch: ChangeBatch) -> Result<()> {
-        self.sent = if batch.is_open() {
-            batch.position(batch.len() - 1)
-        } else {
-            batch.upto().clone()
-        };
+        self.sent = batch.reached();
         self.out.send(Ok(batch)).await.map_err(|_| Error::stopped())
     }
 }

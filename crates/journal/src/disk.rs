@@ -141,7 +141,7 @@ impl LocalDisk {
     }
 
     /// The same for a journal that no process reads after a crash. Its files are never synced.
-    pub(crate) fn temporary(path: &Path) -> Result<Self> {
+    pub fn temporary(path: &Path) -> Result<Self> {
         Ok(Self {
             is_durable: false,
             ..Self::own(path)?

@@ -17,11 +17,10 @@
 //!
 //! `format` defines the bytes of segments and frames, `codec` those of records, and `encryption` their encryption.
 //!
-//! Of driftless, this crate uses `driftless-core`, and `driftless-objects` for a [`backup`].
+//! Of driftless, this crate uses only `driftless-core`.
 //! Start at [`JournalWriter`] and [`JournalReader`].
 #![warn(unreachable_pub)]
 
-pub mod backup;
 mod batch_pieces;
 pub mod check;
 mod codec;

@@ -356,8 +356,23 @@ impl JournalReader {
         }
     }
 
+    /// Returns the folder of the journal.
+    pub fn disk(&self) -> &Arc<dyn JournalDisk> {
+        &self.disk
+    }
+
+    /// Returns the keys with which the journal is read.
+    pub fn keys(&self) -> &JournalKeyring {
+        &self.keys
+    }
+
+    /// Returns the newest snapshot that is complete at the reader's position.
+    pub fn last_whole_snapshot(&self) -> Option<crate::JournalSnapshot> {
+        self.state.whole().last().copied()
+    }
+
     /// Returns the salt of the segment that holds the last frame. Ignores an empty segment: a writer may replace it.
-    pub(crate) fn salt(&self) -> SegmentSalt {
+    pub fn salt(&self) -> SegmentSalt {
         let before = self.link.as_ref().map(|(salt, _)| *salt);
         let own = self
             .segment

@@ -583,7 +583,7 @@ impl ChangeRun {
             self.row += 1;
         }
         *used = records.len() - bytes.len();
-        self.base = reached(batch);
+        self.base = batch.reached();
         match (self.row == self.rows, point) {
             (true, Some(_)) => Err(Error::corrupt("a resume point is outside its run")),
             (done, _) => Ok(done),
@@ -639,14 +639,4 @@ fn fill_row(stored: &StoredRow<'_>, tables: &DefinedTables, batch: &mut ChangeBa
         cursor.ok_or_else(|| Error::corrupt("a scan by cursor holds a change instead of a row"))?;
     batch.push_scanned(table, stored.key, stored.body, cursor);
     Ok(())
-}
-
-/// Returns the position at the end of `batch`. If the batch ends within a source transaction, that is the position of
-/// the last change. Otherwise it is the position of the last resume point.
-pub(crate) fn reached(batch: &ChangeBatch) -> Position {
-    if batch.is_open() {
-        batch.position(batch.len() - 1)
-    } else {
-        batch.upto().clone()
-    }
 }

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use crate::batch_pieces::BatchPiece;
 use crate::codec::put;
 use crate::faulty_disk::FaultyDisk;
-use crate::records::{CommitTimeRange, DefinedTables, JournalRecord, decode, encode_run, reached};
+use crate::records::{CommitTimeRange, DefinedTables, JournalRecord, decode, encode_run};
 use crate::tests::*;
 use crate::*;
 
@@ -433,10 +433,10 @@ proptest! {
         let back = decoded(&encoded(&batch, bytes), fill).unwrap();
         let rows: Vec<_> = back.iter().flat_map(|b| seen(b).split_off(1)).collect();
         prop_assert_eq!(rows, seen(&batch).split_off(1));
-        prop_assert_eq!(reached(back.last().unwrap()), reached(&batch));
+        prop_assert_eq!(back.last().unwrap().reached(), batch.reached());
         let points: Vec<_> = back.iter().flat_map(|b| b.resume_points().iter().map(|m| m.upto.clone())).collect();
         prop_assert_eq!(points, batch.resume_points().iter().map(|m| m.upto.clone()).collect::<Vec<_>>());
-        prop_assert!(back.windows(2).all(|pair| reached(&pair[0]) == *pair[1].base()));
+        prop_assert!(back.windows(2).all(|pair| pair[0].reached() == *pair[1].base()));
     }
 
     #[test]
@@ -449,7 +449,7 @@ proptest! {
             records[at] = byte;
         }
         for batch in decoded(&records, 10).unwrap_or_default() {
-            reached(&batch);
+            batch.reached();
         }
     }
 }

@@ -14,9 +14,7 @@ use crate::codec::JournalSnapshot;
 use crate::disk::JournalDisk;
 use crate::encryption::JournalKeyring;
 use crate::reader::{JournalReader, ReadOutcome, ReaderBookmark};
-use crate::records::{
-    JournalNote, JournalState, {self},
-};
+use crate::records::{JournalNote, JournalState};
 use crate::segment_reader::{SegmentReadResult, SegmentReader, segments};
 
 /// LIMIT: about how many bytes of changes are read at a time.
@@ -92,7 +90,7 @@ impl JournalReader {
             reader.skip_until(u64::MAX, |fetched, run| {
                 let found = *fetched == ReadOutcome::Run
                     && run.partition == *partition
-                    && records::reached(run) > *position;
+                    && run.reached() > *position;
                 if found {
                     base = Some(run.base().clone());
                 }
@@ -243,7 +241,7 @@ impl JournalReader {
     /// Moves the reader to the first record that `wanted` accepts, so that the next read returns this record. On
     /// success, returns `None`. If no record matches up to the frame `through` or the journal's end, returns
     /// [`ReadOutcome::End`] or [`ReadOutcome::Torn`].
-    pub(crate) fn skip_until(
+    pub fn skip_until(
         &mut self,
         through: u64,
         mut wanted: impl FnMut(&ReadOutcome, &ChangeBatch) -> bool,
@@ -277,7 +275,7 @@ fn begins_too_late(reached: &Checkpoint, from: &Checkpoint, end: &Checkpoint) ->
 /// Returns whether the consumer's checkpoint `from` certainly covers all changes in `run`.
 fn has_consumed(from: &Checkpoint, run: &ChangeBatch) -> bool {
     let at = from.get(&run.partition);
-    let end = records::reached(run);
+    let end = run.reached();
     // Within an open transaction, only positions with the same boundary can be compared.
     from.names(&run.partition) && end <= *at && (!run.is_open() || end.boundary() == at.boundary())
 }

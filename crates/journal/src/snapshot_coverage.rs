@@ -52,6 +52,16 @@ impl RecordedStamp {
     }
 }
 
+/// A coverage that names no table, as a backup has it: only the differences are kept there.
+impl From<TableDifferences> for SnapshotCoverage {
+    fn from(differences: TableDifferences) -> Self {
+        Self {
+            differences,
+            ..Self::default()
+        }
+    }
+}
+
 impl SnapshotCoverage {
     /// Describes a snapshot of `tables` that follows the one described by `before`.
     pub(crate) fn new(

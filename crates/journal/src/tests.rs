@@ -553,11 +553,7 @@ fn large_batch_is_written_in_frames_and_read_in_pieces() {
         while reader.next(&mut piece, fill, u64::MAX).unwrap() == ReadOutcome::Run {
             assert_eq!(*piece.base(), base, "each piece continues the previous one");
             assert!(piece.bytes() <= fill.saturating_add(1004));
-            base = if piece.is_open() {
-                piece.position(piece.len() - 1)
-            } else {
-                piece.upto().clone()
-            };
+            base = piece.reached();
             rows.extend(seen(&piece).split_off(1));
             points.extend(piece.resume_points().iter().map(|point| point.upto.clone()));
             piece = ChangeBatch::unpooled();

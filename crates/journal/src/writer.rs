@@ -116,13 +116,17 @@ impl JournalWriter {
     ///
     /// # Errors
     /// As [`JournalWriter::append`]. Also Transient, when this snapshot was given up: begin another one.
-    pub(crate) fn append_page(
-        &self,
-        snapshot: u64,
-        batch: &ChangeBatch,
-        now: UnixMicros,
-    ) -> Result<u64> {
+    pub fn append_page(&self, snapshot: u64, batch: &ChangeBatch, now: UnixMicros) -> Result<u64> {
         self.front().page(snapshot, batch, now)
+    }
+
+    /// Appends a note as it is, and returns the sequence of its frame. It is meant for a caller that rebuilds a journal,
+    /// and so knows the numbers of its snapshots.
+    ///
+    /// # Errors
+    /// As [`JournalWriter::append`].
+    pub fn append_note(&self, note: &JournalNote, now: UnixMicros) -> Result<u64> {
+        self.front().note(note, now)
     }
 
     /// Ends `snapshot`. `whole` says that the journal has all pages and that the snapshot is consistent at `head`. If
@@ -130,7 +134,7 @@ impl JournalWriter {
     ///
     /// # Errors
     /// As [`JournalWriter::append_page`]. Also Transient, when the journal has not reached `head` yet.
-    pub(crate) fn end_snapshot(
+    pub fn end_snapshot(
         &self,
         snapshot: u64,
         head: &Checkpoint,

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use driftless_backup::{BackupRepository, DownloadedJournal, MemberKind, SavedFile};
 use driftless_core::error::{Error, Result};
 use driftless_core::model::DatasetKind;
 use driftless_core::telemetry::waits::waiting;
-use driftless_journal::backup::{BackupRepository, DownloadedJournal, MemberKind, SavedFile};
 use driftless_lifecycle::SiteName;
 use driftless_objects::layout::ObjectLayout;
 use driftless_objects::settings::ObjectSideSettings as ObjectSettings;

@@ -5,10 +5,10 @@ mod after_state;
 
 use std::sync::Arc;
 
+use driftless_backup::DownloadedJournal;
 use driftless_core::endpoint::EndpointSettings;
 use driftless_core::error::{Error, RemedyCommand, Result};
 use driftless_core::model::{BrakeHold, DataLayout, commit_time};
-use driftless_journal::backup::DownloadedJournal;
 use driftless_teleport::cluster_summary::{ClusterSummary, read_authorities};
 use driftless_teleport::rewind_review::{RewindConsequences, RewindReview};
 use jiff::Timestamp;

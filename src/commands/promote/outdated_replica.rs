@@ -1,11 +1,11 @@
 //! Finds a replica that is older than the journal or the backup: it was away, or its name has moved to an older copy.
 //! `run` mends that from the source, so it matters only if the source is lost too.
 
+use driftless_backup::{LastDurableChange, LogEntryManifest};
 use driftless_core::error::{CommandObjection, Result};
 use driftless_core::model::{Checkpoint, PipelineRecord, UnixMicros, commit_time};
 use driftless_engine::admission::{Overrides, WriteRefusal, admit};
 use driftless_journal::JournalReader;
-use driftless_journal::backup::{LastDurableChange, LogEntryManifest};
 use driftless_journal::relay::blocking;
 use driftless_lifecycle::AdvisedCommand;
 use driftless_teleport::live_cluster_guard::HEARTBEAT_TTL;

@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
+use driftless_backup::RestoreWindow;
 use driftless_core::error::{CommandObjection, Error, Result};
 use driftless_core::model::{BrakeHold, DataLayout, DetectedDamage};
 use driftless_core::telemetry::waits::waiting;
 use driftless_engine::session_plan;
 use driftless_engine::status::StatusHandle;
-use driftless_journal::backup::RestoreWindow;
 use driftless_teleport::rewind_review::RewindConsequences;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;

@@ -468,6 +468,16 @@ impl ChangeBatch {
         self.closed() < self.len()
     }
 
+    /// Returns the position at the end of the batch. If the batch ends within a source transaction, that is the position of
+    /// the last change. Otherwise it is the position of the last resume point.
+    pub fn reached(&self) -> Position {
+        if self.is_open() {
+            self.position(self.len() - 1)
+        } else {
+            self.upto().clone()
+        }
+    }
+
     /// Returns the tables that changes of this batch name.
     pub fn tables(&self) -> &[Arc<SourceTable>] {
         &self.buffers.tables

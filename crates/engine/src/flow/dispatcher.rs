@@ -168,11 +168,7 @@ impl LaneDispatcher {
     }
 
     fn note_open(&mut self, batch: &ChangeBatch) {
-        let reached = if batch.is_open() {
-            batch.position(batch.len() - 1)
-        } else {
-            batch.upto().clone()
-        };
+        let reached = batch.reached();
         // A repeated position from before the open transaction does not end that transaction.
         let stays_open =
             |(name, at): &(PartitionId, Position)| *name == batch.partition && reached <= *at;

@@ -11,9 +11,7 @@ use jiff::Timestamp;
 
 use super::{ReplaySpan, batch_split, instant};
 use crate::reader::{JournalReader, ReadOutcome};
-use crate::records::{
-    JournalNote, {self},
-};
+use crate::records::JournalNote;
 use crate::segment_reader::segments;
 
 /// LIMIT: [`survey`] reads about this many bytes at a time.
@@ -75,8 +73,7 @@ impl SpanReader {
             match self.reader.next(&mut batch, self.fill, self.through)? {
                 ReadOutcome::Run => {
                     if let Some(part) = self.within(batch) {
-                        self.delivered
-                            .advance(&part.partition, &records::reached(&part));
+                        self.delivered.advance(&part.partition, &part.reached());
                         return Ok(Some(part));
                     }
                 }
@@ -108,12 +105,12 @@ impl SpanReader {
                 0 => {}
                 passed => batch = batch_split::after(&batch, passed)?,
             }
-            if records::reached(&batch) <= *from {
+            if batch.reached() <= *from {
                 return None;
             }
         }
         // If `end` does not name the partition, the partition ended earlier. Then return all of its changes.
-        if !self.end.names(&partition) || records::reached(&batch) <= *self.end.get(&partition) {
+        if !self.end.names(&partition) || batch.reached() <= *self.end.get(&partition) {
             return Some(batch);
         }
         let end = self.end.get(&partition);

@@ -30,11 +30,7 @@ fn write(writer: &JournalWriter, first: u32, all: &[Transaction], cut: usize) {
     for (number, (at, changes)) in (first..).zip(all) {
         for change in 0..*changes {
             if batch.len() >= cut {
-                let at = if batch.is_open() {
-                    batch.position(batch.len() - 1)
-                } else {
-                    batch.upto().clone()
-                };
+                let at = batch.reached();
                 append(writer, &batch);
                 batch = ChangeBatch::unpooled();
                 batch.begin(&partition(), at, PositionStepping::Ordinal);

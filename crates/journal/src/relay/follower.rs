@@ -22,7 +22,6 @@ use super::{JournalRelay, blocking};
 use crate::reader::ReaderBookmark;
 use crate::{
     JournalDisk, JournalKeyring, JournalNote, JournalReader, PositionAlias, ReadOutcome, aliases,
-    records,
 };
 
 /// Where the next batch comes from.
@@ -281,7 +280,7 @@ impl JournalFollower {
                 "cannot read the journal from {partition} {delivered}: the changes before {base} are missing"
             )));
         }
-        self.delivered.advance(partition, &records::reached(batch));
+        self.delivered.advance(partition, &batch.reached());
         Ok(())
     }
 

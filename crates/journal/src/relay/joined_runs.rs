@@ -5,7 +5,7 @@
 use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, PositionStepping};
 
-use crate::{JournalReader, ReadOutcome, records};
+use crate::{JournalReader, ReadOutcome};
 
 /// LIMIT: whole transactions with fewer bytes are no part of a backlog, and stay as they were captured.
 const BACKLOG_BYTES: usize = 64 << 10;
@@ -54,7 +54,7 @@ impl RunJoiner {
     fn continues(&self, batch: &ChangeBatch) -> bool {
         self.next.partition == batch.partition
             && [batch.steps, self.next.steps] == [PositionStepping::Ordinal; 2]
-            && *self.next.base() == records::reached(batch)
+            && *self.next.base() == batch.reached()
     }
 }
 

@@ -249,7 +249,7 @@ impl JournalRelay {
     }
 
     /// Asks for a roll-up, however few the changes are.
-    pub(crate) fn request_roll_up(&self) {
+    pub fn request_roll_up(&self) {
         if let Some(hub) = &*self.last_hub() {
             hub.request_roll_up();
         }

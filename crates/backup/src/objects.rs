@@ -14,6 +14,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
 use driftless_core::error::{Error, ErrorKind, Result};
+use driftless_journal::relay::blocking;
 use driftless_objects::layout::{ObjectLayout, is_portable};
 use driftless_objects::store::{
     ListedObject, ObjectAttributes, ObjectSkipReason, ObjectStorage, PartedUpload,
@@ -23,10 +24,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use uuid::Uuid;
 
-use super::encryption::BackupKeyring;
-use super::inspect::BackupVerifyReport;
-use super::repository::{BackupRepository, unusable};
-use crate::relay::blocking;
+use crate::encryption::BackupKeyring;
+use crate::inspect::BackupVerifyReport;
+use crate::repository::{BackupRepository, unusable};
 
 /// LIMIT: bytes of a part before it is sealed. S3 takes 10 000 parts of at least 5 MiB.
 const PART_BYTES: u64 = 8 << 20;
@@ -352,7 +352,7 @@ impl BackupRepository {
     }
 
     /// Checks the objects of a member that were saved after `since`.
-    pub(super) async fn verify_objects(
+    pub(crate) async fn verify_objects(
         &self,
         layout: ObjectLayout,
         since: Option<jiff::Timestamp>,

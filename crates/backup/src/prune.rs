@@ -13,8 +13,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::format::{HORIZONS, LogEntryManifest, PruneHorizon, snapshot_of};
-use super::repository::{BackupRepository, HEADERS};
+use crate::format::{HORIZONS, LogEntryManifest, PruneHorizon, snapshot_of};
+use crate::repository::{BackupRepository, HEADERS};
 
 /// LIMIT: a series that was written this recently may go on, and keeps its snapshot.
 const IDLE: Duration = Duration::from_mins(10);
@@ -204,7 +204,7 @@ impl BackupRepository {
     }
 
     /// Returns where the backup was last pruned. Any writer could say so, and so no restore is refused because of it.
-    pub(super) async fn horizon(&self) -> Result<Option<PruneHorizon>> {
+    pub(crate) async fn horizon(&self) -> Result<Option<PruneHorizon>> {
         let markers: Vec<_> = self.store.list(HORIZONS, "").try_collect().await?;
         for marker in markers.into_iter().rev() {
             if let Some(horizon) = PruneHorizon::parse(&marker.name)

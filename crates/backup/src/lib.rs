@@ -16,6 +16,9 @@
 //! into a temporary journal, so everything that reads a journal also reads a backup.
 //!
 //! Start at `format` and `encryption`. `shipper` writes; `download_plan` and `download` read; `inspect` lists and verifies.
+//!
+//! Of driftless, this crate uses `driftless-core`, `driftless-journal`, `driftless-lifecycle` and `driftless-objects`.
+#![warn(unreachable_pub)]
 
 mod audit_events;
 mod download;
@@ -30,17 +33,17 @@ mod repository;
 mod shipper;
 mod uploader;
 
-pub use self::audit_events::{EventReader, EventShipper};
-pub use self::download::{DownloadedJournal, WindowFit};
-pub use self::download_plan::RestoreWindow;
-pub use self::encryption::BackupKeyring;
-pub use self::format::{
+pub use audit_events::{EventReader, EventShipper};
+pub use download::{DownloadedJournal, WindowFit};
+pub use download_plan::RestoreWindow;
+pub use encryption::BackupKeyring;
+pub use format::{
     BackupOrigin, BrakeState, LastDurableChange, LogEntryManifest, MemberKind, SavedFile,
     SnapshotInfo,
 };
-pub use self::inspect::{BackupVerifyReport, ListedSnapshot};
-pub use self::objects::ObjectShipper;
-pub use self::prune::PruneReport;
-pub use self::repository::BackupRepository;
-pub use self::shipper::{JournalShipper, ShipRound, ShippedPeriod};
-pub use self::uploader::{BackupUploader, ProductionClaim};
+pub use inspect::{BackupVerifyReport, ListedSnapshot};
+pub use objects::ObjectShipper;
+pub use prune::PruneReport;
+pub use repository::BackupRepository;
+pub use shipper::{JournalShipper, ShipRound, ShippedPeriod};
+pub use uploader::{BackupUploader, ProductionClaim};

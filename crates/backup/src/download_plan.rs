@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use driftless_lifecycle::TimelineId;
 use jiff::Timestamp;
 
-use super::format::{LogEntryManifest, SnapshotInfo};
+use crate::format::{LogEntryManifest, SnapshotInfo};
 
 /// The period that a reader wants.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,28 +28,28 @@ impl RestoreWindow {
 
 /// The authentic entries of a part of the log.
 #[derive(Default)]
-pub(super) struct BackupLogCatalog {
+pub(crate) struct BackupLogCatalog {
     /// The timeline whose snapshots count; `None` for any.
-    pub(super) timeline: Option<TimelineId>,
-    pub(super) entries: BTreeMap<u64, LogEntryManifest>,
+    pub(crate) timeline: Option<TimelineId>,
+    pub(crate) entries: BTreeMap<u64, LogEntryManifest>,
     /// The entries whose lines are useless. Their manifests still prove that they were written.
-    pub(super) damaged: BTreeSet<u64>,
-    pub(super) damaged_snapshots: BTreeSet<String>,
+    pub(crate) damaged: BTreeSet<u64>,
+    pub(crate) damaged_snapshots: BTreeSet<String>,
 }
 
 /// A snapshot, and consecutive entries of its series from its start on.
-pub(super) struct DownloadPlan<'c> {
-    pub(super) snapshot: &'c SnapshotInfo,
-    pub(super) entries: Vec<&'c LogEntryManifest>,
+pub(crate) struct DownloadPlan<'c> {
+    pub(crate) snapshot: &'c SnapshotInfo,
+    pub(crate) entries: Vec<&'c LogEntryManifest>,
     /// The last of them.
-    pub(super) last: &'c LogEntryManifest,
+    pub(crate) last: &'c LogEntryManifest,
     /// Whether other entries show that the backup once went further into the window.
-    pub(super) falls_short: bool,
+    pub(crate) falls_short: bool,
 }
 
 impl BackupLogCatalog {
     /// Returns the plan that goes furthest into `window`.
-    pub(super) fn plan(&self, window: RestoreWindow) -> Option<DownloadPlan<'_>> {
+    pub(crate) fn plan(&self, window: RestoreWindow) -> Option<DownloadPlan<'_>> {
         // No moment is later than the last entry, whatever an earlier writer's clock has said.
         let end = self
             .entries
@@ -95,7 +95,7 @@ impl BackupLogCatalog {
 
     /// Returns the series that was the first to have all of `window`. Another may have read that time in a backlog,
     /// which is less exact.
-    pub(super) fn first_to_prove(&self, window: RestoreWindow) -> Option<&str> {
+    pub(crate) fn first_to_prove(&self, window: RestoreWindow) -> Option<&str> {
         let until = window.until?;
         let (entry, _) = self
             .within(window)
@@ -104,7 +104,7 @@ impl BackupLogCatalog {
     }
 
     /// Returns the ends of the gap between `plan` and the next series, if the one moment of `window` lies there.
-    pub(super) fn gap(
+    pub(crate) fn gap(
         &self,
         plan: &DownloadPlan<'_>,
         window: RestoreWindow,
@@ -121,7 +121,7 @@ impl BackupLogCatalog {
     }
 
     /// Returns the entries whose snapshot is early enough for `window`.
-    pub(super) fn within(
+    pub(crate) fn within(
         &self,
         window: RestoreWindow,
     ) -> impl Iterator<Item = (&LogEntryManifest, &SnapshotInfo)> {

@@ -8,25 +8,25 @@ use driftless_core::error::{Error, Result};
 use driftless_core::model::{
     ChangeBatch, Checkpoint, PartitionId, Position, PositionStepping, UnixMicros,
 };
+use driftless_journal::relay::{CapturePause, blocking};
+use driftless_journal::{
+    Compression, JournalDisk, JournalKey, JournalKeyring, JournalNote, JournalOptions,
+    JournalWriter, LocalDisk, SnapshotCoverage, TableDifferences,
+};
 use driftless_lifecycle::TimelineId;
 use driftless_objects::store::ListedObject;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::{SignedDuration, Timestamp};
 use tempfile::TempDir;
 
-use super::download_plan::{BackupLogCatalog, DownloadPlan, RestoreWindow};
-use super::encryption::{BackupKeyring, hash};
-use super::format::{
+use crate::download_plan::{BackupLogCatalog, DownloadPlan, RestoreWindow};
+use crate::encryption::{BackupKeyring, hash};
+use crate::format::{
     LogEntryManifest, SavedFile, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
 };
-use super::json_lines::BackupLineDecoder;
-use super::repository::{
+use crate::json_lines::BackupLineDecoder;
+use crate::repository::{
     BackupRepository, LogObject, OBJECTS, ObjectHeader, SnapshotParts, before, unusable,
-};
-use crate::relay::{CapturePause, blocking};
-use crate::{
-    Compression, JournalDisk, JournalKey, JournalKeyring, JournalNote, JournalOptions,
-    JournalWriter, LocalDisk, SnapshotCoverage, TableDifferences,
 };
 
 /// LIMIT: how far beyond the window a reader looks for the entries of a slower writer.
@@ -81,16 +81,16 @@ impl DownloadedJournal {
 }
 
 /// Searches the log backwards, from snapshot to snapshot.
-pub(super) struct BackupLogSearch<'r> {
+pub(crate) struct BackupLogSearch<'r> {
     repository: &'r BackupRepository,
     window: RestoreWindow,
     fit: WindowFit,
     cut: Option<Timestamp>,
     /// How many more bytes `headers` may keep.
     room: usize,
-    pub(super) id: String,
-    pub(super) parts: SnapshotParts,
-    pub(super) catalog: BackupLogCatalog,
+    pub(crate) id: String,
+    pub(crate) parts: SnapshotParts,
+    pub(crate) catalog: BackupLogCatalog,
     headers: BTreeMap<u64, ObjectHeader>,
     /// The hash of each entry, as it was read or as a later entry names it.
     hashes: BTreeMap<u64, String>,
@@ -100,7 +100,7 @@ pub(super) struct BackupLogSearch<'r> {
 }
 
 impl<'r> BackupLogSearch<'r> {
-    pub(super) async fn new(
+    pub(crate) async fn new(
         repository: &'r BackupRepository,
         window: RestoreWindow,
     ) -> Result<Self> {
@@ -127,7 +127,7 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     /// Reads as much of the log as the best plan needs.
-    pub(super) async fn read(&mut self) -> Result<()> {
+    pub(crate) async fn read(&mut self) -> Result<()> {
         let mut hints: Vec<_> = self
             .parts
             .keys()
@@ -185,7 +185,7 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     /// Returns a snapshot that was begun after the last entry that is left. It proves that the log was longer.
-    pub(super) async fn orphan(&self) -> Result<Option<&str>> {
+    pub(crate) async fn orphan(&self) -> Result<Option<&str>> {
         let is_needed = |last: &&LogEntryManifest| {
             self.window
                 .until
@@ -369,7 +369,7 @@ impl<'r> BackupLogSearch<'r> {
     }
 
     /// Returns the listed part `index` of a snapshot.
-    pub(super) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<ListedObject> {
+    pub(crate) fn part(&self, snapshot: &SnapshotInfo, index: usize) -> Option<ListedObject> {
         let all = self.parts.get(&snapshot.name)?;
         let name = part_name(&snapshot.name, index);
         all.binary_search_by(|object| object.name.cmp(&name))
@@ -430,11 +430,8 @@ impl<'r> BackupLogSearch<'r> {
             .unwrap_or(last)
             .number;
         let (mut download, writer) = begin(last, consistent, snapshot.time)?;
-        writer.front().note(
-            &JournalNote::Covers(SnapshotCoverage {
-                differences: snapshot.tables.clone(),
-                ..SnapshotCoverage::default()
-            }),
+        writer.append_note(
+            &JournalNote::Covers(SnapshotCoverage::from(snapshot.tables.clone())),
             now,
         )?;
         let mut parts = stream::iter(0..snapshot.parts)
@@ -549,7 +546,9 @@ fn begin(
     let folder = TempDir::with_prefix("driftless-").map_err(failed)?;
     let disk: Arc<dyn JournalDisk> =
         Arc::new(LocalDisk::temporary(&folder.path().join("journal"))?);
-    let keys = JournalKeyring::new(JournalKey::parse(crate::generate_key()?.reveal())?);
+    let keys = JournalKeyring::new(JournalKey::parse(
+        driftless_journal::generate_key()?.reveal(),
+    )?);
     // To compress the rows again would make a restore a quarter slower.
     let (writer, _) = JournalWriter::open(
         Arc::clone(&disk),
@@ -564,7 +563,7 @@ fn begin(
     first.begin(&partition, position.clone(), PositionStepping::Ordinal);
     first.resume_at(position);
     writer.append(&first, now)?;
-    writer.front().note(
+    writer.append_note(
         &JournalNote::Began {
             snapshot: id,
             at: now,

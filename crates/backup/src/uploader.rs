@@ -8,6 +8,8 @@ use driftless_core::model::{ChangeBatch, RowChange, commit_time};
 use driftless_core::page_reader::PageReader;
 use driftless_core::page_reader::any_row;
 use driftless_core::store::RowStore;
+use driftless_journal::JournalItemReader;
+use driftless_journal::relay::blocking;
 use driftless_lifecycle::{PrimaryClaim, Timeline};
 use driftless_objects::store::find;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -15,15 +17,13 @@ use jiff::Timestamp;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::encryption::hash;
-use super::format::{
+use crate::encryption::hash;
+use crate::format::{
     BRANCHES, BackupOrigin, BrakeState, LogEntryManifest, OBJECT_BYTES, ReplayStart, SavedFile,
     SnapshotInfo, entry_name, part_name, snapshot_name,
 };
-use super::json_lines::BackupLineEncoder;
-use super::repository::{BackupRepository, LogObject, OBJECTS, RECENT};
-use crate::item_reader::JournalItemReader;
-use crate::relay::blocking;
+use crate::json_lines::BackupLineEncoder;
+use crate::repository::{BackupRepository, LogObject, OBJECTS, RECENT};
 
 /// Why a source at an address that the backup has not recorded may be production all the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,12 +43,12 @@ pub struct BackupUploader {
     /// The backup that the configuration names.
     production: BackupRepository,
     /// The same, or this writer's branch of it.
-    pub(super) repository: BackupRepository,
+    pub(crate) repository: BackupRepository,
     /// Set on a branch: the last entry of production.
     trunk: Option<Box<LogEntryManifest>>,
     /// What is known of the source.
     pub standing: ProductionClaim,
-    pub(super) items: Option<JournalItemReader>,
+    pub(crate) items: Option<JournalItemReader>,
     origin: BackupOrigin,
     /// The newest entry that this writer knows of, and its hash.
     head: Option<(LogEntryManifest, String)>,
@@ -140,7 +140,7 @@ impl BackupUploader {
     }
 
     /// Finds the end of this writer's chain. Returns its last entries, the newest first.
-    pub(super) async fn connect(&mut self) -> Result<Vec<LogEntryManifest>> {
+    pub(crate) async fn connect(&mut self) -> Result<Vec<LogEntryManifest>> {
         self.repository = self.production.clone();
         self.trunk = None;
         let mut recent = self.read_end().await?;
@@ -219,7 +219,7 @@ impl BackupUploader {
     }
 
     /// Whether this writer is on a branch whose source has become production.
-    pub(super) async fn was_declared(&self) -> Result<bool> {
+    pub(crate) async fn was_declared(&self) -> Result<bool> {
         let Some(source) = self.trunk.as_ref().and(self.origin.sites.first()) else {
             return Ok(false);
         };
@@ -228,7 +228,7 @@ impl BackupUploader {
     }
 
     /// Returns the origin of the next entry. What this writer's file does not name stays as it was.
-    pub(super) fn next_origin(&self) -> BackupOrigin {
+    pub(crate) fn next_origin(&self) -> BackupOrigin {
         let mut origin = self.origin.clone();
         let Some(known) = self.head.as_ref().map(|(head, _)| head.origin.clone()) else {
             return origin;
@@ -249,7 +249,7 @@ impl BackupUploader {
 
     /// Returns the first entry of a new series. The last change and what the brake has decided hold across series,
     /// until an operator begins another timeline.
-    pub(super) fn new_series(&self) -> LogEntryManifest {
+    pub(crate) fn new_series(&self) -> LogEntryManifest {
         let head = self
             .head
             .as_ref()
@@ -305,16 +305,16 @@ impl BackupUploader {
         }
     }
 
-    pub(super) fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.head.as_ref().map_or(1, |(head, _)| head.number + 1)
     }
 
-    pub(super) fn identity_key(&self) -> Option<&'static [u8]> {
+    pub(crate) fn identity_key(&self) -> Option<&'static [u8]> {
         self.items.as_ref()?.policy.identity_key()
     }
 
     /// Returns the id of the cluster, if `row` has it.
-    pub(super) fn cluster_in(&self, row: RowChange<'_>) -> Option<String> {
+    pub(crate) fn cluster_in(&self, row: RowChange<'_>) -> Option<String> {
         self.items
             .as_ref()
             .filter(|_| self.identity_key() == Some(row.key))?
@@ -324,7 +324,7 @@ impl BackupUploader {
     }
 
     /// Whether a snapshot of `cluster` belongs here. That of a wiped or reinstalled source must not become the newest.
-    pub(super) fn takes(&self, cluster: &Option<String>) -> bool {
+    pub(crate) fn takes(&self, cluster: &Option<String>) -> bool {
         let head = self.head.as_ref().map(|(head, _)| head);
         head.or(self.trunk.as_deref())
             .is_none_or(|head| match head.cluster {
@@ -333,7 +333,7 @@ impl BackupUploader {
             })
     }
 
-    pub(super) fn refusal(&self) -> Error {
+    pub(crate) fn refusal(&self) -> Error {
         Error::config(format!(
             "cannot add a snapshot to {}: the source is empty, or not the cluster or pipeline that is backed up there; \
              if the source is right, choose another `uri`",
@@ -342,7 +342,7 @@ impl BackupUploader {
     }
 
     /// Writes all rows of `store` as the parts of a snapshot. It counts once an entry names it.
-    pub(super) async fn snapshot(
+    pub(crate) async fn snapshot(
         &self,
         store: &dyn RowStore,
         start: ReplayStart,
@@ -394,7 +394,7 @@ impl BackupUploader {
     }
 
     /// Writes `entry` under the next free number.
-    pub(super) async fn append(
+    pub(crate) async fn append(
         &mut self,
         mut entry: LogEntryManifest,
         lines: Vec<u8>,

@@ -6,53 +6,52 @@ use std::path::PathBuf;
 use driftless_core::model::{
     BrakeHold, Checkpoint, DatasetKind, ItemCensus, PartitionId, Position,
 };
+use driftless_journal::relay::CapturePause;
 use driftless_lifecycle::{PrimaryClaim, TimelineId};
 use driftless_objects::layout::ObjectLayout;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::relay::CapturePause;
-
-pub(super) const LOG: &str = "log/";
-pub(super) const SNAPSHOTS: &str = "snapshots/";
-pub(super) const BRANCHES: &str = "branches/";
-pub(super) const HORIZONS: &str = "horizons/";
+pub(crate) const LOG: &str = "log/";
+pub(crate) const SNAPSHOTS: &str = "snapshots/";
+pub(crate) const BRANCHES: &str = "branches/";
+pub(crate) const HORIZONS: &str = "horizons/";
 const ENDING: &str = ".jsonl.zst.age";
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 /// LIMIT: an object is closed once its lines have this many bytes. A few objects are in memory at a time.
-pub(super) const OBJECT_BYTES: usize = 4 << 20;
+pub(crate) const OBJECT_BYTES: usize = 4 << 20;
 
 /// What an object says of itself. It is authenticated, but not encrypted, and has no key or value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct ObjectManifest {
+pub(crate) struct ObjectManifest {
     /// The object's name, so that it cannot stand in for another one.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Bytes of the compressed lines.
-    pub(super) size: u64,
+    pub(crate) size: u64,
     /// `None` for a part of a snapshot.
-    pub(super) entry: Option<LogEntryManifest>,
+    pub(crate) entry: Option<LogEntryManifest>,
 }
 
 /// The manifest of an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LogEntryManifest {
     /// The id of the whole backup.
-    pub(super) backup: String,
-    pub(super) number: u64,
+    pub(crate) backup: String,
+    pub(crate) number: u64,
     /// The number and the SHA-256 of the entry before. Numbers in between belong to foreign objects.
-    pub(super) previous: Option<(u64, String)>,
+    pub(crate) previous: Option<(u64, String)>,
     /// When the entry was written, by its writer's clock.
     pub written: Timestamp,
     /// Where the data comes from.
     pub origin: BackupOrigin,
     /// The timelines of earlier entries that none has superseded, beside this entry's own: a split brain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) rivals: Vec<PrimaryClaim>,
+    pub(crate) rivals: Vec<PrimaryClaim>,
     /// The id of the one cluster that the backup holds; `None` for other data.
-    pub(super) cluster: Option<String>,
-    pub(super) series: String,
+    pub(crate) cluster: Option<String>,
+    pub(crate) series: String,
     /// Counts the entries of the series.
-    pub(super) index: u64,
+    pub(crate) index: u64,
     /// The newest snapshot of the series. It is consistent at the end of the first entry that names it.
     pub snapshot: Option<SnapshotInfo>,
     /// Up to this time, the series has every change of the source. `None` before its first snapshot.
@@ -60,7 +59,7 @@ pub struct LogEntryManifest {
     /// From this time on, it has.
     pub earliest: Option<Timestamp>,
     /// The latest commit time in this entry.
-    pub(super) latest: Option<Timestamp>,
+    pub(crate) latest: Option<Timestamp>,
     /// The newest change of this timeline that the brake has passed, of a cluster's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_change: Option<LastDurableChange>,
@@ -70,14 +69,14 @@ pub struct LogEntryManifest {
     pub last_on_demand: Option<Timestamp>,
     /// The pauses of the capture that have ended since the entry before.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) pauses: Vec<CapturePause>,
+    pub(crate) pauses: Vec<CapturePause>,
     /// What the brake has made of the changes so far.
     pub brake: BrakeState,
     /// `None` if the series has not come from a journal.
-    pub(super) resume: Option<ShipperResumeState>,
+    pub(crate) resume: Option<ShipperResumeState>,
     /// For audit events: the digest of those that the series has of each week.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) weeks: BTreeMap<u8, u32>,
+    pub(crate) weeks: BTreeMap<u8, u32>,
 }
 
 impl LogEntryManifest {
@@ -102,7 +101,7 @@ impl LogEntryManifest {
     }
 
     /// Returns the latest moment that this entry covers.
-    pub(super) fn end(&self) -> Option<Timestamp> {
+    pub(crate) fn end(&self) -> Option<Timestamp> {
         self.complete.max(self.latest)
     }
 }
@@ -123,7 +122,7 @@ impl LastDurableChange {
 
     /// Returns that of a series whose snapshot ends when its journal has `reached` this far, and the source is at `head`.
     /// `previous` is that of the series before.
-    pub(super) fn of_snapshot(
+    pub(crate) fn of_snapshot(
         previous: Option<&Self>,
         time: Timestamp,
         reached: &Checkpoint,
@@ -146,7 +145,7 @@ impl LastDurableChange {
     }
 
     /// Moves on to a later change of the same series.
-    pub(super) fn advance(&mut self, time: Timestamp, partition: &PartitionId, at: &Position) {
+    pub(crate) fn advance(&mut self, time: Timestamp, partition: &PartitionId, at: &Position) {
         let before = self.position.clone();
         self.position
             .retain(|other| other != partition && *before.get(other) == Position::End);
@@ -227,54 +226,54 @@ pub struct SnapshotInfo {
     pub bytes: u64,
     /// The tables that it lacks, and those that a migration has changed.
     #[serde(default)]
-    pub tables: crate::TableDifferences,
-    pub(super) parts: usize,
-    pub(super) start: ReplayStart,
+    pub tables: driftless_journal::TableDifferences,
+    pub(crate) parts: usize,
+    pub(crate) start: ReplayStart,
 }
 
 /// Where the changes begin that a restore applies to a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ReplayStart {
+pub(crate) struct ReplayStart {
     /// That entry has at least this number.
-    pub(super) number: u64,
-    pub(super) index: u64,
+    pub(crate) number: u64,
+    pub(crate) index: u64,
     /// Bytes of its lines that come before.
-    pub(super) offset: usize,
+    pub(crate) offset: usize,
 }
 
 /// The state of a writer after an entry.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct ShipperResumeState {
+pub(crate) struct ShipperResumeState {
     /// The last frame that was shipped, and the salt of its segment, which no other journal has.
-    pub(super) frame: u64,
-    pub(super) salt: String,
+    pub(crate) frame: u64,
+    pub(crate) salt: String,
     /// A digest of the recipients. A new recipient needs a new series.
-    pub(super) recipients: String,
+    pub(crate) recipients: String,
     /// The start of the snapshot that the journal is taking.
-    pub(super) start: Option<ReplayStart>,
+    pub(crate) start: Option<ReplayStart>,
     /// The newest change of the series, whatever the brake makes of it.
-    pub(super) last_change: Option<LastDurableChange>,
-    pub(super) is_in_transaction: bool,
-    pub(super) is_at_gap: bool,
+    pub(crate) last_change: Option<LastDurableChange>,
+    pub(crate) is_in_transaction: bool,
+    pub(crate) is_at_gap: bool,
     /// Whether the journal's last snapshot was left out, because it is not of the backup's cluster.
-    pub(super) is_refused: bool,
+    pub(crate) is_refused: bool,
 }
 
 /// Where a backup was pruned.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PruneHorizon {
+pub(crate) struct PruneHorizon {
     /// The first entry that is kept.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// From this whole second on, no recovery point was removed.
-    pub(super) time: Timestamp,
+    pub(crate) time: Timestamp,
 }
 
 impl PruneHorizon {
-    pub(super) fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         format!("{HORIZONS}{:012}-{}", self.number, self.time.strftime(TIME))
     }
 
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         let (number, time) = name.strip_prefix(HORIZONS)?.split_once('-')?;
         Some(Self {
             number: number.parse().ok()?,
@@ -294,11 +293,11 @@ pub struct SavedFile {
     pub contents: Vec<u8>,
 }
 
-pub(super) fn entry_name(number: u64) -> String {
+pub(crate) fn entry_name(number: u64) -> String {
     format!("{LOG}{number:012}{ENDING}")
 }
 
-pub(super) fn entry_number(name: &str) -> Option<u64> {
+pub(crate) fn entry_number(name: &str) -> Option<u64> {
     name.strip_prefix(LOG)?
         .strip_suffix(ENDING)
         .filter(|digits| digits.len() == 12)?
@@ -306,7 +305,7 @@ pub(super) fn entry_number(name: &str) -> Option<u64> {
         .ok()
 }
 
-pub(super) fn snapshot_name(number: u64, time: Timestamp, unique: u32) -> String {
+pub(crate) fn snapshot_name(number: u64, time: Timestamp, unique: u32) -> String {
     format!(
         "{SNAPSHOTS}{number:012}-{}-{unique:08x}/",
         time.strftime(TIME)
@@ -314,12 +313,12 @@ pub(super) fn snapshot_name(number: u64, time: Timestamp, unique: u32) -> String
 }
 
 /// Returns the number and the time, in whole seconds, of the snapshot whose folder is `name`.
-pub(super) fn snapshot_of(name: &str) -> Option<(u64, Timestamp)> {
+pub(crate) fn snapshot_of(name: &str) -> Option<(u64, Timestamp)> {
     let mut fields = name.strip_prefix(SNAPSHOTS)?.split('-');
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
-pub(super) fn part_name(snapshot: &str, index: usize) -> String {
+pub(crate) fn part_name(snapshot: &str, index: usize) -> String {
     format!("{snapshot}{index:06}{ENDING}")
 }
 

@@ -7,12 +7,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::download::BackupLogSearch;
-use super::download_plan::RestoreWindow;
-use super::format::{
+use crate::download::BackupLogSearch;
+use crate::download_plan::RestoreWindow;
+use crate::format::{
     LogEntryManifest, MemberKind, SnapshotInfo, entry_name, entry_number, part_name, snapshot_of,
 };
-use super::repository::{BackupRepository, HEADERS, LogObject, before, unusable};
+use crate::repository::{BackupRepository, HEADERS, LogObject, before, unusable};
 
 /// A snapshot, as the bucket lists it. Its writer may not have finished it.
 #[derive(Debug, Serialize)]
@@ -133,7 +133,7 @@ impl BackupRepository {
     }
 
     /// Checks the entries and snapshots from the number `first` on. Also returns the newest entry with a snapshot.
-    pub(super) async fn verify_state(
+    pub(crate) async fn verify_state(
         &self,
         first: u64,
     ) -> Result<(BackupVerifyReport, Option<LogEntryManifest>)> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use driftless_core::error::{Error, Result};
+use driftless_journal::relay::blocking;
 use driftless_objects::layout::ObjectLayout;
 use driftless_objects::settings::{ObjectLocation, ObjectSideSettings};
 use driftless_objects::store::{
@@ -15,19 +16,18 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 
-use super::encryption::{BackupKeyring, HEADER_BYTES, hash};
-use super::format::{
+use crate::encryption::{BackupKeyring, HEADER_BYTES, hash};
+use crate::format::{
     BRANCHES, LOG, LogEntryManifest, MemberKind, ObjectManifest, SNAPSHOTS, SnapshotInfo,
     entry_name, entry_number, snapshot_of,
 };
-use crate::relay::blocking;
 
 /// LIMIT: headers that are read at a time.
-pub(super) const HEADERS: usize = 64;
+pub(crate) const HEADERS: usize = 64;
 /// LIMIT: whole objects that are read or written at a time.
-pub(super) const OBJECTS: usize = 3;
+pub(crate) const OBJECTS: usize = 3;
 /// LIMIT: entries among which a writer looks for its own. If others have written more since, it begins a new series.
-pub(super) const RECENT: usize = 32;
+pub(crate) const RECENT: usize = 32;
 
 /// A backup, and the keys to it. Cheap to clone.
 #[derive(Clone)]
@@ -36,24 +36,24 @@ pub struct BackupRepository {
     pub settings: Arc<ObjectSideSettings>,
     /// Its bucket or folder.
     pub store: Arc<dyn ObjectStorage>,
-    pub(super) keys: Arc<BackupKeyring>,
+    pub(crate) keys: Arc<BackupKeyring>,
 }
 
 /// The parts of each snapshot, by its folder.
-pub(super) type SnapshotParts = BTreeMap<String, Vec<ListedObject>>;
+pub(crate) type SnapshotParts = BTreeMap<String, Vec<ListedObject>>;
 
 /// The first bytes of an authentic object.
 #[derive(Clone)]
-pub(super) struct ObjectHeader {
-    pub(super) object: ListedObject,
-    pub(super) manifest: ObjectManifest,
-    pub(super) is_whole: bool,
+pub(crate) struct ObjectHeader {
+    pub(crate) object: ListedObject,
+    pub(crate) manifest: ObjectManifest,
+    pub(crate) is_whole: bool,
     bytes: Vec<u8>,
 }
 
 impl ObjectHeader {
     /// Takes its bytes off `room`, or drops them if they do not fit.
-    pub(super) fn keep_within(&mut self, room: &mut usize) {
+    pub(crate) fn keep_within(&mut self, room: &mut usize) {
         match room.checked_sub(self.bytes.len()) {
             Some(left) => *room = left,
             None => self.bytes = Vec::new(),
@@ -62,7 +62,7 @@ impl ObjectHeader {
 }
 
 /// An object in the log.
-pub(super) enum LogObject {
+pub(crate) enum LogObject {
     /// An entry, with its hash unless it is damaged.
     Entry(Box<LogEntryManifest>, Box<ObjectHeader>, Option<String>),
     /// A sentence about an object that no writer of this backup vouches for.
@@ -112,7 +112,7 @@ impl BackupRepository {
         )
     }
 
-    pub(super) fn branch(&self, id: &str) -> Result<Self> {
+    pub(crate) fn branch(&self, id: &str) -> Result<Self> {
         self.child(&format!("branch-{id}"))
     }
 
@@ -135,7 +135,7 @@ impl BackupRepository {
     }
 
     /// Creates an object. Returns false if readers would see another one under its name.
-    pub(super) async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
+    pub(crate) async fn create(&self, name: &str, object: Vec<u8>) -> Result<bool> {
         if !self
             .store
             .create(name, object.into(), &ObjectAttributes::default())
@@ -151,7 +151,7 @@ impl BackupRepository {
                 .is_some_and(|oldest| !oldest.has_later_versions))
     }
 
-    pub(super) async fn parts(&self) -> Result<SnapshotParts> {
+    pub(crate) async fn parts(&self) -> Result<SnapshotParts> {
         let mut parts = SnapshotParts::new();
         let mut listing = self.store.list(SNAPSHOTS, "");
         while let Some(object) = listing.try_next().await? {
@@ -162,7 +162,7 @@ impl BackupRepository {
     }
 
     /// Lists the log after the name `after`, which is from [`before`].
-    pub(super) fn log<'a>(&'a self, after: &'a str) -> BoxStream<'a, Result<ListedObject>> {
+    pub(crate) fn log<'a>(&'a self, after: &'a str) -> BoxStream<'a, Result<ListedObject>> {
         self.store
             .list(LOG, after)
             .try_filter(move |one| ready(*one.name > *after && entry_number(&one.name).is_some()))
@@ -170,7 +170,7 @@ impl BackupRepository {
     }
 
     /// Reads the header of an object; `None` if the object is foreign.
-    pub(super) async fn header(&self, object: ListedObject) -> Result<Option<ObjectHeader>> {
+    pub(crate) async fn header(&self, object: ListedObject) -> Result<Option<ObjectHeader>> {
         if object.obstacle.is_some() {
             return Ok(None);
         }
@@ -192,7 +192,7 @@ impl BackupRepository {
     }
 
     /// Reads the rest of an object, and calls `work` with all its bytes. `None` if it has the wrong size.
-    pub(super) async fn read<T: Send + 'static>(
+    pub(crate) async fn read<T: Send + 'static>(
         &self,
         ObjectHeader {
             object,
@@ -218,7 +218,7 @@ impl BackupRepository {
     }
 
     /// Checks an object as far as the keys allow, and returns its hash; `None` if it is damaged.
-    pub(super) async fn check(&self, header: &ObjectHeader) -> Result<Option<String>> {
+    pub(crate) async fn check(&self, header: &ObjectHeader) -> Result<Option<String>> {
         self.read(header, |keys, all| {
             (!keys.can_read() || keys.open(all).is_some()).then(|| hash(all))
         })
@@ -226,7 +226,7 @@ impl BackupRepository {
     }
 
     /// Reads and checks objects of the log, in their order. With an `id`, entries of other backups are foreign.
-    pub(super) fn entries<'a>(
+    pub(crate) fn entries<'a>(
         &'a self,
         id: Option<&'a str>,
         objects: BoxStream<'a, Result<ListedObject>>,
@@ -262,7 +262,7 @@ impl BackupRepository {
     ///
     /// # Errors
     /// Config, if the log has entries, and none for these keys.
-    pub(super) async fn id(&self, parts: &SnapshotParts) -> Result<Option<String>> {
+    pub(crate) async fn id(&self, parts: &SnapshotParts) -> Result<Option<String>> {
         let mut is_empty = true;
         let mut unreadable = None;
         let is_readable = |(_, parts): &(&String, &Vec<ListedObject>)| parts[0].obstacle.is_none();
@@ -308,7 +308,7 @@ impl BackupRepository {
     }
 
     /// Returns the last `count` undamaged entries with their hashes, the newest first.
-    pub(super) async fn recent(
+    pub(crate) async fn recent(
         &self,
         parts: &SnapshotParts,
         count: usize,
@@ -324,7 +324,7 @@ impl BackupRepository {
 
     /// Visits the undamaged entries with their hashes, the newest first, while `visit` returns true. Reads `count` at a
     /// time.
-    pub(super) async fn walk_back(
+    pub(crate) async fn walk_back(
         &self,
         parts: &SnapshotParts,
         count: usize,
@@ -356,7 +356,7 @@ impl BackupRepository {
     }
 
     /// Lists the log like [`BackupRepository::log`], and stops before the number `end`.
-    pub(super) fn log_until<'a>(
+    pub(crate) fn log_until<'a>(
         &'a self,
         after: &'a str,
         end: u64,
@@ -374,12 +374,12 @@ impl BackupRepository {
         Ok(self.hashed_head().await?.map(|(entry, _)| entry))
     }
 
-    pub(super) async fn hashed_head(&self) -> Result<Option<(LogEntryManifest, String)>> {
+    pub(crate) async fn hashed_head(&self) -> Result<Option<(LogEntryManifest, String)>> {
         Ok(self.recent(&self.parts().await?, 1).await?.pop())
     }
 
     /// Whether the bucket lists all parts of a series' `snapshot`, and the entries from there to the number `last`.
-    pub(super) async fn is_restorable(
+    pub(crate) async fn is_restorable(
         &self,
         snapshot: Option<&SnapshotInfo>,
         last: u64,
@@ -394,7 +394,7 @@ impl BackupRepository {
     }
 
     /// Whether the log lists every entry from the number `first` to `last`, and has archived none.
-    pub(super) async fn has_entries(&self, first: u64, last: u64) -> Result<bool> {
+    pub(crate) async fn has_entries(&self, first: u64, last: u64) -> Result<bool> {
         let after = before(first);
         let mut listing = self.log_until(&after, last + 1);
         let mut next = first;
@@ -406,7 +406,7 @@ impl BackupRepository {
     }
 
     /// Returns a time from which on the bucket lists all objects of a series, which has begun at `earliest`.
-    pub(super) async fn unbroken_since(
+    pub(crate) async fn unbroken_since(
         &self,
         earliest: Timestamp,
         newest: &SnapshotInfo,
@@ -456,7 +456,7 @@ impl BackupRepository {
         self.newest_among(&self.parts().await?).await
     }
 
-    pub(super) async fn newest_among(
+    pub(crate) async fn newest_among(
         &self,
         parts: &SnapshotParts,
     ) -> Result<Option<LogEntryManifest>> {
@@ -467,7 +467,7 @@ impl BackupRepository {
             .find(|entry| entry.snapshot.is_some()))
     }
 
-    pub(super) fn empty(&self) -> Error {
+    pub(crate) fn empty(&self) -> Error {
         Error::config(format!(
             "cannot find a backup in {}; give the `uri` of `backup` as the pipeline had it",
             self.settings
@@ -476,7 +476,7 @@ impl BackupRepository {
 }
 
 /// Returns the name after which a listing begins with the entry `number`.
-pub(super) fn before(number: u64) -> String {
+pub(crate) fn before(number: u64) -> String {
     if number > 1 {
         entry_name(number - 1)
     } else {
@@ -494,7 +494,7 @@ fn starts(parts: &SnapshotParts) -> BTreeSet<u64> {
 }
 
 /// Says why an object has no [`ObjectHeader`].
-pub(super) fn unusable(object: &ListedObject) -> String {
+pub(crate) fn unusable(object: &ListedObject) -> String {
     let what = match object.obstacle {
         Some(ObjectSkipReason::Archived) => "is archived, and must first be restored in its bucket",
         Some(ObjectSkipReason::Denied) => "may not be read by this user",

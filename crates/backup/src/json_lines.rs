@@ -12,14 +12,13 @@ use driftless_core::model::{
     ChangeBatch, ChangeOp, Checkpoint, PartitionId, Position, PositionStepping, RowChange,
     SourceTable, commit_time,
 };
+use driftless_journal::JournalItemReader;
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::ser::Formatter;
 use serde_json::value::RawValue;
 
-use super::format::{OBJECT_BYTES, SavedFile};
-use crate::item_reader::JournalItemReader;
-use crate::records::reached;
+use crate::format::{OBJECT_BYTES, SavedFile};
 
 /// LIMIT: bytes of a decoded batch. The allocator reuses buffers of this size at once.
 const BATCH_BYTES: usize = 240 << 10;
@@ -156,18 +155,18 @@ impl<'a> BackupLine<'a> {
 
 /// Collects the lines of one object.
 #[derive(Default)]
-pub(super) struct BackupLineEncoder {
-    pub(super) lines: Vec<u8>,
+pub(crate) struct BackupLineEncoder {
+    pub(crate) lines: Vec<u8>,
     /// Number of rows, without those of pseudo-tables.
-    pub(super) rows: u64,
-    pub(super) latest: Option<Timestamp>,
+    pub(crate) rows: u64,
+    pub(crate) latest: Option<Timestamp>,
     items: Option<JournalItemReader>,
     table: Option<Arc<SourceTable>>,
     partition: Option<PartitionId>,
 }
 
 impl BackupLineEncoder {
-    pub(super) fn new(items: Option<JournalItemReader>) -> Self {
+    pub(crate) fn new(items: Option<JournalItemReader>) -> Self {
         Self {
             items,
             // Growing would copy them, and leave twice their size.
@@ -177,14 +176,14 @@ impl BackupLineEncoder {
     }
 
     /// Lets a decoder begin at the next line. Returns its offset.
-    pub(super) fn restart(&mut self) -> usize {
+    pub(crate) fn restart(&mut self) -> usize {
         self.table = None;
         self.partition = None;
         self.lines.len()
     }
 
     /// Adds changes. `is_open` says whether the lines so far, in this object or an earlier one, end in a transaction.
-    pub(super) fn changes(&mut self, batch: &ChangeBatch, is_open: &mut bool) {
+    pub(crate) fn changes(&mut self, batch: &ChangeBatch, is_open: &mut bool) {
         let mut points = batch.resume_points().iter().peekable();
         for index in 0..=batch.len() {
             if points.next_if(|point| point.changes == index).is_some() && std::mem::take(is_open) {
@@ -202,7 +201,7 @@ impl BackupLineEncoder {
     }
 
     /// Adds the rows of a snapshot's page, and its empty tables.
-    pub(super) fn page(&mut self, page: &ChangeBatch) {
+    pub(crate) fn page(&mut self, page: &ChangeBatch) {
         for table in page
             .tables()
             .iter()
@@ -222,7 +221,7 @@ impl BackupLineEncoder {
         }
     }
 
-    pub(super) fn file(
+    pub(crate) fn file(
         &mut self,
         SavedFile {
             path,
@@ -247,7 +246,7 @@ impl BackupLineEncoder {
     }
 
     /// Adds a row, unless it is a heartbeat. A body that cannot be decoded is kept as it is.
-    pub(super) fn row(&mut self, row: RowChange<'_>, partition: Option<&PartitionId>) -> bool {
+    pub(crate) fn row(&mut self, row: RowChange<'_>, partition: Option<&PartitionId>) -> bool {
         let mut value = None;
         let mut expires = None;
         if let (Some(items), ChangeOp::Put | ChangeOp::Patch) = (&self.items, row.op) {
@@ -308,17 +307,17 @@ impl BackupLineEncoder {
 
 /// Decodes the objects of a series in their order. A position is the number of transactions so far.
 #[derive(Default)]
-pub(super) struct BackupLineDecoder {
+pub(crate) struct BackupLineDecoder {
     transactions: u64,
     reached: Checkpoint,
     /// The end of the last transaction of each partition.
-    pub(super) closed: Checkpoint,
+    pub(crate) closed: Checkpoint,
     tables: Vec<Arc<SourceTable>>,
 }
 
 impl BackupLineDecoder {
     /// Returns the rows and the files of one object.
-    pub(super) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<ChangeBatch>, Vec<SavedFile>)> {
+    pub(crate) fn decode(&mut self, lines: &[u8]) -> Result<(Vec<ChangeBatch>, Vec<SavedFile>)> {
         // The parser's error could quote a value.
         self.parse(lines)
             .ok_or_else(|| Error::corrupt("cannot read the backup: an object has a malformed line"))
@@ -398,7 +397,7 @@ impl BackupLineDecoder {
     }
 
     fn finish(&mut self, batch: ChangeBatch) -> Option<ChangeBatch> {
-        self.reached.advance(&batch.partition, &reached(&batch));
+        self.reached.advance(&batch.partition, &batch.reached());
         (!batch.is_empty() || !batch.resume_points().is_empty()).then_some(batch)
     }
 }

@@ -13,20 +13,20 @@ use driftless_core::error::Result;
 use driftless_core::model::{ChangeBatch, ChangeOp, RowChange};
 use driftless_core::page_reader::{PageReader, each_row};
 use driftless_core::store::RowStore;
+use driftless_journal::pitr::EmptyStore;
+use driftless_journal::relay::blocking;
+use driftless_journal::{JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome};
 use futures_util::TryStreamExt as _;
 use jiff::Timestamp;
 
-use super::encryption::BackupKeyring;
-use super::format::{
+use crate::encryption::BackupKeyring;
+use crate::format::{
     BackupOrigin, LogEntryManifest, OBJECT_BYTES, ReplayStart, ShipperResumeState, entry_name,
 };
-use super::inspect::BackupVerifyReport;
-use super::json_lines::{BackupLineDecoder, BackupLineEncoder};
-use super::repository::{BackupRepository, LogObject, unusable};
-use super::uploader::BackupUploader;
-use crate::pitr::EmptyStore;
-use crate::relay::blocking;
-use crate::{JournalDisk, JournalKeyring, JournalNote, JournalReader, ReadOutcome};
+use crate::inspect::BackupVerifyReport;
+use crate::json_lines::{BackupLineDecoder, BackupLineEncoder};
+use crate::repository::{BackupRepository, LogObject, unusable};
+use crate::uploader::BackupUploader;
 
 const WEEK_SECONDS: i64 = 7 * 86_400;
 /// LIMIT: entries after which an empty snapshot spares the next writer the listing of all before.
@@ -357,7 +357,7 @@ impl BackupRepository {
         }
     }
 
-    pub(super) async fn verify_events(
+    pub(crate) async fn verify_events(
         &self,
         since: Option<Timestamp>,
     ) -> Result<BackupVerifyReport> {

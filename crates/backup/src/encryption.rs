@@ -19,14 +19,14 @@ use aws_lc_rs::{digest, hmac};
 use driftless_core::error::{Error, Result};
 use driftless_core::yaml::SecretString;
 
-use super::format::{OBJECT_BYTES, ObjectManifest};
+use crate::format::{OBJECT_BYTES, ObjectManifest};
 
 /// The tag of the manifest's stanza. Its arguments are the version of the format, the manifest and the signatures.
 /// A body would be cut into lines, and the library parses a header anew for each line.
 const TAG: &str = "driftless";
 const VERSION: &str = "1";
 /// LIMIT: bytes of a header. A manifest takes 2 KiB, each earlier timeline 400 bytes, and each recipient 170.
-pub(super) const HEADER_BYTES: u64 = 32 << 10;
+pub(crate) const HEADER_BYTES: u64 = 32 << 10;
 /// LIMIT: recipients that fit into a header.
 const RECIPIENTS_MAX: usize = 32;
 
@@ -80,12 +80,12 @@ impl BackupKeyring {
     }
 
     /// Whether these keys decrypt.
-    pub(super) fn can_read(&self) -> bool {
+    pub(crate) fn can_read(&self) -> bool {
         !self.identities.is_empty()
     }
 
     /// Returns a text that changes with the recipients, and does not show them.
-    pub(super) fn digest(&self) -> String {
+    pub(crate) fn digest(&self) -> String {
         hash(
             self.signatures(b"recipients")
                 .collect::<String>()
@@ -108,7 +108,7 @@ impl BackupKeyring {
     }
 
     /// Returns the bytes of the object `name`.
-    pub(super) fn seal(
+    pub(crate) fn seal(
         &self,
         name: &str,
         entry: Option<super::LogEntryManifest>,
@@ -157,7 +157,7 @@ impl BackupKeyring {
     ///
     /// # Errors
     /// Config, if it is authentic, and has an unknown format.
-    pub(super) fn manifest(&self, head: &[u8]) -> Result<Option<(ObjectManifest, u64)>> {
+    pub(crate) fn manifest(&self, head: &[u8]) -> Result<Option<(ObjectManifest, u64)>> {
         let found = ManifestStanza(Cell::new(None));
         let mut rest = head;
         drop(
@@ -196,7 +196,7 @@ impl BackupKeyring {
     }
 
     /// Returns the lines of an authentic object; `None` if it is damaged.
-    pub(super) fn open(&self, object: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn open(&self, object: &[u8]) -> Option<Vec<u8>> {
         let identities = self.identities.iter().map(|one| one as _);
         let mut packed = Vec::with_capacity(object.len());
         Decryptor::new_buffered(object)
@@ -222,7 +222,7 @@ fn payload_bytes(bytes: u64) -> u64 {
 }
 
 /// Returns the SHA-256 of `bytes`, as `sha256sum` prints it.
-pub(super) fn hash(bytes: &[u8]) -> String {
+pub(crate) fn hash(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 

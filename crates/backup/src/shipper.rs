@@ -8,21 +8,20 @@ use std::sync::Arc;
 use driftless_core::error::{Error, ErrorKind, Result};
 use driftless_core::model::{ChangeBatch, commit_time};
 use driftless_core::page_reader::any_row;
+use driftless_journal::pitr::SnapshotStore;
+use driftless_journal::relay::{CapturePause, JournalRelay, blocking};
+use driftless_journal::{
+    JournalDisk, JournalItemReader, JournalKeyring, JournalNote, JournalReader, JournalSnapshot,
+    ReadOutcome, SnapshotCoverage, snapshots,
+};
 use jiff::Timestamp;
 
-use super::format::{
+use crate::format::{
     BrakeState, LastDurableChange, LogEntryManifest, OBJECT_BYTES, ReplayStart, SavedFile,
     ShipperResumeState, SnapshotInfo,
 };
-use super::json_lines::BackupLineEncoder;
-use super::uploader::BackupUploader;
-use crate::item_reader::JournalItemReader;
-use crate::pitr::SnapshotStore;
-use crate::relay::{CapturePause, JournalRelay, blocking};
-use crate::{
-    JournalDisk, JournalKeyring, JournalNote, JournalReader, JournalSnapshot, ReadOutcome,
-    SnapshotCoverage, snapshots,
-};
+use crate::json_lines::BackupLineEncoder;
+use crate::uploader::BackupUploader;
 
 /// LIMIT: rounds without a proof after which an empty entry shows a reader that nothing has happened.
 const IDLE_ROUNDS: u32 = 3;
@@ -142,7 +141,7 @@ impl JournalShipper {
         let Some(mut session) = session else {
             return Ok(None);
         };
-        let through = through.unwrap_or_else(|| JournalReader::settled(&*session.reader.disk));
+        let through = through.unwrap_or_else(|| JournalReader::settled(&**session.reader.disk()));
         loop {
             if std::mem::take(&mut session.resume.is_at_gap) {
                 session.entry = self.uploader.new_series();
@@ -358,8 +357,8 @@ impl JournalShipper {
         snapshot: JournalSnapshot,
         start: ReplayStart,
     ) -> Result<()> {
-        let disk = Arc::clone(&session.reader.disk);
-        let keys = session.reader.keys.clone();
+        let disk = Arc::clone(session.reader.disk());
+        let keys = session.reader.keys().clone();
         let pages = blocking("read the journal", move || {
             Ok((
                 SnapshotStore::open(&disk, &keys, snapshot, &[])?,
@@ -422,7 +421,7 @@ fn needs_snapshot(entry: &LogEntryManifest) -> bool {
 
 impl ShipperResumeState {
     /// Returns a reader of the next frame, if this is the journal that was shipped. Blocks on the disk.
-    pub(super) fn reader(
+    pub(crate) fn reader(
         &self,
         disk: &Arc<dyn JournalDisk>,
         keys: &JournalKeyring,
@@ -488,10 +487,7 @@ impl ShipSession {
                         whole, at, head, ..
                     }) => {
                         snapshot = reader
-                            .state
-                            .whole()
-                            .last()
-                            .copied()
+                            .last_whole_snapshot()
                             .zip(resume.start.take())
                             .filter(|_| whole);
                         if snapshot.is_some() && entry.snapshot.is_none() && items.is_some() {
