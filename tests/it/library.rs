@@ -14,7 +14,7 @@ use driftless_testkit::timing::timing;
 use driftless_testkit::until::until;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::promote::cluster_items;
+use crate::support::cluster::cluster_items;
 
 fn config(folder: &Path) -> Config {
     let [src, dst] =

@@ -1,28 +1,27 @@
 //! A bucket that is silent or tampered with, and writers that are killed.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::time::Duration;
 
+use driftless_testkit::etcd::NetworkFault;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::test_size::figure;
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{boto, etcd_backend, postgres};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
 
-use super::*;
-use crate::prove::route_side::ClusterWorkload;
-
-/// Starts a server with the bucket `locked`, in which no version can be deleted.
-pub(super) fn locked() -> S3Server {
-    let s3 = S3Server::start();
-    let rule = json!({"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}});
-    s3.call(
-        "create_bucket",
-        &json!({"Bucket": "locked", "ObjectLockEnabledForBucket": true}),
-    );
-    let lock = json!({"Bucket": "locked", "ObjectLockConfiguration": {"ObjectLockEnabled": "Enabled", "Rule": rule}});
-    s3.call("put_object_lock_configuration", &lock);
-    s3
-}
-
-pub(super) fn entry(number: usize) -> String {
-    format!("log/{number:012}.jsonl.zst.age")
-}
+use crate::support::backup::{
+    BackupFixture, REPLICA, entry, locked, round_trip, sh, until_shipped,
+};
+use crate::support::brake::{held, side, user};
+use crate::support::cluster::{cluster_items, item};
+use crate::support::output::{assert_says, event, receipt};
+use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 #[test]
 #[ignore = "make test-long"]

@@ -1,35 +1,28 @@
 //! Installations with many heartbeats and shipments behind them: exact in the long tier, and timed at full size.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use driftless_testkit::etcd::NetworkFault;
 use driftless_testkit::latency_link::LatencyLink;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::test_size::{self, figure, pick};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{boto, etcd_backend, postgres};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
 
-use super::*;
-use crate::prove::route_side::ClusterWorkload;
-
-/// Lets each of so many `nodes` announce itself so many `times`.
-pub(super) fn beat(case: &BackupFixture, nodes: usize, times: usize) {
-    let RouteSide::Pg(db) = &case.source else {
-        unreachable!()
-    };
-    db.run(&format!(
-        "do $$ begin for beat in 1..{times} loop for low in 1..{nodes} by 50 loop
-           insert into kv (key, value, expires, revision)
-           select convert_to('/nodes/default/' || md5(n::text), 'UTF8'), convert_to(json_build_object(
-             'kind', 'node', 'name', md5(n::text), 'expires', clock_timestamp(), 'labels', repeat('env=prod,', 40)
-           )::text, 'UTF8'), now() + interval '1 day', gen_random_uuid() from generate_series(low, low + 49) n
-           on conflict (key) do update set value = excluded.value, expires = excluded.expires, revision = excluded.revision;
-           commit;
-         end loop; end loop; end $$"
-    ));
-}
-
-pub(super) fn until_rolled_up(site: &TestSite, count: usize) {
-    site.wait("the journal is rolled up", PATIENCE, || {
-        site.log().matches("rolled up the journal").count() >= count
-    });
-}
+use crate::support::backup::{
+    BackupFixture, REPLICA, ROLE, beat, sh, until_rolled_up, until_shipped,
+};
+use crate::support::brake::{held, side, user};
+use crate::support::cluster::{cluster_items, item};
+use crate::support::output::{assert_says, event, receipt};
+use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 fn seconds(work: impl FnOnce()) -> f64 {
     let begun = Instant::now();

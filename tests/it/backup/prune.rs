@@ -1,9 +1,26 @@
 //! `backup prune`, and the beginning of what can be restored.
 
-use driftless_testkit::test_size::{figure, pick};
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 
-use super::attacks::{entry, locked};
-use super::*;
+use driftless_testkit::etcd::NetworkFault;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
+use driftless_testkit::test_size::{figure, pick};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{boto, etcd_backend, postgres};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use crate::support::backup::{
+    BackupFixture, REPLICA, beat, entry, locked, sh, until_rolled_up, until_shipped,
+};
+use crate::support::brake::{held, side, user};
+use crate::support::cluster::{cluster_items, item};
+use crate::support::output::{assert_says, event, receipt};
+use crate::support::route_side::RouteSide;
 
 /// A time that `status` has reported, and the items then.
 type ReportedPoint = (String, Vec<String>);
@@ -159,13 +176,13 @@ fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() 
     assert!(running.stop(PATIENCE).success());
 
     for round in 0..rounds {
-        old_installation::beat(&case, 500, 41);
+        beat(&case, 500, 41);
         let rolled_up = site.log().matches("rolled up the journal").count();
         site.start_until("journal-snapshot-page", 1 + round % 2)
             .kill();
         let running = case.start();
-        old_installation::beat(&case, 500, 41);
-        old_installation::until_rolled_up(site, rolled_up + 1);
+        beat(&case, 500, 41);
+        until_rolled_up(site, rolled_up + 1);
         without_nodes(&case);
         let point = next_point(&case);
         let (at, items) = &point;

@@ -1,6 +1,23 @@
 //! What a restore of an earlier time keeps, asks and says, and a restore in place.
 
-use super::*;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use driftless_testkit::etcd::NetworkFault;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{boto, etcd_backend, postgres};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use crate::support::backup::{BackupFixture, REPLICA, sh, until_shipped};
+use crate::support::brake::{held, side, user};
+use crate::support::cluster::{cluster_items, item};
+use crate::support::output::{assert_says, event, receipt};
+use crate::support::route_side::RouteSide;
 
 const HOST: &str = "/authorities/host/example.com";
 const IN_PLACE: [&str; 6] = [

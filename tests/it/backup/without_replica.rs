@@ -1,9 +1,23 @@
 //! P16: capture, brake and backup need no replica, and only production adds to its backup.
 
-use driftless_testkit::etcd::FaultProxy;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 
-use super::*;
-use crate::promote::{advised_time, follow_advice, remedy_of};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
+use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::{boto, etcd_backend, postgres};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use crate::support::backup::{BackupFixture, REPLICA, ROLE, sh, until_shipped};
+use crate::support::brake::{held, side, user};
+use crate::support::cluster::{cluster_items, item};
+use crate::support::output::{advised_time, assert_says, event, follow_advice, receipt, remedy_of};
+use crate::support::route_side::RouteSide;
 
 fn purge_users(case: &BackupFixture) {
     (0..12).for_each(|n| case.source.unset(&user(n)));

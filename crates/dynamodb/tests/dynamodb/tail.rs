@@ -342,7 +342,7 @@ pub async fn head_is_behind_empty_pages(pages: u64) -> bool {
     head.covers(&reading.ledger)
 }
 
-/// After a longer run, the head is a guess, and says so: see `tests/it/dynamodb/quiet_stream.rs`.
+/// After a longer run, the head is a guess, and says so: see `tests/it/backends/dynamodb/quiet_stream.rs`.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_prepper_6260_a_run_of_few_empty_pages_is_not_the_head() {
     assert!(

@@ -1,0 +1,4 @@
+//! The program with Firestore.
+
+mod credentials;
+mod emulator;

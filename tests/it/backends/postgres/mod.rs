@@ -1,0 +1,16 @@
+//! The program with PostgreSQL.
+
+mod buffered_table_isolation;
+mod change_feed;
+mod check;
+mod connecting;
+mod database_move;
+mod failover;
+mod pgbench;
+mod poolers;
+mod routine_operations;
+mod schema_changes;
+mod special_tables;
+mod table_isolation;
+mod unique_values;
+mod wal_retention;

@@ -1,0 +1,16 @@
+//! What an operator types and reads: configuration, messages, status, the page, and the package.
+
+mod bad_input;
+#[cfg(feature = "prove")]
+mod browser;
+mod config;
+mod examples;
+mod init;
+mod packaging;
+mod pipeline_states;
+mod preflight;
+mod run_as_root;
+mod secrets;
+mod untrusted_input;
+mod verdict;
+mod without_file;

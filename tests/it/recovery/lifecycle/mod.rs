@@ -1,0 +1,6 @@
+//! The life cycle of a cluster, through several failovers.
+
+mod page;
+mod refusals;
+mod timelines;
+mod transitions;

@@ -1,0 +1,351 @@
+//! P15: a command that names a time gives the primary's state at that time, or refuses.
+
+use std::path::Path;
+use std::process::Command;
+
+use driftless::config::BackupKeyring;
+use driftless::{Error, Overrides, PipelineSide, Replicator, RestoreOptions};
+use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
+use driftless_testkit::port;
+use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite, get};
+use driftless_testkit::sqlite::SqliteLockHolder;
+use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
+use driftless_testkit::until::{PATIENCE, until};
+use serde_json::json;
+
+use crate::support::backup::until_shipped;
+use crate::support::brake::held;
+use crate::support::cluster::{cluster_items, heartbeat, item};
+use crate::support::history::proven_now;
+use crate::support::installation::{IN_PLACE, Installation, ROLES, has, moment, put, role, roles};
+use crate::support::output::{assert_says, remedy_of};
+
+const DEV: &str = "/roles/dev/params";
+
+fn set_login(db: &SqliteDb, login: &str) {
+    db.put(&item(DEV, &json!({"kind": "role", "login": login})));
+}
+
+/// Returns the word that follows `lead` in a refusal.
+fn word_after(refused: &CommandOutput, lead: &str) -> String {
+    assert_says(refused, 2, &[lead]);
+    let rest = refused.stderr.rsplit(lead).next().unwrap();
+    rest.split([' ', ',', '`', '\n']).next().unwrap().to_owned()
+}
+
+/// Asks `show` and `restore` for the role at a time. Both must give its `expected` login, or the refusal and no state.
+fn assert_answer(pod: &TestSite, options: &[&str], expected: Result<&str, &str>) {
+    let folder = tempfile::tempdir().unwrap();
+    let copy = SqliteDb::at(folder.path());
+    let to = format!("sqlite://{}", folder.path().display());
+    let shown = pod.run("show", &[&["role/dev"], options].concat());
+    let restored = pod.run("restore", &[&["--to", &to], options].concat());
+
+    match expected {
+        Ok(login) => {
+            assert_says(&shown, 0, &[login]);
+            assert_says(&restored, 0, &[]);
+            let value = copy.query(&format!("select value from kv where key = '{DEV}'"));
+            assert!(value.contains(login), "{value}");
+        }
+        Err(why) => {
+            assert_says(&shown, 2, &[why]);
+            assert_says(&restored, 2, &[why]);
+            assert!(shown.stdout.is_empty() && !copy.file().exists());
+        }
+    }
+}
+
+#[test]
+fn a_journal_that_has_ended_answers_for_no_later_time() {
+    let all = Installation::new("ended").with_backup();
+    let Installation { pod, a, .. } = &all;
+    set_login(a, "root");
+    let first = all.run();
+    assert_answer(pod, &["--at", &moment()], Ok("root"));
+    first.kill();
+
+    let second = all.new_pod();
+    let running = second.start("run", &["--takeover"]);
+    set_login(a, "nobody");
+    until_shipped(&second);
+    let at = until_shipped(&second);
+    running.kill();
+
+    assert_answer(pod, &["--at", &at], Err("--identity"));
+    assert_answer(pod, &["--at", &at, "-i", "identity"], Ok("nobody"));
+    let proven = word_after(&pod.run("promote", &["--at", &at]), "give ");
+    assert_answer(pod, &["--at", &proven], Ok("root"));
+
+    set_login(a, "unseen");
+    assert_answer(
+        pod,
+        &["--at", &moment(), "-i", "identity"],
+        Err("the backup ends before"),
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn an_abandoned_branch_is_listed_and_read_only_by_its_name() {
+    let all = Installation::new("branch").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    set_login(a, "nobody");
+    let running = all.run();
+    let good = until_shipped(pod);
+    set_login(a, "root");
+    put(a, "/rejected");
+    let bad = until_shipped(pod);
+    assert!(running.stop(PATIENCE).success());
+    pod.done("promote", &["--at", &good]);
+
+    // No process has run on the new timeline.
+    assert!(all.backup_has(DEV) && !all.backup_has("/rejected"));
+    let nowhere = format!("sqlite://{}/nowhere", pod.folder().display());
+    for (machine, history) in [(pod, &[][..]), (&all.new_pod(), &["-i", &all.identity()])] {
+        let ask = |options: &[&str], expected| {
+            assert_answer(machine, &[options, history].concat(), expected)
+        };
+        ask(&["--at", &good], Ok("nobody"));
+        ask(&["--at", &bad], Err("  --timeline 1\n"));
+        ask(&["--at", &bad, "--timeline", "1"], Ok("root"));
+        ask(&["--at", &bad, "--timeline", "7"], Err("unknown"));
+
+        let run = |verb, options: &[&str]| machine.run(verb, &[options, history].concat());
+        let listed = run("history", &[]);
+        assert_says(&listed, 0, &["REWOUND", "`--timeline 1`"]);
+        assert!(!listed.stdout.contains("role/dev"), "{}", listed.stdout);
+        assert_says(
+            &run("history", &["--timeline", "1"]),
+            0,
+            &["updated  role/dev"],
+        );
+
+        let replay = [
+            "--dry-run",
+            "--to",
+            &nowhere,
+            "--since",
+            &good,
+            "--timeline",
+            "1",
+        ];
+        assert_says(&run("replay", &replay[..5]), 2, &["  --timeline 1\n"]);
+        assert_says(&run("replay", &replay), 0, &["2 changes"]);
+    }
+
+    pod.done(
+        "restore",
+        &[&IN_PLACE[..], &["--at", &bad, "--timeline", "1"]].concat(),
+    );
+    assert!(has(b, "/rejected") && all.backup_has("/rejected"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_machine_that_is_cut_off_cannot_outdate_the_new_primary() {
+    let all = Installation::new("cut-off").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("backup", &[]);
+    // The backup is newer than the copy.
+    all.new_pod()
+        .done("promote", &["--source-lost", "--accept-risk"]);
+
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    put(a, "/abandoned");
+    assert_ne!(pod.run("backup", &[]).code, Some(0));
+    assert!(all.backup_has(&role(0)) && !all.backup_has("/abandoned"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn no_clock_chooses_between_the_histories_of_a_split_brain() {
+    let all = Installation::new("split-backup").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &["--source-lost"]);
+    set_login(b, "on-b");
+
+    let away = pod.folder().join("away");
+    std::fs::rename(&b.folder, &away).unwrap();
+    let other = all.new_pod();
+    other.done("promote", &["--to", "src", "--source-lost"]);
+    set_login(a, "on-a");
+    other.done("backup", &[]);
+
+    // The backup knows one timeline, and this machine the other.
+    let identity = all.identity();
+    assert_answer(pod, &["-i", &identity], Err("split brain"));
+
+    std::fs::rename(&away, &b.folder).unwrap();
+    pod.done("promote", &["--to", "dst", "--source-lost"]);
+    pod.done("backup", &[]);
+    assert_answer(&other, &["-i", &identity], Ok("on-b"));
+
+    let refused = other.run("show", &["role/dev", "-i", &identity, "--timeline", "2"]);
+    let names = crate::support::output::advised(&refused)
+        .filter_map(|option| option.strip_prefix("--timeline "));
+    let names: [&str; 2] = Vec::from_iter(names).try_into().expect(&refused.stderr);
+    let shows_a = names.map(|name| {
+        let shown = other.run("show", &["role/dev", "-i", &identity, "--timeline", name]);
+        shown.stdout.contains("on-a")
+    });
+    assert_ne!(shows_a[0], shows_a[1]);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_new_pod_finds_each_time_of_three_timelines_in_the_backup() {
+    let all = Installation::new("three").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let _running = all.run();
+
+    let times = [(a, "first"), (b, "second"), (a, "third")].map(|(primary, login)| {
+        set_login(primary, login);
+        until_shipped(pod);
+        let at = until_shipped(pod);
+        pod.done("promote", &[]);
+        pod.done("failback", &[]);
+        (at, login)
+    });
+
+    let new_pod = all.new_pod();
+    for (at, login) in times.clone() {
+        assert_answer(pod, &["--at", &at], Ok(login));
+        assert_answer(&new_pod, &["--at", &at], Err("--identity"));
+        assert_answer(&new_pod, &["--at", &at, "-i", &all.identity()], Ok(login));
+    }
+
+    let (at, login) = &times[1];
+    until_shipped(pod);
+    assert_says(
+        &pod.run("promote", &["--at", at]),
+        2,
+        &["an earlier timeline", "--identity"],
+    );
+    pod.done("promote", &[]);
+    pod.done(
+        "restore",
+        &["--to", "src", "--force", "--servers-stopped", "--at", at],
+    );
+    assert!(
+        a.query(&format!("select value from kv where key = '{DEV}'"))
+            .contains(login)
+    );
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_pod_that_has_missed_a_rewind_does_not_undo_it() {
+    let all = Installation::new("missed").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    let running = all.run();
+    let good = until_shipped(pod);
+    put(a, "/rejected");
+    let bad = until_shipped(pod);
+    assert!(running.stop(PATIENCE).success());
+    all.new_pod()
+        .done("promote", &["--at", &good, "-i", &all.identity()]);
+
+    let refused = pod.run("restore", &[&IN_PLACE[..], &["--at", &bad]].concat());
+    assert_says(&refused, 2, &["  --timeline 1\n"]);
+    assert!(!has(b, "/rejected"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_timeline_that_is_damaged_or_given_up_names_the_way_on() {
+    let all = Installation::new("given-up").with_backup();
+    let Installation { pod, a, b, .. } = &all;
+    set_login(a, "on-a");
+    pod.done("clone", &[]);
+    pod.done("backup", &[]);
+    pod.done("promote", &[]);
+    set_login(b, "on-b");
+    let made = pod.done("backup", &[]);
+    assert_says(&pod.run("history", &["-i", "identity"]), 0, &["GAP"]);
+
+    let listed = pod.done("backup ls", &[]);
+    let snapshots = [1, 2].map(|index| {
+        let name = listed["snapshots"][index]["name"].as_str().unwrap();
+        (
+            pod.folder().join("bucket").join(name),
+            pod.folder().join(format!("away-{index}")),
+        )
+    });
+    for (snapshot, away) in &snapshots {
+        std::fs::rename(snapshot, away).unwrap();
+    }
+    let copy = SqliteDb::at(pod.folder().join("copy"));
+    assert_says(&all.restore(&copy), 1, &["  --timeline 1\n"]);
+    assert_answer(pod, &["-i", "identity", "--timeline", "1"], Ok("on-a"));
+    for (snapshot, away) in &snapshots {
+        std::fs::rename(away, snapshot).unwrap();
+    }
+
+    std::fs::remove_dir_all(&b.folder).unwrap();
+    pod.done("promote", &["--to", "src", "--source-lost"]);
+    let options = [
+        "-i",
+        "identity",
+        "--at",
+        made["at"].as_str().unwrap(),
+        "--timeline",
+        "2",
+    ];
+    assert_answer(pod, &options[..4], Err("  --timeline 2\n"));
+    assert_answer(pod, &options, Ok("on-b"));
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_new_pod_is_led_to_the_backup_and_not_past_the_good_state() {
+    let all = Installation::new("led").with_backup();
+    let running = all.run();
+    until_shipped(&all.pod);
+    all.a.delete(&role(0));
+    all.pod
+        .wait("one deletion passes", PATIENCE, || roles(&all.b) < ROLES);
+    all.delete_roles();
+    held(&all.pod);
+    until_shipped(&all.pod);
+    running.kill();
+
+    let pod = all.new_pod();
+    assert_says(&pod.run("promote", &["--source-lost"]), 2, &["--identity"]);
+    pod.done("promote", &["--source-lost", "-i", &all.identity()]);
+    assert_eq!(roles(&all.b), ROLES);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_split_brain_stops_a_prune() {
+    let all = Installation::new("split-prune").with_backup();
+    let Installation { pod, b, .. } = &all;
+    pod.done("clone", &[]);
+    pod.done("promote", &["--source-lost"]);
+    pod.done("backup", &[]);
+
+    // The other region sees neither this site nor the bucket.
+    let bucket = std::path::PathBuf::from(
+        all.bucket()
+            .trim_start_matches("file://")
+            .trim_end_matches('/'),
+    );
+    for folder in [&b.folder, &bucket] {
+        std::fs::rename(folder, folder.with_extension("away")).unwrap();
+    }
+    let other = all.new_pod();
+    other.done("promote", &["--to", "src", "--source-lost"]);
+    std::fs::rename(bucket.with_extension("away"), &bucket).unwrap();
+
+    assert_says(
+        &other.run(
+            "backup prune",
+            &["-i", &all.identity(), "--keep-within", "0s"],
+        ),
+        2,
+        &["split brain"],
+    );
+}

@@ -1,0 +1,18 @@
+//! Failover, failback and point-in-time recovery.
+
+mod drill;
+mod failback;
+mod failover_under_load;
+mod history;
+mod lifecycle;
+mod planned_failover;
+mod promote;
+mod promoted_store;
+mod random_moments;
+mod replay;
+mod restore;
+mod source_lost;
+mod source_states;
+mod standby;
+mod test_cluster;
+mod whole_cluster;

@@ -1,0 +1,208 @@
+//! `resume` accepts what it has shown, and the brake judges all else.
+
+use std::ops::Range;
+
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::until::PATIENCE;
+use serde_json::json;
+
+use crate::support::brake::{BrakeFixture, HOST, held, side, user};
+use crate::support::cluster::{cluster_items, item};
+use crate::support::output::assert_says;
+use crate::support::route_side::RouteSide;
+
+const USERS: &str = "/web/users/";
+/// 30 of the 100 users.
+const SOME_USERS: &str = "/web/users/u1";
+const ROLES: &str = "/roles/team-";
+
+fn cluster(name: &str, source: &str) -> (BrakeFixture, RunningProgram) {
+    let site = TestSite::new(name, "");
+    let users = |numbers: Range<usize>| numbers.map(user);
+    let roles = (0..20).map(|n| format!("{ROLES}{n}/params"));
+    let keys = users(100..130).chain(users(200..270)).chain(roles);
+    let items: Vec<_> = keys
+        .map(|key| item(&key, &json!({})))
+        .chain(cluster_items())
+        .collect();
+    let source = side(&site, source, name, Some(&items));
+    let sink = side(&site, "sqlite", "dst", None);
+    let yaml = format!(
+        "name: {name}\nsrc: {}\ndst: {}\n",
+        source.yaml(),
+        sink.yaml()
+    );
+    BrakeFixture {
+        site,
+        source,
+        sink,
+        items,
+        yaml,
+    }
+    .run()
+}
+
+fn held_for_some_users(name: &str, source: &str) -> (BrakeFixture, RunningProgram) {
+    let (case, running) = cluster(name, source);
+    case.delete(SOME_USERS);
+    held(&case.site);
+    (case, running)
+}
+
+impl BrakeFixture {
+    /// Deletes all keys with `prefix`, in one transaction.
+    fn delete(&self, prefix: &str) {
+        let rows = format!("from kv where key like '{prefix}%'");
+        match &self.source {
+            RouteSide::Pg(db) => drop(db.run(&format!("delete {rows}"))),
+            RouteSide::Sqlite(db) => db.run(&format!(
+                "begin immediate; insert into events (type, created, kv_key, kv_modified) \
+                 select 2, strftime('%Y-%m-%d %H:%M:%f+00:00', 'now'), key, modified {rows}; delete {rows}; commit"
+            )),
+            _ => unreachable!(),
+        }
+    }
+
+    fn roles(&self) -> usize {
+        self.sink.keys(ROLES).len()
+    }
+
+    /// Waits for a hold other than the one for [`SOME_USERS`], and fails if the replica catches up instead.
+    fn assert_held_for(&self, class: &str) {
+        let status = self
+            .site
+            .until("the brake has decided", PATIENCE, |status| {
+                let damage = &status["reasons"][0]["detail"]["damage"]["deletions"];
+                (damage["class"] == class && damage["of"] != 100) || status["state"] == "following"
+            });
+        assert_eq!(status["state"], "held", "{status}");
+    }
+
+    fn resume_to_the_end(&self) {
+        self.site.done("resume", &[]);
+        self.site.until_caught_up(PATIENCE);
+        self.source.assert_in(&self.sink);
+    }
+
+    fn resume_at_a_terminal(&mut self, answer: &str, code: i32) {
+        let terminal = format!(
+            "import os, subprocess, sys; ours, its = os.openpty(); os.write(ours, b'{answer}\\n'); \
+             sys.exit(subprocess.call(sys.argv[1:], stdin=its))"
+        );
+        self.site
+            .start_within(vec!["python3".into(), "-c".into(), terminal]);
+        let shown = ["30 of 100 items in users", "items in roles", "[y/N]"];
+        assert_says(&self.site.run("resume", &[]), code, &shown);
+        self.site.start_within(Vec::new());
+    }
+}
+
+fn deleted_after_resume(source: &str, prefix: &str, class: &str, has_gap: bool) {
+    let (case, running) = held_for_some_users(&format!("after_{class}_{has_gap}"), source);
+    running.stop(PATIENCE);
+    case.site.done("resume", &[]);
+    case.delete(prefix);
+    if let (RouteSide::Sqlite(db), true) = (&case.source, has_gap) {
+        db.run("delete from events");
+    }
+    let _running = case.site.start("run", &[]);
+    case.assert_held_for(class);
+    assert!(case.roles() == 20 && case.users() >= 70);
+    case.resume_to_the_end();
+}
+
+#[test]
+fn damage_after_resume_is_held_again() {
+    deleted_after_resume("sqlite", ROLES, "roles", false);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn later_damage_is_held_in_the_same_class_and_behind_a_gap() {
+    deleted_after_resume("sqlite", USERS, "users", false);
+    deleted_after_resume("postgresql", USERS, "users", false);
+    deleted_after_resume("sqlite", ROLES, "roles", true);
+}
+
+#[test]
+fn damage_behind_a_hold_is_named_and_held_again() {
+    for (prefix, class, named) in [
+        (ROLES, "roles", "20 of 20 items in roles"),
+        (USERS, "users", "100 of 100"),
+    ] {
+        let (case, _running) = held_for_some_users("behind", "sqlite");
+        case.delete(prefix);
+        case.site
+            .wait("the status names all that waits", PATIENCE, || {
+                case.site.status()["reason"].to_string().contains(named)
+            });
+        assert_says(&case.site.run("resume", &[]), 0, &[named, "holds again"]);
+        case.assert_held_for(class);
+        assert_eq!((case.users(), case.roles()), (70, 20));
+        case.resume_to_the_end();
+    }
+}
+
+/// Without `--yes`, the brake would hold again for the roles.
+#[test]
+fn yes_accepts_what_a_terminal_would_be_shown() {
+    let (case, running) = held_for_some_users("assumed", "sqlite");
+    running.stop(PATIENCE);
+    case.delete(ROLES);
+
+    let shown = ["items in roles", "[y/N] yes", "applies the changes"];
+    assert_says(&case.site.run("resume", &["--yes"]), 0, &shown);
+
+    let _running = case.site.start("run", &[]);
+    case.site.until_caught_up(PATIENCE);
+}
+
+/// SQLite delivers what was shown, and what came later, as one transaction.
+#[test]
+fn a_terminal_is_asked_and_accepts_what_it_was_shown() {
+    let (mut case, running) = held_for_some_users("asked", "sqlite");
+    running.stop(PATIENCE);
+    case.delete(ROLES);
+    case.resume_at_a_terminal("n", 2);
+    assert!(
+        case.site.status()["reason"]
+            .to_string()
+            .contains("items in roles")
+    );
+    case.resume_at_a_terminal("y", 0);
+    case.delete(USERS);
+    let _running = case.site.start("run", &[]);
+    case.assert_held_for("users");
+    assert_eq!(case.users(), 70);
+    case.resume_to_the_end();
+}
+
+#[test]
+fn a_changed_filter_excuses_only_the_keys_that_it_removes() {
+    let (case, running) = cluster("refiltered", "sqlite");
+    running.stop(PATIENCE);
+    case.delete(USERS);
+    case.delete(ROLES);
+    case.site
+        .configure(&format!("{}exclude: [{USERS}]", case.yaml));
+    let _running = case.site.start("run", &[]);
+    case.assert_held_for("roles");
+    assert_eq!((&held(&case.site)["also"], case.roles()), (&json!([]), 20));
+    case.site.done("resume", &[]);
+    case.site.until_caught_up(PATIENCE);
+    assert_eq!(case.roles(), 0);
+}
+
+#[test]
+#[ignore = "make test-long"]
+fn a_replacement_does_not_cover_later_damage() {
+    let (case, running) = cluster("replaced", "sqlite");
+    case.source.unset(HOST);
+    held(&case.site);
+    running.stop(PATIENCE);
+    case.site.done("resume", &["--replace-copy"]);
+    case.delete(ROLES);
+    let _running = case.site.start("run", &[]);
+    case.assert_held_for("roles");
+    assert_eq!(case.roles(), 20);
+}
