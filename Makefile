@@ -3,7 +3,7 @@
 #   make demo           a simulated cluster survives four disasters; under a minute after the build
 #   make test           the gate: tests against real servers, which it installs if they are missing
 #   make test-long      the gate's tests and the slow ones, optimised: all routes, versions and faults
-#   make prove          every claim at full size, one line per figure; takes hours and needs a quiet machine
+#   make prove          every promise at full size, one line per figure; takes hours and needs a quiet machine
 #
 # `make help` lists all of them.
 
@@ -86,7 +86,7 @@ workflows: ## the GitHub workflows (needs actionlint, which uses shellcheck if i
 	actionlint
 
 prove-lab: servers-long ## the lab's tutorial without containers (TELEPORT=/usr/local/bin/teleport; needs root and Compose)
-	@scripts/prove.sh 7.4
+	@scripts/prove.sh lab
 
 sim: ## the engine under SEEDS=N seeds of faults (SEED=n replays one)
 	$(if $(SEED),DRIFTLESS_SEED=$(SEED),DRIFTLESS_SEEDS=$(SEEDS)) $(CARGO) test --locked --release --package driftless-engine --test sim -- --nocapture
@@ -97,8 +97,8 @@ chaos: servers-long ## COUNT=300 random sequences of disasters, and ROUTINE=100 
 mutants: servers ## breaks rules of the engine and of DynamoDB streams, one at a time; a test of the gate must fail each time
 	@scripts/mutants.sh
 
-bench: ## engine throughput and delay from commit to visible
-	@scripts/bench.sh own
+bench: ## engine throughput and delay from commit to visible (BENCH="kafka recordings" runs others of scripts/bench.sh)
+	@scripts/bench.sh $(or $(BENCH),own)
 
 bench-peers: servers-long ## driftless beside native replication and pg_recvlogical (PostgreSQL), make-mirror (etcd), bare loops (DynamoDB)
 	@scripts/bench.sh peers
@@ -115,8 +115,8 @@ figures: servers-long ## one run of the benchmarks, from which it writes the fig
 soak: servers ## an hour of a cluster's load; fails if memory, descriptors, threads, disk or slots grow
 	@scripts/bench.sh soak
 
-prove: servers-long ## every claim at full size (PROVE="3.4 3.5" runs only these)
+prove: servers-long ## every promise at full size (PROVE="pgbench failover" runs only these)
 	@scripts/prove.sh $(PROVE)
 
 prove-teleport: servers ## failover and failback of a real cluster (TELEPORT=/usr/local/bin/teleport TELEPORT_CHART=DIR)
-	@scripts/prove.sh 7.3
+	@scripts/prove.sh teleport

@@ -24,7 +24,7 @@ fn main() {
         .and_then(|text| text.parse().ok())
         .unwrap_or(20);
     println!(
-        "PROVE 3.7 delay: fsync of this disk takes {:.2} ms (median)",
+        "delay: fsync of this disk takes {:.2} ms (median)",
         fsync_ms()
     );
     postgresql(seconds, &RAW);
@@ -240,7 +240,7 @@ fn report(route: &str, committed: &[(i64, Instant)], seen: &[(i64, Instant)]) {
         .collect();
     delays.sort_by(f64::total_cmp);
     println!(
-        "PROVE 3.7 delay {route}, 1 000 changes/s: p50 {:.2} ms, p99 {:.2} ms, most {:.2} ms ({} commits, {} looks)",
+        "delay {route}, 1 000 changes/s: p50 {:.2} ms, p99 {:.2} ms, most {:.2} ms ({} commits, {} looks)",
         at(&delays, 0.5),
         at(&delays, 0.99),
         at(&delays, 1.0),

@@ -34,16 +34,13 @@ use aws_sdk_dynamodb::types::{
 use aws_sdk_dynamodbstreams::types::{Record, ShardIteratorType};
 use driftless_core::model::ChangeBatch;
 use driftless_journal::{JournalDisk, JournalKeyring, JournalReader, LocalDisk, ReadOutcome};
-use driftless_testkit::bench::setting;
+use driftless_testkit::bench::{Measurement, setting};
 use serde_json::json;
-
-mod parts;
 
 use driftless_testkit::boto::{DynamoDb, DynamoServer, fresh, name};
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};
-use parts::at;
 
 const PATIENCE: Duration = Duration::from_secs(900);
 /// The largest number of actions in a transaction.
@@ -86,10 +83,7 @@ fn write(items: usize, repeat: usize) {
         );
         finish(server, &table, items);
     }
-    println!(
-        "PROVE 6.4 dynamodb write: bare TransactWriteItems {}",
-        written.told("items/s", "driftless clone")
-    );
+    written.record("initial snapshot", items, "bare TransactWriteItems");
 }
 
 /// A source with this many items.
@@ -254,13 +248,11 @@ fn read(items: usize, repeat: usize) {
         copied.push(by_hand, follower.go_on(items));
     }
     source.server.service.end();
-    println!(
-        "PROVE 6.4 dynamodb read: bare GetRecords {}",
-        read.told("records/s", "into the journal")
-    );
-    println!(
-        "PROVE 6.4 dynamodb copy: bare GetRecords and SQLite {}",
-        copied.told("records/s", "driftless run")
+    read.record("from the stream into the journal", items, "bare GetRecords");
+    copied.record(
+        "from the stream into SQLite",
+        items,
+        "bare GetRecords and SQLite",
     );
 }
 
@@ -273,20 +265,15 @@ impl PairedRates {
         self.0.push((bare, ours));
     }
 
-    /// The medians of both rates, and of their ratios. If the machine is slow for a while, that affects both.
-    fn told(&self, unit: &str, ours: &str) -> String {
-        let median = |of: fn(&(f64, f64)) -> f64| {
-            let mut all: Vec<f64> = self.0.iter().map(of).collect();
-            all.sort_by(f64::total_cmp);
-            (at(&all, 0.5), all[0], all[all.len() - 1])
-        };
-        let (bare, ..) = median(|pair| pair.0);
-        let (own, ..) = median(|pair| pair.1);
-        let (ratio, least, most) = median(|pair| pair.1 / pair.0);
-        format!(
-            "{bare:.0} {unit}, {ours} {own:.0}, ratio {ratio:.2} ({least:.2} to {most:.2} of {})",
-            self.0.len()
-        )
+    /// Adds each turn to the results, as the time that this many items take at its rate.
+    fn record(&self, work: &str, items: usize, peer: &str) {
+        for &(bare, ours) in &self.0 {
+            for (program, rate) in [(peer, bare), ("driftless", ours)] {
+                let seconds = items as f64 / rate;
+                Measurement::of_peers("dynamodb", work, items as u64, program, seconds).record();
+            }
+            println!("dynamodb, {work}: {ours:.0} items/s; {peer}: {bare:.0}");
+        }
     }
 }
 

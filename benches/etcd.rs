@@ -41,7 +41,7 @@ fn main() {
     let seconds = setting("SECONDS", 20);
     let only = std::env::var("DRIFTLESS_BENCH_ONLY").unwrap_or_default();
     println!(
-        "PROVE 5.1 etcd: fsync of this disk takes {:.2} ms (median)",
+        "etcd: fsync of this disk takes {:.2} ms (median)",
         fsync_ms()
     );
     let start = |name: &str| {
@@ -207,7 +207,7 @@ fn first_copy(servers: &EtcdPair, keys: u64, repeat: u64) {
         servers.settle(&to);
     }
     println!(
-        "PROVE 5.1 initial snapshot: driftless has all keys there after {:.2} s (median), before its sweep",
+        "initial snapshot: driftless has all keys there after {:.2} s (median), before its sweep",
         median(&there)
     );
     table("initial snapshot", keys, &times);
@@ -234,7 +234,7 @@ fn burst(servers: &EtcdPair, count: u64, repeat: u64) {
     }
     for (peer, taken) in PEERS.iter().zip(&taken) {
         println!(
-            "PROVE 5.1 burst: the source accepted it in {:.2} s (median) while {peer} followed",
+            "burst: the source accepted it in {:.2} s (median) while {peer} followed",
             median(taken)
         );
     }
@@ -306,7 +306,7 @@ fn delay(servers: &EtcdPair, peer: usize, seconds: u64) {
         .collect();
     delays.sort_by(f64::total_cmp);
     println!(
-        "PROVE 5.1 delay etcd → etcd, 1 000 puts/s for {seconds} s: {}: p50 {:.2} ms, p99 {:.2} ms, most {:.2} ms",
+        "delay etcd → etcd, 1 000 puts/s for {seconds} s: {}: p50 {:.2} ms, p99 {:.2} ms, most {:.2} ms",
         PEERS[peer],
         at(&delays, 0.5),
         at(&delays, 0.99),
@@ -321,21 +321,12 @@ fn table(work: &str, count: u64, times: &[Vec<f64>; 2]) {
     let ours = median(&times[1]);
     for (peer, times) in PEERS.iter().zip(times) {
         for &seconds in times {
-            Measurement {
-                bench: "peers",
-                setup: "etcd",
-                work,
-                items: count,
-                program: peer,
-                seconds,
-                peak_bytes: None,
-            }
-            .record();
+            Measurement::of_peers("etcd", work, count, peer, seconds).record();
         }
 
         let time = median(times);
         println!(
-            "PROVE 5.1 {work}: {peer}: {:.2} k keys/s (median {time:.2} s of {times:.2?}); driftless is {:.1} x as fast",
+            "{work}: {peer}: {:.2} k keys/s (median {time:.2} s of {times:.2?}); driftless is {:.1} x as fast",
             count as f64 / time / 1e3,
             time / ours
         );

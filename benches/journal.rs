@@ -47,6 +47,7 @@ use driftless_journal::{
     DiskFile, EvictionPolicy, JournalDisk, JournalKey, JournalKeyring, JournalOptions,
     JournalRetention, KEY, LocalDisk,
 };
+use driftless_testkit::bench::Measurement;
 use driftless_testkit::memory;
 use driftless_testkit::memory::bench::{BenchSink, SinkMode};
 use tokio::sync::watch;
@@ -463,9 +464,22 @@ fn beside(
         let rate = |took: Duration| written as f64 / took.as_secs_f64() / 1e6;
         ours.push(rate(took));
         changes.push(supply.raw_bytes() / took.as_secs_f64() / 1e6);
-        dd.push(rate(
-            write_plain(&place.join("plain"), written, false).unwrap(),
-        ));
+
+        let plain = write_plain(&place.join("plain"), written, false).unwrap();
+        dd.push(rate(plain));
+        // The journal compresses, so `dd` is charged for the larger of the bytes that went in and that came out.
+        let charged = plain.mul_f64((supply.raw_bytes() / written as f64).max(1.0));
+        for (program, took) in [("driftless", took), ("dd", charged)] {
+            Measurement::of_peers(
+                "journal",
+                case,
+                supply.total as u64,
+                program,
+                took.as_secs_f64(),
+            )
+            .record();
+        }
+
         direct.extend(write_plain(&place.join("plain"), written, true).map(rate));
         pattern.push(rate(write_as_asked(&place.join("pattern"), &asked)));
     }
@@ -479,10 +493,9 @@ fn beside(
         format!("{:.0} MB/s", median(direct))
     };
     println!(
-        "PROVE 4.1 journal append, {case}: {ours:.0} MB/s on the disk with {syncs} fsyncs, {changes:.0} MB/s of \
+        "journal append, {case}: {ours:.0} MB/s on the disk with {syncs} fsyncs, {changes:.0} MB/s of \
          changes; dd bs=1M conv=fdatasync {dd:.0} MB/s, with oflag=direct {direct}, the same writes and fsyncs alone \
-         {pattern:.0} MB/s; ratio to dd {:.2}",
-        ours.max(changes) / dd
+         {pattern:.0} MB/s"
     );
 }
 
@@ -592,7 +605,7 @@ fn replay(place: &Path, case: &str, supply: &CheapSource, runtime: &tokio::runti
     });
     let rate = median(rates.collect());
     println!(
-        "PROVE 4.1 journal replay, {case}: {rate:.2} M changes/s through the engine into the memory sink"
+        "journal replay, {case}: {rate:.2} M changes/s through the engine into the memory sink"
     );
 }
 

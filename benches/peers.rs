@@ -206,21 +206,12 @@ fn table(name: &str, rows: u64, results: &[(&str, Vec<f64>)]) {
         .unwrap();
     for (peer, times) in results {
         for &seconds in times {
-            Measurement {
-                bench: "peers",
-                setup: "postgresql",
-                work: name,
-                items: rows,
-                program: peer,
-                seconds,
-                peak_bytes: None,
-            }
-            .record();
+            Measurement::of_peers("postgresql", name, rows, peer, seconds).record();
         }
 
         let time = median(times);
         println!(
-            "PROVE 3.6 {name}: {peer}: {:.1} k rows/s (median {time:.2} s of {times:.2?}); driftless is {:.2} x as fast",
+            "{name}: {peer}: {:.1} k rows/s (median {time:.2} s of {times:.2?}); driftless is {:.2} x as fast",
             rows as f64 / time / 1e3,
             time / ours
         );
@@ -343,7 +334,7 @@ fn drain(servers: &PostgresPair, work: &BacklogWorkload, repeat: u64) {
     table(work.name, work.rows, &results);
     if work.full {
         println!(
-            "PROVE 3.6 {}: rows written at the sink: native {:.0}, driftless {:.0} ({:.2} of native's)",
+            "{}: rows written at the sink: native {:.0}, driftless {:.0} ({:.2} of native's)",
             work.name,
             written[0],
             written[3],

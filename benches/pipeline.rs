@@ -53,7 +53,7 @@ fn main() {
             let mut sorted = rates.clone();
             sorted.sort_by(f64::total_cmp);
             println!(
-                "PROVE 3.7 engine memory→memory, 256 B, {lanes} lane(s), {name}: median {:.2} M changes/s per core, \
+                "engine memory→memory, 256 B, {lanes} lane(s), {name}: median {:.2} M changes/s per core, \
                  best {best:.2}",
                 sorted[1]
             );

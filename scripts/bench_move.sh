@@ -9,6 +9,7 @@ scripts/needs.sh peers
 [ -n "${DRIFTLESS:-}" ] || cargo build --locked --release
 program=$(realpath "${DRIFTLESS:-${CARGO_TARGET_DIR:-target}/release/driftless}")
 PATH=${DRIFTLESS_TEST_PG_BIN:-$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 1)}:$PATH
+table_rows=${ROWS:-1000000}
 folder=$(mktemp -d)
 cd "$folder"
 as_owner=()
@@ -35,7 +36,7 @@ sql() { psql -XAtq -v ON_ERROR_STOP=1 "$1" <<<"$2"; }
 for n in 1 2 3 4; do
   sql $source "create table t$n as select i::int8 id, (i * 7919::int8) % 100000 + 1 parent, gen_random_uuid() token,
       now() - random() * interval '900 days' as at, md5(i::text) mail, (random() * 1e4)::numeric(12, 2) price,
-      repeat(md5(random()::text), 12) note from generate_series(1, ${ROWS:-1000000}) i;
+      repeat(md5(random()::text), 12) note from generate_series(1, $table_rows) i;
     alter table t$n add primary key (id), add unique (token); alter table t$n add foreign key (parent) references t1;
     create index on t$n (parent); create index on t$n (at); create index on t$n (mail); vacuum freeze analyze t$n"
 done
@@ -62,14 +63,22 @@ by_pgcopydb() { pgcopydb clone --source $source --target $replica --dir scratch 
 # pg_restore cannot run several jobs from a pipe.
 by_pg_restore() { pg_dump -Fd -Z0 -j4 --no-sync -f scratch $source && pg_restore -j4 -d $replica scratch && vacuumdb -Zj4 $replica; }
 
+# record PROGRAM MILLISECONDS: adds a line to the results of scripts/bench.sh, as crates/testkit/src/bench.rs does.
+record() {
+  local case='"bench":"peers","setup":"postgresql","work":"the move of a database"'
+  printf '{%s,"items":%d,"program":"%s","seconds":%de-3}\n' "$case" "$((4 * table_rows))" "$1" "$2" >>"${DRIFTLESS_BENCH_RESULTS:-/dev/null}"
+}
+
 for round in $(seq "${ROUNDS:-3}"); do
-  line="PROVE 14.1 move round $round, $(sql $source "select pg_size_pretty(4 * pg_table_size('t1'))") of rows:"
+  line="move round $round, $(sql $source "select pg_size_pretty(4 * pg_table_size('t1'))") of rows:"
   for tool in driftless pgcopydb pg_restore; do
     rm -rf scratch
     sql $admin "create database replica; checkpoint"
     begun=$(date +%s%3N)
     "by_$tool" >log 2>&1 || { tail log >&2; exit 1; }
-    line+=" $tool $(($(date +%s%3N) - begun)) ms"
+    took=$(($(date +%s%3N) - begun))
+    line+=" $tool $took ms"
+    record "$tool" "$took"
     [ "$(sql $replica "$objects; $rows")" = "$wanted_objects"$'\n'"$wanted_rows" ] || { echo "$tool: the replica differs" >&2; exit 1; }
     sql $admin "drop database replica (force)"
   done

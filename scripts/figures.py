@@ -12,6 +12,7 @@ import json
 import math
 import sys
 from collections import defaultdict
+from fnmatch import fnmatchcase
 from pathlib import Path
 from statistics import median
 
@@ -24,6 +25,23 @@ OURS = "driftless"
 TITLES = {"far": "With one side far away", "peers": "On one machine", "scaling": "By size"}
 # The peers of the chart. The tables have all.
 RIVALS = ("native", "native replication", "native table sync", "make-mirror", "pg_restore")
+# How many times as fast as a peer driftless wants to be, by patterns of "setup: work, items: peer". The first match
+# counts. A bare client or a disk does less than driftless, so its goal is under 1.
+GOALS = {
+    "postgresql: a cluster's backlog *: native": 1.1,
+    "postgresql: inserts with random keys*: native": 1.25,
+    "postgresql: inserts with random keys*: native binary": 1.1,
+    "postgresql, src 100 ms away: backlog, 20 000: native replication": 0.6,
+    "etcd, src 100 ms away: initial snapshot, *": 2.5,
+    "etcd: initial snapshot, *": 20,
+    "etcd: burst *": 10,
+    "dynamodb: *": 0.9,
+    "kafka: *: one process": 2,
+    "kafka: *": 0.8,
+    "journal: *": 0.8,
+    "s3: *": 0.8,
+    "*": 1,
+}
 COLOURS = ("#0d74ce", "#cc4e00", "#218358", "#8145b5")
 
 
@@ -49,25 +67,35 @@ def ratios(programs):
     return {peer: middle(runs) / middle(programs[OURS]) for peer, runs in programs.items() if peer != OURS}
 
 
-def factors(programs):
-    return "; ".join(f"{ratio:.2f} × `{peer}`" for peer, ratio in ratios(programs).items()).replace("|", r"\|")
+def beside_goal(case, peer, ratio):
+    _, setup, work, items = case
+    name = f"{setup}: {work}, {count(items)}: {peer}"
+    goal = next(goal for pattern, goal in GOALS.items() if fnmatchcase(name, pattern))
+    verdict = "" if ratio >= goal else ", **missed**"
+    return f"{ratio:.2f} × `{peer}` (goal {goal:g}{verdict})"
+
+
+def factors(case, programs):
+    return "; ".join(beside_goal(case, peer, ratio) for peer, ratio in ratios(programs).items()).replace("|", r"\|")
 
 
 def table(cases):
     lines = ["| where | what | items | runs | seconds | as fast as |", "|---|---|---|---|---|---|"]
-    for (_, setup, work, items), programs in cases.items():
+    for case, programs in cases.items():
+        _, setup, work, items = case
         ours = programs[OURS]
-        lines.append(f"| {setup} | {work} | {count(items)} | {len(ours)} | {middle(ours):.1f} | {factors(programs)} |")
+        lines.append(f"| {setup} | {work} | {count(items)} | {len(ours)} | {middle(ours):.1f} | {factors(case, programs)} |")
     return "\n".join(lines)
 
 
 def scaling_table(cases):
     lines = ["| what | items | runs | seconds | µs for each item | MiB | as fast as |", "|---|---|---|---|---|---|---|"]
-    for (*_, work, items), programs in sorted(cases.items(), key=lambda case: case[0][2:]):
+    for case, programs in sorted(cases.items(), key=lambda case: case[0][2:]):
+        *_, work, items = case
         ours = programs[OURS]
         time = f"{middle(ours):.1f} | {middle(ours) / items * 1e6:.1f}"
         memory = f"{middle(ours, 'peak_bytes') / 2**20:.0f}"
-        lines.append(f"| {work} | {count(items)} | {len(ours)} | {time} | {memory} | {factors(programs)} |")
+        lines.append(f"| {work} | {count(items)} | {len(ours)} | {time} | {memory} | {factors(case, programs)} |")
     return "\n".join(lines)
 
 

@@ -13,5 +13,5 @@ unset CARGO_TARGET_DIR DRIFTLESS_TEST_LONG
 for target in demo test; do
   begun=$SECONDS
   make --no-print-directory "$target"
-  echo "PROVE 3.1 make $target from a fresh clone: $((SECONDS - begun)) s, build included"
+  echo "FIGURE make $target from a fresh clone: $((SECONDS - begun)) s, build included"
 done

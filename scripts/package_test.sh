@@ -21,7 +21,7 @@ chmod 755 .
 package=$1 root=$PWD/root log=$PWD/log data=/var/lib/driftless
 export DEBIAN_FRONTEND=noninteractive LC_ALL=C.UTF-8 PATH=/usr/sbin:/usr/bin:/sbin:/bin
 trap '[ "$?" -eq 0 ] || tail -n 20 "$log" >&2' EXIT
-step() { echo "PROVE 8.2 after $SECONDS s: $*"; }
+step() { echo "FIGURE after $SECONDS s: $*"; }
 apt() { chroot "$root" apt-get -qq -y "$@" >>"$log" 2>&1 || fail "apt-get $* failed"; }
 driftless() { chroot "$root" driftless "$@" -c /etc/driftless/clone.yaml 2>>"$log"; }
 equal() { [[ $(driftless verify) == *"equal: $1 compared"* ]] || fail "the replica does not equal the $1 items"; }

@@ -84,5 +84,5 @@ leaks "$searched" >"$work/found"
 hits=$(wc -l <"$work/found")
 head -n 20 "$work/found" | cut -c1-300 >&2
 count() { find "$searched" -type f -name "$1" | wc -l; }
-echo "PROVE 3.8 secrets $(count 'driftless-*.log') logs of programs and library at -vvv, $(count '*.pages') of pages, $(count 'server-*') of servers, $(wc -l <"$work/strings") lines: $hits tell a planted key, value, password or connection string"
+echo "FIGURE secrets $(count 'driftless-*.log') logs of programs and library at -vvv, $(count '*.pages') of pages, $(count 'server-*') of servers, $(wc -l <"$work/strings") lines: $hits tell a planted key, value, password or connection string"
 [ "$hits" -eq 0 ]

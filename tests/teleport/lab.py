@@ -65,7 +65,7 @@ def follow(run, *checks):
                 break
             assert time.monotonic() < deadline, f"`{command}` exited with {code}; missing lines: {missing}\n{output}"
             time.sleep(1)
-    figure(f"7.4 the lab: {len(commands)} commands do what the tutorial says")
+    figure(f"the lab: {len(commands)} commands do what the tutorial says")
 
 
 class Lab(Sandbox):

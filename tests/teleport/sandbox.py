@@ -80,7 +80,7 @@ def shell(*words):
 
 
 def figure(text):
-    print(f"\nPROVE {text}", flush=True)
+    print(f"\nFIGURE {text}", flush=True)
 
 
 class Process(subprocess.Popen):

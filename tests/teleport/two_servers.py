@@ -90,7 +90,7 @@ class TwoServers(Sandbox):
             delays += [self.delay(), self.delay()]
             self.assertTrue(self.way == "compare" or self.status()["gaps"] == 0)
         refusals = [server.err.read_text().count(REFUSED) for server in self.servers]
-        figure(f"12.4 {self.way}: refusals of each start of a server {refusals}, at most {max(delays):.1f} s behind")
+        figure(f"two auth servers, {self.way}: refusals of each start of a server {refusals}, at most {max(delays):.1f} s behind")
         self.assertLessEqual(max(refusals), 1)
         self.assertLessEqual(max(delays), 15)
 

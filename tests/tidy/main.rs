@@ -9,6 +9,7 @@ mod docs;
 mod effects;
 mod lines;
 mod mutants;
+mod proofs;
 mod shape;
 mod words;
 

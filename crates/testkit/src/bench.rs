@@ -41,7 +41,26 @@ pub struct Measurement<'a> {
     pub peak_bytes: Option<u64>,
 }
 
-impl Measurement<'_> {
+impl<'a> Measurement<'a> {
+    /// A run on one machine, of driftless or of a peer, whose memory was not measured.
+    pub fn of_peers(
+        setup: &'a str,
+        work: &'a str,
+        items: u64,
+        program: &'a str,
+        seconds: f64,
+    ) -> Self {
+        Self {
+            bench: "peers",
+            setup,
+            work,
+            items,
+            program,
+            seconds,
+            peak_bytes: None,
+        }
+    }
+
     /// Appends one line of JSON to the file that `DRIFTLESS_BENCH_RESULTS` names, if it does.
     pub fn record(self) {
         let Some(path) = std::env::var_os("DRIFTLESS_BENCH_RESULTS") else {

@@ -25,10 +25,10 @@ pub fn pick<T>(small: T, large: T) -> T {
     if full() { large } else { small }
 }
 
-/// Prints one figure of a proof. `make prove` passes this line on: `PROVE 3.4 pgbench …`.
-pub fn figure(number: &str, name: &str, text: impl std::fmt::Display) {
+/// Prints one figure of a proof, as `FIGURE subject: text`. `make prove` passes such lines on.
+pub fn figure(subject: &str, text: impl std::fmt::Display) {
     // Proofs run with --nocapture, and the test harness may just have printed a test's name on this line.
-    println!("\nPROVE {number} {name} {text}");
+    println!("\nFIGURE {subject}: {text}");
 }
 
 /// The folder in which logs of servers and of driftless outlive the test run (`DRIFTLESS_KEEP_LOGS`), if set.

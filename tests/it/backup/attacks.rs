@@ -1,26 +1,18 @@
 //! A bucket that is silent or tampered with, and writers that are killed.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 use std::time::Duration;
 
-use driftless_testkit::etcd::NetworkFault;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
 use driftless_testkit::s3::{self, S3Server};
-use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::test_size::figure;
-use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, etcd_backend, postgres};
-use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+use driftless_testkit::until::PATIENCE;
+use jiff::Timestamp;
+use serde_json::json;
 
 use crate::support::backup::{
     BackupFixture, REPLICA, entry, locked, round_trip, sh, until_shipped,
 };
-use crate::support::brake::{held, side, user};
-use crate::support::cluster::{cluster_items, item};
-use crate::support::output::{assert_says, event, receipt};
+use crate::support::output::assert_says;
 use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 #[test]
@@ -199,7 +191,6 @@ fn a_hundred_kills_and_two_writers_leave_one_unbroken_chain() {
     assert_says(&case.read("backup verify", &[]), 0, &["sound"]);
     case.source.assert_in(&case.restored(&[]));
     figure(
-        "11.1",
         "backup-kills",
         format!("100 × kill -9 beside a second writer: one chain, {chain}"),
     );

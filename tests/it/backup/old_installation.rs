@@ -1,27 +1,22 @@
 //! Installations with many heartbeats and shipments behind them: exact in the long tier, and timed at full size.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use driftless_testkit::etcd::NetworkFault;
 use driftless_testkit::latency_link::LatencyLink;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
-use driftless_testkit::s3::{self, S3Server};
-use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
+use driftless_testkit::s3::S3Server;
+use driftless_testkit::teleport::{assert_same, now_us};
 use driftless_testkit::test_size::{self, figure, pick};
-use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, etcd_backend, postgres};
+use driftless_testkit::until::PATIENCE;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::support::backup::{
     BackupFixture, REPLICA, ROLE, beat, sh, until_rolled_up, until_shipped,
 };
-use crate::support::brake::{held, side, user};
-use crate::support::cluster::{cluster_items, item};
-use crate::support::output::{assert_says, event, receipt};
+use crate::support::brake::user;
+use crate::support::cluster::item;
+use crate::support::output::assert_says;
 use crate::support::route_side::{ClusterWorkload, RouteSide};
 
 fn seconds(work: impl FnOnce()) -> f64 {
@@ -221,15 +216,13 @@ fn commands_take_as_long_after_a_week_of_heartbeats_as_in_the_first_minute() {
 
         for ((name, old), (_, young)) in measure().into_iter().zip(young) {
             figure(
-                "11.3",
                 name,
                 format!("{old:.2} s after {days} days; {young:.2} s at first"),
             );
             holds &= old <= 3.0 * young + 2.0;
         }
         figure(
-            "11.3",
-            "journal",
+            "journal-size",
             format!(
                 "{} MiB after {days} days",
                 sh(site, "du -sm state | cut -f1")
@@ -282,8 +275,7 @@ fn a_restore_from_far_away_reads_a_bounded_number_of_objects() {
         let mut took = 0.0;
         let spent = link.count(|| took = seconds(|| far.source.assert_in(&far.restored(&[]))));
         figure(
-            "11.3",
-            "restore",
+            "far-restore",
             format!(
                 "after {age}, from 100 ms away: {took:.1} s, {} requests",
                 spent.requests

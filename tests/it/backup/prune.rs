@@ -1,25 +1,17 @@
 //! `backup prune`, and the beginning of what can be restored.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
-
-use driftless_testkit::etcd::NetworkFault;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
-use driftless_testkit::s3::{self, S3Server};
-use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
+use driftless_testkit::program::CommandOutput;
+use driftless_testkit::teleport::{assert_same, now_us};
 use driftless_testkit::test_size::{figure, pick};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, etcd_backend, postgres};
-use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+use jiff::Timestamp;
+use serde_json::Value;
 
 use crate::support::backup::{
     BackupFixture, REPLICA, beat, entry, locked, sh, until_rolled_up, until_shipped,
 };
-use crate::support::brake::{held, side, user};
-use crate::support::cluster::{cluster_items, item};
-use crate::support::output::{assert_says, event, receipt};
+use crate::support::brake::user;
+use crate::support::output::assert_says;
 use crate::support::route_side::RouteSide;
 
 /// A time that `status` has reported, and the items then.
@@ -221,8 +213,7 @@ fn kills_of_roll_ups_prunes_and_restores_in_place_leave_each_kept_point_exact() 
         assert!(running.stop(PATIENCE).success());
     }
     figure(
-        "11.4",
-        "history-kills",
+        "backup-pruning",
         format!("{} × kill -9: each kept point is exact", 3 * rounds),
     );
 }

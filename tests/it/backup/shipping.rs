@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 
 use driftless_testkit::etcd::NetworkFault;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
-use driftless_testkit::s3::{self, S3Server};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::s3::S3Server;
 use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
 use driftless_testkit::{boto, etcd_backend, postgres};
@@ -17,7 +16,7 @@ use crate::support::backup::{
     BackupFixture, REPLICA, ROLE, assert_revocation_has_no_time, sh, until_shipped,
 };
 use crate::support::brake::{held, side, user};
-use crate::support::cluster::{cluster_items, item};
+use crate::support::cluster::cluster_items;
 use crate::support::output::{assert_says, event, receipt};
 use crate::support::route_side::RouteSide;
 

@@ -1,23 +1,17 @@
 //! Audit events, recordings and files in the backup of a cluster's state.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
-use driftless_testkit::etcd::NetworkFault;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
-use driftless_testkit::s3::{self, S3Server};
-use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
-use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, etcd_backend, postgres};
-use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::s3::{self};
+use driftless_testkit::until::PATIENCE;
+use jiff::Timestamp;
 
 use crate::support::backup::{BackupFixture, sh};
-use crate::support::brake::{held, side, user};
-use crate::support::cluster::{cluster_items, item};
-use crate::support::output::{assert_says, event, receipt};
+use crate::support::brake::side;
+use crate::support::cluster::cluster_items;
+use crate::support::output::{assert_says, event};
 use crate::support::route_side::RouteSide;
 
 /// Writes a recording of `size` bytes into the site's `folder`.

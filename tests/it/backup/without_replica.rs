@@ -1,22 +1,17 @@
 //! P16: capture, brake and backup need no replica, and only production adds to its backup.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
-
 use driftless_testkit::etcd::{FaultProxy, NetworkFault};
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
-use driftless_testkit::s3::{self, S3Server};
-use driftless_testkit::teleport::{PgDb, TeleportItem, assert_same, now_us};
+use driftless_testkit::etcd_backend;
+use driftless_testkit::program::TestSite;
+use driftless_testkit::s3::S3Server;
+use driftless_testkit::teleport::{assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, etcd_backend, postgres};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
 
 use crate::support::backup::{BackupFixture, REPLICA, ROLE, sh, until_shipped};
 use crate::support::brake::{held, side, user};
-use crate::support::cluster::{cluster_items, item};
-use crate::support::output::{advised_time, assert_says, event, follow_advice, receipt, remedy_of};
+use crate::support::cluster::cluster_items;
+use crate::support::output::{advised_time, assert_says, follow_advice, receipt, remedy_of};
 use crate::support::route_side::RouteSide;
 
 fn purge_users(case: &BackupFixture) {

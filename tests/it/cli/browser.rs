@@ -153,7 +153,7 @@ fn page_says_within_two_seconds_what_would_be_lost() {
     let dies = worst(&browser, || died.elapsed().as_secs_f64());
     let (_, sentence) = browser.read();
     println!(
-        "PROVE 8.1 the page's number was wrong by at most {writes:.1} s (writes), {stalls:.1} s (stalls), {dies:.1} s (dies)"
+        "FIGURE the page's number was wrong by at most {writes:.1} s (writes), {stalls:.1} s (stalls), {dies:.1} s (dies)"
     );
     assert!(
         writes <= 2.0 && stalls <= 2.0 && dies <= 2.0,

@@ -299,7 +299,7 @@ fn story(kind: &str, far: &str, round_trip: Duration, rows: u64, mut done: impl 
         all.sort_by(f64::total_cmp);
         let [median, slow] = [50, 99].map(|percent| all[all.len() * percent / 100]);
         println!(
-            "PROVE 12.1 {kind}, {round_trip:?}, far dst, 1000 changes a second: {median:.0} ms, 99 % {slow:.0} ms"
+            "{kind}, {round_trip:?}, far dst, 1000 changes a second: {median:.0} ms, 99 % {slow:.0} ms"
         );
     }
     // The servers write until the moment at which they are stopped.
@@ -568,7 +568,7 @@ fn round(kind: &str, millis: u64, rows: u64) {
             "{} connections, {} round trips",
             spent.connections, spent.round_trips
         );
-        println!("PROVE 12.1 {setup}, {rows} items, {work} by {program}: {seconds:.1} s, {counts}");
+        println!("{setup}, {rows} items, {work} by {program}: {seconds:.1} s, {counts}");
         Measurement {
             bench: "far",
             setup,

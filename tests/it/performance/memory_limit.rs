@@ -80,7 +80,7 @@ fn stays_within(mib: u64, replicas: usize, has_backup: bool) {
         assert_eq!(copy.run(CHECKSUM), expected);
     }
 
-    test_size::figure("12.4", &advice, format!("peaks in MiB: {peaks:?}"));
+    test_size::figure(&advice, format!("peaks in MiB: {peaks:?}"));
     assert!(!test_size::full() || peaks.iter().all(|(_, peak)| *peak <= mib + 32));
 }
 

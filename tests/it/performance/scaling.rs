@@ -2,13 +2,12 @@
 //!
 //! `DRIFTLESS_BENCH_SIZES` lists the numbers of items. Ten million need 30 GB of disk.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::bench::{self, Measurement};
 use driftless_testkit::program::{TestSite, has_passed};
 use driftless_testkit::teleport::PgDb;
-use driftless_testkit::{etcd, postgres, test_size};
+use driftless_testkit::{postgres, test_size};
 
 use crate::support::cluster::cluster_items;
 use crate::support::measurement::{CHECKSUM, ResourceUsage, fill, measure};
@@ -52,7 +51,6 @@ fn round(source: &PgDb, items: u64) {
                       peak_bytes,
                   }| {
         test_size::figure(
-            "12.2",
             work,
             format!(
                 "of {items} items by {program}: {seconds:.1} s, {} MiB",

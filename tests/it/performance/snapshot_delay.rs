@@ -62,7 +62,6 @@ fn fresh_snapshots_hardly_delay_concurrent_changes() {
     let with = measure(pick(1, 0));
     assert!(taken() > 0, "{}", site.log());
     figure(
-        "4.0",
         "snapshot-delay",
         format!(
             "p99 of the delay {:.1} ms without snapshots, {:.1} ms while {} snapshots of {rows} rows are taken in {} s",

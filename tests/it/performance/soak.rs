@@ -165,10 +165,10 @@ fn nothing_grows_under_a_steady_load() {
 
     for (name, series) in &all {
         let [early, late] = series.early_and_late();
-        test_size::figure("12.3", name, format!("{early} early, {late} late"));
+        test_size::figure(name, format!("{early} early, {late} late"));
     }
     let peak = running.peak_memory() / MIB;
-    test_size::figure("12.3", "peak memory", format!("{peak} MiB"));
+    test_size::figure("soak", format!("{peak} MiB"));
 
     if test_size::full() {
         all.retain(|_, series| series.has_grown());

@@ -1,7 +1,7 @@
 //! `drill`, with the auth server that the environment variable `TELEPORT` names, or else with a stand-in.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use driftless_testkit::boto::{DynamoDb, simulated};
 use driftless_testkit::etcd_backend::EtcdDb;

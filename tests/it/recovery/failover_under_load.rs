@@ -411,7 +411,7 @@ fn failover(
         checked > 0,
         "no write was acknowledged before the time in the receipt: {text}"
     );
-    figure("7.1", "failover", text);
+    figure("failover", text);
     assert!(!full() || worst.max(out).max(back) < 30.0);
     home.lose();
     away.lose();

@@ -1,7 +1,5 @@
 //! `promote --planned`: the comparison comes before the downtime.
 
-use std::io::{BufRead as _, BufReader, Lines, Write as _};
-use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 use driftless_testkit::program::TestSite;

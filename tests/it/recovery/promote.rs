@@ -7,10 +7,8 @@ use driftless_testkit::boto::{DynamoDb, simulated};
 use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
 use driftless_testkit::etcd_backend::EtcdDb;
 use driftless_testkit::postgres;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};
-use driftless_testkit::teleport::{
-    PgDb, REVISION, SqliteDb, TeleportItem, hex, items, now_us, sqlite_time,
-};
+use driftless_testkit::program::{RunningProgram, TestSite};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, hex, items, now_us};
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 

@@ -228,8 +228,7 @@ fn restore_at_random_moments_matches_the_writers_log() {
     took.sort_by(f64::total_cmp);
     let changes: usize = log.done.iter().map(Vec::len).sum();
     figure(
-        "4.4",
-        "restore",
+        "point-in-time-recovery",
         format!(
             "{count} of {count} random instants equal to the writer's log: {} transactions with {changes} changes in {} s over \
              {} items, {} snapshots; a restore took {:.2} s (median), {:.2} s (longest); seed {seed}",
@@ -383,7 +382,6 @@ fn test_cluster_gets_no_secret_from_restore_or_replay() {
         searched += changes as usize + all.len();
     }
     figure(
-        "4.5",
         "test-cluster",
         format!(
             "no byte of {searched} items and changes with a planted secret in every class that the profile leaves out, in the \

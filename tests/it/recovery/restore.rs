@@ -3,10 +3,9 @@
 
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us, uuid};
-use driftless_testkit::test_size::{PLANTED, pick};
+use driftless_testkit::teleport::{PgDb, SqliteDb, TeleportItem, assert_same, items, now_us};
+use driftless_testkit::test_size::pick;
 use driftless_testkit::until::PATIENCE;
-use serde_json::Value;
 
 use crate::support::finished_journal::{
     FinishedJournal, RestoreBackend, SourceMoment, rfc3339, shown, snapshots,

@@ -355,7 +355,7 @@ fn promote_takes_under_ten_seconds_at_any_moment() {
             .iter()
             .filter(|one| one.0 == source)
             .map(|(_, moment, took)| format!("{moment} s: {took:.1} s"));
-        driftless_testkit::test_size::figure("7.2", source, each.collect::<Vec<_>>().join(", "));
+        driftless_testkit::test_size::figure(source, each.collect::<Vec<_>>().join(", "));
     }
     assert!(all.iter().all(|(_, _, took)| *took < 10.0), "{all:?}");
 }

@@ -116,8 +116,7 @@ fn helm_values_become_three_pipelines_that_fail_over_together() {
         following() == 3
     });
     figure(
-        "9.1",
-        "cluster",
+        "whole-cluster",
         format!(
             "init, check and run: three pipelines follow after {:.1} s",
             begun.elapsed().as_secs_f64()

@@ -101,7 +101,6 @@ fn route(from: AuditBackend, to: AuditBackend) {
         verified["seconds"].as_f64().unwrap()
     );
     figure(
-        "9.4",
         "audit-events",
         text.replace("Dynamodb", "dynamodb")
             .replace("Postgresql", "postgresql"),

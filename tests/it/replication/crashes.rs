@@ -1,20 +1,14 @@
 //! kill -9 in every phase, on every route, while a writer updates hot keys. An observer then reads every version that
 //! the sink ever had. The gate has each backend once as the source, and once as the destination.
 
-use std::io::Write as _;
-use std::time::Duration;
-
 use driftless_testkit::boto::simulated;
-use driftless_testkit::etcd::{EtcdRelease, NetworkFault};
+use driftless_testkit::etcd::EtcdRelease;
 use driftless_testkit::postgres;
-use driftless_testkit::program::{RunningProgram, TestSite};
 use driftless_testkit::teleport::{TeleportItem, items};
 use driftless_testkit::test_size::{figure, pick};
-use driftless_testkit::until::PATIENCE;
 
 use crate::support::crashes::{KillsByPhase, killed};
-use crate::support::destination_observer::DestinationObserver;
-use crate::support::route_side::{ClusterWorkload, RouteSide};
+use crate::support::route_side::RouteSide;
 
 /// The number of kills on each route of this file.
 fn kills() -> KillsByPhase {
@@ -155,7 +149,7 @@ fn kills_etcd_to_etcd() {
 
 fn route(name: &str, source: &RouteSide, sink: &RouteSide) {
     let told = killed(name, source, sink, kills(), |_| {});
-    figure("3.3", "kills", format!("{name}: {told}"));
+    figure("crashes", format!("{name}: {told}"));
     for side in [source, sink] {
         if let RouteSide::Etcd(db, _) = side {
             db.server.kill();

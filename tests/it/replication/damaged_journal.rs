@@ -192,8 +192,7 @@ fn route(name: &str, folder: &Path, source: RouteSide, journal: &str, number: u6
     } = &case.tally;
     let count: u32 = harms.values().sum();
     figure(
-        "4.3",
-        "damage",
+        "damaged-journal",
         format!(
             "{name}, seed {}: {kills} kills, {count} damages {harms:?}, {losses} of them to durable data: \
              {read_again} read again from the source, {resynced} resynced, {needless} not needed by any sink; not \

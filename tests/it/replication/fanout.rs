@@ -1,6 +1,5 @@
 //! One reader at a source serves several destinations. One of them is down for long, and the others must not notice.
 
-use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use driftless_testkit::postgres;
 use driftless_testkit::program::{RunningProgram, TestSite, has_passed};
-use driftless_testkit::teleport::{items, now_us};
+use driftless_testkit::teleport::items;
 use driftless_testkit::test_size::{figure, full, pick};
 use driftless_testkit::until::PATIENCE;
 
@@ -168,7 +167,6 @@ fn fanout_one_slot_feeds_three_destinations_even_if_one_is_down() {
     sinks.iter().for_each(|sink| source.assert_in(sink));
     assert!(program.stop(PATIENCE).success());
     figure(
-        "4.2",
         "fanout",
         format!(
             "postgresql → sqlite, sqlite, postgresql from one slot, {written} transactions; the third away for {} s: p99 of the \

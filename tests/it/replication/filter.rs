@@ -1,12 +1,11 @@
 //! Filters and masks with the real program and real stores. The tests search every byte of the destination for data
 //! that must not arrive. `sqlite3` and `psql` read the data that must arrive.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
-use driftless_testkit::teleport::{FUTURE, TeleportItem, assert_same, expected, now_us, uuid};
+use driftless_testkit::teleport::{TeleportItem, assert_same, expected, now_us, uuid};
 use driftless_testkit::until::PATIENCE;
 use serde_json::Value;
 

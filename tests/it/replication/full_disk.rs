@@ -205,7 +205,6 @@ impl FullDiskFixture {
         };
         let mib = self.rows >> 10;
         figure(
-            "4.6",
             "full-disk",
             format!(
                 "{}, {mib} MiB through a journal on {DISK_MIB} MiB: capturing paused and reported that, \
@@ -260,7 +259,6 @@ impl FullDiskFixture {
         );
         assert!(program.stop(PATIENCE).success());
         figure(
-            "4.6",
             "full-disk",
             format!(
                 "sqlite: a snapshot of {} MiB on a disk of {DISK_MIB} MiB was given up, {} MiB of changes still \

@@ -12,7 +12,7 @@ use driftless_testkit::s3::{S3Server, assert_same, contents, odd_bucket, pipelin
 use driftless_testkit::until::PATIENCE;
 use serde_json::{Value, json};
 
-use crate::support::recordings::{assert_attributes, attributes, put_with_attributes};
+use crate::support::recordings::{assert_attributes, put_with_attributes};
 
 fn uri(folder: &Path) -> String {
     format!("file://{}", folder.display())
@@ -135,8 +135,7 @@ fn forged_version_does_not_reach_the_copy() {
         "{verified}"
     );
     driftless_testkit::test_size::figure(
-        "9.5",
-        "forged",
+        "forged-recordings",
         "3 recordings forged and 1 deleted: the replica has only the genuine 4",
     );
 }

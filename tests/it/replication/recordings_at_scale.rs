@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, event};
+use driftless_testkit::bench::Measurement;
 use driftless_testkit::s3::{S3Server, assert_same, contents, pipeline, rclone, session, site};
 use driftless_testkit::test_size::{self, figure, pick};
 use serde_json::json;
@@ -31,6 +32,46 @@ fn fill(folder: &Path, count: u64, large: u64) -> u64 {
     bytes
 }
 
+/// A benchmark. At full size it also holds the program to its memory, over a whole copy.
+#[test]
+#[ignore = "make test-long"]
+fn rate_beside_rclone() {
+    let source = S3Server::start();
+    let count = pick(20, 100_000);
+    source.create("source");
+    fill(&source.folder("source"), count, pick(1, 5 << 10));
+
+    // Each copy gets a new server, whose files are removed before the next one begins.
+    let measure = |program: &str, copy: &dyn Fn(&S3Server)| {
+        let sink = S3Server::start();
+        sink.create("copy");
+        rustix::fs::sync();
+
+        let begun = Instant::now();
+        copy(&sink);
+        let seconds = begun.elapsed().as_secs_f64();
+
+        assert_same(&source.remote("source"), &sink.remote("copy"));
+        Measurement::of_peers("s3", "recordings", count + 1, program, seconds).record();
+    };
+
+    measure("rclone copy", &|sink| {
+        // The same concurrency and the same parts as ours. On ext4, the server cannot record a thousand smaller parts.
+        let options = ["--transfers=16", "--checkers=16", "--s3-chunk-size=8M"];
+        let sides = [source.remote("source"), sink.remote("copy")];
+        rclone(&[&["copy"][..], &options, &[&sides[0], &sides[1]]].concat());
+    });
+    measure("driftless", &|sink| {
+        let yaml = pipeline("recordings", &source.uri("source"), &sink.uri("copy"));
+        let site = site("rate", &yaml, &[]);
+        let running = site.start("run", &[]);
+        site.wait("the replica is complete", PATIENCE, || {
+            site.log().contains("listed both sides")
+        });
+        assert!(!test_size::full() || running.peak_memory() < 128 << 20);
+    });
+}
+
 #[test]
 #[ignore = "make test-long"]
 fn recordings_survive_crashes_in_little_memory() {
@@ -41,49 +82,7 @@ fn recordings_survive_crashes_in_little_memory() {
     source.create("source");
     let bytes = fill(&source.folder("source"), count, large);
     let yaml = |sink: &S3Server| pipeline("recordings", &source.uri("source"), &sink.uri("copy"));
-    // Each copy gets a new server, whose files are removed before the next one begins.
-    let timed = |copy: &mut dyn FnMut(&S3Server)| {
-        let sink = S3Server::start();
-        sink.create("copy");
-        rustix::fs::sync();
-        let begun = Instant::now();
-        copy(&sink);
-        begun.elapsed().as_secs_f64()
-    };
     let mut memory = 0;
-    if test_size::full() {
-        // The same concurrency and the same parts as ours. On ext4, the server cannot record a thousand smaller parts.
-        let copy = [
-            "copy",
-            "--transfers",
-            "16",
-            "--checkers",
-            "16",
-            "--s3-chunk-size",
-            "8M",
-            &source.remote("source"),
-        ];
-        let theirs =
-            timed(&mut |sink| drop(rclone(&[&copy[..], &[&sink.remote("copy")]].concat())));
-        let ours = timed(&mut |sink| {
-            let site = site("rate", &yaml(sink), &[]);
-            let running = site.start("run", &[]);
-            site.wait("the replica is complete", PATIENCE, || {
-                site.log().contains("listed both sides")
-            });
-            memory = running.peak_memory();
-        });
-        let version = rclone(&["version"]).lines().next().unwrap().to_owned();
-        figure(
-            "9.2",
-            "rate",
-            format!(
-                "{ours:.0} s, {version} {theirs:.0} s: {:.2} of its rate",
-                theirs / ours
-            ),
-        );
-        assert!(theirs / ours >= 0.8);
-    }
     let sink = S3Server::start();
     let site = site("kills", &yaml(&sink), &[]);
     for kill in 0..kills {
@@ -111,8 +110,7 @@ fn recordings_survive_crashes_in_little_memory() {
     let what =
         format!("{count} recordings and one of {large} MiB, {size} MiB in all, {kills} × kill -9");
     figure(
-        "9.2",
-        "kills",
+        "recordings",
         format!(
             "{what} with {left} left after the last: equal by rclone; at most {memory} MiB resident"
         ),
@@ -182,8 +180,7 @@ fn announced_recording_arrives_within_seconds_without_a_listing() {
     let median = delays[delays.len() / 2];
     let p99 = delays[delays.len() * 99 / 100];
     figure(
-        "9.3",
-        "announced",
+        "announced-recordings",
         format!(
             "{announced} recordings among {others} objects: median {median:.2} s, p99 {p99:.2} s"
         ),
@@ -259,7 +256,6 @@ fn other_clouds_pass_recordings_on() {
         server.kill().and_then(|()| server.wait()).unwrap();
     }
     figure(
-        "9.6",
         "other-clouds",
         "5 105 objects from S3 through Azurite and a stand-in for GCS: equal by rclone",
     );

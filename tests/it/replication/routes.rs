@@ -143,7 +143,6 @@ fn route(name: &str, source: &RouteSide, [cloned, followed]: &[RouteSide; 2]) {
     source.assert_in(followed);
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     figure(
-        "3.2",
         "routes",
         format!(
             "{name}: {expected} items cloned in {seconds:.1} s, followed, verify equal ({} compared), dumps by sqlite3/psql/etcdctl equal",

@@ -51,8 +51,7 @@ fn a_standby_takes_over_within_fifteen_seconds_and_fences_the_owner() {
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(waiting.stop(PATIENCE).success());
     figure(
-        "3.9",
-        "standby",
+        "takeover",
         format!(
             "took over {:.1} s after the owner was frozen; the owner ended with exit code 3",
             took.as_secs_f64()
@@ -249,8 +248,7 @@ fn a_process_frozen_while_staging_is_replaced_within_fifteen_seconds() {
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     assert!(waiting.stop(PATIENCE).success());
     figure(
-        "3",
-        "standby while staging",
+        "takeover while staging",
         format!(
             "took over {:.1} s after the owner was frozen",
             took.as_secs_f64()
@@ -283,8 +281,7 @@ fn a_standby_on_the_same_machine_takes_over_at_once() {
     });
     let took = begun.elapsed().as_secs_f64();
     figure(
-        "3.9",
-        "standby",
+        "takeover",
         format!("on the same machine: consistent {took:.1} s after the owner was killed"),
     );
     assert!(!full() || took < 15.0, "{took}");
@@ -333,8 +330,7 @@ fn a_destination_with_foreign_data_is_refused_without_force() {
         assert_eq!(finished.code, Some(2), "{}", finished.stderr);
     }
     figure(
-        "3.9",
-        "standby",
+        "takeover",
         "SQLite and PostgreSQL with foreign data: refused and untouched, equal with force",
     );
 }
@@ -390,8 +386,7 @@ fn verify_repairs_differences_with_and_without_a_running_process() {
     );
     assert_same(&source.dump(now_us()), &sink.dump(now_us()));
     figure(
-        "3.9",
-        "standby",
+        "takeover",
         "verify found and repaired each kind of difference, beside a running process and alone",
     );
 }

@@ -1,6 +1,5 @@
 //! A cluster with its backup, and the objects of that backup.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};

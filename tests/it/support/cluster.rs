@@ -2,7 +2,6 @@
 
 use std::process::Command;
 
-use base64::Engine as _;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{REVISION, SqliteDb, TeleportItem, now_us, sqlite_time};
 use serde_json::{Value, json};

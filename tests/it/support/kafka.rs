@@ -1,8 +1,5 @@
 //! A cluster, its topic, and a copy that an applier feeds.
 
-use std::os::unix::ffi::OsStrExt as _;
-
-use base64::prelude::Engine as _;
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
 use driftless_testkit::postgres;
 use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite};

@@ -1,6 +1,5 @@
 //! Reads what the program has printed, and follows its advice.
 
-use base64::Engine as _;
 use driftless_testkit::program::{CommandOutput, TestSite};
 use serde_json::Value;
 

@@ -1,8 +1,5 @@
 //! A recording with every attribute of S3.
 
-use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
-
 use driftless_testkit::s3::S3Server;
 use serde_json::{Value, json};
 

@@ -535,7 +535,6 @@ async fn data_prepper_7041_shards_are_listed_when_one_ends_and_not_on_a_timer() 
     source.put("/a", b"1", None);
     reading.until("/a", "1").await;
     figure(
-        "6.8",
         "dynamodb-new-shard",
         format!("its first record is read after {:?}", begun.elapsed()),
     );

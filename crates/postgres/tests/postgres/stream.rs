@@ -946,7 +946,7 @@ async fn a_commit_arrives_without_delay() {
     }
     delays.sort_unstable();
     let text = format!("median {:?}, longest {:?}", delays[100], delays[198]);
-    driftless_testkit::test_size::figure("3.13", "postgresql-delay", &text);
+    driftless_testkit::test_size::figure("postgresql-delay", &text);
     // If a commit waited for anything, it would take 200 ms.
     assert!(delays[100] < Duration::from_millis(20), "{text}");
 }

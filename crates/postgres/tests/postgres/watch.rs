@@ -153,8 +153,7 @@ async fn a_slot_over_its_limit_is_dropped_even_without_a_reader() {
         "the server has removed the log that the slot retained"
     );
     figure(
-        "P8",
-        "retained",
+        "retained-wal",
         format!(
             "slot dropped {:.1} s after 64 MiB were written; WAL {before} MiB, {} MiB after a checkpoint",
             ended.as_secs_f64(),

@@ -603,7 +603,7 @@ fn half_of_all_changes_arrive_within_20_ms_and_hardly_delay_the_writer() {
     for journal in ["delete", "wal"] {
         let (late, held) = pick_up(journal, "0.02");
         let text = format!("{journal}: median {late:.1} ms; a commit waited at most {held:.1} ms");
-        driftless_testkit::test_size::figure("3.11", "sqlite-delay", &text);
+        driftless_testkit::test_size::figure("sqlite-delay", &text);
         assert!(late < 20.0 && held < 5.0, "{text}");
     }
 }
@@ -643,7 +643,6 @@ fn following_an_idle_source_costs_almost_no_cpu() {
                 .filter_map(|(thread, used)| Some(after.get(thread)? - used));
             let share = used.fold(f64::MAX, f64::min) / span;
             driftless_testkit::test_size::figure(
-                "3.12",
                 "sqlite-idle",
                 format!("{journal}: {:.2} % of a core", share * 100.0),
             );

@@ -1,4 +1,4 @@
-//! `make prove PROVE=6.6`: copies and changes tables with every attribute type, every pair of key types, indexes and
+//! `make prove PROVE=dynamodb-types`: copies and changes tables with every attribute type, every pair of key types, indexes and
 //! settings. boto3 must show equal tables, in the simulator and, in the long tier, in DynamoDB Local.
 
 use driftless_testkit::boto::{DynamoServer, bytes, name};
@@ -113,8 +113,7 @@ fn copies_match_for_every_pair_of_key_types() {
         figures.push(format!("{at}: {tables} tables with {items} items"));
     }
     figure(
-        "6.6",
-        "types",
+        "dynamodb-types",
         format!(
             "copied with every type, index and setting, equal by boto3: {}",
             figures.join(", ")

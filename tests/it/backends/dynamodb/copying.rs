@@ -28,7 +28,6 @@ fn copied(name: &str, site: &TestSite, items: usize) {
     assert_eq!(done["items"].as_u64(), Some(items as u64), "{done}");
     assert_eq!(site.done("verify", &[])["equal"], true);
     figure(
-        "6",
         "dynamodb-copy",
         format!("{name}: {items} items in {seconds:.1} s"),
     );

@@ -191,8 +191,7 @@ fn proved(name: &str, server: &'static DynamoServer, times: usize, sources: &[&s
         }
     }
     figure(
-        "6.5",
-        "two-replicators",
+        "dynamodb-fencing",
         format!(
             "{name}: {rounds} takeovers from {} of a process that stood still, while copying and while following, \
              the longest took {longest:.1} s; what it had sent and what it did when it woke up changed nothing",

@@ -182,8 +182,7 @@ fn no_key_goes_back_across_kills_and_changes_of_lane_count() {
         "the test saw too few versions to prove anything: {seen}"
     );
     figure(
-        "6.5",
-        "lanes",
+        "dynamodb-lanes",
         format!(
             "4 lanes, {} kills, then 1, 3 and 2 lanes, and 4 and 2 after kills: {versions} versions written, {seen} of \
              them at the table, none went back, equal",
@@ -223,7 +222,7 @@ fn lanes_share_the_write_units_of_a_partition() {
     site.done("clone", &[]);
     source.assert_in(&sink);
     let calls = &server.service.simulate("world", &json!({}))["calls"]["TransactWriteItems"];
-    figure("12.6", "dynamodb-budget", format!("{calls}"));
+    figure("dynamodb-budget", format!("{calls}"));
     assert!(calls["refused"].as_u64().unwrap() <= 16, "{calls}");
 
     // Only now, because `check` tries its rights with transactions that must be refused.

@@ -113,8 +113,7 @@ fn data_prepper_7150_spiceai_10582_a_copy_of_thirty_hours_loses_nothing() {
     assert_eq!(site.status()["gaps"], 0);
     running.stop(PATIENCE);
     figure(
-        "6.3",
-        "dynamodb-long",
+        "dynamodb-long-snapshot",
         format!(
             "a replica of {hours} virtual hours, {count} changes meanwhile, {} items",
             from.len()
@@ -189,8 +188,7 @@ fn dynamodb_checkpoints_stay_small_over_weeks() {
         .unwrap()
         .len();
     figure(
-        "6.1",
-        "dynamodb-weeks",
+        "dynamodb-checkpoints",
         format!(
             "{} and {} days: {sizes:?} shards and entries remembered, {ended} listed",
             at[0], at[1]

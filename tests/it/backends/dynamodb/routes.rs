@@ -95,7 +95,6 @@ fn route(name: &str, middle: impl FnOnce(&'static DynamoServer) -> RouteSide) {
     server.service.end();
     let seconds = begun.elapsed().as_secs();
     figure(
-        "6.2",
         "dynamodb-routes",
         format!("dynamodb→{name}: {there}; back: {back}; {seconds} s"),
     );

@@ -1,5 +1,5 @@
 //! The real program follows a table's stream: records are trimmed, the stream is missing or of the wrong type, and
-//! pipelines form a chain. `prove::dynamodb::stream_seeds` has the shards that end and split.
+//! pipelines form a chain. `stream_seeds.rs` has the shards that end and split.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +89,7 @@ fn a_resync_of_many_pages_does_not_wait_at_each_page() {
     assert_equal(&source, &sink);
     assert_eq!(site.status()["gaps"], 1);
     running.stop(PATIENCE);
-    driftless_testkit::test_size::figure("6.7", "dynamodb-resync", format!("{seconds} s"));
+    driftless_testkit::test_size::figure("dynamodb-resync", format!("{seconds} s"));
     assert!(!full() || seconds < 50, "the resync took {seconds} s");
 }
 

@@ -91,8 +91,7 @@ fn dynamodb_seeds_lose_nothing_and_no_key_goes_back() {
         "{total:?}"
     );
     figure(
-        "6.1",
-        "dynamodb-seeds",
+        "dynamodb-streams",
         format!("{total:?} in {} s", begun.elapsed().as_secs()),
     );
 }

@@ -56,7 +56,6 @@ fn copy(what: &str, src: &str, expected: &dyn Fn() -> EtcdDump, change: &dyn Fn(
     assert_eq!(done["items"].as_u64(), Some(wanted.len() as u64), "{done}");
     assert_eq!(site.done("verify", &[])["equal"], true);
     figure(
-        "5",
         "etcd-fill",
         format!("{what}: {} items in {seconds:.1} s", wanted.len()),
     );

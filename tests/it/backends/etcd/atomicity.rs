@@ -104,8 +104,7 @@ fn watched(name: &str, release: EtcdRelease) {
     let states = assert_whole(revisions(&sink, "/whole/", 0), written);
     [from, to].into_iter().for_each(EtcdServer::kill);
     figure(
-        "5.4",
-        "etcd-whole",
+        "etcd-atomicity",
         format!(
             "into etcd ({name}): {written} transactions of {PUTS}; all {states} states of the replica were states of \
              the source, none in part; {kills} kills"

@@ -158,7 +158,6 @@ impl EtcdChaosFixture {
                 let keys = ours.len();
                 let done = &self.done;
                 figure(
-                    "5.2",
                     "etcd-chaos",
                     format!(
                         "into {}: {transactions} transactions, {done:?}: {keys} keys, values and expiries ({leased}, ± 10 s) equal",

@@ -39,7 +39,6 @@ fn copy(
     );
     assert_eq!(site.done("verify", &[])["equal"], true);
     figure(
-        "5",
         "etcd-copy",
         format!("{name}: {} items in {seconds:.1} s", expected.len()),
     );

@@ -462,8 +462,7 @@ fn judge(name: &str, lives: &KeyLifetimes, pause: (i128, i128), looks: &[CopyRea
         "{name}: the test looked too rarely to prove anything: {held}"
     );
     figure(
-        "5.3",
-        "etcd-expiry",
+        "etcd-lease-expiry",
         format!(
             "{name}: {} looks, {seen} of {all} values of {} keys seen, each with its expiry; {held} times a key had to be there and \
              was; none came back; the latest was there {:.1} s after its lease had ended at the source",

@@ -127,8 +127,7 @@ fn quiet(name: &str, release: EtcdRelease, dst: &str, sink: impl Fn() -> EtcdDum
     assert!(program.stop(PATIENCE).success(), "{}", site.log());
     server.stop();
     figure(
-        "5.5",
-        "etcd-quiet",
+        "etcd-quiet-prefix",
         format!(
             "{name}: quiet for {:.0} s through {} compactions, then a put was there after {:.1} s; no gap; {ALIVE} keys under a \
              lease of {seconds} s that was kept alive were there at each of {looks} looks, and nothing was touched at the source",

@@ -61,7 +61,6 @@ fn route(name: &str, middle: &RouteSide) {
         |_| {},
     );
     figure(
-        "13.1",
         "firestore-routes",
         format!("firestore→{name}: {there}; back: {back}"),
     );
@@ -171,7 +170,6 @@ fn a_listener_that_reconnects_under_a_writer_takes_nothing_back() {
     );
     source.assert_in(&sink);
     figure(
-        "13.2",
         "firestore-reconnects",
         format!("{cuts} lost connections, sink equals source, no key went back"),
     );

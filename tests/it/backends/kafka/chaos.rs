@@ -284,8 +284,7 @@ fn killed_and_frozen_appliers_apply_each_change_once() {
         .map(RunningProgram::peak_memory)
         .max();
     figure(
-        "10.1",
-        "chaos",
+        "kafka-chaos",
         format!(
             "{kills} kills, {claims} claims, {fenced} fenced owners: both replicas equal; {in_table} writes to \
              DynamoDB and {in_file} to SQLite, each newer than the one before; a dead process is followed after {:.1} \

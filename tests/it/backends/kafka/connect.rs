@@ -113,8 +113,7 @@ fn debeziums_jdbc_sink_gets_the_same_rows() {
     drop((connect.kill(), connect.wait()));
     let [items, rows] = wanted.map(|(_, answer)| answer.split('|').next().unwrap().to_owned());
     figure(
-        "10.2",
-        "connect",
+        "kafka-connect",
         format!(
             "Debezium's JDBC sink has the same {items} items and the same {rows} rows of 11 types, by psql"
         ),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use driftless_testkit::kafka::{self, KafkaServer, PATIENCE, site, streams, until_applied};
 use driftless_testkit::postgres;
-use driftless_testkit::program::{CommandOutput, TestSite};
+use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{SqliteDb, TeleportItem, assert_same, now_us, sqlite_time};
 use driftless_testkit::test_size::figure;
 use serde_json::{Value, json};
@@ -203,8 +203,7 @@ fn more_partitions_are_refused_and_keys_stay_where_they_are() {
         assert_refused(&site.run("check", &["-v"]), 1, refusal);
     }
     figure(
-        "10.4",
-        "partitions",
+        "kafka-partitions",
         "3 grown to 5: both halves warn and keep 3; `partitions: 5` is refused with exit code 2",
     );
 }

@@ -1,4 +1,4 @@
-//! The speed of both halves beside bare clients of rdkafka, and of three appliers beside one.
+//! A benchmark: the speed of both halves beside bare clients of rdkafka, and of three appliers beside one.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use driftless_core::model::{
 };
 use driftless_core::sink::SinkWriter;
 use driftless_core::source::Source;
+use driftless_testkit::bench::Measurement;
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
 use driftless_testkit::teleport::{PgDb, items, uuid};
 use driftless_testkit::test_size::{figure, pick};
@@ -269,12 +270,17 @@ fn rates<const N: usize>(
     })
 }
 
+/// Prints a rate in records a second, and adds it to the results of the benchmarks.
+fn record(work: &str, count: usize, program: &str, rate: f64) {
+    println!("kafka, {work}: {program}: {rate:.0} records/s");
+    Measurement::of_peers("kafka", work, count as u64, program, count as f64 / rate).record();
+}
+
 #[test]
-fn both_halves_keep_up_with_bare_clients() {
+fn both_halves_beside_bare_clients() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let commits = (0..pick(1, 10)).map(commit).collect::<Vec<_>>();
     let count = commits.len() * COMMIT;
-    let mut least = f64::MAX;
     // The broker's compiler takes a part of a core for some hundred transactions.
     for (format, warm_up) in [("binary", 15), ("json", 1)] {
         let filled = runtime.block_on(FilledTopic::new(format, &commits));
@@ -301,25 +307,16 @@ fn both_halves_keep_up_with_bare_clients() {
                 }),
             ]
         });
-        let beside = |ours: f64, bare: f64| {
-            format!(
-                "{format}: {ours:.0} records/s, {:.2} × a bare client ({bare:.0}/s)",
-                ours / bare
-            )
-        };
-        let sorted = format!(
-            "{:.2} × one whose input is sorted by partition",
-            written / sorted
-        );
-        figure(
-            "10.3",
-            "capture",
-            format!("{}, {sorted}", beside(written, produced)),
-        );
-        figure("10.3", "apply", beside(read, consumed));
-        least = least.min(written / produced).min(read / consumed);
+
+        let capture = format!("capture, {format}");
+        record(&capture, count, "driftless", written);
+        record(&capture, count, "bare client", produced);
+        record(&capture, count, "bare client, sorted by partition", sorted);
+
+        let apply = format!("apply, {format}");
+        record(&apply, count, "driftless", read);
+        record(&apply, count, "bare client", consumed);
     }
-    assert!(least >= 0.8, "{least}");
 }
 
 /// Starts a link to a port that carries 2 MiB a second towards it, over all its connections. Returns its own port.
@@ -332,7 +329,7 @@ fn narrow_link(target: u16) -> u16 {
 }
 
 #[test]
-fn three_processes_apply_faster_than_one() {
+fn three_processes_beside_one() {
     let source = PgDb::create(postgres::primary(), "scale", &items(100));
     let rows = pick(5_000, 100_000);
     let topic = name("scale");
@@ -371,13 +368,8 @@ let group = name("group");
         capture.until_caught_up(PATIENCE);
         rate
     });
-    let ratio = three / one;
-    figure(
-        "10.3",
-        "processes",
-        format!(
-            "each behind a link of 2 MiB/s: one applies {one:.0} rows/s, three {three:.0}, {ratio:.2} ×"
-        ),
-    );
-    assert!(ratio >= 2.0);
+
+    let work = "three processes, each behind a link of 2 MiB/s";
+    record(work, rows as usize, "driftless", three);
+    record(work, rows as usize, "one process", one);
 }

@@ -6,10 +6,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use driftless_testkit::boto::{self, DynamoDb};
 use driftless_testkit::etcd_backend::{self, EtcdDb};
 use driftless_testkit::kafka::{self, PATIENCE, name, site, streams, until_applied};
-use driftless_testkit::program::{RunningProgram, TestSite};
-use driftless_testkit::teleport::{
-    PgDb, REVISION, SqliteDb, TeleportItem, assert_same, items, now_us,
-};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{PgDb, REVISION, SqliteDb, assert_same, items, now_us};
 use driftless_testkit::{etcd, postgres};
 use serde_json::json;
 

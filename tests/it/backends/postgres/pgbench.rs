@@ -93,7 +93,6 @@ fn pgbench_is_replicated_while_it_runs() {
     assert_eq!(site.done("verify", &[])["equal"], true);
     assert!(program.stop(PATIENCE).success());
     figure(
-        "3.4",
         "pgbench",
         format!(
             "{transactions} transactions, checksums equal, all {states} states of the replica consistent"
@@ -245,8 +244,7 @@ fn huge_transaction_is_copied_atomically_in_little_memory() {
     );
     assert!(program.stop(PATIENCE).success());
     figure(
-        "3.5",
-        "huge",
+        "huge-transaction",
         format!(
             "{rows} rows in one transaction, a savepoint of {lost} rows rolled back in the middle: seen whole at once \
              ({looks} looks), peak resident {} MiB with memory: 64MiB, written in {:.0} s, equal after {:.0} s, no walsender timeout",
@@ -324,8 +322,7 @@ fn table_made_later_is_copied_within_a_minute() {
     assert_eq!(site.done("verify", &[])["equal"], true);
     assert!(program.stop(PATIENCE).success());
     figure(
-        "3.10",
-        "later",
+        "new-tables",
         format!(
             "a new table in the sink after {:.0} s beside pgbench, one that got its key after {:.0} s; verify equal",
             noticed.as_secs_f64(),

@@ -1,10 +1,9 @@
 //! What happens to a server in an ordinary month. `make chaos` has these events for every backend, and in any order.
 
-use std::process::Command;
 use std::time::Duration;
 
 use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
-use driftless_testkit::etcd::{self, FaultProxy, NetworkFault};
+use driftless_testkit::etcd::{FaultProxy, NetworkFault};
 use driftless_testkit::postgres;
 use driftless_testkit::program::TestSite;
 use driftless_testkit::teleport::{PgDb, SqliteDb};

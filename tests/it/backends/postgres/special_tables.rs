@@ -1,8 +1,5 @@
 //! Tables that need special care, replicated by the real program.
 
-use driftless_testkit::postgres;
-use driftless_testkit::program::TestSite;
-use driftless_testkit::teleport::PgDb;
 use driftless_testkit::until::PATIENCE;
 
 use crate::support::postgres::{route, until_alike};

@@ -92,8 +92,7 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
         });
     }
     figure(
-        "P8",
-        "retained",
+        "retained-wal",
         format!(
             "140 MiB of log while the sink is away, at most {} MiB kept",
             most >> 20
@@ -105,8 +104,7 @@ fn a_journal_releases_the_slot_while_the_sink_is_down() {
     let program = site.start("run", &[]);
     site.until_caught_up(PATIENCE);
     figure(
-        "P8",
-        "retained-back",
+        "released-wal",
         format!(
             "caught up {:.1} s after a kill",
             gone.elapsed().as_secs_f64()

@@ -1,25 +1,14 @@
 //! The status page through two failovers: it names the primary, and `restore` agrees with its time line.
 
-use std::path::Path;
-use std::process::Command;
-
-use driftless::config::BackupKeyring;
-use driftless::{Error, Overrides, PipelineSide, Replicator, RestoreOptions};
-use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
 use driftless_testkit::port;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite, get};
-use driftless_testkit::sqlite::SqliteLockHolder;
-use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
+use driftless_testkit::program::get;
+use driftless_testkit::teleport::SqliteDb;
 use driftless_testkit::until::{PATIENCE, until};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
 
-use crate::support::backup::until_shipped;
 use crate::support::brake::held;
-use crate::support::cluster::{cluster_items, heartbeat, item};
-use crate::support::history::proven_now;
 use crate::support::installation::{Installation, put};
-use crate::support::output::{assert_says, remedy_of};
+use crate::support::output::assert_says;
 
 /// Returns the beginning and the end of each bar whose title begins with `what`.
 fn bars(page: &str, what: &str) -> Vec<[Timestamp; 2]> {

@@ -2,24 +2,15 @@
 //! beside those of the other messages.
 
 use std::path::Path;
-use std::process::Command;
 
-use driftless::config::BackupKeyring;
-use driftless::{Error, Overrides, PipelineSide, Replicator, RestoreOptions};
-use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
-use driftless_testkit::port;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite, get};
-use driftless_testkit::sqlite::SqliteLockHolder;
-use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
-use driftless_testkit::until::{PATIENCE, until};
-use serde_json::json;
+use driftless_testkit::program::TestSite;
+use driftless_testkit::until::PATIENCE;
 
 use crate::support::backup::until_shipped;
 use crate::support::brake::held;
-use crate::support::cluster::{cluster_items, heartbeat, item};
+use crate::support::cluster::heartbeat;
 use crate::support::history::proven_now;
 use crate::support::installation::Installation;
-use crate::support::output::{assert_says, remedy_of};
 
 const SNAPSHOT: &str = "src/cli/message/snapshots/command-refusals.txt";
 

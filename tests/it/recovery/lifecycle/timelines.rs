@@ -1,24 +1,15 @@
 //! P15: a command that names a time gives the primary's state at that time, or refuses.
 
-use std::path::Path;
-use std::process::Command;
-
-use driftless::config::BackupKeyring;
-use driftless::{Error, Overrides, PipelineSide, Replicator, RestoreOptions};
-use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
-use driftless_testkit::port;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite, get};
-use driftless_testkit::sqlite::SqliteLockHolder;
-use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
-use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::program::{CommandOutput, TestSite};
+use driftless_testkit::teleport::SqliteDb;
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::support::backup::until_shipped;
 use crate::support::brake::held;
-use crate::support::cluster::{cluster_items, heartbeat, item};
-use crate::support::history::proven_now;
+use crate::support::cluster::item;
 use crate::support::installation::{IN_PLACE, Installation, ROLES, has, moment, put, role, roles};
-use crate::support::output::{assert_says, remedy_of};
+use crate::support::output::assert_says;
 
 const DEV: &str = "/roles/dev/params";
 

@@ -1,27 +1,24 @@
 //! The life cycle with the real program: each transition once, and what follows the first failover.
 
-use std::path::Path;
-use std::process::Command;
-
 use driftless::config::BackupKeyring;
 use driftless::{Error, Overrides, PipelineSide, Replicator, RestoreOptions};
-use driftless_testkit::audit::{AuditBackend, TestAuditLog, events};
+use driftless_testkit::audit::events;
 use driftless_testkit::port;
-use driftless_testkit::program::{CommandOutput, RunningProgram, TestSite, get};
+use driftless_testkit::program::{TestSite, get};
 use driftless_testkit::sqlite::SqliteLockHolder;
 use driftless_testkit::teleport::{SqliteDb, assert_same, now_us};
-use driftless_testkit::until::{PATIENCE, until};
+use driftless_testkit::until::PATIENCE;
 use serde_json::json;
 
 use crate::support::backup::until_shipped;
 use crate::support::brake::held;
-use crate::support::cluster::{cluster_items, heartbeat, item};
+use crate::support::cluster::{heartbeat, item};
 use crate::support::history::proven_now;
 use crate::support::installation::{
     IN_PLACE, Installation, ROLES, audit_logs, follow_advice, gate, has, moment,
     outlives_promotion, put, replace_folder, replicates, role, roles,
 };
-use crate::support::output::{assert_says, remedy_of};
+use crate::support::output::assert_says;
 
 #[test]
 fn one_process_follows_the_cluster_there_and_back() {

@@ -2,11 +2,7 @@
 
 use std::sync::Arc;
 
-use driftless_core::convert::{ItemCodec, ItemSizeLimit};
-use driftless_core::endpoint::EndpointSettings as _;
-use driftless_core::model::{
-    BackendItem, ChangeBatch, ChangeOp, DetectedDamage, Position, RowChange,
-};
+use driftless_core::model::{ChangeOp, DetectedDamage, Position};
 use driftless_engine::brake::{BrakeRules, BrakeThreshold, DamageBrake};
 use driftless_teleport::damage_policy::ClusterPolicy;
 use serde_json::{Value, json};

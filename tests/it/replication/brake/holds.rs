@@ -1,18 +1,16 @@
 //! A disaster is not replicated (P13): the brake, `resume`, `promote --at`, and the watch over the replica.
 
-use driftless_testkit::etcd::EtcdRelease;
 use driftless_testkit::etcd_backend::assert_near;
-use driftless_testkit::program::{RunningProgram, TestSite};
-use driftless_testkit::teleport::{TeleportItem, assert_same, now_us};
+use driftless_testkit::program::TestSite;
+use driftless_testkit::teleport::{assert_same, now_us};
 use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, postgres};
 use serde_json::{Value, json};
 
 use crate::support::brake::{BrakeFixture, HOST, LOCK, NAME, fill, held, side, user};
 use crate::support::cluster::{cluster_items, item};
 use crate::support::history::proven_now;
 use crate::support::installation::outlives_promotion;
-use crate::support::output::{advised_time, assert_says, event, receipt};
+use crate::support::output::{advised_time, assert_says, receipt};
 use crate::support::route_side::RouteSide;
 
 fn survives(backends: [&str; 2], damage: &str) {

@@ -1,18 +1,9 @@
 //! What counts as a disaster, with a running process.
 
-use driftless_testkit::etcd::EtcdRelease;
-use driftless_testkit::etcd_backend::assert_near;
-use driftless_testkit::program::{RunningProgram, TestSite};
-use driftless_testkit::teleport::{TeleportItem, assert_same, now_us};
-use driftless_testkit::until::{PATIENCE, until};
-use driftless_testkit::{boto, postgres};
-use serde_json::{Value, json};
+use driftless_testkit::program::RunningProgram;
+use driftless_testkit::until::PATIENCE;
 
 use crate::support::brake::{BrakeFixture, LOCK, held, user};
-use crate::support::cluster::{cluster_items, item};
-use crate::support::history::proven_now;
-use crate::support::installation::outlives_promotion;
-use crate::support::output::{advised_time, assert_says, event, receipt};
 use crate::support::route_side::RouteSide;
 
 fn assert_follows(case: &BrakeFixture) {
